@@ -62,7 +62,7 @@ def entry(
         seed=index,
         session=session,
         sequence=sequence,
-        floor=max(0, sequence - flight),
+        acknowledged=max(0, sequence - flight),
     )
     return Entry(1, index, EntryKind.COMMAND, payload)
 

@@ -24,7 +24,7 @@ from raftsql_wire.server import Server
 
 MESSAGE = b"x" * 100
 TURNS = 5
-BOUNDS, KEEPALIVE = ConnectionLimits(), Keepalive(every_s=60.0, patience_s=60.0)
+BOUNDS, KEEPALIVE = ConnectionLimits(), Keepalive(every_s=60.0, timeout_s=60.0)
 
 
 async def echo(_: object, context: Any) -> None:

@@ -48,9 +48,9 @@ from raftsql_driver.statements import Control, Text, look_at
 from raftsql_proto.frames import (
     Begin,
     Column,
+    Consistency,
     Done,
     Interrupt,
-    Level,
     Page,
     Result,
     Run,
@@ -386,7 +386,11 @@ class BaseConnection(Generic[C]):
         if current is not None:
             return text, generators.next_statement(state, current, run, deadline), current
         if session is not None:
-            run.session, run.sequence, run.floor = session.number, session.take(), session.floor
+            run.session, run.sequence, run.acknowledged = (
+                session.number,
+                session.take(),
+                session.acknowledged,
+            )
         return text, generators.next_try(state, run, deadline), session
 
     def _give_up(self, plain: Plain) -> None:
@@ -472,7 +476,7 @@ class BaseConnection(Generic[C]):
             yield from self._take_writer(current, deadline)
         runs = [run for _, _, run in queue]
         for run in runs:
-            run.level = Level.LINEARIZABLE
+            run.consistency = Consistency.LINEARIZABLE
         try:
             done = yield from generators.together(
                 self._cluster.state, current, runs, deadline, reads=reads
@@ -517,7 +521,7 @@ class BaseConnection(Generic[C]):
             work=work,
             body=body,
             settings=self._settings,
-            level=conninfo.LEVELS[consistency or self.consistency],
+            consistency=conninfo.LEVELS[consistency or self.consistency],
             token=self._token,
             max_staleness_ms=self._staleness_ms() if self.max_staleness else 0,
             last_insert_rowid=self._last_rowid,
@@ -558,7 +562,7 @@ class BaseConnection(Generic[C]):
         current = self._transaction
         begin = Begin.NO
         if current is None and not (alone or self._autocommit):
-            begin = self._begins_before(text, run.level)
+            begin = self._begins_before(text, run.consistency)
         if self._trace is not None:
             if begin is not Begin.NO:
                 self._said(f"BEGIN {self._level_name if self._is_legacy else ''}")
@@ -588,7 +592,7 @@ class BaseConnection(Generic[C]):
         if text.counts or text.locks:
             return Begin.IMMEDIATE
         with_reads = _SERIALIZABLE.get(self._level_name)
-        if with_reads is None or (text.reads and level > Level.LEASE):
+        if with_reads is None or (text.reads and level > Consistency.LEASE):
             return Begin.NO
         return with_reads if text.reads else Begin.IMMEDIATE
 

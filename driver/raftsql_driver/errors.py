@@ -200,7 +200,7 @@ def of_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
 OF_REFUSAL: Final[dict[int, type[Error]]] = {
     Refusal.SQL: DatabaseError,  # errors.of_sqlite looks closer.
     Refusal.DETERMINISM: NotSupportedError,
-    Refusal.FUEL: OperationalError,
+    Refusal.STEP_LIMIT: OperationalError,
     Refusal.SESSION_UNKNOWN: OperationalError,  # Never seen by programs: the flows act.
     Refusal.SEQUENCE_FORGOTTEN: OutcomeUnknown,
     Refusal.ANSWER_DROPPED: AnswerLost,

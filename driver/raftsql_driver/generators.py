@@ -40,11 +40,11 @@ from raftsql_proto.frames import (
     Begin,
     Cancel,
     Commit,
+    Consistency,
     Done,
     Examine,
     Failed,
     Fetch,
-    Level,
     Opened,
     OpenSession,
     Page,
@@ -231,7 +231,7 @@ def next_try(state: State, run: Run, deadline: float) -> Ask:
     now = state.clock()
     run.id, run.timeout_ms = next_id(), budget_ms(deadline, now)
     routes = state.routes
-    strict = run.sequence or run.level < Level.SESSION
+    strict = run.sequence or run.consistency < Consistency.SESSION
     return Ask(routes.writer(now) if strict else routes.home, run, deadline)
 
 
@@ -273,7 +273,11 @@ def write(
     while True:
         if session is None:
             session = yield from ready_session(state, deadline)
-            run.session, run.sequence, run.floor = session.number, session.take(), session.floor
+            run.session, run.sequence, run.acknowledged = (
+                session.number,
+                session.take(),
+                session.acknowledged,
+            )
         trial = Trial(state, deadline)
         try:
             ask, outcome = yield from _insist(trial, run, tried)
@@ -483,8 +487,8 @@ def _first(
     """Run the first statement. Nothing was read or written yet, so other nodes may be tried."""
     trial = Trial(state, deadline, repeatable=True)
     run.begin = transaction.begin
-    if run.level > Level.LEASE:  # Its moment is the newest: a transaction is no weak read.
-        run.level = Level.LINEARIZABLE
+    if run.consistency > Consistency.LEASE:  # A transaction reads the newest state.
+        run.consistency = Consistency.LINEARIZABLE
     try:
         while True:
             run.id = next_id()
@@ -588,7 +592,9 @@ def _commit(
     node, serial = transaction.node, transaction.serial
     while True:
         left_ms = budget_ms(trial.deadline, state.clock())
-        frame = Commit(next_id(), transaction.number, number, sequence, session.floor, left_ms)
+        frame = Commit(
+            next_id(), transaction.number, number, sequence, session.acknowledged, left_ms
+        )
         ask = Ask(node, frame, trial.deadline, serial)
         try:
             outcome = yield ask

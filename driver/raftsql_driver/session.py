@@ -18,7 +18,7 @@ KEEP_MS: Final = 300_000
 """How long the cluster remembers a silent session, at least; a longer silence costs a new one."""
 
 OPEN_MAX: Final = 4_000
-"""Sequences above the floor. The cluster keeps the answers of 4096, and refuses what comes then:
+"""Unacknowledged sequences. The cluster keeps the answers of 4096, and refuses what comes then:
 the rest is for the COMMITs of transactions that are open."""
 
 
@@ -32,7 +32,7 @@ class Session:
     """0 until the cluster has given one."""
     heard_at: float = 0.0
     """The time of the last answer under it: a silent session is forgotten."""
-    floor: int = 0
+    acknowledged: int = 0
     """Every sequence up to this one is settled."""
     _last: int = 0
     _settled: set[int] = field(default_factory=set)
@@ -45,7 +45,7 @@ class Session:
         return (
             self.number != 0
             and now - self.heard_at <= KEEP_MS / 2000
-            and self._last - self.floor < OPEN_MAX
+            and self._last - self.acknowledged < OPEN_MAX
         )
 
     def take(self) -> int:
@@ -57,14 +57,14 @@ class Session:
     def settle(self, sequence: int) -> None:
         """Note that this sequence will never be sent again."""
         with self._lock:
-            assert self.floor < sequence <= self._last, "settled twice, or never taken"
-            if sequence != self.floor + 1:
+            assert self.acknowledged < sequence <= self._last, "settled twice, or never taken"
+            if sequence != self.acknowledged + 1:
                 self._settled.add(sequence)
                 return
-            self.floor = sequence
-            while self.floor + 1 in self._settled:
-                self.floor += 1
-                self._settled.remove(self.floor)
+            self.acknowledged = sequence
+            while self.acknowledged + 1 in self._settled:
+                self.acknowledged += 1
+                self._settled.remove(self.acknowledged)
 
 
 AVOID_S: Final = 1.0

@@ -12,8 +12,8 @@ unpacking a small request costs a tenth of the time, and rows are never packed t
 statement of a transaction ends the transaction. A node sends `Leader` unasked.
 
 **Exactly once.** `OpenSession` registers the client in the log, and finds the same session again by
-the same nonce. Each write takes the session's next `sequence`, from 1. All sequences up to `floor`
-are settled: the cluster may forget their answers, and never applies them again.
+the same nonce. Each write takes the session's next `sequence`, from 1. All sequences up to
+`acknowledged` are settled: the cluster may forget their answers, and never applies them again.
 
 - No answer, or `Why.UNKNOWN`: send the write again, to any node, under the same session and
   sequence, until there is a `Result`. Any other `Why` tells only that *this* try wrote nothing.
@@ -79,7 +79,7 @@ KEEP_MS_MAX: Final = 366 * 24 * 3_600_000
 """The longest time for which a session may ask to be kept."""
 
 
-class Level(IntEnum):
+class Consistency(IntEnum):
     """The consistency that a read promises."""
 
     LINEARIZABLE = 0
@@ -167,10 +167,10 @@ class Run(msgspec.Struct, array_like=True, tag=1):
     session: Number = 0
     """0: not protected against being applied twice, and so never to be sent twice."""
     sequence: Number = 0
-    floor: Number = 0
+    acknowledged: Number = 0
     """The client has seen the answers of all sequences up to this one."""
     settings: int = 1
-    level: int = 0
+    consistency: int = 0
     timeout_ms: Number = 0
     """The time that the client will wait; 0: no bound."""
     token: Number = 0
@@ -234,7 +234,7 @@ class Commit(msgspec.Struct, array_like=True, frozen=True, tag=6):
     transaction: Number
     session: Number = 0
     sequence: Number = 0
-    floor: Number = 0
+    acknowledged: Number = 0
     timeout_ms: Number = 0
     user: Number = 0
     """From node to node, as in a Run."""
@@ -310,12 +310,12 @@ class Refusal(IntEnum):
     """SQLite said so: constraint, syntax, type, too big; `code` is its extended code."""
     DETERMINISM = 2
     """The statement could give different rows on different nodes."""
-    FUEL = 3
+    STEP_LIMIT = 3
     """It burnt all the steps it was given, and was undone."""
     SESSION_UNKNOWN = 4
     """The session was never opened, was closed, or has expired. It was not applied."""
     SEQUENCE_FORGOTTEN = 5
-    """At or below the floor: it was answered, and the client said it had seen the answer."""
+    """It was answered, and the client has acknowledged the answer."""
     ANSWER_DROPPED = 6
     """Applied before; its answer was too large to keep."""
     ACCESS = 7

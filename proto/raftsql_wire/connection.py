@@ -414,7 +414,7 @@ class Keepalive(msgspec.Struct, frozen=True):
     """The interval and the timeout of pings on a silent connection."""
 
     every_s: float
-    patience_s: float
+    timeout_s: float
     while_open: bool = True
     """False: only a connection that closes is asked, and the kernel looks after the others. A
     client's threads read the connection only while they wait for an answer."""
@@ -578,7 +578,7 @@ class Link(asyncio.Protocol):
             wait_s = keepalive.every_s
             # A closing connection waits for the other side to read the written bytes.
             if keepalive.while_open or self._transport.is_closing():
-                self._asked_at, wait_s = now, keepalive.patience_s
+                self._asked_at, wait_s = now, keepalive.timeout_s
                 self.put(http2.frame(http2.PING, 0, 0, b"are you?"))
         self._timer = self._loop.call_later(wait_s, self._look)
 

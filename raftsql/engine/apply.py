@@ -285,19 +285,21 @@ class StateMachine:
                 answered(None)
                 continue
             payload = entry.payload
-            version, kind, flags, limit, clock, seed, session, sequence, floor = unpack(payload)
+            version, kind, flags, limit, clock, seed, session, sequence, acknowledged = unpack(
+                payload
+            )
             if kind > FOLLOWING or flags != settings or version != VERSION:
                 break
             if clock > clock_ms:
                 clock_ms = writer.clock_ms = clock
             if session and (
                 (client := clients.get(session)) is None
-                or sequence <= client.floor
+                or sequence <= client.acknowledged
                 or sequence in client.answers
                 or len(client.answers) >= OUTSTANDING_MAX
                 or writer.sessions.kept_bytes >= CROWDED_BYTES
             ):
-                answer = known(session, sequence, floor)
+                answer = known(session, sequence, acknowledged)
                 if answer is not None:
                     answered(answer)
                     continue
@@ -315,7 +317,7 @@ class StateMachine:
             if meter.exhausted:  # A virtual table has ignored it.
                 raise NeedsOwnTransaction(OUT_OF_FUEL, recount=True)
             if session:
-                note(index, session, sequence, floor, answer)
+                note(index, session, sequence, acknowledged, answer)
             answered(answer)
             if statements.stale or writer.sessions.fresh_bytes > FRESH_BYTES_MAX:
                 break
@@ -339,9 +341,15 @@ class StateMachine:
             if header.kind != CommandKind.RESTORE:
                 assert header.kind <= _ANSWERED, "only a restore or a client's write is passed over"
                 writer.authorizer.internal = True
-                client, sequence, floor = header.session, header.sequence, header.floor
-                if client and writer.sessions.known(client, sequence, floor) is None:
-                    writer.sessions.note(entry.index, client, sequence, floor, ENDED_PROCESSES)
+                client, sequence, acknowledged = (
+                    header.session,
+                    header.sequence,
+                    header.acknowledged,
+                )
+                if client and writer.sessions.known(client, sequence, acknowledged) is None:
+                    writer.sessions.note(
+                        entry.index, client, sequence, acknowledged, ENDED_PROCESSES
+                    )
                 writer.note_failed(entry.index)
             writer.commit(entry)
 
@@ -483,7 +491,7 @@ def apply_alone(writer: Writer, entry: Entry, *, exact: bool = False) -> bytes:
     writer.pinned.index = entry.index
     client = header.session if header.kind <= _ANSWERED or header.kind == _ASK else 0
     if client:
-        known = writer.sessions.known(client, header.sequence, header.floor)
+        known = writer.sessions.known(client, header.sequence, header.acknowledged)
         if known is not None:
             writer.begin(header.settings)
             writer.commit(entry)
@@ -492,7 +500,7 @@ def apply_alone(writer: Writer, entry: Entry, *, exact: bool = False) -> bytes:
         writer.reconnect()
     answer = _answer(writer, entry, header, exact=exact)
     if client:
-        writer.sessions.note(entry.index, client, header.sequence, header.floor, answer)
+        writer.sessions.note(entry.index, client, header.sequence, header.acknowledged, answer)
     writer.commit(entry)
     return answer
 

@@ -151,7 +151,7 @@ REFERRED_TO: Final = (
 """Programs for SQLite drop such a table, to make it anew, while its foreign keys are off."""
 
 OUT_OF_FUEL: Final = Failed(
-    Refusal.FUEL,
+    Refusal.STEP_LIMIT,
     apsw.SQLITE_INTERRUPT,
     "the statement took more steps, or wrote more, than one may or the disk has room for, and was"
     " undone: do it in parts, or have an administrator raise write_steps_max or schema_steps_max",

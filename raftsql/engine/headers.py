@@ -44,7 +44,7 @@ class Header(msgspec.Struct):
     seed: int
     session: int
     sequence: int
-    floor: int
+    acknowledged: int
 
 
 def settings_of(payload: bytes) -> int:

@@ -317,7 +317,7 @@ def answered(live: Path, entry: Entry) -> bytes | None:
     if not header.session:
         return None
     with closing(open_connection(live, ConnectionKind.SERVICE)) as source:
-        return Sessions(source).known(header.session, header.sequence, header.floor)
+        return Sessions(source).known(header.session, header.sequence, header.acknowledged)
 
 
 def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
@@ -424,7 +424,7 @@ def _take_over(source: apsw.Connection, target: apsw.Connection, entry: Entry) -
     clock_ms = max(clock_ms, header.clock_ms)
     begin_history(target, entry.index, clock_ms, header.seed)
     if header.session:
-        sessions.note(entry.index, header.session, header.sequence, header.floor, DONE)
+        sessions.note(entry.index, header.session, header.sequence, header.acknowledged, DONE)
     sessions.save(entry.index, entry.term, clock_ms)
     target.execute("COMMIT")
 

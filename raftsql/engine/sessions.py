@@ -1,10 +1,10 @@
 """Client sessions with their kept answers: a write with a session and a sequence number is applied
 once, and a retry gets the first answer (Raft thesis, section 6.3).
 
-Each write says up to which sequence number its client has seen all answers (`floor`). Answers above
-are kept; a write at or below it is refused. What is kept follows from the log alone. The answers of
-one batch share one row, so a batch costs one insert and one delete instead of a write per command.
-Floors and times are not stored: each session's newest record carries them.
+Each write says up to which sequence number its client has seen all answers (`acknowledged`).
+Answers above are kept; a write at or below it is refused. What is kept follows from the log alone.
+The answers of one batch share one row, so a batch costs one insert and one delete instead of a
+write per command. Floors and times are not stored: each session's newest record carries them.
 
 Sessions and kept answers are shared fairly: a user may have as much as is left for all others.
 """
@@ -57,7 +57,7 @@ FLOOR_MAX: Final = 1 << 64
 """Higher than any sequence number."""
 
 Record = tuple[int, int, int, int, int, bytes]
-"""log index, session, sequence, floor, clock in ms, packed answer."""
+"""log index, session, sequence, acknowledged, clock in ms, packed answer."""
 
 _SESSION: Final = itemgetter(1)
 
@@ -115,7 +115,7 @@ class Share(msgspec.Struct, eq=False):
     kept_bytes: int = 0
     unused: set[int] = set()
     """Sessions that have written nothing. One that wrote has an answer left, since the newest is
-    always above the floor."""
+    never acknowledged yet."""
 
 
 class Client(msgspec.Struct, eq=False):
@@ -128,13 +128,13 @@ class Client(msgspec.Struct, eq=False):
     share: Share
     owner: int
     """The number of its user; 0 while the cluster has no users."""
-    floor: int = 0
+    acknowledged: int = 0
     buried: int = 0
-    """The floor as of the last batch: answers up to it are gone from `answers`."""
+    """`acknowledged` as of the last batch: answers up to it are gone from `answers`."""
     answers: dict[int, Record] = {}
-    """By sequence; within a batch, some may be at or below the floor already."""
+    """By sequence; within a batch, some may be acknowledged already."""
     kept_bytes: int = 0
-    """The memory of the answers above the floor."""
+    """The memory of the unacknowledged answers."""
     pins: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
     """Rows with answers of this session: the highest sequence in the row, and the row's key."""
 
@@ -150,7 +150,7 @@ class Sessions:
         self._shares: dict[int, Share] = {}
         """By the user's number."""
         self.kept_bytes = 0
-        """The memory of all answers above their session's floor."""
+        """The memory of all unacknowledged answers."""
         self.fresh: list[Record] = []
         """Records since the last `save`."""
         self.fresh_bytes = 0
@@ -211,65 +211,67 @@ class Sessions:
         client = self.clients.get(record[1])
         if client is not None:
             client.answers[record[2]] = record
-            client.floor = max(client.floor, record[3])
+            client.acknowledged = max(client.acknowledged, record[3])
             client.heard_ms = max(client.heard_ms, record[4])
 
-    def known(self, session: int, sequence: int, floor: int = 0) -> bytes | None:
+    def known(self, session: int, sequence: int, acknowledged: int = 0) -> bytes | None:
         """Return the answer to a write that must not be applied again, or None for a new write.
 
-        `floor` comes with the write and counts before it is applied: a client that was refused for
-        too many unacknowledged writes could not continue otherwise.
+        `acknowledged` comes with the write and counts before it is applied: a client that was
+        refused for too many unacknowledged writes could not continue otherwise.
         """
         client = self.clients.get(session)
         if client is None:
             return UNKNOWN
-        if sequence <= client.floor:
+        if sequence <= client.acknowledged:
             return FORGOTTEN
         record = client.answers.get(sequence)
         if record is not None:
             return record[5]
-        return CROWDED if self._is_crowded(client, max(client.floor, floor)) else None
+        return CROWDED if self._is_crowded(client, max(client.acknowledged, acknowledged)) else None
 
-    def _is_crowded(self, client: Client, floor: int) -> bool:
+    def _is_crowded(self, client: Client, acknowledged: int) -> bool:
         if len(client.answers) >= OUTSTANDING_MAX and (
-            sum(sequence > floor for sequence in client.answers) >= OUTSTANDING_MAX
+            sum(sequence > acknowledged for sequence in client.answers) >= OUTSTANDING_MAX
         ):
             return True
         if self.kept_bytes < CROWDED_BYTES:
             return False
-        return not self._has_room(client, RECORD_BYTES - _acknowledged_bytes(client, floor))
+        return not self._has_room(client, RECORD_BYTES - _acknowledged_bytes(client, acknowledged))
 
     def _has_room(self, client: Client, more: int) -> bool:
         """Whether a user that takes so much more leaves as much for the others."""
         return client.share.kept_bytes + more <= KEPT_BYTES_MAX - self.kept_bytes - more
 
-    def note(self, index: int, session: int, sequence: int, floor: int, answer: bytes) -> None:
+    def note(
+        self, index: int, session: int, sequence: int, acknowledged: int, answer: bytes
+    ) -> None:
         """Keep the answer of a write that was just applied. The refusal of a user without the right
         is not kept: a retry is refused again, or is the first one that writes."""
         if answer.startswith(_FORBIDDEN):
             return
         client = self.clients[session]
-        if floor >= sequence:
-            floor = sequence - 1
-        acknowledged = 0
-        if floor > client.floor:
-            acknowledged = _acknowledged_bytes(client, floor)
-            client.floor = floor
-        if len(answer) > len(DROPPED) and not self._keeps(client, len(answer), acknowledged):
+        if acknowledged >= sequence:
+            acknowledged = sequence - 1
+        released = 0
+        if acknowledged > client.acknowledged:
+            released = _acknowledged_bytes(client, acknowledged)
+            client.acknowledged = acknowledged
+        if len(answer) > len(DROPPED) and not self._keeps(client, len(answer), released):
             answer = DROPPED
-        self._count(client, RECORD_BYTES + len(answer) - acknowledged)
+        self._count(client, RECORD_BYTES + len(answer) - released)
         if not client.answers:
             client.share.unused.discard(session)
-        record = (index, session, sequence, floor, self.age_ms, answer)
+        record = (index, session, sequence, acknowledged, self.age_ms, answer)
         client.answers[sequence] = record
         self.fresh.append(record)
         self.fresh_bytes += len(answer)
 
-    def _keeps(self, client: Client, size: int, acknowledged: int) -> bool:
+    def _keeps(self, client: Client, size: int, released: int) -> bool:
         return (
             size <= ANSWER_BYTES_MAX
-            and client.kept_bytes + size - acknowledged <= SESSION_BYTES_MAX
-            and self._has_room(client, RECORD_BYTES + size - acknowledged)
+            and client.kept_bytes + size - released <= SESSION_BYTES_MAX
+            and self._has_room(client, RECORD_BYTES + size - released)
         )
 
     def undo(self) -> None:
@@ -277,7 +279,7 @@ class Sessions:
         for record in self.fresh:
             client = self.clients[record[1]]
             del client.answers[record[2]]
-            client.floor = client.buried
+            client.acknowledged = client.buried
         for session in {record[1] for record in self.fresh}:
             client = self.clients[session]
             self._recount(client)
@@ -329,22 +331,22 @@ class Sessions:
 
     def _bury(self, client: Client) -> None:
         """Forget acknowledged answers, and rows that hold no others."""
-        floor, answers = client.floor, client.answers
-        if floor == client.buried:
+        acknowledged, answers = client.acknowledged, client.answers
+        if acknowledged == client.buried:
             return
-        if floor - client.buried <= len(answers):
+        if acknowledged - client.buried <= len(answers):
             forget = answers.pop
-            for sequence in range(client.buried + 1, floor + 1):
+            for sequence in range(client.buried + 1, acknowledged + 1):
                 forget(sequence, None)
         else:
-            client.answers = {s: record for s, record in answers.items() if s > floor}
-        client.buried = floor
-        self._release(client, floor)
+            client.answers = {s: record for s, record in answers.items() if s > acknowledged}
+        client.buried = acknowledged
+        self._release(client, acknowledged)
 
-    def _release(self, client: Client, floor: int) -> None:
+    def _release(self, client: Client, acknowledged: int) -> None:
         pins = client.pins
         # A row after one that is still needed stays too: that costs space, and saves a search.
-        while pins and pins[0][0] <= floor:
+        while pins and pins[0][0] <= acknowledged:
             _, key = pins.popleft()
             self._pinned_by[key] -= 1
             if self._pinned_by[key] == 0:
@@ -436,7 +438,7 @@ class Sessions:
     def contents(self) -> list[tuple[int, bytes, int, int, int, list[Record]]]:
         """Return all sessions in order: equal on nodes that have applied the same log."""
         return [
-            (c.number, c.nonce, c.keep_ms, c.heard_ms, c.floor, sorted(c.answers.values()))
+            (c.number, c.nonce, c.keep_ms, c.heard_ms, c.acknowledged, sorted(c.answers.values()))
             for c in sorted(self.clients.values(), key=lambda c: c.number)
         ]
 
@@ -445,14 +447,14 @@ def _memory_of(records: Iterable[Record]) -> int:
     return sum(RECORD_BYTES + len(record[5]) for record in records)
 
 
-def _acknowledged_bytes(client: Client, floor: int) -> int:
-    """Return the memory of the answers that a higher floor acknowledges."""
-    answers, first = client.answers, client.floor + 1
-    if floor == first:  # One write at a time is what most clients do.
+def _acknowledged_bytes(client: Client, acknowledged: int) -> int:
+    """Return the memory of the answers that are newly acknowledged."""
+    answers, first = client.answers, client.acknowledged + 1
+    if acknowledged == first:  # One write at a time is what most clients do.
         record = answers.get(first)
         return 0 if record is None else RECORD_BYTES + len(record[5])
-    if floor - first < len(answers):
-        found = (answers[n] for n in range(first, floor + 1) if n in answers)
+    if acknowledged - first < len(answers):
+        found = (answers[n] for n in range(first, acknowledged + 1) if n in answers)
     else:
-        found = (record for n, record in answers.items() if first <= n <= floor)
+        found = (record for n, record in answers.items() if first <= n <= acknowledged)
     return _memory_of(found)

@@ -305,7 +305,8 @@ class OpenTransaction:
         header = self._header
         assert header is not None, "it was sealed"
         if header.session and (
-            self._writer.sessions.known(header.session, header.sequence, header.floor) is not None
+            self._writer.sessions.known(header.session, header.sequence, header.acknowledged)
+            is not None
         ):
             return False
         self.note()
@@ -321,7 +322,7 @@ class OpenTransaction:
                 self.index,
                 header.session,
                 header.sequence,
-                header.floor,
+                header.acknowledged,
                 DONE,
             )
 

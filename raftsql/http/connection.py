@@ -109,7 +109,7 @@ class HttpConnection(PromptHeads):
                 return False
             sql, given, level = statement
             text, number = look_at(sql), LEVELS[level or "linearizable"]
-            frame = Run(0, Work.EXECUTE, pack(sql, parameters(sql, given)), level=number)
+            frame = Run(0, Work.EXECUTE, pack(sql, parameters(sql, given)), consistency=number)
         except Exception:
             return False  # The usual way says what is wrong.
         session = None if text.reads else state.session
@@ -117,7 +117,7 @@ class HttpConnection(PromptHeads):
             return False
         if session is not None:
             frame.session, frame.sequence = session.number, session.take()
-            frame.floor = session.floor
+            frame.acknowledged = session.acknowledged
         ask = next_try(state, frame, now + cluster.address.timeout)
         ask.serial = stream.serial
         self._begun = Begun(data, head, content, (text, ask, session), stream)

@@ -40,9 +40,9 @@ from raftsql.sql.commands import (
     NO_PAST,
     Column,
     CommandKind,
+    Consistency,
     Done,
     Failed,
-    Level,
     OpenSession,
     Past,
     Refusal,
@@ -86,7 +86,7 @@ SLOW_SECONDS = 0.02
 
 NOTHING = encode(Done(0, 0))
 
-_LEVELS = {level.value: level for level in Level}
+_LEVELS = {level.value: level for level in Consistency}
 
 
 class ClientStream:
@@ -359,7 +359,8 @@ class ClientStream:
             command, body = _with_past(run, ask)
         write = Write(
             command, body, Responder(self, run.id), settings,
-            run.session, run.sequence, run.floor, self._fuel(ask), self._deadline(run.timeout_ms),
+            run.session, run.sequence, run.acknowledged, self._fuel(ask),
+            self._deadline(run.timeout_ms),
         )  # fmt: skip
         self._opens(run.id, write, WRITE)
         self.replica.write(write)
@@ -405,10 +406,10 @@ class ClientStream:
     def _read_of(self, run: frames.Run, ask: AdmittedRequest) -> Read:
         statement = ask.statements[0]
         assert isinstance(statement, Statement), "rows of parameters are for writes"
-        level = _LEVELS.get(run.level)
+        level = _LEVELS.get(run.consistency)
         if level is None:
             raise BadValue(
-                f"consistency level {run.level} is not known to this server; it may be older"
+                f"consistency level {run.consistency} is not known to this server; it may be older"
             )
         return Read(
             statement.sql,
@@ -552,7 +553,12 @@ class ClientStream:
         match control:
             case Control.COMMIT:
                 commit = frames.Commit(
-                    run.id, run.transaction, run.session, run.sequence, run.floor, run.timeout_ms
+                    run.id,
+                    run.transaction,
+                    run.session,
+                    run.sequence,
+                    run.acknowledged,
+                    run.timeout_ms,
                 )
                 self._commit(commit)
             case Control.ROLLBACK:
@@ -577,7 +583,7 @@ class ClientStream:
             return
         write = Write(
             CommandKind.TRANSACTION, b"", Responder(self, commit.id), session=commit.session,
-            sequence=commit.sequence, floor=commit.floor,
+            sequence=commit.sequence, acknowledged=commit.acknowledged,
             deadline_ms=self._deadline(commit.timeout_ms),
         )  # fmt: skip
         transaction = self._transactions.get(number)

@@ -30,11 +30,11 @@ PORT_MAX = 65_535
 
 BOUNDS: Final = ConnectionLimits(message_bytes_max=MESSAGE_BYTES_MAX)
 
-TO_CALLERS: Final = Keepalive(every_s=10.0, patience_s=3.0, while_open=False)
+TO_CALLERS: Final = Keepalive(every_s=10.0, timeout_s=3.0, while_open=False)
 """The kernels of both sides notice a vanished machine, as fast (see `raftsql_wire.server`), and a
 dead process at once."""
 
-TO_PEERS: Final = Keepalive(every_s=2.0, patience_s=3.0)
+TO_PEERS: Final = Keepalive(every_s=2.0, timeout_s=3.0)
 
 
 def new_server(guard: Guard = nullcontext) -> Server:

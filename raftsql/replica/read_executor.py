@@ -28,7 +28,7 @@ from raftsql.engine.reader import (
 )
 from raftsql.engine.reader_pool import Page, Query, ServerCursor
 from raftsql.replica.requests import Read, RequestStage, out_of_time
-from raftsql.sql.commands import Failed, Level, Why, encode
+from raftsql.sql.commands import Consistency, Failed, Why, encode
 
 if TYPE_CHECKING:
     from raftsql.replica.loop import ReplicaLoop
@@ -257,7 +257,7 @@ class ReadExecutor:
         # Of a database that was just replaced the core has not heard yet.
         applied = replica_loop.stores.machine.writer.applied
         index, age_ms = max(replica_loop.node.applying_index, applied.index), None
-        if len(reads) > 1 or reads[0].level is Level.STALE:
+        if len(reads) > 1 or reads[0].consistency is Consistency.STALE:
             age_ms = replica_loop.replica.reading.age_ms()
         for read, page in zip(reads, pages, strict=True):
             if isinstance(page, Failed):

@@ -259,7 +259,7 @@ class Replica:
                 fuel=write.fuel,
                 session=write.session,
                 sequence=write.sequence,
-                floor=write.floor,
+                acknowledged=write.acknowledged,
             )
             for write in batch
         ]

@@ -22,8 +22,8 @@ from raftsql.sql.commands import (
     SCHEMA_FUEL,
     WRITE_FUEL,
     CommandKind,
+    Consistency,
     Failed,
-    Level,
     Parameters,
     Settings,
     Why,
@@ -85,7 +85,7 @@ class Write(Struct, eq=False):
     settings: Settings = Settings.FOREIGN_KEYS
     session: int = 0
     sequence: int = 0
-    floor: int = 0
+    acknowledged: int = 0
     fuel: int = WRITE_FUEL
     deadline_ms: int = 0
     """When the client stops waiting, by the replica loop's clock; 0: never."""
@@ -102,7 +102,7 @@ class Read(Struct, eq=False):
     sql: str
     parameters: Parameters
     reply: Reply
-    level: Level = Level.LINEARIZABLE
+    consistency: Consistency = Consistency.LINEARIZABLE
     counters: ConnectionCounters = NO_COUNTERS
     token: int = 0
     max_staleness_ms: int = 0
@@ -333,20 +333,20 @@ class PendingReads:
             read.reply.refused(Why.OVERLOADED, "too many reads wait already; try again later")
             return
         self.has_new = True
-        match read.level:
-            case Level.LINEARIZABLE | Level.LEASE:
-                self._gathered[read.level is Level.LEASE].append(read)
-            case Level.SESSION:
+        match read.consistency:
+            case Consistency.LINEARIZABLE | Consistency.LEASE:
+                self._gathered[read.consistency is Consistency.LEASE].append(read)
+            case Consistency.SESSION:
                 read.index = read.token
                 self._put(read)
-            case Level.STALE:
+            case Consistency.STALE:
                 age_ms = self.age_ms() if read.max_staleness_ms else 0
                 if age_ms is not None and age_ms <= read.max_staleness_ms:
                     self._put(read)
                 else:
                     self._gathered[False].append(read)
             case _:
-                assert_never(read.level)
+                assert_never(read.consistency)
 
     def age_ms(self) -> int | None:
         """At most so long ago this node held all that was committed; None: not known."""
@@ -399,7 +399,7 @@ class PendingReads:
             return None
         # The age of a stale read is counted to its answer, and a trace tells when it runs.
         is_bound = read.hold or read.moment or read.page_rows or read.watcher
-        return None if is_bound or read.level is Level.STALE else read
+        return None if is_bound or read.consistency is Consistency.STALE else read
 
     def granted(self, grants: Iterable[ReadGranted]) -> None:
         """The core has said from which index on they may run."""
@@ -430,7 +430,7 @@ class PendingReads:
             reads, _ = self._asked.pop(request, ([], 0))
             self._in_flight -= len(reads)
             for read in reads:
-                if read.level is Level.STALE:
+                if read.consistency is Consistency.STALE:
                     self._too_stale(read)
                 else:
                     read.reply.refused(Why.NOT_LEADER, "no leader could be asked")

@@ -17,9 +17,9 @@ import msgspec
 from raftsql_proto.frames import STATEMENTS_MAX as STATEMENTS_MAX
 from raftsql_proto.frames import Answer as Answer
 from raftsql_proto.frames import Column as Column
+from raftsql_proto.frames import Consistency as Consistency
 from raftsql_proto.frames import Done as Done
 from raftsql_proto.frames import Failed as Failed
-from raftsql_proto.frames import Level as Level
 from raftsql_proto.frames import Many as Many
 from raftsql_proto.frames import Opened as Opened
 from raftsql_proto.frames import Parameters as Parameters
@@ -88,11 +88,12 @@ _BOOKKEEPING: Final = frozenset(CommandKind) - {
 """Their changes are invisible to statements."""
 
 HEADER: Final = struct.Struct("<BBHIqQQQQ")
-"""version, kind, settings, fuel in thousands of steps, clock in ms, seed, session, sequence, floor.
+"""version, kind, settings, fuel in thousands of steps, clock in ms, seed, session, sequence,
+acknowledged.
 
 Settings are those of the connection, and the number of its user above them (`of_user`).
-`floor` is the highest sequence up to which the client has seen every answer: those are forgotten.
-Session 0 stands for "no session": applied as often as it is proposed.
+`acknowledged` is the highest sequence up to which the client has seen every answer: those are
+forgotten. Session 0 stands for "no session": applied as often as it is proposed.
 """
 
 USER_SHIFT: Final = 4
@@ -212,10 +213,12 @@ def encode_command(
     fuel: int = WRITE_FUEL,
     session: int = 0,
     sequence: int = 0,
-    floor: int = 0,
+    acknowledged: int = 0,
 ) -> bytes:
     """Return the payload of a log entry: the leader's decisions, then the body."""
-    header = HEADER.pack(VERSION, kind, settings, fuel, clock_ms, seed, session, sequence, floor)
+    header = HEADER.pack(
+        VERSION, kind, settings, fuel, clock_ms, seed, session, sequence, acknowledged
+    )
     return header + body
 
 

@@ -103,7 +103,7 @@ def test_a_removed_node_is_told_and_never_let_in_again(cluster: Cluster) -> None
     assert "was removed from the cluster" in third.says()
     write(first.url, "CREATE TABLE t (x)")
     body = frames.encode(frames.Statement("SELECT 1"))
-    assert "removed" in answer(third.address, frames.Run(1, 1, body, level=3)).message
+    assert "removed" in answer(third.address, frames.Run(1, 1, body, consistency=3)).message
     third.kill()
     third.start()
     third.wait_for(lambda s: s["role"] in ("removed", "follower", "learner"), "a start")

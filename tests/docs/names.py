@@ -114,7 +114,9 @@ def kinds() -> list[Kind]:
         Kind("Formats of the shell", named(MODES), ("shell.md",)),
         Kind("Options of a URL", named([*conninfo._OPTIONS, "host"]), ("driver.md",)),
         Kind(
-            "Levels of reads", named(one.name.lower() for one in frames.Level), ("consistency.md",)
+            "Levels of reads",
+            named(one.name.lower() for one in frames.Consistency),
+            ("consistency.md",),
         ),
         Kind("Errors", named(errors()), ("transactions.md", "driver.md")),
         Kind("Other names of the driver", others, ("driver.md", "from-sqlite3.md")),

@@ -83,18 +83,18 @@ class Database:
         self.sessions.setdefault(number, {})
         return number
 
-    def once(self, session: int, sequence: int, floor: int, work: Any) -> bytes:
+    def once(self, session: int, sequence: int, acknowledged: int, work: Any) -> bytes:
         """Apply a write once; a repeated one gets the first answer."""
         if session:
             if session not in self.sessions:
                 return f.encode(f.Failed(f.Refusal.SESSION_UNKNOWN, 0, "no such session"))
             kept = self.sessions[session]
-            self.floors[session] = max(floor, self.floors.get(session, 0))
+            self.floors[session] = max(acknowledged, self.floors.get(session, 0))
             if sequence in kept:
                 return kept[sequence]
             if sequence <= self.floors[session]:
-                return f.encode(f.Failed(f.Refusal.SEQUENCE_FORGOTTEN, 0, "at or below the floor"))
-            for old in [each for each in kept if each <= floor]:
+                return f.encode(f.Failed(f.Refusal.SEQUENCE_FORGOTTEN, 0, "acknowledged already"))
+            for old in [each for each in kept if each <= acknowledged]:
                 del kept[old]
         answer = f.encode(work())
         self.index += 1
@@ -239,7 +239,7 @@ class Connection:
                     return f.Done(0, 0)
                 return answer
 
-            answer = db.once(run.session, run.sequence, run.floor, work)
+            answer = db.once(run.session, run.sequence, run.acknowledged, work)
             if page:
                 return page[0]
             return f.Result(run.id, msgspec.Raw(answer), db.index)
@@ -286,7 +286,7 @@ class Connection:
             db.freed.set()
             return f.Done(0, 0)
 
-        answer = db.once(commit.session, commit.sequence, commit.floor, work)
+        answer = db.once(commit.session, commit.sequence, commit.acknowledged, work)
         return f.Result(commit.id, msgspec.Raw(answer), db.index)
 
     def rollback(self, transaction: int) -> None:

@@ -85,7 +85,7 @@ class Script:
 
 
 def run(sql: str = "INSERT INTO t VALUES(1)", level: int = 0) -> f.Run:
-    return f.Run(0, f.Work.EXECUTE, f.encode(f.Statement(sql)), level=level)
+    return f.Run(0, f.Work.EXECUTE, f.encode(f.Statement(sql)), consistency=level)
 
 
 def result(answer: Any, index: int = 9) -> f.Result:

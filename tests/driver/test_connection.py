@@ -421,7 +421,7 @@ def test_levels_are_chosen_by_connection_cursor_and_statement(server: FakeServer
     connection.cursor(consistency="lease").execute("SELECT 1")
     connection.cursor(consistency="lease").execute("SELECT 1", consistency="stale")
     runs = [frame for frame in server.frames if isinstance(frame, f.Run)]
-    assert [run.level for run in runs] == [2, 1, 3]
+    assert [run.consistency for run in runs] == [2, 1, 3]
     assert runs[-1].max_staleness_ms == 1500
     with pytest.raises(errors.ProgrammingError, match="linearizable"):
         connection.execute("SELECT 1", consistency="eventual")
@@ -437,7 +437,7 @@ def test_a_transaction_reads_the_newest_whatever_its_connection_asks_for(
         connection.execute("SELECT 1", consistency=level)
         connection.close()
     runs = [frame for frame in server.frames if isinstance(frame, f.Run)]
-    assert [run.level for run in runs] == [0, 1, 0, 0]
+    assert [run.consistency for run in runs] == [0, 1, 0, 0]
 
 
 def test_weak_reads_begin_no_transaction(server: FakeServer, table: Connection) -> None:

@@ -50,7 +50,10 @@ def test_later_writes_use_the_same_session_and_tell_what_was_seen() -> None:
     script = Script().with_session()
     write(script, done())
     write(script, done())
-    assert [(x.session, x.sequence, x.floor) for x in script.frames] == [(7, 1, 0), (7, 2, 1)]
+    assert [(x.session, x.sequence, x.acknowledged) for x in script.frames] == [
+        (7, 1, 0),
+        (7, 2, 1),
+    ]
 
 
 def test_a_write_goes_to_the_leader_and_else_to_the_home_node() -> None:
@@ -164,7 +167,7 @@ def test_a_given_up_write_does_not_hold_the_floor_and_its_sequence_is_not_used_a
     with pytest.raises(errors.OutcomeUnknown):
         write(script, LATE, deadline_s=0.0)
     write(script, done())
-    assert (script.frames[-1].sequence, script.frames[-1].floor) == (2, 1)
+    assert (script.frames[-1].sequence, script.frames[-1].acknowledged) == (2, 1)
 
 
 def test_an_interrupted_write_settles_its_sequence_too() -> None:
@@ -172,7 +175,7 @@ def test_an_interrupted_write_settles_its_sequence_too() -> None:
     flow = generators.write(script.state, run(), script.clock.now + 10)
     next(flow)
     flow.close()
-    assert script.state.session.floor == 1
+    assert script.state.session.acknowledged == 1
 
 
 def test_a_write_that_turns_out_to_be_a_query_gives_its_rows() -> None:
@@ -480,7 +483,7 @@ def test_commit_takes_a_sequence_and_settles_it() -> None:
     current = begun(script)
     assert commit(script, current, done()) == 9
     assert (script.frames[-1].session, script.frames[-1].sequence) == (7, 1)
-    assert script.state.session.floor == 1
+    assert script.state.session.acknowledged == 1
 
 
 def test_a_commit_whose_answer_was_lost_is_asked_for_under_the_same_sequence() -> None:
@@ -514,7 +517,7 @@ def test_a_commit_that_nobody_can_tell_of_is_an_unknown_outcome() -> None:
     current = begun(script)
     with pytest.raises(errors.OutcomeUnknown):
         commit(script, current, LOST, LATE, deadline_s=0.01)
-    assert script.state.session.floor == 1
+    assert script.state.session.acknowledged == 1
 
 
 def test_an_overloaded_node_is_asked_to_commit_again_on_the_same_stream() -> None:

@@ -22,9 +22,9 @@ def test_the_floor_waits_for_the_oldest_open_write() -> None:
     session = Session()
     first, second = session.take(), session.take()
     session.settle(second)
-    assert session.floor == 0
+    assert session.acknowledged == 0
     session.settle(first)
-    assert session.floor == 2
+    assert session.acknowledged == 2
 
 
 def test_the_handler_of_a_signal_may_write_while_a_write_is_settled() -> None:
@@ -40,7 +40,7 @@ def test_the_handler_of_a_signal_may_write_while_a_write_is_settled() -> None:
     first, second = session.take(), session.take()
     session.settle(second)
     session.settle(first)
-    assert (taken, session.floor) == ([3], 2)
+    assert (taken, session.acknowledged) == ([3], 2)
 
 
 def test_sessions_have_nonces_of_their_own() -> None:
@@ -57,8 +57,8 @@ def test_everything_up_to_the_floor_is_settled_and_the_next_is_not(
     settled = set(order[:number])
     for sequence in order[:number]:
         session.settle(sequence)
-    assert set(range(1, session.floor + 1)) <= settled
-    assert session.floor + 1 not in settled
+    assert set(range(1, session.acknowledged + 1)) <= settled
+    assert session.acknowledged + 1 not in settled
 
 
 def routes() -> Nodes:

@@ -359,7 +359,7 @@ def test_a_client_may_claim_any_past(bench: Any) -> None:
     assert bench.apply(bench.log.following(Past(most, 1, most), total)).changes == 3
     endless = commands.Statement("INSERT INTO t VALUES (changes())")
     failed = bench.apply(bench.log.following(Past(0, most, 0), endless, fuel=100))
-    assert failed.refusal is Refusal.FUEL
+    assert failed.refusal is Refusal.STEP_LIMIT
     assert bench.rows("SELECT * FROM t") == [(1,), (2,), (most,)]
 
 

@@ -136,7 +136,7 @@ def test_a_runaway_is_ended_and_takes_no_rows_of_others(tmp_path: Path, log: Log
     repeated(log, f"UPDATE w SET b = ({COUNT} SELECT count(*) FROM x)", rows, fuel=200)
     answers = same(tmp_path, log)
     refusals = [a.refusal for a in answers[3:] if isinstance(a, Failed)]
-    assert refusals == [Refusal.FUEL] * 2
+    assert refusals == [Refusal.STEP_LIMIT] * 2
     assert answers[-1] == Done(1, 0)
 
 
@@ -157,7 +157,7 @@ def test_a_write_ends_at_the_same_page_everywhere(
     answered = "INSERT INTO t(b) VALUES (?) RETURNING hex(zeroblob(9999))"
     for size in range(1_490, 1_500):
         # How many pages are free depends on how often the answers of a session are stored.
-        log.sql(answered, [size], session=2, sequence=size, floor=size - 3)
+        log.sql(answered, [size], session=2, sequence=size, acknowledged=size - 3)
         log.sql(fill, [size])
         log.sql("DELETE FROM r")
     done = [isinstance(answer, Done) for answer in same(tmp_path, log)[9::3]]
@@ -175,7 +175,7 @@ def test_a_statement_that_sorts_too_much_is_ended(
     sort = f"INSERT INTO t(b) {COUNT} SELECT length(b) + i FROM (SELECT i, zeroblob(9000 + i) AS b"
     repeated(log, f"{sort} FROM x ORDER BY b DESC) LIMIT 3", [[9], [700], [2_000], [13]])
     refusals = [a.refusal for a in same(tmp_path, log) if isinstance(a, Failed)]
-    assert refusals == [Refusal.FUEL]
+    assert refusals == [Refusal.STEP_LIMIT]
 
 
 def test_what_a_script_removes_again_was_too_much_all_the_same(
@@ -189,7 +189,7 @@ def test_what_a_script_removes_again_was_too_much_all_the_same(
         log.script("CREATE TABLE r(a)", half, half, "DROP TABLE r")
     first, second = same(tmp_path, log)[3:]
     assert isinstance(first, Done)
-    assert second.refusal is Refusal.FUEL
+    assert second.refusal is Refusal.STEP_LIMIT
 
 
 def test_a_row_number_that_may_not_be_ends_in_a_refusal(tmp_path: Path, log: Log) -> None:
@@ -204,9 +204,9 @@ def test_sessions_are_asked_in_the_middle_of_a_batch(tmp_path: Path, log: Log) -
     asked = [(2, 1), (2, 2), (2, 3), (2, 4), (3, 1), (2, 5), (2, 4), (2, 6), (9, 1), (2, 7), (0, 0)]
     for value, (session, sequence) in enumerate(asked):
         log.sql(INSERT, [value], session=session, sequence=sequence)
-    repeated(log, INSERT, [["x"], ["x"]], session=3, sequence=7, floor=3)
+    repeated(log, INSERT, [["x"], ["x"]], session=3, sequence=7, acknowledged=3)
     repeated(log, INSERT, [["y"], ["y"]], session=3, sequence=3)
-    log.sql(INSERT, ["z"], session=3, sequence=8, floor=99)
+    log.sql(INSERT, ["z"], session=3, sequence=8, acknowledged=99)
     repeated(log, INSERT, [["w"]] * 3, session=3, sequence=6)
     answers = same(tmp_path, log)
     assert answers[9] == answers[6]
@@ -223,7 +223,7 @@ def test_a_crowded_session_is_told_so_in_a_batch(
     for n in range(1, 10):
         log.sql(INSERT, [n], session=2, sequence=n)
     for n in range(10, 25):
-        log.sql(INSERT, [n], session=3, sequence=n, floor=n - 1)
+        log.sql(INSERT, [n], session=3, sequence=n, acknowledged=n - 1)
     answers = same(tmp_path, log)
     refused = [place for place, answer in enumerate(answers) if isinstance(answer, Failed)]
     assert refused == [9, 10, 11]
@@ -310,7 +310,9 @@ def test_made_up_batches_come_to_the_same(
     log.open_session(b"two")
     for sql, values, session in made:
         for value in values:
-            log.sql(sql, [value], session=session, sequence=value + 1, floor=value // 2 * floors)
+            log.sql(
+                sql, [value], session=session, sequence=value + 1, acknowledged=value // 2 * floors
+            )
     same(tmp_path_factory.mktemp("made"), log)
 
 

@@ -228,7 +228,7 @@ def machine(path: Path, *, together: bool) -> StateMachine:
             seed=sequence,
             session=1,
             sequence=sequence,
-            floor=max(0, sequence - 3),
+            acknowledged=max(0, sequence - 3),
         )
         entries.append(Entry(1, sequence + 1, EntryKind.COMMAND, payload))
     for batch in [entries] if together else [[entry] for entry in entries]:

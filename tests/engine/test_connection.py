@@ -236,7 +236,7 @@ def test_a_runaway_write_ends_and_takes_nobodys_rows(bench: Any) -> None:
         log.sql(RUNAWAY, fuel=300),
         log.sql("INSERT INTO t VALUES ('after')"),
     )
-    assert answers[1].refusal is Refusal.FUEL
+    assert answers[1].refusal is Refusal.STEP_LIMIT
     assert bench.rows("SELECT a FROM t") == [("before",), ("after",)]
 
 
@@ -250,7 +250,7 @@ def test_commands_of_every_form_run_out_of_fuel(bench: Any, form: str) -> None:
     else:
         answer = bench.sql(COUNT.format(-1) + "SELECT sum(i) FROM x", fuel=200)
     assert isinstance(answer, Failed)
-    assert answer.refusal is Refusal.FUEL
+    assert answer.refusal is Refusal.STEP_LIMIT
     assert bench.rows("SELECT * FROM t") == []
     assert bench.sql("INSERT INTO t VALUES (1)") == Done(1, 1)
 

@@ -52,7 +52,7 @@ def scenario() -> tuple[Log, list[int]]:
                 [f"row {sequence}" + "x" * 3000],
                 session=2,
                 sequence=sequence,
-                floor=max(0, sequence - 4),
+                acknowledged=max(0, sequence - 4),
             )
         log.sql("INSERT OR ROLLBACK INTO t(a) VALUES (1)", session=2, sequence=100 + number)
         log.sql("UPDATE t SET c = random() WHERE a % 2")

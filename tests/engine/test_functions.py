@@ -325,7 +325,7 @@ def test_a_pattern_that_works_too_long_ends_the_write(bench: Bench) -> None:
     assert isinstance(bench.sql(write, [text, EVIL], fuel=10_000), Done)
     ended = bench.sql(write, [text, EVIL], fuel=20)
     assert isinstance(ended, Failed)
-    assert ended.refusal is Refusal.FUEL
+    assert ended.refusal is Refusal.STEP_LIMIT
     assert bench.rows("SELECT count(*) FROM t") == [(2,)]
 
 

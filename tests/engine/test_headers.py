@@ -19,7 +19,7 @@ DECIDED = {
     "seed": 2**64 - 1,
     "session": 6,
     "sequence": 5,
-    "floor": 4,
+    "acknowledged": 4,
 }
 
 

@@ -239,7 +239,7 @@ def test_a_batch_without_fuel_is_undone_with_its_transaction(bench: Any) -> None
     bench.script(TABLE)
     open_ = bench.machine.begin(ON)
     answer = run(open_, batch(HEAVY, [(n,) for n in range(50)]), fuel=2_000)
-    assert answer.refusal is Refusal.FUEL
+    assert answer.refusal is Refusal.STEP_LIMIT
     assert open_.aborted
     open_.roll_back()
     assert bench.rows("SELECT * FROM t") == []

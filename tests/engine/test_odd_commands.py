@@ -117,7 +117,7 @@ def test_answers_that_are_too_long_for_one_row_are_kept_in_several(
     writes = [
         bench.log.sql(
             "INSERT INTO t VALUES (1) RETURNING zeroblob(60000)",
-            session=session, sequence=number, floor=0,
+            session=session, sequence=number, acknowledged=0,
         )
         for number in range(1, 11)
     ]  # fmt: skip

@@ -68,7 +68,7 @@ def test_at_or_below_the_floor_the_answer_is_forgotten_even_after_a_restart(
 ) -> None:
     for sequence in range(1, 6):
         bench.sql(INSERT, [sequence], session=client, sequence=sequence)
-    bench.sql(INSERT, [6], session=client, sequence=6, floor=4)
+    bench.sql(INSERT, [6], session=client, sequence=6, acknowledged=4)
     for _ in range(2):
         answer = bench.sql(INSERT, [4], session=client, sequence=4)
         assert refusal(answer) is Refusal.SEQUENCE_FORGOTTEN
@@ -166,7 +166,7 @@ def test_a_client_that_was_crowded_goes_on_when_it_has_seen_answers(
     for name in ("sessions", "apply"):
         monkeypatch.setattr(f"raftsql.engine.{name}.OUTSTANDING_MAX", 3)
     bench.batch(*(bench.log.sql(INSERT, [n], session=client, sequence=n) for n in range(1, 5)))
-    header = {"session": client, "floor": 2}
+    header = {"session": client, "acknowledged": 2}
     if alone:
         step = commands.LoggedStatement("INSERT INTO t(b) VALUES (5)", None, 0, 0, 1, False)
         body = commands.TransactionBody([step])
@@ -197,7 +197,7 @@ def test_sessions_that_never_wrote_make_room_for_others(
     """Else anybody could open them all, and nobody else would write."""
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 6)
     bench.sql(INSERT, ["first"], session=client, sequence=1)
-    bench.sql(INSERT, ["second"], session=client, sequence=2, floor=1)
+    bench.sql(INSERT, ["second"], session=client, sequence=2, acknowledged=1)
     idle = [bench.apply(bench.log.open_session(b"idle %d" % n)).session for n in range(2)]
     bench.reopen()
     newest = bench.apply(bench.log.open_session(b"newest"))
@@ -206,7 +206,7 @@ def test_sessions_that_never_wrote_make_room_for_others(
     lost, kept = (bench.sql(INSERT, ["idle"], session=number, sequence=1) for number in idle)
     assert refusal(lost) is Refusal.SESSION_UNKNOWN
     assert isinstance(kept, Done)
-    again = bench.sql(INSERT, ["second"], session=client, sequence=2, floor=1)
+    again = bench.sql(INSERT, ["second"], session=client, sequence=2, acknowledged=1)
     assert isinstance(again, Done)
     assert bench.rows("SELECT count(*) FROM t") == [(4,)]
 
@@ -288,13 +288,13 @@ def test_kept_answers_are_bounded_in_bytes(
     assert isinstance(again[0], Done)
     assert refusal(again[1]) is Refusal.ANSWER_DROPPED
     assert bench.machine.writer.sessions.kept_bytes <= 5_000 + 2 * sessions.RECORD_BYTES
-    went_on = bench.sql(long, [99], session=client, sequence=99, floor=len(done))
+    went_on = bench.sql(long, [99], session=client, sequence=99, acknowledged=len(done))
     assert isinstance(went_on, Done)
 
 
 def test_rows_of_answers_nobody_can_ask_for_are_deleted(bench: Any, client: int) -> None:
     for sequence in range(1, 200):
-        bench.sql(INSERT, [sequence], session=client, sequence=sequence, floor=sequence - 1)
+        bench.sql(INSERT, [sequence], session=client, sequence=sequence, acknowledged=sequence - 1)
     assert bench.rows("SELECT count(*) FROM sqlite_raftsql_position")[0][0] <= 2
 
 
@@ -312,7 +312,7 @@ def test_rows_pinned_by_idle_sessions_are_gathered(
             sequence += 1
             entries.append(
                 bench.log.sql(
-                    INSERT, [sequence], session=client, sequence=sequence, floor=sequence - 1
+                    INSERT, [sequence], session=client, sequence=sequence, acknowledged=sequence - 1
                 )
             )
         bench.batch(*entries)
@@ -354,8 +354,14 @@ def compare_batches(folder: Path, writes: list[Any], cuts: set[int], again: bool
         "OR ROLLBACK": "INSERT OR ROLLBACK INTO t(a, b) VALUES (1, ?)",
         "FAIL": "INSERT INTO nowhere VALUES (?)",
     }
-    for number, sequence, floor, what in writes:
-        log.sql(texts[what], [sequence], session=number + 1, sequence=sequence, floor=floor)
+    for number, sequence, acknowledged, what in writes:
+        log.sql(
+            texts[what],
+            [sequence],
+            session=number + 1,
+            sequence=sequence,
+            acknowledged=acknowledged,
+        )
     whole = StateMachine.open(folder / "whole.db")
     answers = whole.apply(log.entries)
     parts = StateMachine.open(folder / "parts.db")

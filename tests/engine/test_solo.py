@@ -74,7 +74,7 @@ def test_fuel_is_counted_exactly_on_a_fresh_connection(alone: Alone) -> None:
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000)"
         " INSERT INTO t SELECT i FROM n"
     )
-    assert alone.sql(many, fuel=3).refusal is Refusal.FUEL
+    assert alone.sql(many, fuel=3).refusal is Refusal.STEP_LIMIT
     assert alone.writer.connection is not before
     assert rows(alone, "SELECT count(*) FROM t") == [(0,)]
     assert alone.apply(alone.log.sql(many, fuel=100_000), exact=True) == Done(5000, 5000)

@@ -197,7 +197,7 @@ def test_what_the_disk_has_no_room_for_ends_the_transaction(
     open_one = pair.leader.machine.begin(ON)
     assert isinstance(pair.run(open_one, "INSERT INTO u SELECT zeroblob(3000000)"), Done)
     refused = pair.run(open_one, "INSERT INTO u SELECT zeroblob(3000000)")
-    assert refused.refusal is Refusal.FUEL
+    assert refused.refusal is Refusal.STEP_LIMIT
     assert open_one.aborted
     open_one.roll_back()
     pair.both(pair.leader.log.sql("INSERT INTO u SELECT zeroblob(9000000)"))
@@ -210,7 +210,7 @@ def test_a_statement_that_sorts_too_much_ends_the_transaction(
     monkeypatch.setattr(connection, "BYTES_MIN", 1 << 20)
     open_one = pair.leader.machine.begin(ON)
     refused = pair.run(open_one, f"INSERT INTO u SELECT length(b) FROM ({SORT}) LIMIT 1")
-    assert refused.refusal is Refusal.FUEL
+    assert refused.refusal is Refusal.STEP_LIMIT
     assert open_one.aborted, "or its counters would go on from a statement that no replica knows"
     open_one.roll_back()
 
@@ -438,7 +438,7 @@ def test_a_read_out_of_fuel_is_not_repeated_by_replicas_which_have_no_limit(pair
     clock_ms = pair.leader.log.clock_ms
     answer = open_one.execute(Statement(ENDLESS_READ, None), clock_ms=clock_ms, seed=1, fuel=5)
     assert isinstance(answer, Failed)
-    assert answer.refusal is Refusal.FUEL
+    assert answer.refusal is Refusal.STEP_LIMIT
     assert len(open_one.logged) == 1
     pair.commit(open_one)
     assert pair.leader.rows("SELECT b FROM t") == [("a",)]

@@ -208,7 +208,7 @@ async def test_what_comes_once_a_stream_has_ended_begins_nothing(
     wire.send(frames.Hello(frames.PROTOCOL))
     await wire.next()
     wire.reads.clear()
-    wire.send(run(1, "SELECT 1", level=frames.Level.STALE))
+    wire.send(run(1, "SELECT 1", consistency=frames.Consistency.STALE))
     for _ in range(50):
         await asyncio.sleep(0)  # Its answer is leaving, and the client does not take it.
     (stream,) = service.streams
@@ -268,7 +268,7 @@ async def test_a_client_that_reads_nothing_is_taken_nothing_more_from(
     await wire.next()
     wire.reads.clear()
     for number in range(1, 50):
-        wire.send(run(number, "SELECT hex(zeroblob(1000))", level=frames.Level.STALE))
+        wire.send(run(number, "SELECT hex(zeroblob(1000))", consistency=frames.Consistency.STALE))
     for _ in range(200):
         await asyncio.sleep(0)
     assert wire._in.qsize() > 40
@@ -289,11 +289,11 @@ async def test_a_client_that_lets_too_much_wait_is_cut_off(
     wire.send(frames.Hello(frames.PROTOCOL))
     await wire.next()
     wire.reads.clear()
-    level = frames.Level.STALE
-    wire.send(run(1, "SELECT 1", level=level))
+    level = frames.Consistency.STALE
+    wire.send(run(1, "SELECT 1", consistency=level))
     for _ in range(50):
         await asyncio.sleep(0)  # Its answer is leaving now.
-    wire.send(*[run(n, "SELECT hex(zeroblob(1000))", level=level) for n in range(2, 50)])
+    wire.send(*[run(n, "SELECT hex(zeroblob(1000))", consistency=level) for n in range(2, 50)])
     with pytest.raises(asyncio.CancelledError):
         await ended(call)
     assert not service.streams

@@ -147,7 +147,7 @@ def test_a_write_may_take_less_than_a_change_of_the_schema(desk: Desk) -> None:
     desk.service.fuel = Fuel(write=50, schema=1_000)
     refused = desk.execute(f"INSERT INTO t (y) {RUNAWAY}")
     assert isinstance(refused, Failed)
-    assert refused.refusal is Refusal.FUEL
+    assert refused.refusal is Refusal.STEP_LIMIT
     assert "write_steps_max" in refused.message
     assert isinstance(desk.execute(f"CREATE TABLE made AS {RUNAWAY}"), Done)
     script = [Statement(f"CREATE TABLE new (y); INSERT INTO new {RUNAWAY}")]
@@ -159,7 +159,7 @@ def test_a_transaction_may_take_more_once_it_has_changed_the_schema(desk: Desk) 
     inside: dict[str, Any] = {"transaction": 4, "begin": Begin.IMMEDIATE}
     refused = desk.execute(f"INSERT INTO t (y) {RUNAWAY}", **inside)
     assert isinstance(refused, Failed)
-    assert refused.refusal is Refusal.FUEL
+    assert refused.refusal is Refusal.STEP_LIMIT
     desk.send(Rollback(70, 4))
     inside["transaction"] = 5
     assert isinstance(desk.execute("CREATE TABLE new (y)", **inside), Done)
@@ -214,8 +214,8 @@ def test_fields_that_a_newer_client_adds_are_ignored(desk: Desk) -> None:
 
 @pytest.mark.parametrize(
     "fields",
-    [{"work": 77}, {"level": 9}, {"transaction": 3, "begin": 9}],
-    ids=["work", "level", "begin"],
+    [{"work": 77}, {"consistency": 9}, {"transaction": 3, "begin": 9}],
+    ids=["work", "consistency", "begin"],
 )
 def test_an_unknown_kind_from_a_newer_client_is_refused_in_words(
     desk: Desk, fields: dict[str, int]
@@ -317,7 +317,7 @@ def test_a_result_that_comes_after_its_client_has_gone_is_let_go(desk: Desk) -> 
 
 
 def test_a_read_that_waits_for_a_far_token_ends_with_its_client(desk: Desk) -> None:
-    desk.send(desk.run("SELECT 1", level=frames.Level.SESSION, token=1 << 40))
+    desk.send(desk.run("SELECT 1", consistency=frames.Consistency.SESSION, token=1 << 40))
     assert len(desk.stage.replica.reading) == 1
     desk.stream.close()
     desk.stage.advance(1)
@@ -325,7 +325,7 @@ def test_a_read_that_waits_for_a_far_token_ends_with_its_client(desk: Desk) -> N
 
 
 def test_a_cancelled_request_is_answered_so(desk: Desk) -> None:
-    run = desk.run("SELECT 1", level=frames.Level.SESSION, token=1 << 40)
+    run = desk.run("SELECT 1", consistency=frames.Consistency.SESSION, token=1 << 40)
     desk.send(run)
     desk.send(Cancel(run.id))
     desk.stage.advance(1)

@@ -17,9 +17,9 @@ from raftsql.replica.requests import Read, Write
 from raftsql.replica.stores import Stores, found_cluster, open_stores
 from raftsql.sql.commands import (
     CommandKind,
+    Consistency,
     Done,
     Failed,
-    Level,
     Statement,
     Why,
     decode_answer,
@@ -96,7 +96,7 @@ class Alone:
     def ask(self, sql: str, **fields: Any) -> tuple[Read, asyncio.Future[Any]]:
         """A read under way."""
         reply = Awaited()
-        fields.setdefault("level", Level.STALE)
+        fields.setdefault("consistency", Consistency.STALE)
         read = Read(sql, fields.pop("parameters", None), reply, **fields)
         self.replica_loop.replica.read(read)
         self.replica_loop.replica.reading.begin()

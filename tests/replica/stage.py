@@ -40,9 +40,9 @@ from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import ClientTransaction, Step
 from raftsql.sql.commands import (
     CommandKind,
+    Consistency,
     Done,
     Failed,
-    Level,
     Opened,
     OpenSession,
     Parameters,
@@ -347,7 +347,7 @@ class Stage:
         self.settle()
         return heard.done
 
-    def read(self, sql: str, level: Level = Level.LINEARIZABLE, **fields: Any) -> Heard:
+    def read(self, sql: str, level: Consistency = Consistency.LINEARIZABLE, **fields: Any) -> Heard:
         """A read."""
         heard = Heard()
         self.replica.read(Read(sql, None, heard, level, **fields))

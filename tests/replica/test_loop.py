@@ -19,7 +19,7 @@ from raftsql.replica import loop
 from raftsql.replica.install import Substitute
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import Step
-from raftsql.sql.commands import CommandKind, Failed, Level, Settings, Statement, Why
+from raftsql.sql.commands import CommandKind, Consistency, Failed, Settings, Statement, Why
 from tests.copies import take_snapshot
 from tests.replica.running import Alone, Awaited, Refused, opened, running, until
 
@@ -263,6 +263,8 @@ async def test_a_read_from_a_database_that_was_just_replaced_has_its_place_in_th
         node.replica_loop.installer.replace_database(incoming, ahead.last)
         assert node.replica_loop.node.applying_index < ahead.last.index
         reply = Awaited()
-        node.replica_loop.replica.read(Read("SELECT count(*) FROM t", None, reply, Level.STALE))
+        node.replica_loop.replica.read(
+            Read("SELECT count(*) FROM t", None, reply, Consistency.STALE)
+        )
         await reply.future
         assert reply.index >= ahead.last.index

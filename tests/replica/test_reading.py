@@ -6,7 +6,7 @@ import pytest
 
 from raftsql.raft.messages import Append, Heartbeat, ReadIndexReply, ReadIndexRequest
 from raftsql.replica import requests
-from raftsql.sql.commands import Level, Why
+from raftsql.sql.commands import Consistency, Why
 from tests.replica.stage import Stage, command, noop
 
 COUNT = "SELECT count(*) FROM t"
@@ -112,7 +112,7 @@ def test_a_lone_read_is_early_on_a_follower_that_lets_entries_gather(leader: Sta
 
 
 def test_the_age_of_a_stale_read_is_that_of_its_rows(leader: Stage) -> None:
-    heard = leader.read(COUNT, Level.STALE, max_staleness_ms=5)
+    heard = leader.read(COUNT, Consistency.STALE, max_staleness_ms=5)
     leader.pump()
     assert leader.world.early == 0
     leader.settle()
@@ -122,10 +122,10 @@ def test_the_age_of_a_stale_read_is_that_of_its_rows(leader: Stage) -> None:
 def test_a_lease_read_needs_no_round_while_the_lease_runs(leader: Stage) -> None:
     leader.advance(80)
     leader.settle()
-    heard = leader.read(COUNT, Level.LEASE)
+    heard = leader.read(COUNT, Consistency.LEASE)
     assert heard.rows == [[0]], "without a lap"
     leader.advance(400)
-    late = leader.read(COUNT, Level.LEASE)
+    late = leader.read(COUNT, Consistency.LEASE)
     leader.pump()
     assert late.times == 0, "the lease has run out: a quorum is asked"
 
@@ -133,9 +133,9 @@ def test_a_lease_read_needs_no_round_while_the_lease_runs(leader: Stage) -> None
 def test_a_session_read_waits_for_its_token_and_for_nothing_else(leader: Stage) -> None:
     stage = follower(leader)
     last = stage.node.log.last.index
-    now = stage.read(COUNT, Level.SESSION, token=last)
+    now = stage.read(COUNT, Consistency.SESSION, token=last)
     assert now.rows == [[0]]
-    later = stage.read(COUNT, Level.SESSION, token=last + 1)
+    later = stage.read(COUNT, Consistency.SESSION, token=last + 1)
     stage.pump()
     assert later.times == 0
     stage.replicate(command(last + 1, stage.node.term, "INSERT INTO t DEFAULT VALUES"))
@@ -145,13 +145,13 @@ def test_a_session_read_waits_for_its_token_and_for_nothing_else(leader: Stage) 
 
 def test_a_stale_read_waits_for_nobody(leader: Stage) -> None:
     stage = follower(leader)
-    assert stage.read(COUNT, Level.STALE).rows == [[0]]
+    assert stage.read(COUNT, Consistency.STALE).rows == [[0]]
 
 
 def test_an_age_is_unknown_until_the_leader_was_heard(leader: Stage) -> None:
     stage = follower(leader)
     stage.replica.reading.level_at_ms = None
-    assert stage.read(COUNT, Level.STALE).ages == [-1]
+    assert stage.read(COUNT, Consistency.STALE).ages == [-1]
 
 
 def test_the_age_runs_from_the_moment_when_the_leader_was_asked(leader: Stage) -> None:
@@ -160,7 +160,7 @@ def test_the_age_runs_from_the_moment_when_the_leader_was_asked(leader: Stage) -
     stage.advance(30)
     reply_to_reads(stage, stage.node.log.applied)
     stage.advance(70)
-    assert stage.read(COUNT, Level.STALE).ages == [100]
+    assert stage.read(COUNT, Consistency.STALE).ages == [100]
 
 
 def test_the_age_is_of_what_is_applied_not_of_what_is_promised(leader: Stage) -> None:
@@ -171,10 +171,10 @@ def test_the_age_is_of_what_is_applied_not_of_what_is_promised(leader: Stage) ->
     stage.pump()
     reply_to_reads(stage, last + 1)
     stage.advance(10)
-    assert stage.read(COUNT, Level.STALE).ages == [-1]
+    assert stage.read(COUNT, Consistency.STALE).ages == [-1]
     stage.replicate(noop(last + 1, stage.node.term))
     stage.advance(10)
-    assert stage.read(COUNT, Level.STALE).ages == [20]
+    assert stage.read(COUNT, Consistency.STALE).ages == [20]
 
 
 def test_a_process_that_stood_still_knows_how_long(leader: Stage) -> None:
@@ -184,8 +184,8 @@ def test_a_process_that_stood_still_knows_how_long(leader: Stage) -> None:
     stage.pump()
     reply_to_reads(stage, stage.node.log.applied)
     stage.world.now += 5_000
-    assert stage.read(COUNT, Level.STALE).ages == [5_000]
-    assert stage.read(COUNT, Level.STALE, max_staleness_ms=1_000).times == 0
+    assert stage.read(COUNT, Consistency.STALE).ages == [5_000]
+    assert stage.read(COUNT, Consistency.STALE, max_staleness_ms=1_000).times == 0
 
 
 def test_what_is_fresh_enough_is_served_at_once(leader: Stage) -> None:
@@ -194,8 +194,8 @@ def test_what_is_fresh_enough_is_served_at_once(leader: Stage) -> None:
     stage.pump()
     reply_to_reads(stage, stage.node.log.applied)
     stage.advance(100)
-    assert stage.read(COUNT, Level.STALE, max_staleness_ms=100).rows == [[0]]
-    old = stage.read(COUNT, Level.STALE, max_staleness_ms=99)
+    assert stage.read(COUNT, Consistency.STALE, max_staleness_ms=100).rows == [[0]]
+    old = stage.read(COUNT, Consistency.STALE, max_staleness_ms=99)
     stage.pump()
     assert old.times == 0, "the leader is asked instead"
     reply_to_reads(stage, stage.node.log.applied)
@@ -210,7 +210,7 @@ def test_what_is_too_old_is_refused_where_no_leader_can_be_asked(leader: Stage) 
     heard = None
     for _ in range(60):
         stage.advance(50)
-        heard = heard or stage.read(COUNT, Level.STALE, max_staleness_ms=10)
+        heard = heard or stage.read(COUNT, Consistency.STALE, max_staleness_ms=10)
     assert heard is not None
     assert heard.why is Why.TOO_STALE
     assert "more than 10 ms" in heard.messages[0]
@@ -224,8 +224,10 @@ def test_reads_that_nobody_can_vouch_for_are_sent_elsewhere(leader: Stage) -> No
     assert heard.why is Why.NOT_LEADER
 
 
-@pytest.mark.parametrize("level", [Level.LINEARIZABLE, Level.LEASE, Level.SESSION])
-def test_time_is_up(leader: Stage, level: Level) -> None:
+@pytest.mark.parametrize(
+    "level", [Consistency.LINEARIZABLE, Consistency.LEASE, Consistency.SESSION]
+)
+def test_time_is_up(leader: Stage, level: Consistency) -> None:
     leader.advance(500)
     leader.world.sent.clear()
     heard = leader.read(COUNT, level, token=1 << 40, deadline_ms=leader.now + 100)
@@ -251,7 +253,7 @@ def test_a_stopping_node_answers_every_read_once(leader: Stage) -> None:
     asked = leader.read(COUNT)
     leader.pump()
     gathered = leader.read(COUNT)
-    waiting = leader.read(COUNT, Level.SESSION, token=1 << 40)
+    waiting = leader.read(COUNT, Consistency.SESSION, token=1 << 40)
     leader.replica.stop()
     late = leader.read(COUNT)
     for heard in (asked, gathered, waiting, late):

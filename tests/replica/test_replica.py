@@ -17,7 +17,7 @@ from raftsql.raft.messages import (
 )
 from raftsql.replica import replica
 from raftsql.replica.replica import APPLY_TOGETHER_MS, NotChanged
-from raftsql.sql.commands import Done, Level, Why
+from raftsql.sql.commands import Consistency, Done, Why
 from tests.replica.conftest import Staged
 from tests.replica.stage import Stage, noop
 
@@ -183,7 +183,7 @@ def test_a_node_that_has_stopped_changes_no_membership(leader: Stage) -> None:
 def test_a_removed_node_serves_nobody(leader: Stage) -> None:
     leader.lose_lead(leader=3)
     leader.node.removed = True
-    for level in Level:
+    for level in Consistency:
         heard = leader.read("SELECT 1", level)
         assert heard.why is Why.SHUTTING_DOWN
         assert "removed" in heard.messages[0]
@@ -192,7 +192,7 @@ def test_a_removed_node_serves_nobody(leader: Stage) -> None:
 def test_a_removed_node_lets_no_read_wait_on(leader: Stage) -> None:
     """What it waits for is applied elsewhere."""
     leader.lose_lead(leader=3)
-    waiting = leader.read("SELECT 1", Level.SESSION, token=leader.node.log.last.index + 9)
+    waiting = leader.read("SELECT 1", Consistency.SESSION, token=leader.node.log.last.index + 9)
     leader.pump()
     assert waiting.times == 0
     leader.advance_clock(Removed(leader.node.term), source=3)
@@ -320,6 +320,6 @@ def test_a_read_does_not_wait_for_what_a_follower_lets_gather(staged: Staged) ->
         prev = follower.node.log.last
         follower.advance_clock(Append(5, prev, [noop(index, 5)], commit=index, probe=9), 3)
     assert follower.node.log.applied < 4
-    read = follower.read("SELECT 1", Level.SESSION, token=4)
+    read = follower.read("SELECT 1", Consistency.SESSION, token=4)
     follower.pump()
     assert read.rows == [[1]]

@@ -10,7 +10,7 @@ from raftsql.raft.messages import Append, Envelope, HeartbeatReply
 from raftsql.replica import scheduler, transactions
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import Step
-from raftsql.sql.commands import CommandKind, Level, Settings, Statement, Why, encode, of_user
+from raftsql.sql.commands import CommandKind, Consistency, Settings, Statement, Why, encode, of_user
 from tests.replica.stage import Client, Heard, Stage, command, noop
 
 
@@ -282,7 +282,7 @@ def test_a_session_sees_its_own_commit_at_once(leader: Stage) -> None:
     second.execute("INSERT INTO t (y) VALUES ('b')")
     answer = first.commit()
     leader.settle()
-    read = leader.read("SELECT y FROM t", Level.SESSION, token=answer.indexes[0])
+    read = leader.read("SELECT y FROM t", Consistency.SESSION, token=answer.indexes[0])
     leader.pump()
     assert read.rows == [["a"]]
 
@@ -360,7 +360,7 @@ def test_what_takes_long_upon_a_commit_does_not_let_it_wait_for_others(leader: S
 def test_a_commit_that_waited_for_a_read_leaves_at_once(leader: Stage) -> None:
     """Its client has sent all three together. The read is answered at the end of a lap."""
     client, heard = leader.begin(), Heard()
-    read = Read("SELECT y FROM t", None, heard, Level.LEASE)
+    read = Read("SELECT y FROM t", None, heard, Consistency.LEASE)
     client.transaction.execute(Step([Statement(read.sql)], 10, heard), read)
     client.execute("INSERT INTO t (y) VALUES (1)")
     answer = client.commit()

@@ -170,7 +170,7 @@ def test_unknown_kinds_from_a_newer_client_are_refused_in_words(node: Node) -> N
             frames.encode(
                 [
                     frames.Run(1, 77, body),
-                    frames.Run(2, 1, body, level=9),
+                    frames.Run(2, 1, body, consistency=9),
                     frames.Run(3, 1, body, transaction=1, begin=9),
                     frames.Run(4, 1, body),
                 ]

@@ -32,7 +32,7 @@ from sqlalchemy.pool import QueuePool
 
 import raftsql
 from raftsql_driver.sqlalchemy.dialect import RaftsqlDialect
-from raftsql_proto.frames import Level, Refused, Run, Why
+from raftsql_proto.frames import Consistency, Refused, Run, Why
 from tests.driver import fake
 
 pytestmark = pytest.mark.e2e
@@ -351,7 +351,7 @@ def test_a_node_whose_data_is_too_old_for_stale_reads_does_not_keep_others_out(
     run = fake.Connection.run
 
     async def cut_off(self: fake.Connection, asked: Run) -> Any:
-        if asked.level == Level.STALE and asked.max_staleness_ms:
+        if asked.consistency == Consistency.STALE and asked.max_staleness_ms:
             return Refused(asked.id, Why.TOO_STALE, "no leader could be asked")
         return await run(self, asked)
 

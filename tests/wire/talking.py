@@ -15,7 +15,7 @@ from raftsql_wire.connection import ConnectionLimits, Keepalive
 from raftsql_wire.server import Server
 
 BOUNDS = ConnectionLimits(message_bytes_max=32 << 20)
-STEADY = Keepalive(every_s=20.0, patience_s=20.0)
+STEADY = Keepalive(every_s=20.0, timeout_s=20.0)
 """No test lasts so long: nothing is asked of a silent side."""
 NO_BOUND = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
 

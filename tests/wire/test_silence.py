@@ -14,7 +14,7 @@ from raftsql_wire.connection import Keepalive
 from tests.wire.raw import GREETING, Raw, call, message, raw, raw_server
 from tests.wire.talking import Talk, channel_to, ours
 
-BRISK = Keepalive(every_s=0.02, patience_s=0.1)
+BRISK = Keepalive(every_s=0.02, timeout_s=0.1)
 ANSWER = http2.frame(http2.PING, http2.ACK, 0, b"are you?")
 
 
@@ -55,7 +55,7 @@ async def test_an_answer_counts_that_came_while_this_process_was_held_up(talk: T
 
 async def test_a_client_whose_threads_do_not_read_keeps_its_calls(talk: Talk) -> None:
     """Its kernel answers for it."""
-    patient = Keepalive(every_s=0.02, patience_s=0.02, while_open=False)
+    patient = Keepalive(every_s=0.02, timeout_s=0.02, while_open=False)
     asked = GREETING + call(1, "same") + message(1, b"x")
     async with ours(talk, keepalive=patient) as port, raw(port, asked) as peer:
         accepted = await peer.until(http2.HEADERS)

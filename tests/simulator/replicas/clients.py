@@ -19,9 +19,9 @@ from raftsql.sql.commands import (
     WRITE_FUEL,
     Batch,
     CommandKind,
+    Consistency,
     Done,
     Failed,
-    Level,
     Many,
     Opened,
     OpenSession,
@@ -106,7 +106,7 @@ class Client:
     number: int
     session: int = 0
     sequence: int = 0
-    floor: int = 0
+    acknowledged: int = 0
     token: int = 0
     seen: dict[int, int] = field(default_factory=dict)
     """The highest count this session has seen, by key."""
@@ -206,14 +206,14 @@ class Client:
                         fuel=fuel,
                         session=self.session,
                         sequence=sequence,
-                        floor=self.floor,
+                        acknowledged=self.acknowledged,
                         deadline_ms=deadline,
                     )
                 )
 
             heard = yield self._somewhere(), ask
             if isinstance(heard.answer, Done | Failed):
-                self.floor = sequence
+                self.acknowledged = sequence
                 self.token = max(self.token, heard.index)
                 return heard.answer
             yield self.world.chance.randrange(1, 60) * MS
@@ -265,10 +265,10 @@ class Client:
 
     def _read(self) -> Life:
         chance, oracle, key = self.world.chance, self.world.oracle, self._key()
-        level = chance.choice(list(Level))
+        level = chance.choice(list(Consistency))
         process = chance.choice(list(self.world.processes.values()))
         least = oracle.certain[key]
-        bound_ms = chance.choice([0, 0, 200, 1000]) if level is Level.STALE else 0
+        bound_ms = chance.choice([0, 0, 200, 1000]) if level is Consistency.STALE else 0
         sql = "SELECT v FROM counts WHERE k = ?"
 
         def ask(asked: Asked) -> None:
@@ -290,13 +290,13 @@ class Client:
             return
         self.world.reads += 1
         if not heard.rows:
-            assert level is Level.STALE, f"reads: {level.name} sees no table rows"
+            assert level is Consistency.STALE, f"reads: {level.name} sees no table rows"
             return
         value = heard.rows[0][0]
         assert value <= oracle.begun[key], f"reads: {value} were counted, nobody counted so far"
-        if level in (Level.LINEARIZABLE, Level.LEASE):
+        if level in (Consistency.LINEARIZABLE, Consistency.LEASE):
             assert value >= least, f"reads: {level.name} at {process.id} sees {value} of {least}"
-        if level is not Level.STALE:
+        if level is not Consistency.STALE:
             known = self.seen.get(key, 0)
             assert value >= known, f"reads: {level.name} goes back from {known} to {value}"
             self.seen[key] = value
@@ -310,7 +310,7 @@ class Client:
             assert not bound_ms or heard.age_ms <= bound_ms + DEADLINE_MS, "reads: too stale"
 
     def _sum(self) -> Life:
-        level = self.world.chance.choice(list(Level))
+        level = self.world.chance.choice(list(Consistency))
         process = self.world.chance.choice(list(self.world.processes.values()))
 
         def ask(asked: Asked) -> None:
@@ -490,7 +490,8 @@ class OpenOne:
 
         def write(asked: Asked, kind: CommandKind) -> Write:
             return Write(
-                kind, b"", asked, session=client.session, sequence=sequence, floor=client.floor,
+                kind, b"", asked, session=client.session, sequence=sequence,
+                acknowledged=client.acknowledged,
                 deadline_ms=_now(asked) + DEADLINE_MS,
             )  # fmt: skip
 
@@ -511,7 +512,7 @@ class OpenOne:
                 client._somewhere(),
                 lambda asked: _replica(asked).write(write(asked, CommandKind.ASK)),
             )
-        client.floor = sequence
+        client.acknowledged = sequence
         client.token = max(client.token, heard.index)
         if isinstance(heard.answer, Failed):
             if heard.answer.refusal is not Refusal.NEVER_HAPPENED:

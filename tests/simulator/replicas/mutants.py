@@ -41,7 +41,7 @@ def _forgets_reads(self: Answers, sql: str, parameters: Any, part: Any) -> Any:
 _add = Answers.add
 
 
-def _remembers_nothing(self: Sessions, session: int, sequence: int, floor: int = 0) -> None:
+def _remembers_nothing(self: Sessions, session: int, sequence: int, acknowledged: int = 0) -> None:
     return None
 
 
