@@ -40,7 +40,7 @@ from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient, Unreachable, differences
-from raftsql_shell.backup import check_closed, check_name, receive, send
+from raftsql_shell.backup import check_closed, check_name, check_target, receive, send
 from raftsql_shell.output import CommandError, Progress, reason
 
 
@@ -97,21 +97,13 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     here = remote is None and options.file != "-"
     target = Path(options.file).resolve()  # The file behind a link is replaced, not the link.
     folder = target.parent if here else Path(gettempdir())
-    if here and not folder.is_dir():
-        raise CommandError(f"{folder} is no folder: make it first")
-    if here and target.is_dir():
-        raise CommandError(f"{target} is a folder: name a file in it")
-    if here and target.exists() and not target.is_file():
-        raise CommandError(f"{target} is no file, and a backup would take its place: name another")
-    is_there = here and target.exists()
-    if remote is not None:  # It is asked first, so that an unusable store is reported early.
-        is_there = remote[1] in [each.name for each in remote[0].stored()]
-    if is_there and not options.force:
-        raise CommandError(f"{options.file} exists; --force replaces it")
-    if remote is not None and isinstance(remote[0], files.Folder):
-        check_name(remote[0].path / remote[1])
-    elif here:
-        check_name(target)
+    if here:
+        check_target(target, force=options.force)
+    elif remote is not None:  # It is asked first, so that an unusable store is reported early.
+        if remote[1] in [each.name for each in remote[0].stored()] and not options.force:
+            raise CommandError(f"{options.file} exists; --force replaces it")
+        if isinstance(remote[0], files.Folder):
+            check_name(remote[0].path / remote[1])
     node = "" if options.node is None else admin.address_of(options.node)
     started = time.monotonic()
     with files.unfinished(folder) as copy:

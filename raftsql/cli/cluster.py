@@ -19,7 +19,13 @@ from raftsql.cli import JSON, URL, Flags, add_arguments, switch
 from raftsql.server.settings import whole
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import Error, InterfaceError, ProgrammingError, Unavailable
-from raftsql_shell.admin import SNAPSHOT_SECONDS, AdminClient, Unreachable
+from raftsql_shell.admin import (
+    SNAPSHOT_SECONDS,
+    AdminClient,
+    Unreachable,
+    describe_holder,
+    member_role,
+)
 from raftsql_shell.output import CommandError
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
 
@@ -108,7 +114,7 @@ def _shown(value: Any) -> str:
 def _members(members: list[dict[str, Any]]) -> Answer:
     lines = [f"{'node':>6}  {'address':24}{'role':10}{'match':>12}  {'version':10}heard"]
     for member in members:
-        role = "leader" if member["leader"] else "voter" if member["voter"] else "learner"
+        role = member_role(member)
         heard = "-" if member["heard_ms_ago"] is None else f"{member['heard_ms_ago']} ms ago"
         lines.append(
             f"{member['node_id']:>6}  {member['address']:24}{role:10}{_shown(member['match']):>12}"
@@ -129,7 +135,7 @@ def _unlock(admin: AdminClient, options: argparse.Namespace) -> Answer:
     held = admin.call("Unlock", transaction=options.transaction)
     if options.transaction and not held:
         raise CommandError(f"transaction {options.transaction} does not have the writer")
-    told = f"rolled back: {_shown(held)}" if held else "no transaction has the writer"
+    told = f"rolled back: {describe_holder(held)}" if held else "no transaction has the writer"
     return {"rolled_back": held}, told
 
 

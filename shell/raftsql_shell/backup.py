@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 PART_BYTES: Final = 512 << 10
 
 
-def backup(admin: AdminClient, path: Path) -> Any:
+def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
     """Copy the leader's database to a file; return the last part, as `receive` does."""
     path = path.resolve()  # Replace the file behind a link, not the link.
-    check_name(path)
+    check_target(path, force=force)
     try:
         descriptor, unfinished = tempfile.mkstemp(prefix=".raftsql-", dir=path.parent)
         try:
@@ -106,6 +106,19 @@ def share(done: int, size: int) -> str:
     if not size:
         return f"{done >> 20} MiB"
     return f"{done >> 20} of {size >> 20} MiB, {100 * done // size} %"
+
+
+def check_target(path: Path, *, force: bool) -> None:
+    """Refuse a path that a backup can't take, or whose file it would replace without `force`."""
+    if not os.path.isdir(path.parent):
+        raise CommandError(f"{path.parent} is no folder: make it first")
+    if os.path.isdir(path):
+        raise CommandError(f"{path} is a folder: name a file in it")
+    if os.path.exists(path) and not path.is_file():
+        raise CommandError(f"{path} is no file, and a backup would take its place: name another")
+    if os.path.exists(path) and not force:
+        raise CommandError(f"{path} exists; --force replaces it")
+    check_name(path)
 
 
 def check_name(path: Path) -> None:

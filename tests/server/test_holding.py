@@ -64,7 +64,7 @@ def test_an_operator_sees_what_holds_the_writer_and_can_end_it(nodes: Nodes) -> 
         assert held["client"].startswith("raftsql-python at ipv4:127.0.0.1:")
         follower = f"raftsql://{nodes.addresses[nodes.follower() - 1]}/"
         ended = raftsql("unlock", str(held["transaction"]), "--url", follower)
-        assert ended.stdout.startswith(f"rolled back: transaction {held['transaction']}, user -, ")
+        assert ended.stdout.startswith(f"rolled back: transaction {held['transaction']} for ")
         waiting.join(30)
         assert other.execute("SELECT a FROM t").fetchall() == [(2,)]
         with pytest.raises(client.TransactionLost, match="an administrator has ended it"):

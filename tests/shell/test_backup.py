@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -130,3 +131,9 @@ def test_a_full_text_table_without_its_text_is_said_to_be_dumped_empty(shell: Ke
     said = shell.type(".dump")
     assert "found keeps no text" in said
     assert "INSERT INTO found" not in said
+
+
+def test_a_backup_does_not_replace_what_is_no_file(shell: Kept, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    assert "pipe is no file" in shell.type(f".backup {tmp_path}/pipe --force")
+    assert (tmp_path / "pipe").is_fifo()

@@ -5,7 +5,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from raftsql_shell.admin import NO_LEADER, SNAPSHOT_SECONDS, NodeStatus, differences
+from raftsql_shell.admin import (
+    NO_LEADER,
+    SNAPSHOT_SECONDS,
+    NodeStatus,
+    describe_holder,
+    differences,
+    member_role,
+)
 from raftsql_shell.commands import command
 from raftsql_shell.commands.sql import parse_seconds, repeat
 from raftsql_shell.formats import Row
@@ -65,8 +72,7 @@ def status_rows(statuses: list[NodeStatus]) -> list[Row]:
 def _show_members(shell: Shell, members: list[dict[str, Any]]) -> None:
     rows = []
     for each in members:
-        role = "leader" if each["leader"] else "voter" if each["voter"] else "learner"
-        heard = each.get("heard_ms_ago")
+        role, heard = member_role(each), each.get("heard_ms_ago")
         rows.append((each["node_id"], each["address"], role, each.get("match"), heard))
     shell.table(MEMBER_COLUMNS, rows)
 
@@ -106,16 +112,6 @@ def unlock(shell: Shell) -> None:
     """
     held = shell.session.admin.call("Unlock")
     shell.note(f"rolled back: {describe_holder(held)}" if held else "no transaction has the writer")
-
-
-def describe_holder(held: dict[str, Any]) -> str:
-    """Describe the transaction that has the writer, as far as this user may know it."""
-    text = f"transaction {held['transaction']} for {held['held_seconds']} s"
-    if held.get("client"):
-        text += f", of {'user ' + held['user'] + ', ' if held['user'] else ''}{held['client']}"
-    if held["others_waiting"]:
-        text += f"; {held['others_waiting']} wait, {held['others_waited_seconds']} s by now"
-    return text + (f"; last statement: {held['statement']}" if held.get("statement") else "")
 
 
 @command(".add NODE [--learner]")

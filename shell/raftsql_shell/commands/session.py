@@ -313,9 +313,7 @@ def backup_(shell: Shell, file: str, force: str = "") -> None:
     from raftsql_shell import backup
 
     path = expand_path(file)
-    if os.path.exists(path) and not force:
-        raise CommandError(f"{path} exists; --force replaces it")
-    done = backup.backup(shell.session.admin, path)
+    done = backup.backup(shell.session.admin, path, force=bool(force))
     shell.note(f"{path}: everything up to entry {done.index}, {done.size_bytes:,} bytes")
 
 
