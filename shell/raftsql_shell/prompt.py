@@ -162,7 +162,7 @@ class Prompt:
         shell = self.shell
         self._running = True
         try:
-            for item in split(command_for_alias(text) or text):
+            for item in split([command_for_alias(text) or text]):
                 if not shell.run(item) or shell.done:
                     break
                 if item.text[:8].lower().startswith(_CHANGES_SCHEMA) or item.text.startswith("."):

@@ -20,9 +20,9 @@ from raftsql_shell.statements import (
     UNNAMED,
     Command,
     ScriptError,
-    Splitter,
     Statement,
     parameters,
+    split,
 )
 
 if TYPE_CHECKING:
@@ -150,15 +150,12 @@ class Shell:
     def feed(self, lines: Iterable[str], name: str) -> bool:
         """Run the statements and commands of a text; return False if an error ended it."""
         outer, self.name = self.name, name
-        splitter = Splitter()
         try:
-            for line in lines:
-                for item in splitter.feed(line):
-                    if not self.run(item) and self.bail:
-                        return False
-                    if self.done:
-                        return True
-            last = splitter.finish()
+            for item in split(lines):
+                if not self.run(item) and self.bail:
+                    return False
+                if self.done:
+                    break
         except ScriptError as error:
             self.fail(f"{name}: error: {error}" if name else f"error: {error}")
             return False
@@ -167,7 +164,7 @@ class Shell:
             return False
         finally:
             self.name = outer
-        return last is None or self.run(last) or not self.bail
+        return True
 
     def run(self, item: Statement | Command) -> bool:
         """Run one statement or command and print its error; return whether it succeeded."""

@@ -8,7 +8,7 @@ too and asks for vertical rows.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from io import StringIO
 from typing import Any, Final
@@ -144,12 +144,12 @@ def _statement(text: str, line: int, *, vertical: bool = False) -> Statement:
     return Statement(text.strip(), line + text.count("\n", 0, start), vertical)
 
 
-def split(text: str) -> Iterator[Statement | Command]:
-    """Return all statements and commands of a text; the last needs no semicolon."""
+def split(lines: Iterable[str]) -> Iterator[Statement | Command]:
+    """Yield statements and commands as their lines arrive; the last needs no semicolon."""
     splitter = Splitter()
-    yield from splitter.feed(text)
-    last = splitter.finish()
-    if last is not None:
+    for line in lines:
+        yield from splitter.feed(line)
+    if last := splitter.finish():
         yield last
 
 

@@ -150,3 +150,11 @@ def test_a_command_of_sqlite3s_shell_is_told_what_does_the_same(name: str) -> No
     instead = str(told.value).partition("; ")[2]
     named = {word.strip(",") for word in instead.split() if word.startswith(".")}
     assert named <= set(commands.registry())
+
+
+def test_an_error_in_a_last_statement_without_semicolon_names_its_file(
+    shell: Kept, tmp_path: Path
+) -> None:
+    script = tmp_path / "script.sql"
+    script.write_text("SELECT 1;\nSELEKT 2\n")
+    assert f"{script}:2: error" in shell.type(f".read {script}")

@@ -19,7 +19,7 @@ TRIGGER = "CREATE TRIGGER r AFTER INSERT ON t BEGIN\n  UPDATE t SET a = 1;\n  SE
 
 
 def texts(source: str) -> list[str]:
-    return [item.text for item in split(source)]
+    return [item.text for item in split([source])]
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_only_a_newline_ends_a_comment() -> None:
 
 
 def test_backslash_g_asks_for_rows_upright() -> None:
-    assert list(split("SELECT 1 \\G\nSELECT 2 \\g")) == [
+    assert list(split(["SELECT 1 \\G\nSELECT 2 \\g"])) == [
         Statement("SELECT 1", 1, vertical=True),
         Statement("SELECT 2", 2, vertical=True),
     ]
@@ -64,16 +64,16 @@ def test_backslash_g_asks_for_rows_upright() -> None:
 
 
 def test_items_know_their_lines() -> None:
-    items = list(split("\n.a\n\n  SELECT\n1;\n-- x\nSELECT 2;.b\n"))
+    items = list(split(["\n.a\n\n  SELECT\n1;\n-- x\nSELECT 2;.b\n"]))
     assert items[0] == Command(".a", 2)
     assert [item.line for item in items] == [2, 4, 7, 7]
 
 
 def test_a_quote_that_is_never_closed_is_an_error_with_its_line() -> None:
     with pytest.raises(ScriptError, match="the ' on line 2"):
-        list(split("SELECT 1;\nSELECT 'open;\n"))
+        list(split(["SELECT 1;\nSELECT 'open;\n"]))
     with pytest.raises(ScriptError, match='the " on line 1'):
-        list(split('SELECT "open'))
+        list(split(['SELECT "open']))
 
 
 @pytest.mark.parametrize(
