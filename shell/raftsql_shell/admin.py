@@ -36,8 +36,8 @@ SNAPSHOT_SECONDS: Final = 600.0
 _SILENT: Final = (Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED)
 _REFUSED: Final = (Status.UNAUTHENTICATED, Status.RESOURCE_EXHAUSTED)
 """Answers to a login that another attempt would not improve."""
-_ABSENT: Final = "is a node running there?"
-_MAY_BE: Final = (
+_NO_NODE_HINT: Final = "is a node running there?"
+_MAYBE_RESTORED: Final = (
     "the file may have been restored, or may be later. Look at the data before you repeat it"
 )
 NO_LEADER: Final = "no leader is known; is a majority of the nodes running?"
@@ -49,7 +49,7 @@ class NodeStatus:
 
     address: str
     state: dict[str, Any] = field(default_factory=dict)
-    """What the node reports; empty if it did not answer."""
+    """The node's report; empty if it did not answer."""
     problem: str = ""
     late: bool = False
     """The node did not answer in time; it may be busy."""
@@ -87,7 +87,7 @@ class AdminClient:
         status, began = NodeStatus(node), time.perf_counter()
         try:
             answers = self._answers(node, "Status", [_request("Status")], timeout)
-            began = time.perf_counter()  # It is connected.
+            began = time.perf_counter()  # The latency excludes connecting.
             (reply,) = answers
             status.state = json.loads(reply.json)
         except CallFailed as error:
@@ -117,15 +117,14 @@ class AdminClient:
         return known[node]
 
     def verify(self, seconds: float = VERIFY_SECONDS) -> dict[str, Any]:
-        """Compare the rows of all nodes; the slowest one may take so long."""
+        """Compare the rows of all nodes; wait at most `seconds` for the slowest one."""
         timeout_ms = int(seconds * 1000)
         return dict(self.call("Verify", seconds=seconds + 5, timeout_ms=timeout_ms))
 
     def call(
         self, method: str, at: str = "", /, *, seconds: float = CALL_SECONDS, **fields: Any
     ) -> Any:
-        """Call one node, or the first one that answers, and return the reply, or the JSON in it. A
-        refusal raises CommandError."""
+        """Call one node, or the first that answers, and return the reply or the JSON in it."""
         request, silent, why = _request(method, **fields), [], ""
         for node in [at] if at else self._known:
             try:
@@ -136,7 +135,7 @@ class AdminClient:
                 if error.status not in _SILENT:
                     raise CommandError(_problem(error, node)) from error
                 silent.append(node)
-                why = f": {hint(error.details, tls=self._address.tls) or _ABSENT}"
+                why = f": {hint(error.details, tls=self._address.tls) or _NO_NODE_HINT}"
                 if error.status is Status.DEADLINE_EXCEEDED:
                     why = f" within {seconds:g} s: is it overloaded, or cut off?"
         raise Unreachable(f"no answer from {', '.join(silent)}{why}")
@@ -171,14 +170,14 @@ class AdminClient:
             yield from self._answers(node, "Restore", requests())
         except KeyboardInterrupt:
             if is_sent:
-                print(f"the leader has the whole file: {_MAY_BE}", file=sys.stderr)
+                print(f"the leader has the whole file: {_MAYBE_RESTORED}", file=sys.stderr)
             raise
         except CallFailed as error:
             if error.status not in (*_SILENT, Status.CANCELLED):
                 raise CommandError(_problem(error, node)) from error
             if not is_sent:
                 raise Unreachable(f"the leader at {node} is gone; nothing was restored") from error
-            raise CommandError(f"the leader at {node} is gone: {_MAY_BE}") from error
+            raise CommandError(f"the leader at {node} is gone: {_MAYBE_RESTORED}") from error
 
     def _leader_address(self) -> str:
         found = self.leader().get("leader_address")
@@ -198,11 +197,11 @@ class AdminClient:
         path = f"{_METHODS[method].containing_service.name}/{method}"
         reply = GetMessageClass(_METHODS[method].output_type)
         packed = (request.SerializeToString() for request in requests)
-        token = self._logged_in(node) if token is None else token
+        token = self._token_from(node) if token is None else token
         answers = call(node, self._address, path, packed, seconds=seconds, token=token)
         return map(reply.FromString, answers)
 
-    def _logged_in(self, node: str) -> str:
+    def _token_from(self, node: str) -> str:
         """Return the token that proves the user; empty without a user."""
         if not self._address.user:
             return ""

@@ -122,20 +122,20 @@ def check_target(path: Path, *, force: bool) -> None:
 
 
 def check_name(path: Path) -> None:
-    """Refuse a name for a copy beside which SQLite would find a WAL or journal, and merge it."""
-    if beside := _unmerged_file(path):
+    """Refuse a backup's name if SQLite would find a WAL or journal for it, and merge that."""
+    if unmerged := _unmerged_file(path):
         raise CommandError(
-            f"SQLite would take {beside} for a part of the backup: its database is open, or was not"
-            " closed. Name another file, or move that one away"
+            f"SQLite would take {unmerged} for a part of the backup: its database is open, or was"
+            " not closed. Name another file, or move that one away"
         )
 
 
 def check_closed(path: Path) -> None:
     """Refuse a database whose WAL or journal was not merged. Without it, the database would be old
     or damaged. SQLite keeps it beside the file itself, not beside a link."""
-    if beside := _unmerged_file(path.resolve()):
+    if unmerged := _unmerged_file(path.resolve()):
         raise CommandError(
-            f"{path} is in use, or was not closed: {beside.name} holds a part of it. Close it, "
+            f"{path} is in use, or was not closed: {unmerged.name} holds a part of it. Close it, "
             "or copy it with `sqlite3 FILE '.backup COPY'`, or `raftsql backup`"
         )
     with path.open("rb"):
@@ -153,11 +153,11 @@ def _unmerged_file(path: Path) -> Path | None:
 BATCH_ROWS: Final = 1_000
 STATEMENT_ROWS: Final = 200
 """Rows of one INSERT. Each statement costs a round trip when the dump is read."""
-STATEMENT_LETTERS: Final = 1 << 20
+STATEMENT_CHARACTERS: Final = 1 << 20
 """Characters after which another INSERT begins; a node takes about four times as many."""
-NODE_LETTERS_MAX: Final = 4 << 20
-"""What a node takes."""
-TRANSACTION_LETTERS: Final = 8 << 20
+NODE_CHARACTERS_MAX: Final = 4 << 20
+"""The longest statement that a node accepts."""
+TRANSACTION_CHARACTERS: Final = 8 << 20
 """Characters after which another transaction begins; a node takes 64 MiB in one."""
 _SCHEMA: Final = (
     "SELECT type, name, tbl_name, sql FROM sqlite_schema "
@@ -173,7 +173,7 @@ _READ_ONLY: Final = re.compile(
     r"\s*CREATE\s+VIRTUAL\b.*\bUSING\s+(?:fts5vocab|fts4aux|fts3tokenize)\b",
     re.IGNORECASE | re.DOTALL,
 )
-"""A table that only shows what others hold."""
+"""A virtual table without rows of its own."""
 _EXACT: Final = (
     "CASE typeof({0}) WHEN 'text' THEN 'CAST(x''' || hex({0}) || ''' AS TEXT)' ELSE quote({0}) END"
 )
@@ -191,7 +191,7 @@ def dump(
 ) -> Iterator[str]:
     """Yield the statements that create all tables, or these, with their rows.
 
-    `warn` is called with what the statements can't create.
+    `warn` is called for data that the statements can't restore.
     """
     is_own = not connection.in_transaction
     if is_own:
@@ -205,7 +205,7 @@ def dump(
                 raise CommandError(f"there is no table {min(missing)}")
         tables = [(name, sql) for kind, name, _, sql in entries if kind == "table"]
         yield "PRAGMA foreign_keys=OFF;\nBEGIN;\n"
-        letters = 0
+        characters = 0
         for table, sql in tables:
             yield terminated(sql)
             if _READ_ONLY.match(sql):
@@ -217,15 +217,15 @@ def dump(
                 )
                 continue
             for rows in _rows(connection, table):
-                if len(rows) > NODE_LETTERS_MAX:
+                if len(rows) > NODE_CHARACTERS_MAX:
                     warn(
                         f"{table} has a row that is too long for a statement, so no node can read "
                         "this dump back: take a .backup"
                     )
-                letters += len(rows)
-                if letters > TRANSACTION_LETTERS:
+                characters += len(rows)
+                if characters > TRANSACTION_CHARACTERS:
                     yield "COMMIT;\nBEGIN;\n"
-                    letters = len(rows)
+                    characters = len(rows)
                 yield rows
         yield from _sequences(connection, [table for table, _ in tables])
         for kind in ("index", "view", "trigger"):
@@ -241,7 +241,7 @@ def _rows(connection: Connection, table: str) -> Iterator[str]:
     into = f"INSERT INTO {name}({','.join(columns)}) VALUES\n"
     cursor = connection.execute(f"SELECT {','.join(columns)} FROM {name}")
     taken: list[str] = []
-    done = letters = 0
+    done = characters = 0
     while rows := cursor.fetchmany(BATCH_ROWS):
         found = [_values(map(literal, row)) for row in rows]
         if any("\ufffd" in each for each in found):
@@ -250,12 +250,12 @@ def _rows(connection: Connection, table: str) -> Iterator[str]:
         done += len(rows)
         for values in found:
             if len(taken) == STATEMENT_ROWS or (
-                taken and letters + len(values) > STATEMENT_LETTERS
+                taken and characters + len(values) > STATEMENT_CHARACTERS
             ):
                 yield into + ",\n".join(taken) + ";\n"
-                taken, letters = [], 0
+                taken, characters = [], 0
             taken.append(values)
-            letters += len(values)
+            characters += len(values)
     if taken:
         yield into + ",\n".join(taken) + ";\n"
 

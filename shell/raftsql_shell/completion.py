@@ -96,7 +96,7 @@ class SchemaCache:
         self.schema = Schema(tables, views, sorted(functions))
 
 
-# What is expected at the cursor.
+# The context of the cursor.
 
 
 class Expected(Enum):
@@ -111,18 +111,18 @@ class Expected(Enum):
 
 @dataclass(slots=True, eq=False)
 class Token:
-    """A token of SQLite's. The statement itself is one too, without a text."""
+    """A node of a statement's tree. The root is the statement itself, without a text."""
 
     text: str = ""
     key: str = ""
     """The token in capitals if it may be a keyword, or else empty."""
     start: int = 0
     end: int = 0
-    around: Token | None = None
+    parent: Token | None = None
     """The parenthesis or statement that it is in."""
-    inner: list[Token] = field(default_factory=list)
+    children: list[Token] = field(default_factory=list)
 
-    def says(self, *keywords: str) -> bool:
+    def is_keyword(self, *keywords: str) -> bool:
         return self.key in keywords
 
     @property
@@ -141,7 +141,7 @@ class Token:
     @property
     def preceding(self) -> list[Token]:
         """Return the tokens before this one in the same parenthesis."""
-        siblings = self.around.inner if self.around else [self]
+        siblings = self.parent.children if self.parent else [self]
         return siblings[: siblings.index(self)]
 
 
@@ -162,14 +162,14 @@ class Analysis(NamedTuple):
 
 
 Tables: TypeAlias = dict[str, list[str]]
-"""The columns of tables and common table expressions by name, in small letters."""
+"""The columns of tables and common table expressions by name, in lower case."""
 
-_TABLE_COMES: Final = ("FROM", "JOIN", "INTO", "UPDATE", "TABLE", "REFERENCES", "VIEW")
+_BEFORE_TABLE: Final = ("FROM", "JOIN", "INTO", "UPDATE", "TABLE", "REFERENCES", "VIEW")
 _ENDS_FROM: Final = (
     *("WHERE", "GROUP", "ORDER", "HAVING", "LIMIT", "WINDOW", "UNION", "EXCEPT", "INTERSECT"),
     *("SET", "VALUES", "SELECT", "RETURNING"),
 )
-_COLUMN_COMES: Final = (
+_BEFORE_COLUMN: Final = (
     *("SELECT", "DISTINCT", "WHERE", "ON", "BY", "HAVING", "SET", "AND", "OR", "NOT", "CASE"),
     *("WHEN", "THEN", "ELSE", "IN", "LIKE", "GLOB", "IS", "BETWEEN", "RETURNING", "LIMIT"),
     *("OFFSET", "ALL", "USING"),
@@ -184,14 +184,14 @@ def analyse(text: str, cursor: int, schema: Schema) -> Analysis:
         return Analysis(Expected.NOTHING)
     before = [token for token in tokens if token.end <= cursor - len(prefix)]
     last = before[-1]
-    scope = last if last.text in ("(", "") else last.around
+    scope = last if last.text in ("(", "") else last.parent
     tables = {name.casefold(): columns for name, columns in schema.tables.items()}
     ctes = _ctes(tokens, tables)
     sources: list[Source] = []
     expected, group = _expected(before), scope
     while group is not None:
-        sources += _from(group.inner, tables)
-        group = group.around
+        sources += _from(group.children, tables)
+        group = group.parent
     if last.text == ".":
         owner = before[-2].name.casefold()
         sources = [each for each in sources if each.name.casefold() == owner][:1]
@@ -216,12 +216,12 @@ def _parsed(text: str, cursor: int) -> list[Token]:
             found = [group]
             continue
         sign = text[start:end]
-        if sign == ")" and group.around is not None:
-            group = group.around
+        if sign == ")" and group.parent is not None:
+            group = group.parent
         token = Token(sign, key if kind is TokenKind.WORD else "", start, end, group)
         found.append(token)
         if sign != ")":
-            group.inner.append(token)
+            group.children.append(token)
         if sign == "(":
             group = token
     return found
@@ -231,15 +231,15 @@ def _expected(before: list[Token]) -> Expected:
     last = before[-1]
     if not last.text:
         return Expected.STATEMENT
-    if last.says(*_TABLE_COMES):
+    if last.is_keyword(*_BEFORE_TABLE):
         return Expected.TABLE
     if last.text == "(" and _opens_columns(last):
         return Expected.COLUMN_ONLY
     if last.text == ",":
         return _after_comma(last)
-    if last.says(*_COLUMN_COMES) or last.text in tuple("(=<>+-*/|%"):
+    if last.is_keyword(*_BEFORE_COLUMN) or last.text in tuple("(=<>+-*/|%"):
         return Expected.COLUMN
-    if last.says("EXISTS", "IF") and any(each.says("TABLE", "VIEW") for each in before):
+    if last.is_keyword("EXISTS", "IF") and any(each.is_keyword("TABLE", "VIEW") for each in before):
         return Expected.TABLE
     return Expected.KEYWORD
 
@@ -247,21 +247,21 @@ def _expected(before: list[Token]) -> Expected:
 def _opens_columns(group: Token) -> bool:
     """Whether a parenthesis begins a list of columns, as INSERT INTO t(, ON t( or USING(."""
     match group.preceding[-2:]:
-        case [*_, last] if last.says("USING"):
+        case [*_, last] if last.is_keyword("USING"):
             return True
         case [first, last]:
-            return last.is_name and first.says("INTO", "ON")
+            return last.is_name and first.is_keyword("INTO", "ON")
     return False
 
 
 def _after_comma(comma: Token) -> Expected:
     """In FROM a table follows, in a list of columns a column."""
     for token in reversed(comma.preceding):
-        if token.says("FROM", "JOIN"):
+        if token.is_keyword("FROM", "JOIN"):
             return Expected.TABLE
-        if token.says(*_ENDS_FROM, "ON", "BY"):
+        if token.is_keyword(*_ENDS_FROM, "ON", "BY"):
             return Expected.COLUMN
-    in_list = comma.around is not None and _opens_columns(comma.around)
+    in_list = comma.parent is not None and _opens_columns(comma.parent)
     return Expected.COLUMN_ONLY if in_list else Expected.COLUMN
 
 
@@ -269,26 +269,27 @@ def _ctes(tokens: list[Token], tables: Tables) -> list[str]:
     """Return the names of the common table expressions in a statement, and add their columns."""
     found: list[str] = []
     for token in tokens:
-        if not token.says("AS") or token.around is None:
+        if not token.is_keyword("AS") or token.parent is None:
             continue
         before = token.preceding
-        after = token.around.inner[len(before) + 1 :]
-        body = [each for each in after[:3] if not each.says("NOT", "MATERIALIZED")][:1]
-        if not body or not body[0].inner or not body[0].inner[0].says("SELECT", "VALUES", "WITH"):
+        after = token.parent.children[len(before) + 1 :]
+        body = [each for each in after[:3] if not each.is_keyword("NOT", "MATERIALIZED")][:1]
+        query = body[0].children if body else []
+        if not query or not query[0].is_keyword("SELECT", "VALUES", "WITH"):
             continue
-        listed = before.pop().inner if len(before) > 1 and before[-1].text == "(" else []
+        listed = before.pop().children if len(before) > 1 and before[-1].text == "(" else []
         if before and before[-1].is_name:
             found.append(before[-1].name)
             columns = [each.name for each in listed if each.is_name]
-            tables[found[-1].casefold()] = columns or _selected(body[0].inner, tables)
+            tables[found[-1].casefold()] = columns or _selected(query, tables)
     return found
 
 
 def _selected(query: list[Token], tables: Tables) -> list[str]:
     """Return the names of a query's columns, as far as they are known."""
     names: list[str] = []
-    listed = [*dropwhile(lambda token: not token.says("SELECT"), query)][1:]
-    items = takewhile(lambda token: not token.says("FROM", *_ENDS_FROM), listed)
+    listed = [*dropwhile(lambda token: not token.is_keyword("SELECT"), query)][1:]
+    items = takewhile(lambda token: not token.is_keyword("FROM", *_ENDS_FROM), listed)
     for is_comma, tokens in groupby(items, lambda token: token.text == ","):
         item = list(tokens)
         if item[-1].text == "*":
@@ -304,18 +305,19 @@ def _from(tokens: list[Token], tables: Tables) -> list[Source]:
     """Return the tables that a query names in FROM, JOIN, INTO and UPDATE."""
     found: list[Source] = []
     expecting = inside = False
-    for place, token in enumerate(tokens, 1):
-        if token.says("FROM", "JOIN", "INTO", "UPDATE"):
-            expecting, inside = True, token.says("FROM", "JOIN") or inside
-        elif token.says(*_ENDS_FROM):
+    for position, token in enumerate(tokens, 1):
+        if token.is_keyword("FROM", "JOIN", "INTO", "UPDATE"):
+            expecting, inside = True, token.is_keyword("FROM", "JOIN") or inside
+        elif token.is_keyword(*_ENDS_FROM):
             expecting = inside = False
         elif token.text == "," and inside:
             expecting = True
         elif expecting and (token.text == "(" or token.is_name):
             name, columns = token.name, tables.get(token.name.casefold(), [])
             if token.text == "(":
-                name, columns = "", _selected(token.inner, tables)
-            alias = [each for each in tokens[place : place + 2] if not each.says("AS")][:1]
+                name, columns = "", _selected(token.children, tables)
+            following = tokens[position : position + 2]
+            alias = [each for each in following if not each.is_keyword("AS")]
             found.append(Source(alias[0].name if alias and alias[0].is_name else name, columns))
             expecting = False
     return found
@@ -355,7 +357,7 @@ class ShellCompleter(Completer):
             "NAME": names,
             "NODE": nodes,
         }
-        """What a command's argument may be, by its name in the usage."""
+        """The possible values of a command's argument, by its name in the usage."""
 
     def get_completions(
         self, document: Document, complete_event: CompleteEvent
@@ -379,26 +381,26 @@ class ShellCompleter(Completer):
             return
         kinds = [kind.strip("[].") for kind in found.usage.split()[1:]]
         if "SQL" in kinds:
-            place = kinds.index("SQL")
-            pieces = rest.split(" ", place)
-            if len(pieces) > place:
-                yield from self._sql(pieces[place], len(pieces[place]))
+            position = kinds.index("SQL")
+            pieces = rest.split(" ", position)
+            if len(pieces) > position:
+                yield from self._sql(pieces[position], len(pieces[position]))
                 return
         done = rest.split(" ")
         if kinds:
             yield from self._argument(kinds[min(len(done), len(kinds)) - 1], done[-1])
 
-    def _argument(self, kind: str, begun: str) -> Iterator[Completion]:
+    def _argument(self, kind: str, typed: str) -> Iterator[Completion]:
         if kind == "FILE":
-            yield from _files(begun)
+            yield from _files(typed)
             return
         if kind in self._arguments:
             offers = self._arguments[kind]()
         else:
             offers = [each for each in kind.split("|") if not each.isupper()]
         for offer in offers:
-            if offer.startswith(begun) or (begun and begun in offer):
-                yield _offer(offer, len(begun), "")
+            if offer.startswith(typed) or (typed and typed in offer):
+                yield _offer(offer, len(typed), "")
 
     def _sql(self, text: str, cursor: int, *, asked: bool = True) -> Iterator[Completion]:
         schema = self._schema()
@@ -457,11 +459,11 @@ def _offer(text: str, length: int, about: str) -> Completion:
     return Completion(text, start_position=-length, display_meta=about)
 
 
-def _files(begun: str) -> Iterator[Completion]:
-    folder, _, start = begun.rpartition("/")
+def _files(typed: str) -> Iterator[Completion]:
+    folder, _, start = typed.rpartition("/")
     try:
-        place = expand_path(f"{folder}/" if folder or begun.startswith("/") else ".")
-        found = sorted(os.scandir(place), key=lambda each: each.name)
+        path = expand_path(f"{folder}/" if folder or typed.startswith("/") else ".")
+        found = sorted(os.scandir(path), key=lambda each: each.name)
     except OSError:
         return
     for entry in found[:1000]:

@@ -5,7 +5,6 @@ Scripts don't read them, so that a script works the same for every user. Favorit
 
 from __future__ import annotations
 
-import difflib
 import json
 import os
 import tomllib
@@ -13,7 +12,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 from raftsql_shell.formats import MODES
-from raftsql_shell.output import CommandError
+from raftsql_shell.output import CommandError, did_you_mean
 
 
 @dataclass(slots=True)
@@ -65,8 +64,7 @@ def load(path: str | None = None) -> Config:
     known = {each.name: type(getattr(config, each.name)) for each in fields(config)}
     for name, value in given.items():
         if name not in known:
-            close = difflib.get_close_matches(name, known, n=1)
-            hint = f"did you mean {close[0]}?" if close else "there are " + ", ".join(known)
+            hint = did_you_mean(name, known, "there are " + ", ".join(known))
             raise CommandError(f"{file}: there is no setting {name}; {hint}")
         wanted = str if name == "null" else known[name]
         if type(value) is not wanted:
@@ -87,15 +85,15 @@ def favorites() -> dict[str, str]:
     return {name: text for name, text in found.items() if isinstance(text, str)}
 
 
-def save_favorites(kept: dict[str, str]) -> None:
+def save_favorites(saved: dict[str, str]) -> None:
     """Write all favorites; a crash leaves the old file or the new one."""
     file = _favorites_file()
-    lines = [f"{_as_toml(name)} = {_as_toml(text)}\n" for name, text in sorted(kept.items())]
+    lines = [f"{_as_toml(name)} = {_as_toml(text)}\n" for name, text in sorted(saved.items())]
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        beside = file.with_suffix(".new")
-        beside.write_text("".join(lines), encoding="utf-8")
-        beside.replace(file)
+        temporary = file.with_suffix(".new")
+        temporary.write_text("".join(lines), encoding="utf-8")
+        temporary.replace(file)
     except OSError as error:
         raise CommandError(f"{file}: {error.strerror}") from error
 

@@ -186,7 +186,7 @@ def _grid(
     ]
     total = sum(widths) + len(border.between) * (len(widths) - 1)
     if options.screen and total + len(border.left) + len(border.right) > options.screen:
-        yield from _upright(columns, chain([sample], batches), options, numbered=True)
+        yield from _vertical(columns, chain([sample], batches), options, numbered=True)
         return
     kinds = [{type(row[k]) for row in sample} - {type(None)} for k in range(len(columns))]
     right = [bool(each) and each <= {int, float} for each in kinds]
@@ -239,7 +239,7 @@ def _padded(column: list[str], width: int, *, to_the_right: bool) -> list[str]:
 # vertical and line: a line for each value.
 
 
-def _upright(
+def _vertical(
     columns: Sequence[str], batches: Batches, options: DisplayOptions, *, numbered: bool
 ) -> Iterator[str]:
     """Write each row under its number, or separated by an empty line, as the sqlite3 shell does."""
@@ -251,8 +251,8 @@ def _upright(
         for row in batch:
             number += 1
             pieces.append(_headline(number, options.screen) if numbered else "\n" * (number > 1))
-            for place, (name, value) in enumerate(zip(columns, row, strict=True)):
-                text, shown = cut(lines_of(value, null), options.width(place)), text_of(name, "")
+            for position, (name, value) in enumerate(zip(columns, row, strict=True)):
+                text, shown = cut(lines_of(value, null), options.width(position)), text_of(name, "")
                 head = " " * (width - width_of(shown)) + shown + sign if options.headers else ""
                 pieces.append(head + text.replace("\n", "\n" + " " * width_of(head)) + "\n")
         yield "".join(pieces)
@@ -478,9 +478,9 @@ FORMATS: Final[dict[str, tuple[Format, str]]] = {
     "insert": (_insert, "INSERT statements"),
     "json": (_json, "one JSON array of objects"),
     "jsonl": (_jsonl, "a JSON object for each line"),
-    "vertical": (partial(_upright, numbered=True), "a line for each value, rows numbered"),
+    "vertical": (partial(_vertical, numbered=True), "a line for each value, rows numbered"),
     "line": (
-        partial(_upright, numbered=False),
+        partial(_vertical, numbered=False),
         "a line for each value, rows separated by an empty line",
     ),
 }

@@ -1,4 +1,4 @@
-"""Where results go: standard output, a pager, a file or another program; and error messages.
+"""The targets of results (standard output, a pager, a file, a program), and error messages.
 
 If the reader of a result closes its pipe early, that ends the result and is no error.
 """
@@ -26,7 +26,7 @@ _INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
 
 
 class CommandError(Exception):
-    """A command got arguments that it can't use. The message says what it takes."""
+    """A command failed. The message is for the user, and says what to do."""
 
 
 class OutputClosed(Exception):
@@ -56,7 +56,7 @@ class Output:
         self._wrote = False
         """The current statement or command has written something."""
         self.report: Callable[[str], None] = lambda text: print(text, file=sys.stderr)
-        """Tells of a program that has failed. The script goes on: `grep` fails without a match."""
+        """Reports a failed program. The script goes on: `grep` fails without a match."""
         self.pager = ""
         """The program for results longer than the screen; empty: none."""
 
@@ -64,23 +64,23 @@ class Output:
     def redirected(self) -> bool:
         return self._target is not None
 
-    def redirect(self, place: str, *, once: bool = False) -> None:
+    def redirect(self, target: str, *, once: bool = False) -> None:
         """Write to a file, or to a program if the target begins with `|`."""
         self.restore()
-        if place.startswith("|"):
+        if target.startswith("|"):
             self._program = subprocess.Popen(
-                place[1:], shell=True, stdin=subprocess.PIPE, text=True, encoding="utf-8"
+                target[1:], shell=True, stdin=subprocess.PIPE, text=True, encoding="utf-8"
             )
             self._target = self._program.stdin
         else:
-            self._target = expand_path(place).open("w", encoding="utf-8", newline="")
+            self._target = expand_path(target).open("w", encoding="utf-8", newline="")
         self._once = once
 
     def restore(self) -> None:
         """Write to standard output again.
 
-        Meanwhile Ctrl-C is for the program that is waited for. If it ends by Ctrl-C, so does the
-        command here.
+        While this waits for a program, Ctrl-C goes to that program. If it ends the program, it
+        ends the command too.
         """
         target, self._target = self._target, None
         program, self._program = self._program, None
@@ -134,7 +134,7 @@ class Output:
                 raise OutputClosed from None
             self.restore()
         except Error:
-            raise  # Of the database: a timeout is an OSError too.
+            raise  # The driver's timeout is an OSError too.
         except OSError as error:
             self.restore()
             raise CommandError(f"can't write the result: {error.strerror}") from error
@@ -185,9 +185,9 @@ def pager_command(chosen: str) -> str:
 def write_paged(pieces: Iterable[str], line: str) -> None:
     """Write to the terminal, and through the pager once the screen is full."""
     height = screen_size().lines - 2
-    coming = iter(pieces)
+    remaining = iter(pieces)
     held, lines = [], 0
-    for piece in coming:
+    for piece in remaining:
         held.append(piece)
         lines += piece.count("\n")
         if lines > height:
@@ -203,7 +203,7 @@ def write_paged(pieces: Iterable[str], line: str) -> None:
     assert pager.stdin is not None, "a pipe was asked for"
     try:
         with suppress(BrokenPipeError):
-            pager.stdin.writelines(chain(held, coming))
+            pager.stdin.writelines(chain(held, remaining))
     finally:
         with suppress(BrokenPipeError):
             pager.stdin.close()
@@ -267,6 +267,14 @@ def count_of(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
+def did_you_mean(name: str, known: Iterable[str], otherwise: str, cutoff: float = 0.6) -> str:
+    """Return a hint at the most similar known name, or `otherwise` if none is similar."""
+    import difflib
+
+    close = difflib.get_close_matches(name, known, n=1, cutoff=cutoff)
+    return f"did you mean {close[0]}?" if close else otherwise
+
+
 def fold(text: str, screen: int, hang: str = "  ") -> str:
     """Break the first line, the message, between words to fit the screen."""
     import textwrap
@@ -288,8 +296,8 @@ def find_position(message: str, sql: str) -> int:
         return -1
     name = ascii_capitals(found[1].rstrip("():").strip("\"'"))
     names = (TokenKind.WORD, TokenKind.QUOTED)
-    places = {ascii_capitals(t.key): t.start for t in tokenize(sql)[::-1] if t.kind in names}
-    return places.get(name, places.get(name.rpartition(".")[2], -1))
+    positions = {ascii_capitals(t.key): t.start for t in tokenize(sql)[::-1] if t.kind in names}
+    return positions.get(name, positions.get(name.rpartition(".")[2], -1))
 
 
 def caret(sql: str, position: int) -> str:

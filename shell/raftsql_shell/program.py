@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from raftsql_driver import errors
+from raftsql_driver.conninfo import LEVELS
 from raftsql_shell.formats import MODES, DisplayOptions
 from raftsql_shell.output import OutputClosed
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE, Session, Shell
@@ -36,8 +38,6 @@ def main(arguments: Sequence[str]) -> int:
         options = parse(arguments)
     except SystemExit as end:
         return int(end.code or 0)
-    from raftsql_driver import errors
-
     try:
         session = Session(options.url, consistency=options.consistency, timeout=options.timeout)
     except errors.ProgrammingError as error:
@@ -98,8 +98,7 @@ class _AppendWork(argparse.Action):
     """Keeps -c and -f in one list, in their order."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option: str | None = None) -> None:
-        work = getattr(namespace, "work", None) or []
-        namespace.work = [*work, ((option or "")[1:2], values)]
+        namespace.work = [*namespace.work, ((option or "")[1:2], values)]
 
 
 def _parameter(text: str) -> tuple[str, Any]:
@@ -111,16 +110,14 @@ def _parameter(text: str) -> tuple[str, Any]:
 
 
 def parser() -> argparse.ArgumentParser:
-    from raftsql_driver.conninfo import LEVELS
-
-    made = argparse.ArgumentParser(
+    arguments = argparse.ArgumentParser(
         "raftsql",
         usage="raftsql [URL] [-c SQL]... [-f FILE]... [options]",
         description="The shell of raftsql: a prompt for SQL, and a tool for scripts.",
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    add = made.add_argument
+    add = arguments.add_argument
     add("url", nargs="?", metavar="URL", help="raftsql://host:port,.../ ($RAFTSQL_URL)")
     add("-c", action=_AppendWork, metavar="SQL", help="run SQL and exit; may be repeated")
     add("-f", action=_AppendWork, metavar="FILE", help="run a file and exit; - is standard input")
@@ -139,19 +136,19 @@ def parser() -> argparse.ArgumentParser:
         help="the value of :NAME in statements; may be repeated",
     )
     add("--config", metavar="FILE", help="read this file instead of the user's shell.toml")
-    made.set_defaults(work=[])
-    return made
+    arguments.set_defaults(work=[])
+    return arguments
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command line, or end the process with exit code 2."""
-    reading = parser()
-    options, rest = reading.parse_known_args(arguments)
+    command_line = parser()
+    options, rest = command_line.parse_known_args(arguments)
     for text in (options.url or "", *rest):
         if hint := _hint(text):
-            reading.error(hint)
+            command_line.error(hint)
     if rest:
-        reading.error(f"unrecognized arguments: {' '.join(rest)}")
+        command_line.error(f"unrecognized arguments: {' '.join(rest)}")
     return options
 
 

@@ -1,6 +1,6 @@
 """The interactive prompt: reads statements, runs them, and survives whatever they raise.
 
-Beside it, one thread asks the connected node for its status every second. The status line shows it,
+A thread asks the connected node for its status every second. The status line shows it,
 and changes of the cluster are printed.
 """
 
@@ -60,13 +60,13 @@ _CHANGES_SCHEMA = ("create", "drop", "alter", "commit", "rollback", "end")
 
 
 class Prompt:
-    """The shell with a person in front of it."""
+    """Reads typed statements for a shell, with completion, history and a status line."""
 
     def __init__(self, shell: Shell, options: argparse.Namespace) -> None:
         self.shell = shell
         self._options = options
         self._messages: list[str] = []
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._typing = False
         self._running = False
         """A statement or command is running."""
@@ -138,7 +138,7 @@ class Prompt:
         self.shell.options.screen = size.columns
         # So the last result stays on the screen.
         prompt.reserve_space_for_menu = min(8, size.lines // 4)
-        with self._guard:
+        with self._lock:
             messages, self._messages, self._typing = self._messages, [], True
         for text in messages:
             print(f"-- {text}")
@@ -155,7 +155,7 @@ class Prompt:
         except EOFError:
             return None
         finally:
-            with self._guard:
+            with self._lock:
                 self._typing = False
 
     def _run(self, text: str) -> None:
@@ -185,17 +185,17 @@ class Prompt:
             # An interrupted statement rolls its transaction back.
             with suppress(Exception, KeyboardInterrupt):
                 connection.rollback()
-            said = "the transaction was rolled back"
-        elif what := _possible_effect(self.shell.unconfirmed):
-            said = f"{what}, now or later: look at the data before you repeat it"
+            message = "the transaction was rolled back"
+        elif effect := _possible_effect(self.shell.unconfirmed):
+            message = f"{effect}, now or later: look at the data before you repeat it"
         else:
             return
         with interrupts_ignored():
-            print(said, flush=True)
+            print(message, flush=True)
 
     def _report(self, text: str) -> None:
         """Print a message now, above the prompt, or after the running statement."""
-        with self._guard:
+        with self._lock:
             if self._typing:
                 print(f"-- {text}")
             else:
@@ -295,7 +295,7 @@ def interrupted_in_typeahead(typed: Input) -> bool:
     """
     with typed.raw_mode():
         keys = get_typeahead(typed) + typed.read_keys()
-    presses = [place for place, press in enumerate(keys) if press.key is Keys.ControlC]
+    presses = [position for position, press in enumerate(keys) if press.key is Keys.ControlC]
     store_typeahead(typed, keys[presses[-1] + 1 :] if presses else keys)
     return bool(presses)
 
@@ -343,8 +343,8 @@ class ClusterMonitor:
         self._ended = threading.Event()
         self._admin: AdminClient | None = None
         self._address: object = None
-        self._patient = True
-        """The next late answer is ignored once: the node may be busy."""
+        self._was_late = False
+        """The last answer was late. A single late answer is ignored: the node may be busy."""
         self.status: NodeStatus | None = None
         """The connected node's, or else that of another member."""
         self._thread = threading.Thread(target=self._run, name="raftsql-monitor", daemon=True)
@@ -373,8 +373,8 @@ class ClusterMonitor:
             self._admin, self._address = AdminClient(session.address), session.address
             self.status = None
         own = self._admin.status(session.node, timeout=1.0)
-        patient, self._patient = self._patient, not own.late
-        if own.late and patient:
+        was_late, self._was_late = self._was_late, own.late
+        if own.late and not was_late:
             return
         answers = [own] if own.state else [each for each in self._admin.statuses() if each.state]
         found = answers[0] if answers else own

@@ -13,12 +13,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TextIO
 from urllib.parse import parse_qsl
 
+from raftsql_driver import errors
+from raftsql_driver.conninfo import ConnInfo, parse
 from raftsql_shell import commands
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted
 from raftsql_shell.output import CommandError, Output, count_of, fold, format_error, reason
 from raftsql_shell.statements import (
     UNNAMED,
-    Command,
+    DotCommand,
     ScriptError,
     Statement,
     parameters,
@@ -27,7 +29,6 @@ from raftsql_shell.statements import (
 
 if TYPE_CHECKING:
     from raftsql_driver import Connection, Cursor
-    from raftsql_driver.conninfo import ConnInfo
     from raftsql_shell.admin import AdminClient
 
 BATCH_ROWS: Final = 1_000
@@ -54,8 +55,7 @@ class Session:
         self._open(url, consistency, timeout)
 
     def _open(self, url: str | None, consistency: str | None, timeout: float | None) -> None:
-        from raftsql_driver import connect
-        from raftsql_driver.conninfo import parse
+        from raftsql_driver import connect  # Imported here because `--help` does not need it.
 
         self.connection: Connection = connect(
             url,
@@ -166,13 +166,11 @@ class Shell:
             self.name = outer
         return True
 
-    def run(self, item: Statement | Command) -> bool:
+    def run(self, item: Statement | DotCommand) -> bool:
         """Run one statement or command and print its error; return whether it succeeded."""
         self.unconfirmed = ""
         if self.echo:
             self.output.write([item.text + "\n"])
-        from raftsql_driver import errors
-
         sql = item.text if isinstance(item, Statement) else ""
         try:
             with self.output.one_result():

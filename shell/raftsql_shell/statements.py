@@ -17,9 +17,9 @@ from raftsql.sql.tokens import KEYWORDS, quoted
 from raftsql.sql.tokens import literal as literal
 from raftsql.sql.tokens import terminated as terminated
 
-BYTE_ORDER_MARK: Final = "\ufeff"
+_BYTE_ORDER_MARK: Final = "\ufeff"
 _UNDECODED: Final = re.compile("[\ud800-\udfff]")
-"""What Python makes of bytes that are not UTF-8, in arguments and typed text."""
+"""The surrogates that Python decodes invalid UTF-8 to, in arguments and typed text."""
 _TOKEN: Final = re.compile(
     r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/"""
     r"""|;|\\[Gg](?=\s|\Z)|['"`\[]|/\*""",
@@ -38,9 +38,7 @@ class Statement:
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
-    """A line that begins with a dot."""
-
+class DotCommand:
     text: str
     line: int
 
@@ -67,14 +65,14 @@ class Splitter:
     def pending(self) -> bool:
         return bool(self._lines)
 
-    def feed(self, text: str) -> Iterator[Statement | Command]:
+    def feed(self, text: str) -> Iterator[Statement | DotCommand]:
         """Take one or more whole lines."""
         for line in StringIO(text):  # Only \n ends a line, as it ends a comment of SQLite's.
             if not self._lines:
-                line = line.removeprefix(BYTE_ORDER_MARK)  # Some editors begin a file with it.
+                line = line.removeprefix(_BYTE_ORDER_MARK)  # Some editors begin a file with it.
             if not self._lines and line.lstrip().startswith("."):
                 number, self._line = self._line, self._line + line.count("\n")
-                yield Command(line.strip(), number)
+                yield DotCommand(line.strip(), number)
                 continue
             if "\0" in line or (not line.isascii() and _UNDECODED.search(line)):
                 number = self._line + "".join(self._lines).count("\n")
@@ -133,7 +131,7 @@ class Splitter:
 
 
 def _is_whole(text: str) -> bool:
-    """Ask SQLite, which is loaded for the first semicolon."""
+    """Ask SQLite whether a statement is complete; it is imported at the first semicolon."""
     from sqlite3 import complete_statement
 
     return complete_statement(text)
@@ -144,7 +142,7 @@ def _statement(text: str, line: int, *, vertical: bool = False) -> Statement:
     return Statement(text.strip(), line + text.count("\n", 0, start), vertical)
 
 
-def split(lines: Iterable[str]) -> Iterator[Statement | Command]:
+def split(lines: Iterable[str]) -> Iterator[Statement | DotCommand]:
     """Yield statements and commands as their lines arrive; the last needs no semicolon."""
     splitter = Splitter()
     for line in lines:

@@ -11,12 +11,13 @@ import csv
 import itertools
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, TypeAlias
 
+from raftsql_driver import errors
 from raftsql_shell.output import CommandError, count_of
 from raftsql_shell.statements import quote_name
 
@@ -34,12 +35,38 @@ class ImportOptions:
     """csv, tsv or jsonl; empty: by the file's name."""
     atomic: bool = False
     ragged: str = "stop"
-    """What happens at a row that is longer or shorter than the columns: stop, fill or skip."""
+    """The action for a row with too many or too few fields: stop, fill or skip."""
     empty_is_null: bool = True
     """Whether an empty field of csv is NULL or an empty text."""
     separator: str = ","
     header: str = "auto"
     """Whether the first line names columns; auto: it does if they are columns of the table."""
+
+
+_SWITCHES: Final[dict[str, dict[str, Any]]] = {
+    "--csv": {"kind": "csv"},
+    "--tsv": {"kind": "tsv"},
+    "--jsonl": {"kind": "jsonl"},
+    "--atomic": {"atomic": True},
+    "--empty-text": {"empty_is_null": False},
+}
+_CHOICES: Final = {"--ragged": ("stop", "fill", "skip"), "--header": ("yes", "no")}
+
+
+def parse_options(arguments: Iterable[str]) -> ImportOptions:
+    given: dict[str, Any] = {}
+    left = iter(arguments)
+    for option in left:
+        if option in _SWITCHES:
+            given |= _SWITCHES[option]
+            continue
+        value = next(left, "")
+        if value not in _CHOICES.get(option, ()) and (option, len(value)) != ("--separator", 1):
+            raise CommandError(
+                f"{option}: unknown option, or its value is missing; see .help import"
+            )
+        given[option[2:]] = value
+    return ImportOptions(**given)
 
 
 class Import:
@@ -52,20 +79,20 @@ class Import:
         self.skipped = 0
         self.filled = 0
         self.created = False
-        """The table was."""
+        """The load has created the table."""
         self._connection = connection
         self._path = path
         self._table = table
         self._options = options
         self._source: NumberedRows = iter(())
-        self._named: list[str] | None = None
-        """The columns that the file certainly names. They tell texts from numbers, as JSON does."""
-        self._numbers: dict[int, str] = {}
+        self._json_columns: list[str] | None = None
+        """The column names of a jsonl file, whose quotes distinguish texts from numbers."""
+        self._numeric_columns: dict[int, str] = {}
         """The numeric columns of a new table, whose types follow from its first rows."""
 
     def run(self) -> Iterator[float]:
-        """Load chunk after chunk, in a transaction if the load is atomic; yield the part of the
-        file that was read."""
+        """Load chunk after chunk, in a transaction if the load is atomic; yield the fraction of
+        the file that was read."""
         with self._path.open("rb") as file:
             size_bytes = max(1, self._path.stat().st_size)
             try:
@@ -75,7 +102,7 @@ class Import:
                         f"{self._path.name}: its name does not say its format; add --csv, --tsv or "
                         "--jsonl"
                     )
-                self._named, self._source = open_source(file, kind, self._options)
+                self._json_columns, self._source = open_source(file, kind, self._options)
             except BadLine as bad:
                 reason = f"{self._path.name}, line {bad.line}: {bad}; nothing was loaded"
                 raise CommandError(reason) from None
@@ -86,7 +113,7 @@ class Import:
                     )
                 self._connection.execute("BEGIN IMMEDIATE")
             try:
-                for _ in self._chunks():
+                for _ in self._load_chunks():
                     done = file.tell() / size_bytes if file.seekable() else 0.0  # A pipe has none.
                     yield min(1.0, done)
                 if self._options.atomic:
@@ -96,35 +123,35 @@ class Import:
                     self._connection.rollback()
                 raise
 
-    def _chunks(self) -> Iterator[None]:
+    def _load_chunks(self) -> Iterator[None]:
         try:
-            rows, columns = self._prepared()
+            rows, columns = self._prepare_table()
         except BadLine as bad:
             raise self._stopped(bad.line, str(bad)) from None
         into = ",".join(quote_name(each) for each in columns)
         marks = ",".join("?" * len(columns))
         sql = f"INSERT INTO {quote_name(self._table)}({into}) VALUES({marks})"
-        for first, last, chunk in self._cut(self._even(rows, len(columns))):
+        for first, last, chunk in self._chunked(self._fitted(rows, len(columns))):
             self._send(sql, first, last, chunk)
             yield
 
-    def _prepared(self) -> tuple[NumberedRows, list[str]]:
+    def _prepare_table(self) -> tuple[NumberedRows, list[str]]:
         """Return the rows without a header, and their columns."""
         found = self._connection.execute(
             "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 0 ORDER BY cid", (self._table,)
         )
-        there = [row[0] for row in found.fetchall()]
-        known = {column.casefold() for column in there}
-        sample = list(itertools.islice(self._source, 1 if there else 1000))
-        named, header = self._named, self._options.header
+        existing = [row[0] for row in found.fetchall()]
+        known = {column.casefold() for column in existing}
+        sample = list(itertools.islice(self._source, 1 if existing else 1000))
+        named, header = self._json_columns, self._options.header
         if named is None and sample:
             first = [str(each).strip() if each else "" for each in sample[0][1]]
-            fits = not there or all(each.casefold() in known for each in first)
+            fits = not existing or all(each.casefold() in known for each in first)
             if header == "yes" or (header == "auto" and fits):
                 named = first
                 del sample[0]
         rows = itertools.chain(sample, self._source)
-        if not there:
+        if not existing:
             if named is None:
                 raise CommandError(
                     f"there is no table {self._table}, and the file names no columns to make one of"
@@ -136,14 +163,14 @@ class Import:
             if each not in known:
                 raise CommandError(
                     f"{self._path.name}: the table {self._table} has no column {name}; "
-                    f"it has {', '.join(there)}"
+                    f"it has {', '.join(existing)}"
                 )
             if folded.count(each) > 1:  # SQLite would silently take one of them.
                 raise CommandError(
                     f"{self._path.name}: the first line names the column {each} twice; correct it, "
                     "or say --header no if it is a row"
                 )
-        return rows, named or there
+        return rows, named or existing
 
     def _create(self, names: list[str], sample: list[list[Any]]) -> None:
         for sign in ";|\t":
@@ -159,16 +186,16 @@ class Import:
                 "first, or correct it"
             )
         columns_of = [[row[k] for row in sample if k < len(row)] for k in range(len(names))]
-        types = [type_of(values, quoted=self._named is not None) for values in columns_of]
-        self._numbers = {k: each for k, each in enumerate(names) if types[k] != "TEXT"}
+        types = [type_of(values, quoted=self._json_columns is not None) for values in columns_of]
+        self._numeric_columns = {k: each for k, each in enumerate(names) if types[k] != "TEXT"}
         columns = ", ".join(
             f"{quote_name(each)} {kind}" for each, kind in zip(names, types, strict=True)
         )
         self._connection.execute(f"CREATE TABLE {quote_name(self._table)}({columns})")
         self.created = True
 
-    def _even(self, rows: NumberedRows, count: int) -> NumberedRows:
-        """Yield rows of the right length, after what the user chose for others."""
+    def _fitted(self, rows: NumberedRows, count: int) -> NumberedRows:
+        """Yield rows of the right length, handle others as --ragged says, and check the numbers."""
         for line, row in rows:
             if len(row) != count:
                 if self._options.ragged == "skip":
@@ -179,16 +206,16 @@ class Import:
                     raise BadLine(line, f"{fields} where {count} are wanted (see --ragged)")
                 self.filled += 1
                 row = (row + [None] * (count - len(row)))[:count]
-            for place, column in self._numbers.items():
-                if is_changed(row[place], quoted=self._named is not None):
+            for position, column in self._numeric_columns.items():
+                if is_changed(row[position], quoted=self._json_columns is not None):
                     raise BadLine(
                         line,
-                        f"{row[place]!r} would become a number in {column}, as the rows before "
+                        f"{row[position]!r} would become a number in {column}, as the rows before "
                         "have there: make the table first, with TEXT for that column",
                     )
             yield line, row
 
-    def _cut(self, rows: NumberedRows) -> Iterator[tuple[int, int, list[list[Any]]]]:
+    def _chunked(self, rows: NumberedRows) -> Iterator[tuple[int, int, list[list[Any]]]]:
         """Yield chunks with the lines on which their first and last rows begin."""
         chunk: list[list[Any]] = []
         first = last = characters = 0
@@ -209,8 +236,6 @@ class Import:
             raise self._stopped(bad.line, str(bad)) from None
 
     def _send(self, sql: str, first: int, last: int, chunk: list[list[Any]]) -> None:
-        from raftsql_driver import errors
-
         try:
             self._connection.executemany(sql, chunk)
         except errors.OutcomeUnknown as error:
@@ -253,9 +278,9 @@ class BadLine(Exception):
 def open_source(
     file: IO[bytes], kind: str, options: ImportOptions
 ) -> tuple[list[str] | None, NumberedRows]:
-    """Return the rows of an open file, after the names that it certainly gives to their columns.
+    """Return the column names and the rows of an open file.
 
-    In csv and tsv the first row may be names.
+    The names are None for csv and tsv, whose first row may or may not be a header.
     """
     lines = _lines(file)
     if kind == "jsonl":
@@ -365,7 +390,7 @@ def type_of(values: list[Any], *, quoted: bool = False) -> str:
 
 _ENDS_IN_0: Final = re.compile(r"\.\d+0\Z")
 _CODE: Final = re.compile(r"\d+[eE]\d")
-"""12E4 is a room; a program writes the number as 1.2e5 or 12e+4."""
+"""12E4 is a code; a program writes the number as 1.2e5 or 12e+4."""
 
 
 def _is_number(value: Any, kind: Callable[[Any], Any]) -> bool:
@@ -388,7 +413,7 @@ def _is_number(value: Any, kind: Callable[[Any], Any]) -> bool:
 
 
 def _is_exact(value: Decimal) -> bool:
-    """Whether a program may have written a float so, with all digits that it asked for."""
+    """Whether a float keeps all digits of this number."""
     number = float(value)
     return value in (
         Decimal(repr(number)),

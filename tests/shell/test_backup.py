@@ -111,7 +111,7 @@ def test_no_statement_of_a_dump_is_longer_than_a_node_takes(shell: Kept) -> None
 def test_a_dump_is_read_back_in_transactions_that_a_node_takes(
     shell: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup, "TRANSACTION_LETTERS", 100_000)
+    monkeypatch.setattr(backup, "TRANSACTION_CHARACTERS", 100_000)
     shell.type(
         "CREATE TABLE t(a INTEGER PRIMARY KEY, b);"
         "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE x < 1000) "
@@ -120,7 +120,7 @@ def test_a_dump_is_read_back_in_transactions_that_a_node_takes(
     said = shell.type(".dump")
     assert max(map(len, said.split("COMMIT;"))) < 2 * 100_000 + 100
     assert loaded(said, "SELECT count(*) FROM t") == [(1000,)]
-    assert 4 * backup.TRANSACTION_LETTERS + backup.STATEMENT_LETTERS < BODY_BYTES_MAX
+    assert 4 * backup.TRANSACTION_CHARACTERS + backup.STATEMENT_CHARACTERS < BODY_BYTES_MAX
 
 
 def test_a_full_text_table_without_its_text_is_said_to_be_dumped_empty(shell: Kept) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from raftsql_shell.statements import (
     UNNAMED,
-    Command,
+    DotCommand,
     ScriptError,
     Splitter,
     Statement,
@@ -65,7 +65,7 @@ def test_backslash_g_asks_for_rows_upright() -> None:
 
 def test_items_know_their_lines() -> None:
     items = list(split(["\n.a\n\n  SELECT\n1;\n-- x\nSELECT 2;.b\n"]))
-    assert items[0] == Command(".a", 2)
+    assert items[0] == DotCommand(".a", 2)
     assert [item.line for item in items] == [2, 4, 7, 7]
 
 

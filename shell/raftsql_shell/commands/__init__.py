@@ -13,7 +13,7 @@ from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftsql_shell.output import CommandError
+from raftsql_shell.output import CommandError, did_you_mean
 
 if TYPE_CHECKING:
     from raftsql_shell.shell import Shell
@@ -35,7 +35,7 @@ SQLITE3_COMMANDS: Final = {
     ".shell": "leave the prompt for that, or write .output |PROGRAM",
     ".system": "leave the prompt for that, or write .output |PROGRAM",
 }
-"""Commands of sqlite3's shell, and what does the same here."""
+"""Commands of sqlite3's shell, with their equivalents here."""
 
 ALIASES: Final = (
     (r"(?:help|\?|\\[?h])", ".help"),
@@ -56,9 +56,9 @@ _PATTERNS: Final = [
 
 
 def command_for_alias(text: str) -> str:
-    """Return the command for what users of other shells type at the prompt, or an empty text.
+    """Return the equivalent of a command of psql or mysql, or an empty text.
 
-    SQLite knows none of these words. Scripts stay strict.
+    SQLite knows none of these words. Only the prompt accepts them.
     """
     for pattern, command in _PATTERNS:
         if found := pattern.match(text):
@@ -85,7 +85,7 @@ class Command:
         return self.help.partition("\n")[0]
 
 
-_found: dict[str, Command] = {}
+_registered: dict[str, Command] = {}
 
 
 def command(usage: str, *, raw: bool = False) -> Callable[[Run], Run]:
@@ -94,7 +94,7 @@ def command(usage: str, *, raw: bool = False) -> Callable[[Run], Run]:
     def register(run: Run) -> Run:
         name = usage.partition(" ")[0]
         assert run.__doc__, f"{name} has no help"
-        _found[name] = Command(name, usage, run, raw)
+        _registered[name] = Command(name, usage, run, raw)
         return run
 
     return register
@@ -104,7 +104,7 @@ def command(usage: str, *, raw: bool = False) -> Callable[[Run], Run]:
 def registry() -> dict[str, Command]:
     for module in MODULES:
         import_module(f"{__name__}.{module}")
-    return dict(sorted(_found.items()))
+    return dict(sorted(_registered.items()))
 
 
 def find(name: str) -> Command:
@@ -114,15 +114,14 @@ def find(name: str) -> Command:
         return known[name]
     if name in SQLITE3_COMMANDS:
         raise CommandError(f"there is no command {name}; {SQLITE3_COMMANDS[name]}")
-    import difflib
-
-    begun = [each for each in known if each.startswith(name)] if len(name) > 1 else []
-    if len(begun) == 1:
-        return known[begun[0]]
-    if 1 < len(begun) < 5:
-        raise CommandError(f"{name} may be {', '.join(begun[:-1])} or {begun[-1]}")
-    close = difflib.get_close_matches(name, known, n=1, cutoff=0.65)
-    hint = f"did you mean {begun[0] if begun else close[0]}?" if begun or close else "try .help"
+    matching = [each for each in known if each.startswith(name)] if len(name) > 1 else []
+    if len(matching) == 1:
+        return known[matching[0]]
+    if 1 < len(matching) < 5:
+        raise CommandError(f"{name} may be {', '.join(matching[:-1])} or {matching[-1]}")
+    hint = did_you_mean(name, known, "try .help", cutoff=0.65)
+    if matching:
+        hint = f"did you mean {matching[0]}?"
     raise CommandError(f"there is no command {name}; {hint}")
 
 

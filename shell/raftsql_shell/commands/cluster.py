@@ -231,10 +231,7 @@ def metric_rows(text: str, pattern: str = "") -> tuple[list[Row], dict[str, str]
 
 
 def quantile(buckets: list[tuple[float, float]], part: float) -> float | None:
-    """Return a quantile in milliseconds of durations, of which so many are within each bound.
-
-    Those between two bounds are taken to be spread evenly.
-    """
+    """Return a histogram's quantile in milliseconds, interpolated linearly within its bucket."""
     wanted, low, below = buckets[-1][1] * part, 0.0, 0.0
     for bound, upto in buckets:
         if upto >= wanted and upto > below:

@@ -5,18 +5,23 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftsql_driver.conninfo import LEVELS
 from raftsql_shell.commands import command, find, on_or_off, registry
 from raftsql_shell.formats import FORMATS, MODES
-from raftsql_shell.output import CommandError, Progress, count_of, expand_path, pager_command
+from raftsql_shell.output import (
+    CommandError,
+    Progress,
+    count_of,
+    did_you_mean,
+    expand_path,
+    pager_command,
+)
 
 if TYPE_CHECKING:
     from raftsql_shell.shell import Shell
-    from raftsql_shell.table_import import ImportOptions
 
 
 @command(".connect [URL]")
@@ -25,12 +30,15 @@ def connect(shell: Shell, url: str = "") -> None:
 
     If it can't be reached, the connection stays as it is.
     """
-    session = shell.session
     if url:
-        if session.connection.in_transaction:
-            raise CommandError("a transaction is open; COMMIT or ROLLBACK it first")
-        session.connect(url)
-    shell.note(f"connected to {session.address}")
+        _refuse_in_transaction(shell)
+        shell.session.connect(url)
+    shell.note(f"connected to {shell.session.address}")
+
+
+def _refuse_in_transaction(shell: Shell) -> None:
+    if shell.session.connection.in_transaction:
+        raise CommandError("a transaction is open; COMMIT or ROLLBACK it first")
 
 
 @command(".consistency [LEVEL]")
@@ -102,10 +110,7 @@ def mode(shell: Shell, mode: str = "", table: str = "") -> None:
         return
     name = mode.lower()
     if name not in MODES:
-        import difflib
-
-        close = difflib.get_close_matches(name, MODES, n=1)
-        hint = f"did you mean {close[0]}?" if close else "one of " + ", ".join(MODES)
+        hint = did_you_mean(name, MODES, "one of " + ", ".join(MODES))
         raise CommandError(f"there is no mode {mode}; {hint}")
     shell.options.mode = name
     shell.options.table = table or shell.options.table
@@ -206,7 +211,7 @@ def pager(shell: Shell, program: str = "") -> None:
 # Files.
 
 DEPTH_MAX: Final = 20
-"""Files that may read one another. Beyond it, one of them reads itself."""
+"""How deeply `.read` may nest. Deeper nesting means that a file reads itself."""
 
 
 @command(".read FILE")
@@ -239,9 +244,9 @@ def import_(shell: Shell, file: str, table: str, *given: str) -> None:
                                its fields are columns of the table, or there is no table
     --empty-text               an empty field of csv is an empty text, not NULL
     """
-    from raftsql_shell.table_import import Import
+    from raftsql_shell.table_import import Import, parse_options
 
-    options, connection = _options(given), shell.session.connection
+    options, connection = parse_options(given), shell.session.connection
     load = Import(connection, expand_path(file), table, options)
     started = time.monotonic()
     try:
@@ -255,42 +260,14 @@ def import_(shell: Shell, file: str, table: str, *given: str) -> None:
         raise
     seconds = time.monotonic() - started
     rate = f"{load.rows / seconds:,.0f} rows a second" if seconds else ""
-    said = [f"{count_of(load.rows, 'row')} loaded in {seconds:.1f} s ({rate})"]
+    summary = [f"{count_of(load.rows, 'row')} loaded in {seconds:.1f} s ({rate})"]
     if load.created:
-        said.append(f"table {table} created")
+        summary.append(f"table {table} created")
     if load.filled:
-        said.append(f"{count_of(load.filled, 'row')} made to fit")
+        summary.append(f"{count_of(load.filled, 'row')} made to fit")
     if load.skipped:
-        said.append(f"{count_of(load.skipped, 'row')} left out")
-    shell.note("; ".join(said))
-
-
-_SWITCHES: Final[dict[str, dict[str, Any]]] = {
-    "--csv": {"kind": "csv"},
-    "--tsv": {"kind": "tsv"},
-    "--jsonl": {"kind": "jsonl"},
-    "--atomic": {"atomic": True},
-    "--empty-text": {"empty_is_null": False},
-}
-_CHOICES: Final = {"--ragged": ("stop", "fill", "skip"), "--header": ("yes", "no")}
-
-
-def _options(arguments: Iterable[str]) -> ImportOptions:
-    from raftsql_shell.table_import import ImportOptions
-
-    given: dict[str, Any] = {}
-    left = iter(arguments)
-    for option in left:
-        if option in _SWITCHES:
-            given |= _SWITCHES[option]
-            continue
-        value = next(left, "")
-        if value not in _CHOICES.get(option, ()) and (option, len(value)) != ("--separator", 1):
-            raise CommandError(
-                f"{option}: unknown option, or its value is missing; see .help import"
-            )
-        given[option[2:]] = value
-    return ImportOptions(**given)
+        summary.append(f"{count_of(load.skipped, 'row')} left out")
+    shell.note("; ".join(summary))
 
 
 @command(".dump [TABLE]...")
@@ -326,8 +303,7 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
     from raftsql_shell import backup
 
     path = expand_path(file)
-    if shell.session.connection.in_transaction:
-        raise CommandError("a transaction is open; COMMIT or ROLLBACK it first")
+    _refuse_in_transaction(shell)
     if not yes and not _confirmed(shell, f"replace the whole database by {path}?"):
         raise CommandError("nothing was changed; .restore FILE --yes does not ask")
     index = backup.restore(shell.session.admin, path)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftsql_shell import config
 from raftsql_shell.commands import command, words
-from raftsql_shell.output import CommandError, caret, fold, indent
+from raftsql_shell.output import CommandError, caret, did_you_mean, fold, indent
 from raftsql_shell.statements import literal, parse_value, terminated
 
 if TYPE_CHECKING:
@@ -34,14 +34,14 @@ def plan_tree(rows: Sequence[Any]) -> str:
         children.setdefault(row[1], []).append(row)
     lines: list[str] = []
 
-    def grow(parent: int, before: str) -> None:
+    def add_children(parent: int, before: str) -> None:
         siblings = children.get(parent, [])
         for number, row in enumerate(siblings, 1):
             last = number == len(siblings)
             lines.append(f"{before}{'└─ ' if last else '├─ '}{row[3]}")
-            grow(row[0], before + ("   " if last else "│  "))
+            add_children(row[0], before + ("   " if last else "│  "))
 
-    grow(0, "")
+    add_children(0, "")
     return "\n".join(lines) or "no plan: the statement reads no table"
 
 
@@ -114,26 +114,26 @@ def favorite(shell: Shell, given: str = "") -> None:
     `.favorite save NAME SQL` saves one (without SQL, the last one that ran); it may have named
     parameters. `.favorite NAME` runs it.
     """
-    kept = config.favorites()
+    saved = config.favorites()
     verb, _, rest = given.partition(" ")
     if verb not in ("run", "save", "remove"):
         verb, rest = ("run", given) if given else ("list", "")
     name, _, sql = rest.strip().partition(" ")
     if verb == "list":
-        shell.table(["favorite", "sql"], sorted(kept.items()))
+        shell.table(["favorite", "sql"], sorted(saved.items()))
     elif not name:
         raise CommandError(f"usage: .favorite {verb} NAME")
     elif verb == "save":
         text = sql.strip() or shell.last_statement
         if not text:
             raise CommandError("there is no statement to save; usage: .favorite save NAME SQL")
-        config.save_favorites({**kept, name: text})
-    elif name not in kept:
+        config.save_favorites({**saved, name: text})
+    elif name not in saved:
         raise CommandError(f"there is no favorite {name}; .favorite lists them")
     elif verb == "remove":
-        del kept[name]
-        config.save_favorites(kept)
-    elif not shell.feed([kept[name]], ""):
+        del saved[name]
+        config.save_favorites(saved)
+    elif not shell.feed([saved[name]], ""):
         raise CommandError(f"{name} was not run to its end")
 
 
@@ -255,9 +255,6 @@ def describe(shell: Shell, table: str) -> None:
 
 def no_such_table(shell: Shell, name: str) -> CommandError:
     """Return the error for a missing table, with the most similar name."""
-    import difflib
-
-    there = [row[0] for kind in ("table", "view") for row in _named(shell, kind, "%")]
-    close = difflib.get_close_matches(name, there, n=1)
-    hint = f"; did you mean {close[0]}?" if close else "; .tables lists what there is"
-    return CommandError(f"there is no table {name}{hint}")
+    known = [row[0] for kind in ("table", "view") for row in _named(shell, kind, "%")]
+    hint = did_you_mean(name, known, ".tables lists what there is")
+    return CommandError(f"there is no table {name}; {hint}")
