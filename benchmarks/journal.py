@@ -83,7 +83,7 @@ def saves(root: Path) -> None:
         bare = Journal.open(root / f"bare-{size}", Files())
         bare.save(HardState(1, 1), [])
         bare._segments[-1].file = _taken_over(Files().create(root / "nothing"))
-        bare._room = 1 << 40
+        bare._capacity = 1 << 40
         alone = save_batches(bare, size, batches)
         rate = batches / sum(taken)
         print(
@@ -114,7 +114,7 @@ def singles(root: Path) -> None:
     """A last segment full of single-entry batches: the slowest to read through at a start."""
     folder = root / "singles"
     journal = Journal.open(folder, UnsyncedWrites())
-    while journal._segments[-1].end < journal._room - 1024:
+    while journal._segments[-1].end < journal._capacity - 1024:
         journal.save(HardState(1, 1), entries(journal.last.index + 1, 1))
     count = journal.last.index
     measured(f"open {count} entries saved one by one", lambda: Journal.open(folder, Files()))

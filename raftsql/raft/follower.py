@@ -102,8 +102,8 @@ class Follower(NonLeader):
     def _campaigns_at(self) -> int:
         """A node that should rather not lead leaves others time, but only as long as it is behind:
         under load all have much to apply when the leader dies, and little a moment later."""
-        patience = self.node.config.election_ms if self.node.is_behind else 0
-        return self.deadline + patience
+        delay = self.node.config.election_ms if self.node.is_behind else 0
+        return self.deadline + delay
 
     def tick(self) -> None:
         """Campaign after too long a silence; ask again for reads that got no answer."""
@@ -113,7 +113,7 @@ class Follower(NonLeader):
                 node.become_candidate(pre=True)
                 return
             node.set_leader(NO_NODE)
-            node.refuse_reads(node.read_requests.give_up())
+            node.refuse_reads(node.read_requests.take_all())
             self._draw_timeout()
             self.postpone()
         elif node.read_requests.asked and node.now >= self._ask_again_at():
@@ -155,7 +155,7 @@ class Follower(NonLeader):
         return None
 
     def open_reads(self) -> list[int]:
-        return self.node.read_requests.give_up()
+        return self.node.read_requests.take_all()
 
     def flush(self) -> None:
         """Send one read request at a time; reads that arrive meanwhile share the next."""
@@ -173,15 +173,15 @@ class Follower(NonLeader):
     def step(self, source: NodeId, message: Message) -> None:
         match message:
             case Append():
-                self._hear(source)
+                self._note_leader(source)
                 self._on_append(source, message)
             case Heartbeat():
-                self._hear(source)
+                self._note_leader(source)
                 self._on_heartbeat(source, message)
             case ReadIndexReply():
                 self._on_read_index(message)
             case InstallSnapshot():
-                self._hear(source)
+                self._note_leader(source)
                 self._on_snapshot(source, message)
             case TimeoutNow():
                 if source == self.node.leader and self.node.promotable:
@@ -195,7 +195,7 @@ class Follower(NonLeader):
             case _:
                 assert_never(message)
 
-    def _hear(self, source: NodeId) -> None:
+    def _note_leader(self, source: NodeId) -> None:
         """A leader of this term spoke: defend it for a while."""
         node = self.node
         if node.leader != source:
@@ -233,12 +233,12 @@ class Follower(NonLeader):
     def _merge(self, append: Append) -> None:
         """Add new entries, and remove only those that conflict (Raft 5.3)."""
         node, log = self.node, self.node.log
-        for place, entry in enumerate(append.entries):
+        for offset, entry in enumerate(append.entries):
             if log.holds(Position(entry.index, entry.term)):
                 continue
             if entry.index <= log.last.index:
                 node.truncate(entry.index)
-            node.append(append.entries[place:])
+            node.append(append.entries[offset:])
             return
 
     def _accept(self, source: NodeId, *, match: int, probe: int) -> None:
@@ -259,7 +259,7 @@ class Follower(NonLeader):
             # A heartbeat that only carries a commit index repeats an old probe.
             self.answered = heartbeat.probe
             reply = HeartbeatReply(
-                node.term, heartbeat.probe, node.log.applied, node.is_behind, node.lacks_room
+                node.term, heartbeat.probe, node.log.applied, node.is_behind, node.low_on_disk
             )
             node.send_with_state(source, reply)
 
@@ -304,9 +304,9 @@ class Candidate(NonLeader):
         self.forced = forced
         """The leader itself asked for this election, so voters need not defend it."""
         self.votes: dict[NodeId, bool | None] = dict.fromkeys(node.membership.voters)
-        self.deadline = node.now + self._patience()
+        self.deadline = node.now + self._retry_ms()
 
-    def _patience(self) -> int:
+    def _retry_ms(self) -> int:
         """Return the time to wait for answers before all are asked again."""
         node = self.node
         if self.pre and node.down_leader != NO_NODE:

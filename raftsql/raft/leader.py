@@ -176,10 +176,10 @@ class Leader:
         """Whether a voter's disk is almost full, and too few of the others answer and have room."""
         voters = self.node.membership.voters
         peers = [self.progress[v] for v in voters if v != self.node.id]
-        if not (self.node.lacks_room or any(peer.lacks_room for peer in peers)):
+        if not (self.node.low_on_disk or any(peer.low_on_disk for peer in peers)):
             return False
-        with_room = sum(self._answers(peer) and not peer.lacks_room for peer in peers)
-        return with_room + (not self.node.lacks_room) < majority(len(voters))
+        with_space = sum(self._answers(peer) and not peer.low_on_disk for peer in peers)
+        return with_space + (not self.node.low_on_disk) < majority(len(voters))
 
     def _answers(self, progress: Progress) -> bool:
         node = self.node
@@ -409,7 +409,7 @@ class Leader:
         if under_way:
             self._heartbeat()
         else:
-            self._opened, self.ask_all_at = True, self.node.now + config.read_patience_ms
+            self._opened, self.ask_all_at = True, self.node.now + config.read_quorum_ms
             self.node.tick_at = min(self.node.tick_at, self.ask_all_at)
             self.probes.send(self.node.now)
 
@@ -524,8 +524,8 @@ class Leader:
             case HeartbeatReply():
                 if progress is not None:
                     progress.applied, progress.is_behind = message.applied, message.is_behind
-                    progress.lacks_room = message.lacks_room
-                    self._hear(progress, message.probe)
+                    progress.low_on_disk = message.low_on_disk
+                    self._note_reply(progress, message.probe)
                     self._on_heartbeat_reply(source, progress)
                     if self.transfer is not None:
                         self._continue_transfer(source)
@@ -533,7 +533,7 @@ class Leader:
                 self._on_read_index_request(source, message)
             case AppendRejected():
                 if progress is not None:
-                    self._hear(progress, message.probe)
+                    self._note_reply(progress, message.probe)
                     self._on_rejected(source, progress, message)
             case Append() | Heartbeat() | InstallSnapshot() | TimeoutNow():
                 raise AssertionError(
@@ -546,7 +546,7 @@ class Leader:
             case _:
                 assert_never(message)
 
-    def _hear(self, progress: Progress, probe: int) -> None:
+    def _note_reply(self, progress: Progress, probe: int) -> None:
         progress.heard_at = self.node.now
         if probe > progress.probe:
             progress.probe = probe
@@ -558,7 +558,7 @@ class Leader:
         )
         progress.heard_at = self.node.now
         if message.probe > progress.probe:
-            self._hear(progress, message.probe)
+            self._note_reply(progress, message.probe)
         if progress.accepted(message.match):
             progress.moved_at = self.node.now
             if self.transfer is not None:

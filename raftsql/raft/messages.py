@@ -108,7 +108,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=5, gc=False):
     """Up to where the follower has applied the log."""
     is_behind: bool = False
     """The follower is a poor leader now: it has much to apply, or its process is about to end."""
-    lacks_room: bool = False
+    low_on_disk: bool = False
     """Its disk is almost full."""
 
 

@@ -64,7 +64,7 @@ class Node:
     """Set when this process is about to end: it should neither lead nor get a vote any more."""
     applies = True
     """Cleared while this node's state machine is repaired: others should rather lead."""
-    lacks_room = False
+    low_on_disk = False
     """Whether this node's disk is almost full."""
     awaits_file = False
     """Whether the file that a restore in the log names is still to come."""
@@ -305,7 +305,7 @@ class Node:
         self.log.reset(snapshot.last)
         self.history.reset(snapshot.last.index, decode(snapshot.membership))
         self.applying_index = snapshot.last.index
-        self.saves.begin_anew(snapshot.last)
+        self.saves.reset_log(snapshot.last)
         self.queue.drop_acknowledgements()
         self.update_memberships()
         if isinstance(self.role, Follower) and self.leader:
@@ -387,7 +387,7 @@ class Node:
             save = saves.take(term=self.term, vote=self.vote, log=log, now=self.now)
         # A term is durable no later than a state that has it. And the journal follows one snapshot
         # before the next is installed: a start finds a note of the newest, and of no other.
-        if self.to_install is not None and self.state_is_durable() and saves.follow_the_snapshot:
+        if self.to_install is not None and self.state_is_durable() and saves.reset_is_durable:
             install, self.to_install = self.to_install, None
         upto = min(log.committed, log.stored) if self.installing is None else 0
         committed: Sequence[Entry] = ()

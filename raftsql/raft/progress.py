@@ -67,7 +67,7 @@ class Progress(Struct):
     """When an append last left for it with none under way, or one was acknowledged."""
     state: StateProbe | StateReplicate | StateSnapshot = field(default_factory=StateProbe)
     is_behind: bool = False
-    lacks_room: bool = False
+    low_on_disk: bool = False
     catch_up: CatchUp | None = None
 
     def may_send(self, config: Config) -> bool:

@@ -135,7 +135,7 @@ class ReadIndexRequests:
         done, self.asked = self.asked, []
         return done
 
-    def give_up(self) -> list[int]:
+    def take_all(self) -> list[int]:
         """Remove and return all reads: the leader that was asked can't answer them any more."""
         done = self.asked + self.waiting
         self.asked, self.waiting, self.lease_enough = [], [], True

@@ -59,7 +59,7 @@ class PendingSaves:
         self._unsaved_first = min(self._unsaved_first, first)
         self.ends = deque(save for save in self.ends if save[1] < first)
 
-    def begin_anew(self, base: Position) -> None:
+    def reset_log(self, base: Position) -> None:
         """The log is empty and follows `base`, after a snapshot."""
         self._reset, self._reset_in = base, self.given + 1
         self.holding_all = self.given + 1
@@ -96,7 +96,7 @@ class PendingSaves:
         return stored
 
     @property
-    def follow_the_snapshot(self) -> bool:
+    def reset_is_durable(self) -> bool:
         """Whether the journal has begun anew after the newest snapshot that was installed."""
         return self._reset_in <= self.done
 

@@ -313,12 +313,12 @@ class ReplicaLoop:
     def _look_for_room(self) -> None:
         disk = shutil.disk_usage(self.stores.database.parent)
         lacks = disk.free < min(self.free_bytes_min, disk.total // 5)
-        if lacks and not self.node.lacks_room:
+        if lacks and not self.node.low_on_disk:
             log.warning(
                 "the disk of %s is almost full: %d MiB are free. Once most nodes have as little,"
                 " writes are refused: make room", self.stores.database.parent, disk.free >> 20,
             )  # fmt: skip
-        self.node.lacks_room = lacks
+        self.node.low_on_disk = lacks
         self.disks_are_full = self.node.disks_are_full
         self.free_bytes = disk.free
 

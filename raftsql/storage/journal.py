@@ -52,7 +52,7 @@ class Journal:
         self._files = files
         self._segment_bytes = segment_bytes
         self._segments: list[Segment] = []
-        self._room = 0  # How many bytes the last segment may have.
+        self._capacity = 0  # How many bytes the last segment may have.
         self._failure: BaseException | None = None
         self.clock: Callable[[], float] = float
         """Times the syncs. The journal knows no clock of its own."""
@@ -91,7 +91,7 @@ class Journal:
             raise
         if found.active is None:
             journal._append(prev=ORIGIN, base=ORIGIN, state=journal.state, entries=())
-        journal._remove_forgotten()
+        journal._remove_compacted()
         return journal
 
     def save(self, state: HardState | None, entries: Sequence[Entry]) -> None:
@@ -123,7 +123,7 @@ class Journal:
         assert upto.index <= self.last.index, "only entries of the log can be compacted"
         assert self.term(upto.index) == upto.term, f"the log has another entry at {upto.index}"
         self._append(prev=self.last, base=upto, state=self.state, entries=())
-        self._remove_forgotten()
+        self._remove_compacted()
 
     @property
     def size(self) -> int:
@@ -147,7 +147,7 @@ class Journal:
         state = state or self.state
         self._check_state(state)
         self._append(prev=base, base=base, state=state, entries=())
-        self._remove_forgotten()
+        self._remove_compacted()
 
     def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Entries from `first` up to `last`: at least one, then as many as fit `bytes_max`."""
@@ -240,7 +240,7 @@ class Journal:
         runs = runs_of(entries)
         try:
             file = self._segments[-1].file if self._segments else None
-            if file is None or batch.end > self._room:
+            if file is None or batch.end > self._capacity:
                 self._begin_segment(batch, body)
             else:
                 header = encode_header(batch, self._segments[-1].number)
@@ -266,9 +266,9 @@ class Journal:
         number = self._segments[-1].number + 1 if self._segments else 1
         path = self._folder / segment_name(number)
         batch.offset = PREAMBLE_BYTES
-        self._room = max(self._segment_bytes, batch.end)
+        self._capacity = max(self._segment_bytes, batch.end)
         file = self._files.create(path)
-        file.preallocate(self._room)
+        file.preallocate(self._capacity)
         self._store(file, 0, encode_preamble(number) + encode_header(batch, number) + body)
         self._files.sync_folder(self._folder)
         if self._segments:
@@ -307,11 +307,11 @@ class Journal:
         start = active.last_batch_offset
         if start == PREAMBLE_BYTES:
             start = 0  # The preamble came with the first batch, and is as doubtful.
-        self._room = active.size
+        self._capacity = active.size
         segment.file = self._files.open(segment.path)
         segment.file.write(start, active.data[start : segment.end])
-        for offset in range(segment.end, self._room, len(ZEROS)):
-            segment.file.write(offset, ZEROS[: self._room - offset])
+        for offset in range(segment.end, self._capacity, len(ZEROS)):
+            segment.file.write(offset, ZEROS[: self._capacity - offset])
         segment.file.sync()
         self._segments = segments
         self.state, self.base, self.last = segment.state, segment.base, segment.last
@@ -320,7 +320,7 @@ class Journal:
         """Spare the next start a scan. Unsynced, for a damaged or missing index is not used."""
         self._files.create(index_path(segment.path)).write(0, encode_index(segment))
 
-    def _remove_forgotten(self) -> None:
+    def _remove_compacted(self) -> None:
         """Remove segments, oldest first, as long as those left hold all entries after the base."""
         keep = 0
         for place in range(1, len(self._segments)):

@@ -29,7 +29,7 @@ from raftsql.storage.segment import (
     Batch,
     Segment,
     aligned,
-    body_is_sound,
+    body_is_valid,
     decode_header,
     decode_index,
     encode_preamble,
@@ -76,7 +76,9 @@ def recover(files: Files, folder: Path) -> Recovered:
     if not numbers:
         return Recovered([], None, leftovers)
     active = scan(files, folder / segment_name(numbers[-1]), numbers[-1])
-    before = [_sealed(files, folder / segment_name(number), number) for number in numbers[:-1]]
+    before = [
+        _full_segment(files, folder / segment_name(number), number) for number in numbers[:-1]
+    ]
     if active.last_batch_offset == 0:
         # A new segment whose first batch never became whole; the one before goes on.
         if leftovers and not before:
@@ -85,7 +87,7 @@ def recover(files: Files, folder: Path) -> Recovered:
                 f"it holds no sound batch and does not follow {leftovers[-1].name}. If it was put"
                 " there by mistake, take it away and start again",
             )  # fmt: skip
-        _judge_tail(active, before[-1].last_batch + 1 if before else 1)
+        _check_tail(active, before[-1].last_batch + 1 if before else 1)
         if not before and active.segment.number != 1:
             raise CorruptJournal(active.segment.path, 0, "the only segment holds no sound batch")
         leftovers.append(active.segment.path)
@@ -96,9 +98,9 @@ def recover(files: Files, folder: Path) -> Recovered:
     if files.exists(index_path(active.segment.path)):
         # The index was written when the next segment held a durable batch.
         raise CorruptJournal(active.segment.path, 0, "the segment that followed it is lost")
-    _judge_tail(active, active.segment.last_batch + 1)
+    _check_tail(active, active.segment.last_batch + 1)
     segments = [*before, active.segment]
-    _check_chain(segments)
+    _check_continuity(segments)
     return Recovered(segments, active, leftovers)
 
 
@@ -110,9 +112,9 @@ def scan(files: Files, path: Path, number: int) -> Scan:
     while (batch := decode_header(data, offset, number, offset)) is not None:
         if last and batch.number != segment.last_batch + 1:
             break
-        if not body_is_sound(batch, data[offset : batch.end]):
+        if not body_is_valid(batch, data[offset : batch.end]):
             break
-        segment.admit(batch, *_survey(batch, data))
+        segment.admit(batch, *_locate_records(batch, data))
         last, offset = offset, aligned(batch.end)
     if last and data[:PREAMBLE_BYTES] != encode_preamble(number):
         raise CorruptJournal(path, 0, "the preamble is damaged or of another format version")
@@ -131,7 +133,7 @@ def _written(file: File) -> bytes:
     return file.read(0, end)
 
 
-def _sealed(files: Files, path: Path, number: int) -> Segment:
+def _full_segment(files: Files, path: Path, number: int) -> Segment:
     """A segment that is not the last: from its index if that is sound, else by reading it."""
     index = index_path(path)
     if files.exists(index):
@@ -150,7 +152,7 @@ def _sealed(files: Files, path: Path, number: int) -> Segment:
     return scanned.segment
 
 
-def _survey(batch: Batch, data: bytes) -> tuple[list[int], list[Position]]:
+def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position]]:
     """The offsets of the records of a sound batch, and the runs of its terms."""
     offsets: list[int] = []
     runs: list[Position] = []
@@ -164,7 +166,7 @@ def _survey(batch: Batch, data: bytes) -> tuple[list[int], list[Position]]:
     return offsets, runs
 
 
-def _judge_tail(scanned: Scan, expected: int) -> None:
+def _check_tail(scanned: Scan, expected: int) -> None:
     """Raise unless what follows the sound batches of the last segment is what a crash may leave."""
     segment, data = scanned.segment, scanned.data
     offset = aligned(segment.end)
@@ -211,7 +213,7 @@ def _body_is_torn(data: bytes, batch: Batch) -> bool:
     return False
 
 
-def _check_chain(segments: list[Segment]) -> None:
+def _check_continuity(segments: list[Segment]) -> None:
     """Raise unless the segments make one log, without a hole between its base and its end."""
     for earlier, later in pairwise(segments):
         if later.first_batch != earlier.last_batch + 1:

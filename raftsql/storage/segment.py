@@ -166,7 +166,7 @@ def decode_header(data: bytes, at: int, segment: int, offset: int) -> Batch | No
     )
 
 
-def body_is_sound(batch: Batch, data: bytes) -> bool:
+def body_is_valid(batch: Batch, data: bytes) -> bool:
     """Whether the body that follows the header in `data` (from the header on) is as written."""
     body = data[HEADER.size : HEADER.size + batch.body_bytes]
     return (

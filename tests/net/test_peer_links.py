@@ -396,7 +396,7 @@ VALUES = {
     ),
     **dict.fromkeys(("hint", "last"), POSITIONS),
     **dict.fromkeys(
-        ("pre", "forced", "granted", "lease", "is_behind", "lacks_room"), st.booleans()
+        ("pre", "forced", "granted", "lease", "is_behind", "low_on_disk"), st.booleans()
     ),
 }
 BODIES = st.lists(

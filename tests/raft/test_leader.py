@@ -202,12 +202,12 @@ def test_a_leader_knows_whether_a_majority_has_room() -> None:
     cluster = Cluster(1, 2, 3)
     cluster.elect(1)
     assert not cluster[1].disks_are_full
-    cluster[2].lacks_room = True
+    cluster[2].low_on_disk = True
     cluster.advance(1000, settle=True)
     assert not cluster[1].disks_are_full
-    cluster[1].lacks_room = True
+    cluster[1].low_on_disk = True
     assert cluster[1].disks_are_full
-    cluster[1].lacks_room = False
+    cluster[1].low_on_disk = False
     cluster.wire.cut(3, 1)  # Who does not answer may have stopped because of that.
     cluster.advance(1000, settle=True)
     assert cluster[1].disks_are_full

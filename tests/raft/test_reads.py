@@ -107,8 +107,8 @@ class AskingMachine(RuleBasedStateMachine):
             self.done.add(request)
 
     @rule()
-    def give_up(self) -> None:
-        self.done |= set(self.read_requests.give_up())
+    def take_all(self) -> None:
+        self.done |= set(self.read_requests.take_all())
 
     @invariant()
     def every_read_is_open_or_decided(self) -> None:

@@ -89,7 +89,7 @@ def test_after_a_snapshot_the_journal_begins_anew_with_the_next_save() -> None:
     bench.append(1, 1, 2)
     bench.taken()
     bench.log.reset(Position(9, 3))
-    bench.saves.begin_anew(Position(9, 3))
+    bench.saves.reset_log(Position(9, 3))
     bench.append(3, 10)
     assert bench.saves.finish(1) == 0
     save = bench.taken(term=3)

@@ -417,12 +417,12 @@ def reads_before_the_first_commit() -> list[Patch]:
 
 @mutant("any answer confirms the newest probe, however old the one it answers")
 def any_answer_confirms() -> list[Patch]:
-    right = Leader._hear
+    right = Leader._note_reply
 
     def hear(self: Leader, progress: Any, probe: int) -> None:
         right(self, progress, self.probes.newest)
 
-    return [(Leader, "_hear", hear)]
+    return [(Leader, "_note_reply", hear)]
 
 
 @mutant("any answer of the leader's fits a follower's newest asking")

@@ -12,7 +12,7 @@ from raftsql.storage.segment import (
     HEADER,
     Batch,
     aligned,
-    body_is_sound,
+    body_is_valid,
     decode_header,
     encode_body,
     encode_header,
@@ -58,12 +58,12 @@ def test_a_header_with_any_bit_flipped_is_none() -> None:
 
 def test_a_body_with_any_bit_flipped_or_cut_is_not_sound() -> None:
     data = encode_header(BATCH, 6) + BODY
-    assert body_is_sound(BATCH, data)
-    assert not body_is_sound(BATCH, data[:-1])
+    assert body_is_valid(BATCH, data)
+    assert not body_is_valid(BATCH, data[:-1])
     for place in range(8 * HEADER.size, 8 * len(data)):
         flipped = bytearray(data)
         flipped[place // 8] ^= 1 << place % 8
-        assert not body_is_sound(BATCH, bytes(flipped))
+        assert not body_is_valid(BATCH, bytes(flipped))
 
 
 def test_a_body_ends_with_a_mark_that_no_zeros_can_pass_for() -> None:
