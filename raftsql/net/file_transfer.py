@@ -32,7 +32,7 @@ from raftsql.replica.executor import JobThread
 from raftsql.replica.file_store import FileStore, PartialFile, free
 from raftsql.replica.install import FileMissing, Substitute
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.repair import Standing
+from raftsql.replica.repair import RepairStatus
 from raftsql.sql.commands import Restore
 from raftsql.storage.files import crc32c
 from raftsql_proto import peers_pb2 as wire
@@ -55,7 +55,7 @@ CHUNK_BYTES_MAX: Final = 512 << 10
 
 CHUNK_BYTES_MIN: Final = 16 << 10
 
-STANDING_SECONDS: Final = 2.0
+STATUS_SECONDS: Final = 2.0
 """How long another node may take to say where it is; it is asked again."""
 
 REPORTS_MAX: Final = 30
@@ -174,18 +174,18 @@ class FileTransfer:
             raise NoSum(reply.problem)
         return msgspec.msgpack.decode(reply.checksum, type=Checksum)
 
-    async def standing(self, node: NodeId, index: int) -> Standing | None:
-        """Where a node is, and its sum of the moment after `index`; None: it does not answer."""
+    async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
+        """Return a node's status with its checksum after `index`; None if it does not answer."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         address = self.addresses().get(node, "")
         try:
-            reply = await self._call(address, "Checksum", request, STANDING_SECONDS)
+            reply = await self._call(address, "Checksum", request, STATUS_SECONDS)
         except Unreachable:
             return None
         total = b""
         if reply.checksum:
             total = msgspec.msgpack.decode(reply.checksum, type=Checksum).total
-        return Standing(node, reply.applied, total, reply.refused)
+        return RepairStatus(node, reply.applied, total, reply.refused, reply.outvoted)
 
     def report_later(self, node: NodeId, index: int, sound: Sequence[NodeId]) -> None:
         """Tell a node that it differs from a majority since `index`, and which nodes are right."""
@@ -352,8 +352,10 @@ class FileTransfer:
         return self._reply(checksum=msgspec.msgpack.encode(checksum))
 
     def _reply(self, **fields: Any) -> wire.ChecksumReply:
-        me = self._replica_loop.repair.standing()
-        return wire.ChecksumReply(applied=me.applied, refused=me.refused, **fields)
+        me = self._replica_loop.repair.status()
+        return wire.ChecksumReply(
+            applied=me.applied, refused=me.refused, outvoted=me.is_outvoted, **fields
+        )
 
     async def Repair(self, request: wire.RepairRequest, context: Context) -> wire.TaskReply:
         """A majority says that this node's rows are wrong."""

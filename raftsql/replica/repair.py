@@ -6,7 +6,7 @@ until its database is right again, and it leads no longer than another voter nee
 | what happened | whose state is right |
 |---|---|
 | SQLite fails with an entry | this node's own, opened anew; when that fails too, any node's that has applied the entry |
-| a transaction comes to something else than on its leader (`Diverged`) | that of a majority. Nodes that stopped before the entry compare their checksums there; nodes beyond it agree with the leader of that time. Where no majority is found, the present leader's, with an alarm |
+| a transaction comes to something else than on its leader (`Diverged`) | that of a majority. Nodes that stopped before the entry compare their checksums there; nodes beyond it agree with the leader of that time. Where no majority is found, the present leader's, with an alarm. A node that is known to be wrong has no say |
 | a majority says that this node differs | that of the nodes it names |
 | the process died twice at the same entry | any voter's that has applied it. Where every voter has promised never to apply it, it failed: the leader says so in the log |
 
@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -68,28 +68,30 @@ ADVICE: Final = (
 )
 
 
-class Standing(NamedTuple):
-    """Where another node is, compared with an entry that is disputed."""
+class RepairStatus(NamedTuple):
+    """A node's answer about an entry that is disputed, or that ends processes."""
 
     node: NodeId
     applied: int
-    total: bytes = b""
-    """The sum of its rows just before the entry, if it stopped there; else empty."""
+    checksum: bytes = b""
+    """The checksum of its rows just before the entry, if it stopped there; else empty."""
     refused: int = 0
     """The entry that it has never applied, and promised never to apply; 0: none."""
+    is_outvoted: bool = False
+    """Whether its rows are known to be wrong. It gives no snapshot until it is repaired."""
 
 
 class Peers(Protocol):
-    """The other nodes, as a repair asks them."""
+    """The calls to other nodes that a repair makes."""
 
-    async def standing(self, node: NodeId, index: int) -> Standing | None:
-        """Where a node is, and its sum of the moment after `index`; None: it does not answer."""
+    async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
+        """Return a node's status with its checksum after `index`; None if it does not answer."""
 
     async def snapshot(self, node: NodeId, index: int) -> Substitute:
-        """A snapshot of a node that has applied the entry; or FileMissing."""
+        """Fetch a snapshot from a node that has applied the entry. Raises FileMissing."""
 
     def report_later(self, node: NodeId, index: int, sound: Sequence[NodeId]) -> None:
-        """Tell a node that it differs from a majority since `index`, and which nodes are right."""
+        """Report to a node that it differs from a majority since `index`, and which are right."""
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -259,7 +261,6 @@ class Repair:
 
     async def _agree(self, entry: Entry) -> None:
         """Find out with the others what becomes of an entry that ends processes."""
-        assert self.peers is not None, "a node that is repaired can ask the others"
         replica_loop, node, index = self._replica_loop, self._replica_loop.node, entry.index
         if not is_clients_write(entry):
             replica_loop.stores.crashes.release()
@@ -273,15 +274,13 @@ class Repair:
             return
         # A voter of that time may have led, and answered the client.
         voters = {*node.membership.voters, *decode(replica_loop.machine.writer.membership).voters}
-        asked = [self.peers.standing(voter, index - 1) for voter in voters if voter != node.id]
-        standings = [each for each in await asyncio.gather(*asked) if each is not None]
-        applied = [each.node for each in standings if each.applied >= index]
+        statuses = await self._ask(voters, index - 1)
+        applied = [each.node for each in statuses if each.applied >= index]
         if applied:
             await self._hand_over()
             await self._fetch(applied, index)
             return
-        standings.append(self.standing())
-        self.unsure = may_have_applied(index, voters, standings)
+        self.unsure = may_have_applied(index, voters, [*statuses, self.status()])
         if self.unsure and self.given_up != index:
             names = ", ".join(f"node {one}" for one in self.unsure)
             raise FileMissing(
@@ -296,11 +295,19 @@ class Repair:
         replica_loop.replica.propose_failed(index)
         replica_loop.wake()
 
-    def standing(self) -> Standing:
-        """Where this node is, for others that repair themselves."""
+    def status(self) -> RepairStatus:
+        """Return this node's status, without a checksum."""
         node, crashes = self._replica_loop.node, self._replica_loop.stores.crashes
         refused = crashes.refused if crashes.is_sure else 0
-        return Standing(node.id, node.log.applied, refused=refused)
+        is_outvoted = self.fault is not None and bool(self.fault.sound)
+        return RepairStatus(node.id, node.log.applied, b"", refused, is_outvoted)
+
+    async def _ask(self, voters: Collection[NodeId], index: int) -> list[RepairStatus]:
+        """Return the statuses of the other voters that answer."""
+        assert self.peers is not None, "a node that is repaired can ask the others"
+        me = self._replica_loop.node.id
+        asked = [self.peers.repair_status(voter, index) for voter in voters if voter != me]
+        return [status for status in await asyncio.gather(*asked) if status is not None]
 
     def _fail(self, entry: Entry) -> None:
         self._replica_loop.installer.reopen_database()
@@ -327,41 +334,33 @@ class Repair:
         assert self.peers is not None, "a node without others is not repaired"
         replica_loop, peers = self._replica_loop, self.peers
         me, voters = replica_loop.node.id, replica_loop.node.membership.voters
-        total = await self._own_sum(disputed - 1)
-        asked = [peers.standing(voter, disputed - 1) for voter in voters if voter != me]
-        standings = [each for each in await asyncio.gather(*asked) if each is not None]
-        groups = grouped(me, total, standings, disputed=disputed)
-        right = majority_of(groups, voters)
-        if right is None:
-            # The others need time to reach the transaction, and to sum their rows.
-            patience = max(MAJORITY_SECONDS, self._summed_at - self._began_at)
-            if replica_loop.loop.time() - self._summed_at <= patience:
+        own = self.status()._replace(checksum=await self._own_sum(disputed - 1))
+        statuses = [own, *await self._ask(voters, disputed - 1)]
+        right = majority_group(statuses, voters, disputed=disputed)
+        if not right:
+            # The others need time to reach the transaction, and to make their checksums.
+            timeout = max(MAJORITY_SECONDS, self._summed_at - self._began_at)
+            if replica_loop.loop.time() - self._summed_at <= timeout:
                 raise FileMissing("no majority of the voters has come to the same yet")
-            right = self._without_majority(groups)
-        if me not in groups[right]:
-            await self._fetch(groups[right], disputed)
+            right = fallback_group(statuses, replica_loop.node.leader, disputed=disputed)
+            if not right:
+                raise FileMissing("neither a majority nor a leader can say whose rows are right")
+            self.without_majority += 1
+            log.error(
+                "NO MAJORITY of the voters can say whose rows are right: those of node %d are"
+                " taken. Compare them with a backup", right[0],
+            )  # fmt: skip
+        if me not in right:
+            await self._fetch(right, disputed)
             return
         log.error(
             "the transaction at entry %d ran on a leader that differed from the majority: it"
             " is run on the majority's rows", disputed,
         )  # fmt: skip
         await replica_loop.run_on_database(lambda: self._overrule(disputed))
-        for each in standings:
-            if each.applied >= disputed and each.node not in groups[right]:
-                peers.report_later(each.node, disputed, groups[right])
-
-    def _without_majority(self, groups: Mapping[bytes, Sequence[NodeId]]) -> bytes:
-        """The present leader's state."""
-        leader = self._replica_loop.node.leader
-        for total, nodes in groups.items():
-            if leader in nodes:
-                self.without_majority += 1
-                log.error(
-                    "NO MAJORITY of the voters can say whose rows are right: those of the leader,"
-                    " node %d, are taken. Compare them with a backup", leader,
-                )  # fmt: skip
-                return total
-        raise FileMissing("neither a majority nor a leader can say whose rows are right")
+        for each in statuses:
+            if each.applied >= disputed and each.node not in right:
+                peers.report_later(each.node, disputed, right)
 
     def _overrule(self, index: int) -> None:
         self._replica_loop.installer.reopen_database()
@@ -428,37 +427,39 @@ def _failed_by(entry: Entry) -> int:
 
 
 def may_have_applied(
-    index: int, voters: Collection[NodeId], standings: Collection[Standing]
+    index: int, voters: Collection[NodeId], statuses: Collection[RepairStatus]
 ) -> list[NodeId]:
-    """The voters that have not promised never to apply an entry."""
-    never = {each.node for each in standings if each.refused == index}
+    """Return the voters that have not promised never to apply an entry."""
+    never = {each.node for each in statuses if each.refused == index}
     return sorted(set(voters) - never)
 
 
-AGREES_WITH_LEADER: Final = b""
-"""The group of the nodes that have applied a disputed transaction as its leader had."""
-
-
-def grouped(
-    me: NodeId, total: bytes, standings: Collection[Standing], *, disputed: int
-) -> dict[bytes, list[NodeId]]:
-    """The nodes by their rows before a disputed entry; those that have not reached it are in no
-    group."""
+def _groups(statuses: Collection[RepairStatus], disputed: int) -> list[list[NodeId]]:
+    """Group the nodes by their rows before a disputed entry. Nodes beyond it without a checksum
+    agreed with its leader. Nodes that have not reached it, or are outvoted, are in no group."""
     groups: dict[bytes, list[NodeId]] = defaultdict(list)
-    groups[total].append(me)
-    for standing in standings:
-        if standing.total:
-            groups[standing.total].append(standing.node)
-        elif standing.applied >= disputed:
-            groups[AGREES_WITH_LEADER].append(standing.node)
-    return dict(groups)
+    for each in statuses:
+        if not each.is_outvoted and (each.checksum or each.applied >= disputed):
+            groups[each.checksum].append(each.node)
+    return list(groups.values())
 
 
-def majority_of(
-    groups: Mapping[bytes, Sequence[NodeId]], voters: Collection[NodeId]
-) -> bytes | None:
-    """The group that has a majority of the voters, if one has."""
-    for total, nodes in groups.items():
+def majority_group(
+    statuses: Collection[RepairStatus], voters: Collection[NodeId], *, disputed: int
+) -> list[NodeId]:
+    """Return the nodes with equal rows that are a majority of the voters; empty if none are."""
+    for nodes in _groups(statuses, disputed):
         if 2 * len(set(nodes) & set(voters)) > len(voters):
-            return total
-    return None
+            return nodes
+    return []
+
+
+def fallback_group(
+    statuses: Collection[RepairStatus], leader: NodeId, *, disputed: int
+) -> list[NodeId]:
+    """Return the nodes whose rows are taken without a majority: the leader's group; empty while it
+    is in none. An outvoted leader waits for the others itself, so the lowest number decides."""
+    groups = _groups(statuses, disputed)
+    if any(each.node == leader and each.is_outvoted for each in statuses):
+        return min(groups, key=min)
+    return next((nodes for nodes in groups if leader in nodes), [])

@@ -6,42 +6,55 @@ import apsw
 import pytest
 
 from raftsql.engine.errors import Diverged, MachineStopped, is_repairable
-from raftsql.replica.repair import AGREES_WITH_LEADER, Standing, grouped, majority_of
+from raftsql.replica.repair import RepairStatus as Status
+from raftsql.replica.repair import fallback_group, majority_group
 
 THREE, FIVE = [1, 2, 3], [1, 2, 3, 4, 5]
 
 
-def right(total: bytes, standings: list[Standing], voters: list[int]) -> list[int] | None:
-    """The nodes that node 1 takes for right, when it differs at entry 10."""
-    groups = grouped(1, total, standings, disputed=10)
-    found = majority_of(groups, voters)
-    return None if found is None else sorted(groups[found])
+def right(checksum: bytes, others: list[Status], voters: list[int]) -> list[int]:
+    """Return the nodes that node 1 takes for right, when it differs at entry 10."""
+    return majority_group([Status(1, 9, checksum), *others], voters, disputed=10)
 
 
 def test_nodes_beyond_the_entry_agree_with_its_leader() -> None:
-    assert right(b"odd", [Standing(2, 10, b""), Standing(3, 12, b"")], THREE) == [2, 3]
+    assert right(b"odd", [Status(2, 10), Status(3, 12)], THREE) == [2, 3]
 
 
 def test_nodes_that_stopped_there_with_the_same_rows_outvote_the_leader() -> None:
-    assert right(b"same", [Standing(2, 10, b""), Standing(3, 9, b"same")], THREE) == [1, 3]
+    assert right(b"same", [Status(2, 10), Status(3, 9, b"same")], THREE) == [1, 3]
 
 
 def test_a_node_that_has_gone_on_without_the_leader_still_counts_by_its_rows() -> None:
-    assert right(b"same", [Standing(2, 10, b""), Standing(3, 14, b"same")], THREE) == [1, 3]
+    assert right(b"same", [Status(2, 10), Status(3, 14, b"same")], THREE) == [1, 3]
 
 
 def test_a_node_that_has_not_reached_the_entry_says_nothing() -> None:
-    assert right(b"odd", [Standing(2, 10, b""), Standing(3, 9, b"")], THREE) is None
+    assert not right(b"odd", [Status(2, 10), Status(3, 9)], THREE)
 
 
 def test_three_nodes_with_three_states_have_no_majority() -> None:
-    assert right(b"a", [Standing(2, 10, b""), Standing(3, 9, b"c")], THREE) is None
+    assert not right(b"a", [Status(2, 10), Status(3, 9, b"c")], THREE)
 
 
 def test_silent_voters_count_as_voters_and_learners_do_not() -> None:
-    assert right(b"odd", [Standing(2, 10, b""), Standing(3, 10, b"")], FIVE) is None
-    groups = {AGREES_WITH_LEADER: [2, 7, 8], b"odd": [1]}
-    assert majority_of(groups, THREE) is None
+    assert not right(b"odd", [Status(2, 10), Status(3, 10)], FIVE)
+    assert not right(b"odd", [Status(2, 10), Status(7, 10), Status(8, 10)], THREE)
+
+
+def test_a_node_that_is_known_to_be_wrong_makes_no_majority() -> None:
+    assert not right(b"odd", [Status(2, 10), Status(3, 12, is_outvoted=True)], THREE)
+
+
+def test_without_a_majority_the_leaders_rows_are_taken_once_it_has_reached_the_entry() -> None:
+    statuses = [Status(1, 9, b"a"), Status(2, 10), Status(3, 4)]
+    assert fallback_group(statuses, 2, disputed=10) == [2]
+    assert not fallback_group(statuses, 3, disputed=10)
+
+
+def test_a_leader_that_is_known_to_be_wrong_leaves_it_to_the_lowest_node_number() -> None:
+    statuses = [Status(3, 9, b"c"), Status(1, 12, is_outvoted=True), Status(2, 9, b"b")]
+    assert fallback_group(statuses, 1, disputed=10) == [2]
 
 
 def failed(code: int) -> MachineStopped:

@@ -17,16 +17,20 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=50, help="how many worlds to run")
     parser.add_argument("--start", type=int, default=1, help="the first seed of them")
     parser.add_argument("--verbose", action="store_true", help="with --seed: all that happens")
+    parser.add_argument("--spoils", action="store_true", help="one node keeps losing rows")
+    parser.add_argument("--deadly", action="store_true", help="some writes end processes")
     parser.add_argument("--mutants", action="store_true", help="hunt the planted bugs")
     options = parser.parse_args()
     if options.mutants:
         return report_mutants()
     one = options.seed is not None
     seeds = [options.seed] if one else range(options.start, options.start + options.seeds)
+    kind = {"spoils": options.spoils, "deadly": options.deadly}
+    again = " ".join([parser.prog, *(f"--{name}" for name in kind if kind[name])])
     began = time.perf_counter()
     failed = counts = transactions = reads = snapshots = crashes = 0
     for seed in seeds:
-        found = simulate(seed, trace=options.verbose and one)
+        found = simulate(seed, trace=options.verbose and one, **kind)
         counts, transactions = counts + found.counts, transactions + found.transactions
         reads, snapshots = reads + found.reads, snapshots + found.snapshots
         crashes += found.crashes
@@ -34,7 +38,7 @@ def main() -> int:
             failed += 1
             if one:
                 print(found.details)
-            print(f"{found.failure}\npython -m tests.simulator.replicas --seed {seed}", flush=True)
+            print(f"{found.failure}\n{again} --seed {seed}", flush=True)
     seconds = time.perf_counter() - began
     print(
         f"{len(seeds)} seeds, {failed} failed: {counts} counts, {transactions} transactions, "

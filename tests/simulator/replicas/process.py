@@ -35,11 +35,11 @@ from raftsql.replica.crash_record import (
     apply_one_by_one,
 )
 from raftsql.replica.repair import (
-    Standing,
+    RepairStatus,
     failed_at,
-    grouped,
+    fallback_group,
     is_clients_write,
-    majority_of,
+    majority_group,
     may_have_applied,
 )
 from raftsql.replica.replica import Replica
@@ -396,30 +396,32 @@ class Process:
             self._take_from(self._sound, self.machine.applied.index)
             return
         voters = self.node.membership.voters
-        before = self.disputed - 1
-        standings = [
-            Standing(p.id, p.node.log.applied, p.sums.get(before, b"")) for p in others if p.node
-        ]
-        groups = grouped(self.id, self.sums[before], standings, disputed=self.disputed)
-        right = majority_of(groups, voters)
-        if right is None and self._rounds > ROUNDS_MAX:
-            led = [total for total, nodes in groups.items() if self.node.leader in nodes]
-            right = led[0] if led else None
-        if right is None:
-            return
-        if self.id not in groups[right]:
-            self._take_from(groups[right], self.disputed)
-            return
         index = self.disputed
+        statuses = [p.status(index - 1) for p in [self, *others]]
+        right = majority_group(statuses, voters, disputed=index)
+        if not right and self._rounds > ROUNDS_MAX:
+            right = fallback_group(statuses, self.node.leader, disputed=index)
+        if self.id not in right:
+            self._take_from(right, index)
+            return
         self._open()
         self.machine.writer.overruled = index
         self.world.overruled += 1
         self._go_on()
-        for standing in standings:
-            if standing.applied >= index and standing.node not in groups[right]:
-                odd = self.world.processes[standing.node]
-                sound = groups[right]
-                odd.post(odd.incarnation, partial(odd.told, index, sound))
+        for status in statuses:
+            if status.applied >= index and status.node not in right:
+                odd = self.world.processes[status.node]
+                odd.post(odd.incarnation, partial(odd.told, index, right))
+
+    def status(self, index: int) -> RepairStatus:
+        assert self.node is not None
+        return RepairStatus(
+            self.id,
+            self.node.log.applied,
+            self.sums.get(index, b""),
+            self.crashes.refused * self.crashes.is_sure,
+            is_outvoted=bool(self.disputed and self._sound),
+        )
 
     def _agree(self, entry: Entry, others: Sequence[Process]) -> None:
         """One round about an entry that ends processes."""
@@ -439,12 +441,8 @@ class Process:
         elif applied := [p.id for p in others if p.node and p.node.log.applied >= index]:
             self._take_from(applied, index)
         else:
-            standings = [
-                Standing(p.id, p.node.log.applied, refused=p.crashes.refused * p.crashes.is_sure)
-                for p in [self, *others]
-                if p.node
-            ]
-            if may_have_applied(index, self.node.membership.voters, standings):
+            statuses = [p.status(index - 1) for p in [self, *others]]
+            if may_have_applied(index, self.node.membership.voters, statuses):
                 return
             if self.replica.rules:
                 self.replica.propose_failed(index)
