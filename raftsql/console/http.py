@@ -26,8 +26,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftsql.net.auth import CallRefused
 from raftsql.sql.access import Role
-from raftsql.sql.tokens import tokenize
 from raftsql_driver import errors
+from raftsql_proto.tokens import tokenize
 from raftsql_shell.output import find_position
 
 if TYPE_CHECKING:

@@ -23,8 +23,8 @@ from raftsql.console.loopback import LoopbackCluster
 from raftsql.net.auth import Authenticator, AuthError, Caller
 from raftsql.sql.access import Role
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS
-from raftsql.sql.tokens import KEYWORDS
 from raftsql_driver.connection_async import AsyncConnection
+from raftsql_proto.tokens import KEYWORDS
 
 SESSIONS_MAX: Final = 512
 """For all users. The least recently used one makes room."""

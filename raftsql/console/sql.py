@@ -30,11 +30,11 @@ from raftsql.console.http import (
 )
 from raftsql.console.login import QUERIES_MAX, OpenTransaction
 from raftsql.sql.admission import StatementInfo, plan
-from raftsql.sql.classify import Mode, Pinned, Refused, StatementKind, sentence
-from raftsql.sql.tokens import WORD, Piece, split, tokenize
+from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind, sentence
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.errors import Error, TimedOut, Unavailable
 from raftsql_driver.statements import look_at, numbered_parameters
+from raftsql_proto.tokens import WORD, Piece, split, tokenize
 
 T = TypeVar("T")
 
@@ -304,6 +304,8 @@ CHARACTERS_MAX: Final = 512 << 10
 """A text is checked while it is typed; a longer one is checked when it runs."""
 PLAN_ROWS_MAX: Final = 5_000
 PLAN_SECONDS: Final = 10.0
+VERDICTS: Final = {Deterministic: "pure", Pinned: "pinned", Rejected: "refused"}
+
 KINDS: Final = {StatementKind.DDL: "schema"}
 PINNED: Final = (
     "the time and random numbers are chosen once and sent to every node with the statement"
@@ -328,7 +330,7 @@ def verdicts(sql: str, mode: Mode) -> list[dict[str, Any]]:
                 "start": piece.start,
                 "end": piece.end,
                 "kind": KINDS.get(decided.kind, decided.kind.value),
-                "verdict": type(decided.verdict).__name__.lower(),  # pure, pinned or refused
+                "verdict": VERDICTS[type(decided.verdict)],
                 "words": _words(decided, piece.start),
             }
         )
@@ -339,7 +341,7 @@ def _words(decided: StatementInfo, start: int) -> list[dict[str, Any]]:
     match decided.verdict:
         case Pinned(calls):
             places = [(c.position, len(c.name), PINNED, "") for c in calls]
-        case Refused(_, position, length, why, instead):
+        case Rejected(_, position, length, why, instead):
             places = [(position, length, why, instead)]
         case _:
             places = []
@@ -381,7 +383,7 @@ async def explain(request: ConsoleRequest) -> Response:
         problem = problem_of(error, piece.text, piece.start)
         mode = Mode(console.host.settings.mode)
         decided = await console.run_if_long(piece.text, lambda text: plan(text, mode))
-        if problem.status == 400 and isinstance(decided.verdict, Refused):
+        if problem.status == 400 and isinstance(decided.verdict, Rejected):
             # The node's message has a position in the text with the prefix.
             problem.args = (sentence(piece.text, decided.verdict),)
         raise problem from error

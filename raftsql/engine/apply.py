@@ -24,7 +24,7 @@ import msgspec
 
 from raftsql.engine import connection, system_tables
 from raftsql.engine.errors import (
-    OUT_OF_FUEL,
+    STEP_LIMIT_EXCEEDED,
     BudgetExceeded,
     DatabaseDamaged,
     Diverged,
@@ -35,10 +35,10 @@ from raftsql.engine.errors import (
 from raftsql.engine.headers import (
     COMMAND,
     EXECUTE,
-    FOLLOWING,
     HEADER_BYTES,
     MANY,
     MEMBERSHIP,
+    WITH_COUNTERS,
     Header,
     decode_pair,
     header_of,
@@ -48,20 +48,20 @@ from raftsql.engine.headers import (
 from raftsql.engine.sessions import CROWDED_BYTES, FRESH_BYTES_MAX, OUTSTANDING_MAX
 from raftsql.engine.snapshot import check_all_pages, check_last_page
 from raftsql.engine.statements import COMMAND_ERRORS, leading_word
-from raftsql.engine.transaction import DONE, Chain, OpenTransaction, replay
+from raftsql.engine.transaction import DONE, OpenTransaction, Pipeline, replay
 from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.access import ChangeRefused, decode_change
 from raftsql.sql.commands import (
     HEADER,
-    NO_PAST,
     USER_SHIFT,
     VERSION,
+    ZERO_COUNTERS,
     CommandKind,
+    Counters,
     Done,
     Failed,
     Parameters,
-    Past,
     Refusal,
     Settings,
     decode_many,
@@ -70,7 +70,7 @@ from raftsql.sql.commands import (
     decode_script,
     decode_transaction,
     encode,
-    followed,
+    split_counters,
 )
 
 TOGETHER: Final = 2_000
@@ -117,7 +117,7 @@ class StateMachine:
         self.is_stopped = False
         """Whether it is closed, by its owner or by an error."""
         self._guarded = _Guard(self)
-        self.chain = Chain(writer, self.apply, self._guarded)
+        self.pipeline = Pipeline(writer, self.apply, self._guarded)
 
     @classmethod
     def open(cls, path: Path, *, vfs: str = "") -> StateMachine:
@@ -150,13 +150,13 @@ class StateMachine:
     def running(self) -> tuple[int, int, int]:
         """The entry whose command runs, the seed of its statement, and the units of steps that it
         has taken; -1 without a limit. Any thread may ask."""
-        pinned, meter = self.writer.pinned, self.writer.meter
-        return pinned.index, pinned.seed, meter.burnt if meter.limit < connection.ENDLESS else -1
+        pinned, steps = self.writer.pinned, self.writer.steps
+        return pinned.index, pinned.seed, steps.used if steps.limit < connection.ENDLESS else -1
 
     @property
     def in_transaction(self) -> bool:
         """Whether SQLite's transaction is open for interactive transactions."""
-        return bool(self.chain.members) and not self.chain.torn
+        return bool(self.pipeline.members) and not self.pipeline.torn
 
     @property
     def newest_change(self) -> int:
@@ -167,7 +167,7 @@ class StateMachine:
     def close(self) -> None:
         """Close the database without a checkpoint; the open transaction is rolled back."""
         self.is_stopped = True
-        self.chain.clear()
+        self.pipeline.clear()
         self.writer.close()
 
     def apply(
@@ -187,9 +187,9 @@ class StateMachine:
         """
         assert not self.in_transaction, "entries can't be applied beside an open transaction"
         answers: list[bytes | None] = []
-        meter = self.writer.meter
+        steps = self.writer.steps
         with self._guarded:
-            meter.budget = connection.NO_LIMIT if budget is None else budget
+            steps.budget = connection.NO_LIMIT if budget is None else budget
             try:
                 self._apply(entries, answers, verify)
             except BudgetExceeded:
@@ -197,15 +197,15 @@ class StateMachine:
                 applied = self.writer.applied.index + 1 - entries[0].index
                 raise BudgetExceeded(answers[:applied]) from None
             finally:
-                meter.budget = connection.NO_LIMIT
+                steps.budget = connection.NO_LIMIT
         return answers
 
-    def leave_off(self) -> None:
+    def interrupt(self) -> None:
         """Stop `apply` in another thread with BudgetExceeded, because the node shuts down.
 
         The rest is applied after the next start.
         """
-        self.writer.meter.left_off = True
+        self.writer.steps.interrupted = True
 
     def _apply(
         self,
@@ -219,7 +219,7 @@ class StateMachine:
             answers.append(None)
         while len(answers) < len(entries):
             entry = entries[len(answers)]
-            is_shared = entry.kind != COMMAND or entry.payload[1] <= FOLLOWING
+            is_shared = entry.kind != COMMAND or entry.payload[1] <= WITH_COUNTERS
             stop = min(len(entries), len(answers) + TOGETHER)
             if is_shared and self._batch(entries, stop, answers):
                 continue
@@ -227,7 +227,7 @@ class StateMachine:
             if kind is CommandKind.RESTORE:
                 break
             if kind is CommandKind.VERIFY:
-                self.writer.meter.hurry()
+                self.writer.steps.hurry()
             self._follows(entry)
             answers.append(apply_alone(self.writer, entry))
             if kind is CommandKind.VERIFY:
@@ -267,11 +267,15 @@ class StateMachine:
         self, entries: Sequence[Entry], stop: int, settings: int, answers: list[bytes | None]
     ) -> None:
         """The hot loop: one turn a command, nothing in it that a batch could do once."""
-        writer, pinned, meter = self.writer, self.writer.pinned, self.writer.meter
+        writer, pinned, steps = self.writer, self.writer.pinned, self.writer.steps
         statements, unpack = writer.statements, HEADER.unpack_from
-        clients, known, note = writer.sessions.clients, writer.sessions.known, writer.sessions.note
+        clients, known, note = (
+            writer.sessions.clients,
+            writer.sessions.lookup,
+            writer.sessions.record,
+        )
         recorder = writer.recorder
-        meter.bytes_max = connection.SHARED_BYTES
+        steps.bytes_max = connection.SHARED_BYTES
         answered = answers.append
         clock_ms, index = writer.clock_ms, writer.applied.index
         budget = -1
@@ -288,7 +292,7 @@ class StateMachine:
             version, kind, flags, limit, clock, seed, session, sequence, acknowledged = unpack(
                 payload
             )
-            if kind > FOLLOWING or flags != settings or version != VERSION:
+            if kind > WITH_COUNTERS or flags != settings or version != VERSION:
                 break
             if clock > clock_ms:
                 clock_ms = writer.clock_ms = clock
@@ -309,24 +313,24 @@ class StateMachine:
             pinned.current = None
             if limit != budget:
                 budget = limit
-                meter.limit = connection.approximate_limit(limit)
-            meter.burnt = 0
+                steps.limit = connection.approximate_limit(limit)
+            steps.used = 0
             answer = perform(writer, kind, payload)
             if answer is None:
                 break
-            if meter.exhausted:  # A virtual table has ignored it.
-                raise NeedsOwnTransaction(OUT_OF_FUEL, recount=True)
+            if steps.exhausted:  # A virtual table has ignored it.
+                raise NeedsOwnTransaction(STEP_LIMIT_EXCEEDED, recount=True)
             if session:
                 note(index, session, sequence, acknowledged, answer)
             answered(answer)
             if statements.stale or writer.sessions.fresh_bytes > FRESH_BYTES_MAX:
                 break
-            if meter.written > WRITTEN_MAX:
+            if steps.written > WRITTEN_MAX:
                 break
             if recorder is not None and recorder.waiting_bytes > FRESH_BYTES_MAX:
                 break
 
-    def pass_over(self, entry: Entry) -> None:
+    def skip(self, entry: Entry) -> None:
         """Skip an entry without running it: a RESTORE that `restore.answered` has refused, or a
         client's write that ended the processes that ran it.
 
@@ -346,19 +350,19 @@ class StateMachine:
                     header.sequence,
                     header.acknowledged,
                 )
-                if client and writer.sessions.known(client, sequence, acknowledged) is None:
-                    writer.sessions.note(
+                if client and writer.sessions.lookup(client, sequence, acknowledged) is None:
+                    writer.sessions.record(
                         entry.index, client, sequence, acknowledged, ENDED_PROCESSES
                     )
                 writer.note_failed(entry.index)
             writer.commit(entry)
 
-    def begin(self, settings: Settings, past: Past = NO_PAST) -> OpenTransaction:
+    def begin(self, settings: Settings, counters: Counters = ZERO_COUNTERS) -> OpenTransaction:
         """Open an interactive transaction on top of the sealed ones.
 
         No entry can be applied until all of them have ended or `unwind` was called.
         """
-        return OpenTransaction(self.chain, settings, past)
+        return OpenTransaction(self.pipeline, settings, counters)
 
     def unwind(self, upto: int) -> None:
         """Roll back SQLite's transaction, so that entries up to this index can be applied.
@@ -366,7 +370,7 @@ class StateMachine:
         They contain the sealed transactions; the others are replayed when they continue.
         """
         with self._guarded:
-            self.chain.unwind(upto)
+            self.pipeline.unwind(upto)
 
 
 MALFORMED = encode(Failed(Refusal.SQL, apsw.SQLITE_MISUSE, "the command's body is malformed"))
@@ -379,8 +383,8 @@ def perform(writer: Writer, kind: int, payload: bytes) -> bytes | None:
         if kind == EXECUTE:
             return _execute(writer, *decode_pair(payload[HEADER_BYTES:]))
         body = memoryview(payload)[HEADER_BYTES:]
-        if kind == FOLLOWING:
-            kind, body, statements.past = followed(body)
+        if kind == WITH_COUNTERS:
+            kind, body, statements.counters = split_counters(body)
         if kind == EXECUTE:
             return _execute(writer, *decode_pair(body))
         if kind == MANY:
@@ -391,7 +395,7 @@ def perform(writer: Writer, kind: int, payload: bytes) -> bytes | None:
     except msgspec.MsgspecError:
         return MALFORMED
     finally:
-        statements.past = NO_PAST
+        statements.counters = ZERO_COUNTERS
 
 
 def _execute(writer: Writer, sql: str, parameters: Parameters) -> bytes | None:
@@ -428,7 +432,7 @@ def failed(writer: Writer, error: Exception, sql: str) -> Failed:
     """
     statements = writer.statements
     failed = statements.failure(error, sql)
-    recount = writer.meter.exhausted
+    recount = writer.steps.exhausted
     leaves = statements.must_undo(error) or statements.may_leave_rows(error, sql)
     if recount or leaves or not writer.connection.in_transaction:
         raise NeedsOwnTransaction(failed, recount=recount) from error
@@ -465,7 +469,7 @@ def _in_savepoint(
 _ANSWERED: Final = CommandKind.TRANSACTION
 """Sessions keep the answers of kinds up to this one, the clients' writes."""
 
-_ASK: Final = CommandKind.ASK
+_ASK: Final = CommandKind.QUERY_OUTCOME
 """Answered from the session too, or recorded there as NEVER_HAPPENED."""
 
 ENDED_PROCESSES: Final = encode(
@@ -491,7 +495,7 @@ def apply_alone(writer: Writer, entry: Entry, *, exact: bool = False) -> bytes:
     writer.pinned.index = entry.index
     client = header.session if header.kind <= _ANSWERED or header.kind == _ASK else 0
     if client:
-        known = writer.sessions.known(client, header.sequence, header.acknowledged)
+        known = writer.sessions.lookup(client, header.sequence, header.acknowledged)
         if known is not None:
             writer.begin(header.settings)
             writer.commit(entry)
@@ -500,14 +504,14 @@ def apply_alone(writer: Writer, entry: Entry, *, exact: bool = False) -> bytes:
         writer.reconnect()
     answer = _answer(writer, entry, header, exact=exact)
     if client:
-        writer.sessions.note(entry.index, client, header.sequence, header.acknowledged, answer)
+        writer.sessions.record(entry.index, client, header.sequence, header.acknowledged, answer)
     writer.commit(entry)
     return answer
 
 
 def _answer(writer: Writer, entry: Entry, header: Header, *, exact: bool) -> bytes:
     """Run a command and leave the transaction open that contains it."""
-    if header.kind <= FOLLOWING:
+    if header.kind <= WITH_COUNTERS:
         return _run_alone(writer, entry, header, exact=exact)
     writer.begin(header.settings)
     body = memoryview(entry.payload)[HEADER_BYTES:]
@@ -525,18 +529,18 @@ def _run_alone(writer: Writer, entry: Entry, header: Header, *, exact: bool) -> 
     writer.begin(header.settings)
     writer.pinned.set(writer.clock_ms, header.seed)
     if exact:
-        writer.meter.start(connection.exact_limit(header.fuel), is_exact=True)
-        writer.statements.growth.begin(writer.meter.bytes_max)
+        writer.steps.start(connection.exact_limit(header.step_limit), is_exact=True)
+        writer.statements.growth.begin(writer.steps.bytes_max)
     else:
-        writer.meter.start(connection.approximate_limit(header.fuel))
-        writer.meter.bytes_max = connection.SHARED_BYTES
+        writer.steps.start(connection.approximate_limit(header.step_limit))
+        writer.steps.bytes_max = connection.SHARED_BYTES
     try:
         answer = perform(writer, header.kind, entry.payload)
         if answer is None:
             writer.roll_back()
             return _vacuum(writer, entry, header)
-        if writer.meter.exhausted or writer.statements.growth.is_exceeded():
-            raise NeedsOwnTransaction(OUT_OF_FUEL, recount=True)
+        if writer.steps.exhausted or writer.statements.growth.is_exceeded():
+            raise NeedsOwnTransaction(STEP_LIMIT_EXCEEDED, recount=True)
     except NeedsOwnTransaction as news:
         writer.roll_back()
         if news.recount and not exact:
@@ -555,8 +559,8 @@ def _vacuum(writer: Writer, entry: Entry, header: Header) -> bytes:
     sql, parameters = decode_pair(memoryview(entry.payload)[HEADER_BYTES:])
     statements, authorizer = writer.statements, writer.authorizer
     answer = DONE
-    writer.meter.hurry()
-    writer.meter.start(connection.NO_LIMIT)
+    writer.steps.hurry()
+    writer.steps.start(connection.NO_LIMIT)
     statements.become(header.settings >> USER_SHIFT)
     with system_tables.listed(writer.connection):
         authorizer.internal, authorizer.vacuuming = False, True
@@ -596,7 +600,7 @@ def _session(writer: Writer, entry: Entry, header: Header, body: memoryview) -> 
                 )
             except ChangeRefused as refused:
                 return encode(Failed(Refusal.ACCESS, 0, str(refused)))
-        case CommandKind.ASK:
+        case CommandKind.QUERY_OUTCOME:
             return NEVER_HAPPENED  # Had it happened, its session would have answered.
         case CommandKind.FAILED:
             index = decode_number(body)

@@ -23,7 +23,7 @@ from raftsql.sql.allowlist import (
     WRITE_PRAGMAS,
 )
 from raftsql.sql.names import FULL_TEXT_FUNCTIONS, joined_tables, tells_cursor
-from raftsql.sql.tokens import ascii_capitals
+from raftsql_proto.tokens import ascii_capitals
 
 INTERNAL_PREFIX: Final = classify.INTERNAL_PREFIX.lower()
 """The prefix of the system tables; SQLite refuses to drop or alter tables with it."""

@@ -20,10 +20,10 @@ import apsw
 import msgspec
 
 from raftsql.engine import system_tables
-from raftsql.engine.connection import Pinned
+from raftsql.engine.connection import PinnedEnvironment
 from raftsql.sql.access import READS, Rights, folded
 from raftsql.sql.commands import Failed, Refusal
-from raftsql.sql.tokens import quoted
+from raftsql_proto.tokens import quoted
 
 if TYPE_CHECKING:
     from raftsql.engine.statements import Statements
@@ -260,7 +260,7 @@ _Mark = tuple[int, list[int], int, int, frozenset[str], dict[str, Table]]
 class Recorder:
     """Records the changes of the open transaction, for one connection."""
 
-    def __init__(self, statements: Statements, pinned: Pinned) -> None:
+    def __init__(self, statements: Statements, pinned: PinnedEnvironment) -> None:
         self._statements = statements
         self._own = statements.own
         self._pinned = pinned

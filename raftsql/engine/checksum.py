@@ -37,7 +37,7 @@ from raftsql.engine.schema import (
 )
 from raftsql.engine.sessions import Sessions
 from raftsql.raft.messages import Position
-from raftsql.sql.tokens import quoted
+from raftsql_proto.tokens import quoted
 
 STEP_BYTES: Final = 1 << 18
 """Canonical bytes in one step: about a millisecond's work."""
@@ -50,7 +50,7 @@ _DAMAGED_TEXT: Final = 1
 _encoder: Final = msgspec.msgpack.Encoder()
 
 
-class TableSum(msgspec.Struct, array_like=True, frozen=True):
+class TableChecksum(msgspec.Struct, array_like=True, frozen=True):
     rows: int
     digest: bytes
 
@@ -59,7 +59,7 @@ class Checksum(msgspec.Struct, array_like=True, frozen=True):
     """The checksum of a database: its schema, and each table."""
 
     schema: bytes
-    tables: dict[str, TableSum]
+    tables: dict[str, TableChecksum]
 
     @property
     def total(self) -> bytes:
@@ -89,7 +89,7 @@ def compare(left: Checksum, right: Checksum) -> Difference:
     )
 
 
-def sum_file(
+def checksum_file(
     path: Path,
     begun: Callable[[Position], None] = lambda position: None,
     between: Callable[[], None] = lambda: None,
@@ -130,7 +130,7 @@ def in_steps(connection: apsw.Connection, *, cluster: bool = False) -> Generator
     yield Checksum(schema, tables)
 
 
-def _cluster_sums(connection: apsw.Connection) -> dict[str, TableSum]:
+def _cluster_sums(connection: apsw.Connection) -> dict[str, TableChecksum]:
     position, clock_ms = system_tables.position(connection)
     facts = connection.execute("SELECT * FROM sqlite_raftsql_facts ORDER BY name").fetchall()
     contents: dict[str, list[Any]] = {
@@ -140,7 +140,7 @@ def _cluster_sums(connection: apsw.Connection) -> dict[str, TableSum]:
         "history": connection.execute("SELECT * FROM sqlite_raftsql_history").fetchall(),
     }
     return {
-        INTERNAL_PREFIX + name: TableSum(
+        INTERNAL_PREFIX + name: TableChecksum(
             len(rows),
             hashlib.blake2b(_encoder.encode(rows), digest_size=_DIGEST_BYTES).digest(),
         )
@@ -172,7 +172,7 @@ def _summed_tables(connection: apsw.Connection) -> Iterator[str]:
             yield name
 
 
-def _table_sum(connection: apsw.Connection, name: str) -> Generator[None, None, TableSum]:
+def _table_sum(connection: apsw.Connection, name: str) -> Generator[None, None, TableChecksum]:
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     rows = 0
     buffer = bytearray()
@@ -185,7 +185,7 @@ def _table_sum(connection: apsw.Connection, name: str) -> Generator[None, None, 
         digest.update(buffer)
         buffer.clear()
         if finished:
-            return TableSum(rows, digest.digest())
+            return TableChecksum(rows, digest.digest())
         yield
 
 

@@ -148,7 +148,7 @@ class ClockVFS(apsw.VFS):
         self.base = base
         self.clock_ms = 0
         self.write_failed = False
-        self.meter = StepBudget()
+        self.steps = StepBudget()
         super().__init__(self.vfs_name, base)
 
     def xCurrentTimeInt64(self) -> int:
@@ -171,12 +171,12 @@ class _WatchedFile(apsw.VFSFile):
         super().__init__(vfs.base, name, flags)
 
     def xWrite(self, data: bytes, offset: int) -> None:
-        meter = self._vfs.meter
-        if self._is_scratch or not meter.is_exact:
-            meter.written += len(data)
-        too_much = meter.written > meter.bytes_max or offset > meter.offset_max
-        if too_much and meter.limit < ENDLESS:
-            meter.exhausted = True
+        steps = self._vfs.steps
+        if self._is_scratch or not steps.is_exact:
+            steps.written += len(data)
+        too_much = steps.written > steps.bytes_max or offset > steps.offset_max
+        if too_much and steps.limit < ENDLESS:
+            steps.exhausted = True
             raise coded(apsw.FullError("the statement writes too much"), apsw.SQLITE_FULL)
         try:
             super().xWrite(data, offset)
@@ -276,7 +276,7 @@ def add_functions(connection: apsw.Connection) -> apsw.Connection:
     return connection
 
 
-class Pinned(FunctionHost):
+class PinnedEnvironment(FunctionHost):
     """The clock and the random numbers of a writer, set for each command."""
 
     def __init__(self, base: str = "") -> None:
@@ -286,11 +286,11 @@ class Pinned(FunctionHost):
         self.index = 0
         """The log index of the command, by which its changes are recorded; 0: it has none yet."""
 
-    def report_to(self, connection: apsw.Connection, meter: StepBudget, interval: int) -> None:
+    def report_to(self, connection: apsw.Connection, steps: StepBudget, interval: int) -> None:
         """Let a meter count the steps of SQLite and the added functions, and the written bytes."""
-        connection.set_progress_handler(meter, interval)
-        self._progress, self._interval = meter, interval
-        self.vfs.meter = meter
+        connection.set_progress_handler(steps, interval)
+        self._progress, self._interval = steps, interval
+        self.vfs.steps = steps
 
     def set(self, clock_ms: int, seed: int) -> None:
         """Set the clock, and restart the random numbers from `seed`."""
@@ -333,10 +333,12 @@ def coded(error: apsw.Error, code: int) -> apsw.Error:
     return error
 
 
-def open_writer(path: Path, *, base: str = "") -> tuple[apsw.Connection, Pinned, Authorizer]:
+def open_writer(
+    path: Path, *, base: str = ""
+) -> tuple[apsw.Connection, PinnedEnvironment, Authorizer]:
     """Open, or create, the database for apply. `base` names the VFS beneath, for faulty disks."""
     _require_utc()
-    pinned = Pinned(base)
+    pinned = PinnedEnvironment(base)
     connection = open_connection(path, ConnectionKind.WRITER, vfs=pinned.vfs.vfs_name)
     pinned.install(connection)
     watch = Authorizer()
@@ -641,20 +643,20 @@ class StepBudget:
         self.unwanted: Callable[[], bool] | None = None
         """Tells that the client has given up, which ends the budget. Set only for statements that
         are not in the log yet."""
-        self.left_off = False
+        self.interrupted = False
         """Set by any thread when the node shuts down, which ends the budget."""
         self.offset_max = NO_LIMIT
         """No file may grow longer than this."""
         self.start(NO_LIMIT)
 
     def __call__(self) -> bool:
-        self.burnt += 1
-        if self.burnt >= self.limit:
+        self.used += 1
+        if self.used >= self.limit:
             self.exhausted = True
             return True
         if self.limit != NO_LIMIT:
             self.budget -= 1
-            if self.left_off or (self.unwanted is not None and self.unwanted()):
+            if self.interrupted or (self.unwanted is not None and self.unwanted()):
                 self.budget = -1
             return self.budget < 0
         return False
@@ -662,7 +664,7 @@ class StepBudget:
     def start(self, limit: int, *, is_exact: bool = False) -> None:
         """Start counting a command. If `is_exact`, only the bytes of scratch files count, since how
         often a page of the database is written differs between nodes."""
-        self.burnt = self.written = 0
+        self.used = self.written = 0
         self.limit = limit
         self.bytes_max = max(BYTES_MIN, limit * UNIT_BYTES)
         self.is_exact = is_exact
@@ -675,11 +677,11 @@ class StepBudget:
             raise BudgetExceeded
 
 
-def approximate_limit(fuel: int) -> int:
+def approximate_limit(step_limit: int) -> int:
     """Return the count from which a command has to be counted exactly."""
-    return max(1, fuel - MARGIN_UNITS - fuel // MARGIN_DIVISOR)
+    return max(1, step_limit - MARGIN_UNITS - step_limit // MARGIN_DIVISOR)
 
 
-def exact_limit(fuel: int) -> int:
+def exact_limit(step_limit: int) -> int:
     """Return the count at which a command is undone, on a fresh connection."""
-    return max(1, fuel)
+    return max(1, step_limit)

@@ -150,7 +150,7 @@ REFERRED_TO: Final = (
 )
 """Programs for SQLite drop such a table, to make it anew, while its foreign keys are off."""
 
-OUT_OF_FUEL: Final = Failed(
+STEP_LIMIT_EXCEEDED: Final = Failed(
     Refusal.STEP_LIMIT,
     apsw.SQLITE_INTERRUPT,
     "the statement took more steps, or wrote more, than one may or the disk has room for, and was"

@@ -19,7 +19,7 @@ EXECUTE: Final = int(CommandKind.EXECUTE)
 
 MANY: Final = int(CommandKind.MANY)
 
-FOLLOWING: Final = int(CommandKind.FOLLOWING)
+WITH_COUNTERS: Final = int(CommandKind.WITH_COUNTERS)
 """Commands up to this kind may share a transaction."""
 
 _KINDS: Final = {int(kind): kind for kind in CommandKind}
@@ -39,7 +39,7 @@ class Header(msgspec.Struct):
     kind: int
     settings: int
     """The connection's settings, which include its user's number."""
-    fuel: int
+    step_limit: int
     clock_ms: int
     seed: int
     session: int

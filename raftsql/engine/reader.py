@@ -76,15 +76,15 @@ _encode_into: Final = _encoder.encode_into
 _NO_ROWS: Final = _encode(())
 
 
-class ReadCut(Exception):
+class ReadCancelled(Exception):
     """The read was cancelled: its time was up, or its client has given up."""
 
 
-class HoldEnded(ReadCut):
+class SnapshotClosed(ReadCancelled):
     """The read snapshot is closed: by its client, or because the database was replaced."""
 
 
-class InUse(ReadCut):
+class SnapshotInUse(ReadCancelled):
     """Another call uses the read snapshot now. No rows were read; try again soon."""
 
 
@@ -193,13 +193,13 @@ class ServerCursor:
         page = None
         try:
             if self not in self.moment.running:
-                raise ReadCut("this result was closed")
+                raise ReadCancelled("this result was closed")
             page = reader.next(self, limits)
             if self.answer is not None:
                 self.answer.go_on(page)
             return page
         finally:
-            if rest_of(page) is None:
+            if cursor_of(page) is None:
                 self.moment.end(self)
             self.moment.leave(reader)
 
@@ -213,7 +213,7 @@ class ServerCursor:
         self._cursor.close(force=True)
 
 
-def rest_of(page: Page | Failed | None) -> ServerCursor | None:
+def cursor_of(page: Page | Failed | None) -> ServerCursor | None:
     """Return the cursor of a result that has more rows."""
     return page.more if isinstance(page, Page) else None
 
@@ -229,7 +229,7 @@ class Reader:
         self._queries = 0
         """Number of queries and pages so far."""
         self._looked_at = 0
-        """That number as `cut_if_late` found it last."""
+        """That number as `cancel_if_late` found it last."""
         self._cuts = 0
         """How often it has cancelled that query."""
         self._counters = NO_COUNTERS
@@ -308,7 +308,7 @@ class Reader:
             raise coded(apsw.SQLError(NOT_WATCHED), apsw.SQLITE_ERROR)
         return found.position(self.position().index)
 
-    def inside(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
+    def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
         """Run a job of raftsql's own, to its end. A client's definition may fail in it."""
         self._expired = None  # It was for the last query.
         try:
@@ -333,7 +333,7 @@ class Reader:
         self, sql: str, parameters: Parameters, counters: ConnectionCounters, limits: Limits
     ) -> Page | Failed:
         """Run a query and return its first page."""
-        self._queries += 1  # First, else `cut_if_late` takes it for the last one.
+        self._queries += 1  # First, else `cancel_if_late` takes it for the last one.
         self._counters, self._expired = counters, limits.expired
         self._length_max = limits.multiplied_max
         access = self._access()
@@ -393,7 +393,7 @@ class Reader:
         finally:
             self._rights = None
         if self._problem is not None:
-            if (rest := rest_of(page)) is not None:
+            if (rest := cursor_of(page)) is not None:
                 rest.end()
             return Failed(Refusal.ACCESS, 0, self._problem)
         assert page is not None, "a query under a settled schema has its columns"
@@ -427,7 +427,7 @@ class Reader:
             raise
         except (apsw.Error, TypeError, ValueError, OverflowError, KeyError) as error:
             if isinstance(error, apsw.TooBigError) and self._length_max < LENGTH_MAX:
-                raise ReadCut("it compares long values") from error
+                raise ReadCancelled("it compares long values") from error
             return answer(error, sql)
         finally:
             if self._multiplies and self._rights is None and len(self._begun) <= TEXT_KNOWN_MAX:
@@ -470,7 +470,7 @@ class Reader:
         finally:
             self._expired = None
 
-    def cut_if_late(self) -> int:
+    def cancel_if_late(self) -> int:
         """Cancel a query that has run since the last call of this, from another thread, if it is
         late. It asks so itself, but only after thousands of steps, each of which may copy a value
         of 64 MiB. Return how often this one was cancelled so far."""
@@ -613,7 +613,7 @@ def _raised(error: apsw.Error) -> Exception:
     code = _code(error)
     match code & 0xFF:
         case apsw.SQLITE_INTERRUPT:
-            return ReadCut("the read was given up")
+            return ReadCancelled("the read was given up")
         case apsw.SQLITE_BUSY | apsw.SQLITE_LOCKED:
             return ReadBusy(str(error))
         case _:

@@ -21,12 +21,12 @@ from raftsql.engine.reader import (
     NO_COUNTERS,
     USUAL,
     ConnectionCounters,
-    HoldEnded,
-    InUse,
     Limits,
     ReadBusy,
     Reader,
-    rest_of,
+    SnapshotClosed,
+    SnapshotInUse,
+    cursor_of,
 )
 from raftsql.engine.reader import Page as Page
 from raftsql.engine.reader import ServerCursor as ServerCursor
@@ -96,7 +96,7 @@ class ReadSnapshot:
         try:
             page = reader.first(sql, parameters, counters, limits)
             answer = self.answers.add(sql, parameters, page)
-            if (rest := rest_of(page)) is not None:
+            if (rest := cursor_of(page)) is not None:
                 rest.answer = answer
                 self.hold(rest)
             return page
@@ -114,11 +114,11 @@ class ReadSnapshot:
             return self._slot.pop()
         except IndexError:
             if self._cut:
-                raise HoldEnded(
+                raise SnapshotClosed(
                     "the read snapshot is closed: perhaps the database was replaced, or others"
                     " needed room for their results"
                 ) from None
-            raise InUse("the read snapshot is in use by another call") from None
+            raise SnapshotInUse("the read snapshot is in use by another call") from None
 
     def leave(self, reader: Reader) -> None:
         """Put the connection back, and do the closing that was requested meanwhile."""
@@ -213,7 +213,7 @@ class Readers:
             page = self._first_page(reader, Query(sql, parameters, counters), limits)
             return page
         finally:
-            if rest_of(page) is None:
+            if cursor_of(page) is None:
                 self._give_back(reader)
 
     def read_many(self, queries: Sequence[Query], *, limits: Limits = USUAL) -> list[Page | Failed]:
@@ -231,26 +231,26 @@ class Readers:
                     reader.control("BEGIN")
                     while len(pages) < len(queries) and not held:
                         pages.append(self._first_page(reader, queries[len(pages)], limits))
-                        held = rest_of(pages[-1]) is not None
+                        held = cursor_of(pages[-1]) is not None
                 finally:
                     if not held:
                         self._give_back(reader)
         except BaseException:
-            for rest in filter(None, map(rest_of, pages)):
+            for rest in filter(None, map(cursor_of, pages)):
                 rest.close()
             raise
         return pages
 
-    def inside(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
+    def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
         """Run a job of raftsql's own on the newest state. A client's definition may fail in it."""
         reader = self._take()
         try:
             reader.control("BEGIN")
-            return reader.inside(job)
+            return reader.run_internal(job)
         finally:
             self._give_back(reader)
 
-    def open_moment(self, user: int = 0) -> ReadSnapshot:
+    def open_snapshot(self, user: int = 0) -> ReadSnapshot:
         """Open a read snapshot of the newest state, for the statements of one transaction."""
         reader = self._take()
         moment: ReadSnapshot | None = None
@@ -273,7 +273,7 @@ class Readers:
         return len(self._taking) + len(self._out)  # In this order: it goes from one to the other.
 
     def close(self) -> None:
-        """Close idle connections and snapshots now, and cancel running reads with ReadCut."""
+        """Close idle connections and snapshots now, and cancel running reads with ReadCancelled."""
         self._closed = True
         for moment in list(self._moments):
             moment.close()
@@ -281,10 +281,10 @@ class Readers:
             reader.cut()
         self._close_idle()
 
-    def cut_late(self) -> int:
+    def cancel_late(self) -> int:
         """Cancel the late ones of the queries that have run since the last call of this. Return the
         number of those that have ignored it for long."""
-        return sum(reader.cut_if_late() >= CUTS_MAX for reader in tuple(self._out))
+        return sum(reader.cancel_if_late() >= CUTS_MAX for reader in tuple(self._out))
 
     def let_go(self, moment: ReadSnapshot, reader: Reader) -> None:
         """Take back the connection of a snapshot that has ended."""

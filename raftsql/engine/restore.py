@@ -48,7 +48,7 @@ from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import plan
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS
 from raftsql.sql.classify import Mode, StatementKind
-from raftsql.sql.tokens import ascii_capitals, quoted
+from raftsql_proto.tokens import ascii_capitals, quoted
 
 FINDINGS_MAX: Final = 10
 """Problems of one kind that are reported."""
@@ -89,7 +89,7 @@ class Problem(NamedTuple):
     why: str
 
 
-class InspectionCut(Exception):
+class InspectionTimeout(Exception):
     """The time was up before the inspection had a result."""
 
 
@@ -119,7 +119,7 @@ def inspect(
         found = found or list(_page_problems(connection))
         return found or list(_row_number_problems(connection))
     except apsw.InterruptError as error:
-        raise InspectionCut(f"{path.name} could not be checked in time") from error
+        raise InspectionTimeout(f"{path.name} could not be checked in time") from error
     except (apsw.Error, UnicodeError) as error:
         return [Problem("file", damage_of(error))]
     finally:
@@ -317,7 +317,7 @@ def answered(live: Path, entry: Entry) -> bytes | None:
     if not header.session:
         return None
     with closing(open_connection(live, ConnectionKind.SERVICE)) as source:
-        return Sessions(source).known(header.session, header.sequence, header.acknowledged)
+        return Sessions(source).lookup(header.session, header.sequence, header.acknowledged)
 
 
 def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
@@ -389,7 +389,7 @@ def lay_out(source: Path, target: Path, *, expired: Callable[[], bool] | None = 
         connection.authorizer = write_first_page
         connection.execute("VACUUM INTO ?", (str(target),))
     except apsw.InterruptError as error:
-        raise InspectionCut(f"{source.name} could not be copied in time") from error
+        raise InspectionTimeout(f"{source.name} could not be copied in time") from error
     except apsw.Error as error:
         raise OSError(f"{source.name} can't be copied: {error}") from error
     finally:
@@ -424,7 +424,7 @@ def _take_over(source: apsw.Connection, target: apsw.Connection, entry: Entry) -
     clock_ms = max(clock_ms, header.clock_ms)
     begin_history(target, entry.index, clock_ms, header.seed)
     if header.session:
-        sessions.note(entry.index, header.session, header.sequence, header.acknowledged, DONE)
+        sessions.record(entry.index, header.session, header.sequence, header.acknowledged, DONE)
     sessions.save(entry.index, entry.term, clock_ms)
     target.execute("COMMIT")
 

@@ -214,7 +214,7 @@ class Sessions:
             client.acknowledged = max(client.acknowledged, record[3])
             client.heard_ms = max(client.heard_ms, record[4])
 
-    def known(self, session: int, sequence: int, acknowledged: int = 0) -> bytes | None:
+    def lookup(self, session: int, sequence: int, acknowledged: int = 0) -> bytes | None:
         """Return the answer to a write that must not be applied again, or None for a new write.
 
         `acknowledged` comes with the write and counts before it is applied: a client that was
@@ -243,7 +243,7 @@ class Sessions:
         """Whether a user that takes so much more leaves as much for the others."""
         return client.share.kept_bytes + more <= KEPT_BYTES_MAX - self.kept_bytes - more
 
-    def note(
+    def record(
         self, index: int, session: int, sequence: int, acknowledged: int, answer: bytes
     ) -> None:
         """Keep the answer of a write that was just applied. The refusal of a user without the right

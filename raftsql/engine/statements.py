@@ -19,7 +19,7 @@ from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.connection import (
     NO_LIMIT,
     GrowthLimit,
-    Pinned,
+    PinnedEnvironment,
     StepBudget,
     coded,
     hide_addresses,
@@ -27,8 +27,8 @@ from raftsql.engine.connection import (
 from raftsql.engine.errors import (
     BINDING_ERRORS,
     FOREIGN_KEY_FAILED,
-    OUT_OF_FUEL,
     SQL_ERRORS,
+    STEP_LIMIT_EXCEEDED,
     BudgetExceeded,
     answer_to,
 )
@@ -51,17 +51,17 @@ from raftsql.engine.schema import (
     unasked,
     with_shadows,
 )
-from raftsql.sql.access import NOBODY_YET, SHAPES, Access, Rights, Use, folded
+from raftsql.sql.access import NO_USERS, SHAPES, Access, Rights, Use, folded
 from raftsql.sql.admission import INTEGER_MAX
 from raftsql.sql.commands import (
-    FUEL_UNIT,
-    NO_PAST,
+    STEPS_PER_UNIT,
+    ZERO_COUNTERS,
     Column,
+    Counters,
     Done,
     Failed,
     Many,
     Parameters,
-    Past,
     Refusal,
     Statement,
     Value,
@@ -186,12 +186,16 @@ class Statements:
     """Runs the statements of commands on the writer's connection."""
 
     def __init__(
-        self, connection: apsw.Connection, pinned: Pinned, authorizer: Authorizer, meter: StepBudget
+        self,
+        connection: apsw.Connection,
+        pinned: PinnedEnvironment,
+        authorizer: Authorizer,
+        steps: StepBudget,
     ) -> None:
         self.connection = connection
         self.pinned = pinned
         self.authorizer = authorizer
-        self.meter = meter
+        self.steps = steps
         self.plans: dict[str, CachedStatement] = {}
         self.quick: dict[str, CachedStatement] = {}
         """Texts that need no more than to be executed and counted, for the current user."""
@@ -199,7 +203,7 @@ class Statements:
         self._quick_of = {0: self.quick}
         """The same for each user, by number."""
         self._user = 0
-        self.access = NOBODY_YET
+        self.access = NO_USERS
         self.rights: Rights | None = None
         """The rights of the current user; None allows everything."""
         self._tables: dict[str, str] = {}
@@ -224,7 +228,7 @@ class Statements:
         """Whether a generated column may call one of `MULTIPLYING_FUNCTIONS`."""
         self.counts = False
         """Whether the schema itself calls changes(), total_changes() or last_insert_rowid()."""
-        self.past = NO_PAST
+        self.counters = ZERO_COUNTERS
         """The counters of the client's connection before the current command."""
         self._changed_before = 0
         """The result of changes() until a statement has changed rows."""
@@ -252,18 +256,18 @@ class Statements:
         connection.create_scalar_function(
             "total_changes", self._total_changes, 0, flags=apsw.SQLITE_INNOCUOUS
         )
-        pinned.report_to(connection, meter, FUEL_UNIT)
+        pinned.report_to(connection, steps, STEPS_PER_UNIT)
         self.growth = GrowthLimit(self.own)
         self.read_schema()
 
     def own(self, sql: str, bindings: Parameters = None, *, can_cache: bool = True) -> list[Any]:
         """Run one of raftsql's own statements, without authorizer and step limit."""
         internal, self.authorizer.internal = self.authorizer.internal, True
-        limit, self.meter.limit = self.meter.limit, NO_LIMIT
+        limit, self.steps.limit = self.steps.limit, NO_LIMIT
         try:
             return self.connection.execute(sql, bindings, can_cache=can_cache).fetchall()
         finally:
-            self.authorizer.internal, self.meter.limit = internal, limit
+            self.authorizer.internal, self.steps.limit = internal, limit
 
     def read_schema(self) -> None:
         """Load the facts about the schema that concern every command."""
@@ -312,15 +316,15 @@ class Statements:
         for texts in self._quick_of.values():
             texts.clear()
 
-    def reset_counters(self, past: Past) -> None:
+    def reset_counters(self, counters: Counters) -> None:
         """Set last_insert_rowid(), changes() and total_changes() to a client's counters.
 
         changes() is set only when a statement may call it.
         """
-        self.connection.set_last_insert_rowid(past.last_insert_rowid)
+        self.connection.set_last_insert_rowid(counters.last_insert_rowid)
         self.own("DELETE FROM sqlite_raftsql_position WHERE 0")
-        self._changed_before = past.changes
-        self._total_offset = past.total_changes - self.connection.total_changes()
+        self._changed_before = counters.changes
+        self._total_offset = counters.total_changes - self.connection.total_changes()
         self.asked = False
 
     def _total_changes(self, *_: apsw.SQLiteValue) -> int:
@@ -373,7 +377,7 @@ class Statements:
         """Reset the counters before a command."""
         plan = self.plans.get(sql)
         if plan is None or plan.counts or self.counts:
-            self.reset_counters(self.past)
+            self.reset_counters(self.counters)
         elif plan.inserts:
             self.connection.set_last_insert_rowid(0)
         self.rows_bytes = 0
@@ -428,7 +432,7 @@ class Statements:
             if self.rights is not None:
                 self._check(plan.uses)
             if plan.leaps:
-                self.meter.hurry()
+                self.steps.hurry()
             if plan.plain and not plan.is_known:
                 self.promote(sql, parameters, plan)
             elif plan.is_quick:
@@ -613,7 +617,7 @@ class Statements:
         if self._plan.writes_virtual:
             self.gathering = self.has_taught = True
         if self._plan.leaps:
-            self.meter.hurry()
+            self.steps.hurry()
         self.stale = self.stale or self._plan.changes_schema
         self.authorizer.compiling = False
         self._prepare_counters(self._plan)
@@ -661,14 +665,14 @@ class Statements:
 
     def script(self, statements: list[Statement]) -> Done:
         """Run several statements; `changes` is their sum."""
-        self.reset_counters(self.past)
+        self.reset_counters(self.counters)
         changes, latest, last = NO_COUNT, NO_COUNT, 0
         total = self.total
         for statement in statements:
             self.rows_bytes = 0
             plan, done = self.run(statement.sql, statement.parameters)
             if self.growth.is_exceeded():  # The next one may remove it again.
-                raise Undo(OUT_OF_FUEL, ran=True)
+                raise Undo(STEP_LIMIT_EXCEEDED, ran=True)
             if plan.changes_rows:
                 latest = done.changes
                 changes = max(changes, 0) + latest
@@ -699,14 +703,14 @@ class Statements:
 
     def failure(self, error: Exception, sql: str) -> Failed:
         """Return the answer to an error, or raise MachineStopped for a fault of this node."""
-        if self.meter.budget < 0:
+        if self.steps.budget < 0:
             raise BudgetExceeded from error
         if isinstance(error, Undo):
             return error.answer
         sound = not self.pinned.vfs.write_failed
         is_full = self.growth.holds and sound and isinstance(error, apsw.FullError)
-        if self.meter.exhausted or is_full:
-            return OUT_OF_FUEL
+        if self.steps.exhausted or is_full:
+            return STEP_LIMIT_EXCEEDED
         if self.wrote_too_high:
             return TOO_HIGH
         refusal, self.authorizer.refusal = self.authorizer.refusal, None

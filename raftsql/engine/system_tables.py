@@ -17,7 +17,7 @@ import msgspec
 
 from raftsql.engine.connection import FORMAT_VERSION
 from raftsql.raft.messages import Position
-from raftsql.sql.access import NOBODY_YET, Access, decode_access
+from raftsql.sql.access import NO_USERS, Access, decode_access
 
 TABLES: Final = """
 CREATE TABLE sqlite_raftsql_position(
@@ -151,7 +151,7 @@ def failed_entries(connection: apsw.Connection) -> list[int]:
 
 def access(connection: apsw.Connection) -> Access:
     found = fact(connection, ACCESS)
-    return NOBODY_YET if found is None else decode_access(found)
+    return NO_USERS if found is None else decode_access(found)
 
 
 def position(connection: apsw.Connection) -> tuple[Position, int]:

@@ -30,12 +30,12 @@ from raftsql.engine.statements import COMMAND_ERRORS, run_many_in_transaction
 from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
-    NO_PAST,
+    ZERO_COUNTERS,
     Batch,
+    Counters,
     Done,
     Failed,
     LoggedStatement,
-    Past,
     Refusal,
     Settings,
     Statement,
@@ -74,39 +74,39 @@ Apply = Callable[[Sequence[Entry]], list[bytes | None]]
 class OpenTransaction:
     """A transaction from its BEGIN to its COMMIT or ROLLBACK."""
 
-    def __init__(self, chain: Chain, settings: Settings, past: Past) -> None:
-        self._chain = chain
-        self._writer = writer = chain.writer
-        self._guarded = chain.guarded
+    def __init__(self, pipeline: Pipeline, settings: Settings, counters: Counters) -> None:
+        self._pipeline = pipeline
+        self._writer = writer = pipeline.writer
+        self._guarded = pipeline.guarded
         self.logged: list[LoggedStatement] = []
         """Those that its command repeats."""
         self.size = 0
         """About the bytes of their texts and parameters."""
         self._clock_ms = writer.clock_ms
         self.settings = int(settings)
-        self.past = past
-        self._asks_past = False
+        self.counters = counters
+        self._uses_counters = False
         """Whether a statement may have read `past`, so that the command has to contain it."""
         self.is_long = False
         """Whether a statement exceeded its caller's budget, or LONG_UNITS."""
         self.aborted = False
         """Whether an error has ended it, so that only `roll_back` is possible."""
         self.is_open = True
-        self.is_sealed = False
+        self.is_proposed = False
         """Whether its command is in the log, so that no statement can be added."""
         self.index = 0
         """The log index of its command, once sealed."""
         self._header: Header | None = None
-        self.is_noted = False
+        self.is_recorded = False
         """Whether its answer is recorded in its session, in the open SQLite transaction."""
         self._moves_savepoints = False
         with self._guarded:
-            chain.join(self)
+            pipeline.join(self)
 
     @property
     def is_quick(self) -> bool:
         """Whether it can continue without a long replay."""
-        return not self._chain.torn or self._chain.is_quick
+        return not self._pipeline.torn or self._pipeline.is_quick
 
     def has_room(self, count: int) -> bool:
         return len(self.logged) + count <= STEPS_MAX
@@ -117,7 +117,7 @@ class OpenTransaction:
         *,
         clock_ms: int,
         seed: int,
-        fuel: int,
+        step_limit: int,
         budget: int | None = None,
         unwanted: Callable[[], bool] | None = None,
     ) -> Done | Failed:
@@ -128,28 +128,28 @@ class OpenTransaction:
         undone then, and may run again with a larger budget.
         """
         assert self.is_open, "the transaction has ended"
-        assert not self.is_sealed, "its command is in the log"
+        assert not self.is_proposed, "its command is in the log"
         if self.aborted:
             return ABORTED
         if len(self.logged) >= STEPS_MAX:
             return TOO_LONG
         self._clock_ms = max(self._clock_ms, clock_ms)
-        meter = self._writer.meter
+        steps = self._writer.steps
         with self._guarded:
-            if self._chain.torn:
+            if self._pipeline.torn:
                 self._mend(budget)
-            meter.budget, meter.unwanted = NO_LIMIT if budget is None else budget, unwanted
+            steps.budget, steps.unwanted = NO_LIMIT if budget is None else budget, unwanted
             try:
-                return self._execute(statement, seed, fuel)
+                return self._execute(statement, seed, step_limit)
             except BudgetExceeded:
                 self.is_long = True
                 # SQLite rolls back the whole transaction if it interrupts a write: `_mend` then
                 # replays it when there is time. A batch is always undone as a whole.
                 if isinstance(statement, Batch) or not self._writer.connection.in_transaction:
-                    self._chain.unwind()
+                    self._pipeline.unwind()
                 raise
             finally:
-                meter.budget, meter.unwanted = NO_LIMIT, None
+                steps.budget, steps.unwanted = NO_LIMIT, None
 
     def changed_answer(
         self,
@@ -163,30 +163,30 @@ class OpenTransaction:
     ) -> Answer | None:
         """Return the first answer that these entries may have changed, or None if all still hold.
         None for `entries` stands for more than can be examined. BudgetExceeded as in `execute`."""
-        writer, meter = self._writer, self._writer.meter
+        writer, steps = self._writer, self._writer.steps
         with self._guarded:
-            if self._chain.torn:
+            if self._pipeline.torn:
                 self._mend(budget)
-            meter.budget, meter.unwanted = NO_LIMIT if budget is None else budget, unwanted
+            steps.budget, steps.unwanted = NO_LIMIT if budget is None else budget, unwanted
             writer.pinned.set(max(self._clock_ms, clock_ms), seed)
-            meter.start(COMPARED_UNITS_MAX)
+            steps.start(COMPARED_UNITS_MAX)
             plans = writer.statements.plans
             written = None if entries is None else tables_written(entries, plans, self.settings)
             try:
                 return changed_answer(writer.statements, answers, written)
             finally:
-                meter.budget, meter.unwanted = NO_LIMIT, None
+                steps.budget, steps.unwanted = NO_LIMIT, None
 
     def _mend(self, budget: int | None) -> None:
         """Replay the transaction, which was rolled back; BudgetExceeded if that may be long."""
-        if budget is not None and not self._chain.is_quick:
+        if budget is not None and not self._pipeline.is_quick:
             raise BudgetExceeded
-        self._chain.mend()
+        self._pipeline.mend()
 
-    def _execute(self, statement: Statement | Batch, seed: int, fuel: int) -> Done | Failed:
+    def _execute(self, statement: Statement | Batch, seed: int, step_limit: int) -> Done | Failed:
         writer = self._writer
         writer.pinned.set(self._clock_ms, seed)
-        writer.meter.start(fuel, is_exact=True)
+        writer.steps.start(step_limit, is_exact=True)
         before, total = writer.connection.total_changes(), writer.statements.total
         answer: Done | Failed
         try:
@@ -196,10 +196,10 @@ class OpenTransaction:
                 counted = writer.statements.counted_since(total, answer.changes, latest)
                 answer = msgspec.structs.replace(answer, counted=counted) if counted else answer
         except COMMAND_ERRORS as error:
-            answer, reads = self._failure(error, statement), writer.meter.exhausted
-        self.is_long = self.is_long or writer.meter.burnt > LONG_UNITS
+            answer, reads = self._failure(error, statement), writer.steps.exhausted
+        self.is_long = self.is_long or writer.steps.used > LONG_UNITS
         self._moves_savepoints |= writer.authorizer.moves_savepoints
-        self._asks_past |= writer.statements.asked or writer.statements.virtual
+        self._uses_counters |= writer.statements.asked or writer.statements.virtual
         if not reads and not self.aborted:
             changes = writer.statements.changed_since(before)
             self._note(statement, seed, changes, failed=isinstance(answer, Failed))
@@ -218,14 +218,14 @@ class OpenTransaction:
                 writer.authorizer.moves_savepoints or writer.statements.gathering or plan.explains
             )
             reads = plan.reads and not acts
-        if writer.meter.budget < 0:
+        if writer.steps.budget < 0:
             writer.roll_back()
             raise BudgetExceeded  # A virtual table has ignored the interrupt.
         return answer, reads
 
     def _failure(self, error: Exception, statement: Statement | Batch) -> Failed:
         writer = self._writer
-        interrupted = isinstance(error, apsw.InterruptError) or writer.meter.exhausted
+        interrupted = isinstance(error, apsw.InterruptError) or writer.steps.exhausted
         if interrupted and writer.statements.may_leave_rows(error, statement.sql):
             writer.roll_back()  # As SQLite does, unless it was a function that took too long.
         failed = writer.statements.failure(error, statement.sql)
@@ -233,14 +233,14 @@ class OpenTransaction:
             failed = msgspec.structs.replace(failed, row=writer.statements.row)
         if writer.statements.must_undo(error) or not writer.connection.in_transaction:
             self._abort()
-        elif writer.meter.exhausted and writer.statements.gathering:
+        elif writer.steps.exhausted and writer.statements.gathering:
             self._abort()  # It may have written before it stopped, and no node can repeat that.
         writer.statements.unlearn()
         return msgspec.structs.replace(failed, ended=self.aborted)
 
     def _abort(self) -> None:
         self.aborted = True
-        self._chain.unwind()
+        self._pipeline.unwind()
 
     def _note(self, statement: Statement | Batch, seed: int, changes: int, *, failed: bool) -> None:
         if isinstance(statement, Batch):
@@ -253,17 +253,17 @@ class OpenTransaction:
             LoggedStatement(sql, parameters, self._clock_ms, seed, changes, failed, many)
         )
 
-    def steps(self) -> TransactionBody:
-        return TransactionBody(self.logged, self.past if self._asks_past else None)
+    def body(self) -> TransactionBody:
+        return TransactionBody(self.logged, self.counters if self._uses_counters else None)
 
     def problem(self, *, budget: int | None = None) -> Failed | None:
         """Return the error that COMMIT would have now; call it right before proposing."""
         assert self.is_open, "the transaction has ended"
-        assert not self.is_sealed, "its command is in the log"
+        assert not self.is_proposed, "its command is in the log"
         if self.aborted:
             return ABORTED
         with self._guarded:
-            if self._chain.torn:
+            if self._pipeline.torn:
                 self._mend(budget)
             return self._writer.statements.unresolved() or self._unwritable()
 
@@ -281,31 +281,31 @@ class OpenTransaction:
         statements.gathering = gathering  # `seal` allows no other transaction on top of it.
         return None
 
-    def seal(self, index: int, payload: bytes) -> bool:
+    def proposed(self, index: int, payload: bytes) -> bool:
         """Record the log index of its command. Return whether another transaction may begin on top.
 
         It may not after a change of the schema or of full-text tables, since other nodes commit in
         between and see another state; nor if the session may refuse the command, or if a replay
         would be long.
         """
-        self.is_sealed, self.index = True, index
+        self.is_proposed, self.index = True, index
         self._header = header_of(payload)
-        chain, writer = self._chain, self._writer
+        pipeline, writer = self._pipeline, self._writer
         if writer.recorder is not None:
             writer.recorder.name(index)
-        if chain.torn or not chain.is_quick or self._moves_savepoints:
+        if pipeline.torn or not pipeline.is_quick or self._moves_savepoints:
             return False
         if writer.statements.stale or writer.statements.gathering:
             return False
-        self.is_noted = self._note_new()
-        return self.is_noted
+        self.is_recorded = self._note_new()
+        return self.is_recorded
 
     def _note_new(self) -> bool:
         """Record the answer in the session; false if the session refuses the command."""
         header = self._header
         assert header is not None, "it was sealed"
         if header.session and (
-            self._writer.sessions.known(header.session, header.sequence, header.acknowledged)
+            self._writer.sessions.lookup(header.session, header.sequence, header.acknowledged)
             is not None
         ):
             return False
@@ -318,7 +318,7 @@ class OpenTransaction:
         assert header is not None, "what is noted was sealed"
         self._writer.advance_clock(max(header.clock_ms, self._clock_ms))
         if header.session:
-            self._writer.sessions.note(
+            self._writer.sessions.record(
                 self.index,
                 header.session,
                 header.sequence,
@@ -330,10 +330,10 @@ class OpenTransaction:
         if not self.is_open:
             return
         self.is_open = False
-        if self not in self._chain.members:
+        if self not in self._pipeline.members:
             return  # `unwind` has left it to the log.
         with self._guarded:
-            self._chain.leave(self)
+            self._pipeline.leave(self)
 
     def commit(self, entries: Sequence[Entry]) -> list[bytes | None]:
         """Commit it, and those it has begun on top of, as the application of their entries.
@@ -341,29 +341,29 @@ class OpenTransaction:
         Its own entry is the last. No other transaction may have begun on top, and the other entries
         must not be commands.
         """
-        chain, writer, entry = self._chain, self._writer, entries[-1]
-        assert self.is_sealed, "only what was sealed can be committed"
-        assert chain.members[-1] is self, "others have begun upon it"
+        pipeline, writer, entry = self._pipeline, self._writer, entries[-1]
+        assert self.is_proposed, "only what was sealed can be committed"
+        assert pipeline.members[-1] is self, "others have begun upon it"
         assert entry.index == self.index, "the entry is another command's"
-        if chain.torn or not (self.is_noted or self._note_new()):
+        if pipeline.torn or not (self.is_recorded or self._note_new()):
             # The session refuses the command (a retry, or an unknown session), or an unwind has
             # undone the statements: do here what other nodes do with the entries.
             with self._guarded:
-                chain.unwind(self.index)
-            return chain.apply(entries)
+                pipeline.unwind(self.index)
+            return pipeline.apply(entries)
         with self._guarded:
             answers = self._take(entries)
             writer.authorizer.savepoints = False
             writer.commit(entry)
-        for member in chain.members:
+        for member in pipeline.members:
             member.is_open = False
-        chain.clear()
+        pipeline.clear()
         return answers
 
     def _take(self, entries: Sequence[Entry]) -> list[bytes | None]:
         """The answers of these entries; what is no command is done now."""
         commands = [entry.index for entry in entries if entry.kind == COMMAND]
-        assert commands == [member.index for member in self._chain.members], (
+        assert commands == [member.index for member in self._pipeline.members], (
             "another command can't be applied beside an open transaction"
         )
         for entry in entries:
@@ -386,7 +386,7 @@ QUICK_BYTES: Final = 1 << 20
 """The same limit for their texts and parameters."""
 
 
-class Chain:
+class Pipeline:
     """The open transactions of one writer, oldest first.
 
     All but the newest are sealed.
@@ -418,7 +418,7 @@ class Chain:
             self.writer.begin(transaction.settings)
             self._bound_growth()
         else:
-            assert self.members[-1].is_sealed, "only what can't change any more is built upon"
+            assert self.members[-1].is_proposed, "only what can't change any more is built upon"
             assert transaction.settings == self.members[-1].settings, "settings hold for all"
         if not self.torn:
             self._start(transaction)
@@ -428,11 +428,11 @@ class Chain:
         """Let the open transactions take half of the disk's free room, in WAL and database. Other
         nodes do what this one did, so they need no limit."""
         writer = self.writer
-        writer.meter.offset_max = writer.wal_bytes + disk_usage(writer.path.parent).free // 4
+        writer.steps.offset_max = writer.wal_bytes + disk_usage(writer.path.parent).free // 4
 
     def _start(self, transaction: OpenTransaction) -> None:
         self.writer.pinned.index = transaction.index
-        self.writer.statements.reset_counters(transaction.past)
+        self.writer.statements.reset_counters(transaction.counters)
         self.writer.authorizer.savepoints = True
 
     def mend(self) -> None:
@@ -440,14 +440,14 @@ class Chain:
         writer = self.writer
         writer.begin(self.members[0].settings)
         clock_ms = writer.clock_ms
-        writer.meter.start(ENDLESS)
+        writer.steps.start(ENDLESS)
         for member in self.members:
             self._start(member)
-            for number, step in enumerate(member.steps().steps, start=1):
+            for number, step in enumerate(member.body().steps, start=1):
                 replay_statement(writer, number, step)
-            if member.is_sealed:
+            if member.is_proposed:
                 writer.statements.unresolved()  # The next one's count of open keys begins anew.
-            if member.is_noted:
+            if member.is_recorded:
                 member.note()
                 clock_ms = writer.clock_ms
         self._bound_growth()
@@ -458,13 +458,13 @@ class Chain:
         """Roll back SQLite's transaction; the log applies the members up to that entry."""
         self.writer.authorizer.savepoints = False
         self.writer.drop()
-        self.members = [m for m in self.members if not m.is_sealed or m.index > upto]
+        self.members = [m for m in self.members if not m.is_proposed or m.index > upto]
         self.torn = bool(self.members)
 
     def leave(self, transaction: OpenTransaction) -> None:
         self.writer.authorizer.savepoints = False
         self.members.remove(transaction)
-        if transaction.logged or transaction.is_sealed or not self.members:
+        if transaction.logged or transaction.is_proposed or not self.members:
             self.writer.drop()
             self.torn = bool(self.members)
 
@@ -498,9 +498,9 @@ def replay(
     they do on the majority's, and nothing if that can't be committed.
     """
     statements = writer.statements
-    statements.reset_counters(body.past or NO_PAST)
+    statements.reset_counters(body.counters or ZERO_COUNTERS)
     writer.authorizer.savepoints = True
-    writer.meter.start(ENDLESS)  # The leader has shown that it ends.
+    writer.steps.start(ENDLESS)  # The leader has shown that it ends.
     try:
         for number, step in enumerate(body.steps, start=1):
             try:

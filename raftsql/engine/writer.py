@@ -46,7 +46,7 @@ class Writer:
     def __init__(self, path: Path, vfs: str) -> None:
         self.path = path
         self._vfs = vfs
-        self.meter = StepBudget()
+        self.steps = StepBudget()
         self.overruled = 0
         """The index of a transaction that is not compared with what its leader saw, since the
         leader's rows were wrong; 0: none."""
@@ -64,7 +64,7 @@ class Writer:
     def _connect(self) -> None:
         self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self._vfs)
         system_tables.create(self.connection)
-        self.statements = Statements(self.connection, self.pinned, self.authorizer, self.meter)
+        self.statements = Statements(self.connection, self.pinned, self.authorizer, self.steps)
         self._control = self.connection.cursor()
         # A restored file keeps the size that its pages have.
         self._wal_page_bytes = self.connection.pragma("page_size") + WAL_HEADER_BYTES
@@ -114,8 +114,8 @@ class Writer:
             self._control.execute(JOIN)
         if settings != UNSET and settings & DEFER:
             self.statements.own("PRAGMA defer_foreign_keys = ON")
-        self.meter.start(NO_LIMIT)
-        self.meter.offset_max = NO_LIMIT
+        self.steps.start(NO_LIMIT)
+        self.steps.offset_max = NO_LIMIT
         self.authorizer.internal = False
 
     def _follow(self, settings: int) -> None:
@@ -186,10 +186,10 @@ class Writer:
 
     def commit(self, last: Entry) -> None:
         """Commit the open transaction as the application of everything up to `last`."""
-        if self.meter.budget < 0:
+        if self.steps.budget < 0:
             raise BudgetExceeded  # A virtual table has ignored the interrupt.
         self.authorizer.internal = True
-        self.meter.start(NO_LIMIT)
+        self.steps.start(NO_LIMIT)
         self.statements.growth.end()
         if self.recorder is not None:
             self.recorder.save()
@@ -228,7 +228,7 @@ class Writer:
     def roll_back(self) -> None:
         """Roll back the transaction, unless a statement has ended it, and reload the schema."""
         self.authorizer.internal = True
-        self.meter.limit = NO_LIMIT
+        self.steps.limit = NO_LIMIT
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
         self.statements.growth.end()

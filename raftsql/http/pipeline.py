@@ -24,13 +24,13 @@ from starlette.types import ASGIApp
 from raftsql.console.http import Answer, Problem, StreamedResponse, busy
 from raftsql.http.exchange import Exchange, effects, error_of
 from raftsql.net.auth import Caller
-from raftsql.sql.tokens import OPERATOR, WORD, tokenize
 from raftsql_driver import statements
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.conversion import INTEGER_MAX, INTEGER_MIN
 from raftsql_driver.errors import Error, ProgrammingError, WrongValue
 from raftsql_driver.statements import Text, look_at, numbered_parameters
 from raftsql_proto.frames import Column
+from raftsql_proto.tokens import OPERATOR, WORD, tokenize
 
 if TYPE_CHECKING:
     from raftsql.http.api import Api

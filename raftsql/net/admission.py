@@ -19,7 +19,7 @@ from raftsql.sql.admission import (
     check_script,
     check_statement,
 )
-from raftsql.sql.classify import Mode, Refused, StatementKind
+from raftsql.sql.classify import Mode, Rejected, StatementKind
 from raftsql.sql.commands import (
     STATEMENTS_MAX,
     Batch,
@@ -30,8 +30,8 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
-from raftsql.sql.tokens import Control, split
 from raftsql_proto.frames import Run, Work
+from raftsql_proto.tokens import Control, split
 
 T = TypeVar("T")
 
@@ -46,7 +46,7 @@ class AdmittedRequest(Struct):
     statements: list[Statement] | list[Batch]
     plan: StatementInfo
     """For a script: that of an empty text, since each of its statements has its own."""
-    asks_past: bool
+    uses_counters: bool
     """Whether a statement may depend on earlier ones of its connection, as last_insert_rowid()
     does."""
 
@@ -128,12 +128,12 @@ class Admission:
             raise BadValue(f"work of kind {run.work} is not known to this server; it may be older")
         if plan.kind is StatementKind.REFUSED:
             return refusal(plan)
-        return AdmittedRequest(plan.kind, command, run.body, statements, plan, plan.asks_past)
+        return AdmittedRequest(plan.kind, command, run.body, statements, plan, plan.uses_counters)
 
     def _script(self, script: list[Statement]) -> AdmittedRequest | Failed:
         """Split a script, and drop its BEGIN and COMMIT: the whole script is one transaction."""
         statements: list[Statement] = []
-        kind, asks_past = StatementKind.WRITE, False
+        kind, uses_counters = StatementKind.WRITE, False
         check_length(sum(len(given.sql) for given in script), SCRIPT_CHARACTERS_MAX, "script")
         for given in script:
             for piece in split(given.sql):
@@ -156,9 +156,9 @@ class Admission:
                     raise BadValue(
                         f"a script holds at most {STATEMENTS_MAX} statements: run it in parts"
                     )
-                asks_past = asks_past or plan.asks_past
+                uses_counters = uses_counters or plan.uses_counters
         body, empty = encode(statements), self.plans.get("")
-        return AdmittedRequest(kind, CommandKind.SCRIPT, body, statements, empty, asks_past)
+        return AdmittedRequest(kind, CommandKind.SCRIPT, body, statements, empty, uses_counters)
 
 
 _NEVER_MANY = StatementKind.READ, StatementKind.TRANSACTION
@@ -170,7 +170,7 @@ SHAPING = StatementKind.DDL, StatementKind.MAINTENANCE
 def refusal(plan: StatementInfo) -> Failed:
     """Return the answer to a text that may not run."""
     verdict = plan.verdict
-    if not isinstance(verdict, Refused):
+    if not isinstance(verdict, Rejected):
         return Failed(Refusal.DETERMINISM, 0, plan.message)
     word = plan.text[verdict.position : verdict.position + verdict.length]
     match verdict.why:  # For a text that SQLite can't read either, the error has SQLite's words.

@@ -33,7 +33,7 @@ from google.protobuf.json_format import MessageToDict
 
 from raftsql.net.secret import AnotherSecret, ClusterSecret, new_secret
 from raftsql.replica.executor import JobThread
-from raftsql.sql.access import NOBODY_YET, Access, Role, User
+from raftsql.sql.access import NO_USERS, Access, Role, User
 from raftsql_proto import frames, peers_pb2, scram
 from raftsql_wire.server import CallRefused as CallRefused
 from raftsql_wire.server import Context, unpacked
@@ -134,7 +134,7 @@ class Authenticator:
         self._demands = demands
         self._clock = clock
         self._steady = steady
-        self.access: Callable[[], Access] = lambda: NOBODY_YET
+        self.access: Callable[[], Access] = lambda: NO_USERS
         """Returns users and grants as of now: an object that is replaced, never changed."""
         self._catch_up: Callable[[], Awaitable[None]] = _at_once
         self._failures: dict[tuple[str, str], _Failures] = {}

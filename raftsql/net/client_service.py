@@ -33,7 +33,7 @@ from raftsql.net.metrics import Client, RequestMetrics, client_called
 from raftsql.net.responses import ResponseQueue
 from raftsql.raft.messages import NO_NODE
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.requests import Fuel
+from raftsql.replica.requests import StepLimits
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import Mode
 from raftsql_proto import client_pb2, frames
@@ -64,7 +64,7 @@ class ClientService:
         self.authenticator = authenticator or Authenticator(Audit())
         self._replica_loop: ReplicaLoop | None = None
         self.door = Admission(StatementCache(Mode(mode)))
-        self.fuel = Fuel()
+        self.step_limits = StepLimits()
         self.request_metrics = RequestMetrics()
         self.tracing: Tracing | None = None
         """Set before the first client, if the node records traces."""

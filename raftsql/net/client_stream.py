@@ -35,27 +35,27 @@ from raftsql.replica.transactions import STEP_BYTES, ClientTransaction, Step
 from raftsql.replica.watches import WAIT_MS_MAX, Poll
 from raftsql.sql.access import Access, Role
 from raftsql.sql.admission import BadValue, StatementInfo
-from raftsql.sql.classify import Mode, Pinned, Pure, Refused, SettingHeld, StatementKind
+from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, SettingHeld, StatementKind
 from raftsql.sql.commands import (
-    NO_PAST,
+    ZERO_COUNTERS,
     Column,
     CommandKind,
     Consistency,
+    Counters,
     Done,
     Failed,
     OpenSession,
-    Past,
     Refusal,
     Settings,
     Statement,
     Why,
     encode,
-    following,
     of_user,
+    with_counters,
 )
-from raftsql.sql.tokens import Control
 from raftsql_proto import frames
 from raftsql_proto.frames import Begin, ClientFrame
+from raftsql_proto.tokens import Control
 
 if TYPE_CHECKING:
     from raftsql.net.client_service import ClientService
@@ -355,11 +355,11 @@ class ClientStream:
                 )
             settings = identity.mark(settings, run)
         command, body = ask.command, ask.body
-        if ask.asks_past or self.replica_loop.machine.writer.statements.counts:
+        if ask.uses_counters or self.replica_loop.machine.writer.statements.counts:
             command, body = _with_past(run, ask)
         write = Write(
             command, body, Responder(self, run.id), settings,
-            run.session, run.sequence, run.acknowledged, self._fuel(ask),
+            run.session, run.sequence, run.acknowledged, self._step_limit(ask),
             self._deadline(run.timeout_ms),
         )  # fmt: skip
         self._opens(run.id, write, WRITE)
@@ -387,21 +387,23 @@ class ClientStream:
             )
         return Failed(Refusal.SQL, apsw.SQLITE_FULL, what)
 
-    def _fuel(self, ask: AdmittedRequest, transaction: ClientTransaction | None = None) -> int:
+    def _step_limit(
+        self, ask: AdmittedRequest, transaction: ClientTransaction | None = None
+    ) -> int:
         """Return the work limit of a command, which is higher for changes of the schema, since they
         move rows."""
-        fuel = self.service.fuel
+        limits = self.service.step_limits
         if ask.kind is StatementKind.READ:
-            return fuel.schema
+            return limits.schema
         shapes = ask.kind is not StatementKind.WRITE
         if transaction is not None:
             transaction.shapes = transaction.shapes or ask.kind in SHAPING
             shapes = shapes or transaction.shapes
         if not shapes:
-            return fuel.write
+            return limits.write
         # The disk needs room for what it adds, in the WAL and in the database.
         has_room = self.replica_loop.free_bytes // (2 * UNIT_BYTES)
-        return max(fuel.write, min(fuel.schema, has_room))
+        return max(limits.write, min(limits.schema, has_room))
 
     def _read_of(self, run: frames.Run, ask: AdmittedRequest) -> Read:
         statement = ask.statements[0]
@@ -513,7 +515,7 @@ class ClientStream:
         statements = [] if is_begin else ask.statements
         step = Step(
             statements, len(run.body) + STEP_BYTES * len(statements), Responder(self, run.id),
-            self._deadline(run.timeout_ms), self._fuel(ask, transaction),
+            self._deadline(run.timeout_ms), self._step_limit(ask, transaction),
         )  # fmt: skip
         read = self._read_of(run, ask) if reads and transaction.reads_snapshot else None
         self._opens(run.id, read or step, STEP)
@@ -538,7 +540,7 @@ class ClientStream:
             immediate = immediate and not self.stream_identity.barred(run)
             settings = self.stream_identity.mark(settings, run)
         transaction = self.replica.writer.begin(
-            settings, immediate=immediate, client=self._called(), past=_past_of(run)
+            settings, immediate=immediate, client=self._called(), counters=_counters_of(run)
         )
         self._transactions[run.transaction] = transaction
         return transaction
@@ -596,7 +598,7 @@ class ClientStream:
             self.refuse(commit.id, Why.TRANSACTION_GONE, "there is no such transaction (any more)")
         elif self.replica.leads or not self._pass_on(commit):
             # It may have committed while the answer was lost. The log knows.
-            write.kind, write.body = CommandKind.ASK, b""
+            write.kind, write.body = CommandKind.QUERY_OUTCOME, b""
             self._opens(commit.id, write, Kind.COMMIT)
             self.replica.write(write)
 
@@ -703,7 +705,7 @@ class ClientStream:
     def _say_verdict(self, frame: frames.Examine, plan: StatementInfo) -> None:
         kind = plan.kind.value
         match plan.verdict:
-            case Pure():
+            case Deterministic():
                 answer = frames.Verdict(frame.id, kind, "pure")
             case Pinned(calls):
                 names = ", ".join(sorted({call.name for call in calls}))
@@ -711,7 +713,7 @@ class ClientStream:
                 answer = frames.Verdict(
                     frame.id, kind, "pinned", names, first.position, len(first.name)
                 )
-            case Refused(what, position, length, why, instead):
+            case Rejected(what, position, length, why, instead):
                 detail = f"{what}: {why}. Instead, {instead}"
                 answer = frames.Verdict(frame.id, kind, "refused", detail, position, length)
         self.outbox.put(answer)
@@ -751,17 +753,17 @@ def _length_of(frame: ClientFrame) -> int:
     return len(frame.sql) if type(frame) is frames.Examine else 0
 
 
-def _past_of(run: frames.Run) -> Past:
+def _counters_of(run: frames.Run) -> Counters:
     """Return what the request says about earlier statements of its connection."""
-    return Past(min(run.last_insert_rowid, ROWID_MAX), run.changes, run.total_changes)
+    return Counters(min(run.last_insert_rowid, ROWID_MAX), run.changes, run.total_changes)
 
 
 def _with_past(run: frames.Run, ask: AdmittedRequest) -> tuple[CommandKind, bytes]:
     """Return the command of a write that may depend on earlier statements of its connection."""
-    past = _past_of(run)
-    if past == NO_PAST or ask.kind not in (StatementKind.WRITE, StatementKind.DDL):
+    counters = _counters_of(run)
+    if counters == ZERO_COUNTERS or ask.kind not in (StatementKind.WRITE, StatementKind.DDL):
         return ask.command, ask.body
-    return CommandKind.FOLLOWING, following(ask.command, ask.body, past)
+    return CommandKind.WITH_COUNTERS, with_counters(ask.command, ask.body, counters)
 
 
 _Asking = frames.Run | frames.Commit | frames.OpenSession | frames.Fetch | frames.Watch

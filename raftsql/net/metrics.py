@@ -144,7 +144,7 @@ def text_of(request: Request) -> str:
     match request:
         case Read():
             text = request.sql
-        case Write(kind=kind) if kind > CommandKind.FOLLOWING:
+        case Write(kind=kind) if kind > CommandKind.WITH_COUNTERS:
             text = kind.name.lower().replace("_", " ")
         case Write():
             text = "; ".join(text for text, _ in texts_of(request.kind, request.body))

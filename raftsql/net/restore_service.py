@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 import grpc
 
 from raftsql.engine import restore
-from raftsql.engine.restore import InspectionCut
+from raftsql.engine.restore import InspectionTimeout
 from raftsql.engine.snapshot import is_laid_out
 from raftsql.net.auth import CallRefused
 from raftsql.net.file_transfer import FileTransfer, Unreachable, caught_up
@@ -106,7 +106,7 @@ class Restores:
         except NotRestored:
             is_named = False
             raise
-        except (InspectionCut, OSError) as error:
+        except (InspectionTimeout, OSError) as error:
             raise NotRestored(str(error)) from error
         finally:
             self._is_busy, is_over = False, True

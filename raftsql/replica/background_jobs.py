@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import apsw
 
 from raftsql.engine import snapshot
-from raftsql.engine.checksum import Checksum, sum_file
+from raftsql.engine.checksum import Checksum, checksum_file
 from raftsql.engine.errors import DatabaseDamaged, MachineStopped
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Position, SnapshotMeta
@@ -151,7 +151,7 @@ class Sums:
 
         try:
             with self._jobs.run():
-                return sum_file(path, begun, between, cluster=True)
+                return checksum_file(path, begun, between, cluster=True)
         except DatabaseDamaged as error:
             self.damage = error
             raise NoSum(str(error)) from error

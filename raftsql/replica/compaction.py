@@ -283,7 +283,7 @@ class Checkpoints:
             return  # Another checkpoint is under way, and writes need not wait for it.
         try:
             machine = self._replica_loop.stores.machine
-            if machine.chain.is_quick:
+            if machine.pipeline.is_quick:
                 machine.unwind(machine.applied.index)  # Else transactions would leave no gap.
             if self._compactor is None or machine.in_transaction:
                 return

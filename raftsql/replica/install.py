@@ -132,7 +132,7 @@ class DatabaseInstaller:
             MALFORMED if wanted is None else restore.answered(replica_loop.stores.database, entry)
         )
         if wanted is None or known is not None:
-            await self._replica_loop.run_on_database(lambda: replica_loop.machine.pass_over(entry))
+            await self._replica_loop.run_on_database(lambda: replica_loop.machine.skip(entry))
             return known
         while replica_loop.machine.applied.index < entry.index:
             taken = _taken(replica_loop.stores.database, wanted)

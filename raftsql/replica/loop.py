@@ -188,7 +188,7 @@ class ReplicaLoop:
         """Cut late reads, and end the process where a statement does not end."""
         before, began = (0, 0, 0), 0.0
         while not self._has_ended.wait(LATE_SECONDS):
-            if self.stores.readers.cut_late() >= READ_THREADS:
+            if self.stores.readers.cancel_late() >= READ_THREADS:
                 self._end_process("reads that can't be cut hold all threads")
             machine = self.stores.machine
             entry, seed, units = machine.running
@@ -457,7 +457,7 @@ class ReplicaLoop:
         self.stores.crashes.note(0, 0)
         installing = self.node.installing
         ended, self._database = self._database, self._database_executor()
-        self.stores.machine.leave_off()
+        self.stores.machine.interrupt()
         await ended.abandon()
         if installing is not None and installing is self.node.installing:
             self.node.install_failed()  # It was left off as well: the leader sends another one.
@@ -532,7 +532,7 @@ class ReplicaLoop:
         if self.failure is None:
             self.replica.stop()
         self.watches.stop()
-        self.stores.machine.leave_off()
+        self.stores.machine.interrupt()
         await self._journal.close()
         await self._database.close()
         self._pool.shutdown(wait=False, cancel_futures=True)

@@ -19,12 +19,12 @@ from raftsql.engine.reader import (
     BYTES_MAX,
     ROWS_MAX,
     Expired,
-    HoldEnded,
-    InUse,
     Limits,
     ReadBroken,
     ReadBusy,
-    ReadCut,
+    ReadCancelled,
+    SnapshotClosed,
+    SnapshotInUse,
 )
 from raftsql.engine.reader_pool import Page, Query, ServerCursor
 from raftsql.replica.requests import Read, RequestStage, out_of_time
@@ -127,7 +127,7 @@ class ReadExecutor:
         queries = [Query(read.sql, read.parameters, read.counters) for read in reads]
         try:
             pages = self._replica_loop.stores.readers.read_many(queries, limits=IN_PLACE)
-        except (ReadCut, ReadBusy, ReadBroken):
+        except (ReadCancelled, ReadBusy, ReadBroken):
             for read in reads:
                 self._alone(read)
         else:
@@ -141,7 +141,7 @@ class ReadExecutor:
         applied = self._replica_loop.node.log.applied
         try:
             page = self._execute(read, EARLY)
-        except ReadCut:
+        except ReadCancelled:
             self._note_long(read)
         except (ReadBusy, ReadBroken):
             pass  # This is met again when the index is known.
@@ -162,9 +162,9 @@ class ReadExecutor:
             page = read.early_answer() or self._execute(
                 read, IN_PLACE._replace(rows_max=rows_max) if rows_max else IN_PLACE
             )
-        except (HoldEnded, ReadBusy, ReadBroken) as error:
+        except (SnapshotClosed, ReadBusy, ReadBroken) as error:
             self._refuse(read, error)
-        except ReadCut:
+        except ReadCancelled:
             self._note_long(read)
             self._in_thread(read)
         else:
@@ -172,7 +172,7 @@ class ReadExecutor:
 
     def _execute(self, read: Read, limits: Limits) -> Page | Failed:
         if read.hold is not None:
-            moment = read.hold(self._replica_loop.stores.readers.open_moment(read.counters.user))
+            moment = read.hold(self._replica_loop.stores.readers.open_snapshot(read.counters.user))
             read.hold, read.moment = None, moment
         source = read.moment or self._replica_loop.stores.readers
         return source.read(read.sql, read.parameters, counters=read.counters, limits=limits)
@@ -202,7 +202,7 @@ class ReadExecutor:
 
         def ran(done: asyncio.Future[Page | Failed]) -> None:
             self._beside_now -= 1
-            if not done.cancelled() and isinstance(done.exception(), InUse):
+            if not done.cancelled() and isinstance(done.exception(), SnapshotInUse):
                 if not (self._expired(read)() or self._replica_loop.replica.stopped):
                     again = partial(self._beside, read, job, cut, give_up)
                     self._replica_loop.loop.call_later(AGAIN_SECONDS, again)
@@ -228,10 +228,10 @@ class ReadExecutor:
         one who wished so."""
         why, message = Why.SHUTTING_DOWN, "the node stops"
         match error:
-            case HoldEnded():  # What it belongs to has ended; asking again would not help.
+            case SnapshotClosed():  # What it belongs to has ended; asking again would not help.
                 why = Why.CURSOR_GONE if read.moment is None else Why.TRANSACTION_GONE
                 message = str(error)
-            case ReadCut():
+            case ReadCancelled():
                 late = 0 < read.deadline_ms <= self._replica_loop.now_ms()
                 why = Why.CANCELLED if read.cancelled else Why.TIMEOUT if late else cut
                 message = str(error)

@@ -311,7 +311,7 @@ class Repair:
 
     def _fail(self, entry: Entry) -> None:
         self._replica_loop.installer.reopen_database()
-        self._replica_loop.machine.pass_over(entry)
+        self._replica_loop.machine.skip(entry)
         self.failed_entries += 1
 
     async def _own_sum(self, index: int) -> bytes:

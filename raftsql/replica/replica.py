@@ -256,7 +256,7 @@ class Replica:
                 clock_ms=clock_ms,
                 seed=seed(),
                 settings=write.settings,
-                fuel=write.fuel,
+                step_limit=write.step_limit,
                 session=write.session,
                 sequence=write.sequence,
                 acknowledged=write.acknowledged,

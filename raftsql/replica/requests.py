@@ -19,8 +19,8 @@ from raftsql.raft.messages import Entry, NodeId
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
 from raftsql.sql.commands import (
-    SCHEMA_FUEL,
-    WRITE_FUEL,
+    SCHEMA_STEP_LIMIT,
+    WRITE_STEP_LIMIT,
     CommandKind,
     Consistency,
     Failed,
@@ -30,11 +30,11 @@ from raftsql.sql.commands import (
 )
 
 
-class Fuel(NamedTuple):
+class StepLimits(NamedTuple):
     """What commands may take, in units. The leader's settings decide, and travel with each."""
 
-    write: int = WRITE_FUEL
-    schema: int = SCHEMA_FUEL
+    write: int = WRITE_STEP_LIMIT
+    schema: int = SCHEMA_STEP_LIMIT
 
 
 class Reply(Protocol):
@@ -86,7 +86,7 @@ class Write(Struct, eq=False):
     session: int = 0
     sequence: int = 0
     acknowledged: int = 0
-    fuel: int = WRITE_FUEL
+    step_limit: int = WRITE_STEP_LIMIT
     deadline_ms: int = 0
     """When the client stops waiting, by the replica loop's clock; 0: never."""
     cancelled: bool = False

@@ -22,7 +22,7 @@ from raftsql.raft.messages import Entry
 from raftsql.raft.ready import ProposalRefused
 from raftsql.replica.requests import Write
 from raftsql.replica.transactions import ClientTransaction, State
-from raftsql.sql.commands import NO_PAST, CommandKind, Past, Settings, Why
+from raftsql.sql.commands import ZERO_COUNTERS, CommandKind, Counters, Settings, Why
 
 if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
@@ -153,12 +153,17 @@ class TransactionScheduler:
         self._try_open()
 
     def begin(
-        self, settings: Settings, *, immediate: bool, client: str = "", past: Past = NO_PAST
+        self,
+        settings: Settings,
+        *,
+        immediate: bool,
+        client: str = "",
+        counters: Counters = ZERO_COUNTERS,
     ) -> ClientTransaction:
         """A new transaction; it takes the writer with its first write. `client` is how operators
         are told of it, `past` what its connection did before."""
         transaction = ClientTransaction(
-            self, settings, immediate=immediate, client=client, past=past
+            self, settings, immediate=immediate, client=client, counters=counters
         )
         self.transactions[transaction] = None
         if self.replica.stopped:
@@ -203,7 +208,7 @@ class TransactionScheduler:
         now_ms = replica.node.now
         self._hold = Hold(self._hold.number + 1, since_ms=now_ms, looked_ms=now_ms)
         self.world.on_database(
-            partial(self.world.machine.begin, transaction.settings, transaction.past),
+            partial(self.world.machine.begin, transaction.settings, transaction.counters),
             transaction.opened,
         )
 
@@ -241,7 +246,7 @@ class TransactionScheduler:
         self.sealed.append(transaction)
         self._may_follow = False
         self.world.on_database(
-            partial(transaction.open.seal, place.first, payload),
+            partial(transaction.open.proposed, place.first, payload),
             partial(self._was_sealed, transaction),
         )
 
@@ -283,7 +288,11 @@ class TransactionScheduler:
             if place.first <= self._answered:
                 continue
             assert open_ is not None, "a sealed one was open"
-            if place.first > committed or not open_.is_noted or log.term(place.first) != place.term:
+            if (
+                place.first > committed
+                or not open_.is_recorded
+                or log.term(place.first) != place.term
+            ):
                 return
             self.world.answers(place.first)
             proposals.answer_committed(place.first, DONE)
@@ -297,7 +306,7 @@ class TransactionScheduler:
         if self._open is not None or self.sealed:
             machine = self.world.machine
             unwind = partial(machine.unwind, entries[-1].index)
-            self.world.on_database(unwind, lambda _: None, small=machine.chain.is_quick)
+            self.world.on_database(unwind, lambda _: None, small=machine.pipeline.is_quick)
         self.world.apply(entries)
 
     def _commit(self, entries: Sequence[Entry]) -> bool:
@@ -306,7 +315,7 @@ class TransactionScheduler:
         newest = self.sealed[-1]
         place, open_ = newest.place, newest.open
         assert open_ is not None, "a sealed one was open"
-        if entries[-1].index < place.first or not (len(self.sealed) == 1 or open_.is_noted):
+        if entries[-1].index < place.first or not (len(self.sealed) == 1 or open_.is_recorded):
             return False
         count = place.first - entries[0].index + 1
         chained, rest = entries[:count], entries[count:]

@@ -36,13 +36,13 @@ from raftsql.replica.requests import (
     out_of_time,
 )
 from raftsql.sql.commands import (
-    NO_PAST,
-    WRITE_FUEL,
+    WRITE_STEP_LIMIT,
+    ZERO_COUNTERS,
     Batch,
     CommandKind,
+    Counters,
     Done,
     Failed,
-    Past,
     Refusal,
     Settings,
     Statement,
@@ -99,13 +99,13 @@ class ClientTransaction:
         *,
         immediate: bool,
         client: str = "",
-        past: Past = NO_PAST,
+        counters: Counters = ZERO_COUNTERS,
     ) -> None:
         self._writer = writer
         self.settings = settings
         self.immediate = immediate
         self.client = client
-        self.past = past
+        self.counters = counters
         self.statement = ""
         """The text of the last statement that ran on the writer."""
         self.state = State.FRESH
@@ -271,7 +271,7 @@ class ClientTransaction:
         if len(step.statements) == 1:
             work = partial(
                 self.open.execute, step.statements[0], clock_ms=clock_ms, seed=replica.world.seed(),
-                fuel=step.fuel, unwanted=unwanted,
+                step_limit=step.step_limit, unwanted=unwanted,
             )  # fmt: skip
         else:
             seed = replica.world.seed
@@ -368,7 +368,7 @@ class ClientTransaction:
             write.reply.result(encode(problem), 0)
             return
         self.is_over = True
-        done = self.open.steps()
+        done = self.open.body()
         # What it has only read is confirmed by the log as well: it may be of a commit that is still
         # on its way, and only a majority knows whether this node leads.
         if not (done.steps or self.seen):
@@ -512,7 +512,7 @@ class Step(Struct, eq=False):
     """The bytes that it adds to the transaction's command, at most: see `STEP_BYTES`."""
     reply: Reply
     deadline_ms: int = 0
-    fuel: int = WRITE_FUEL
+    step_limit: int = WRITE_STEP_LIMIT
     cancelled: bool = False
     watcher: RequestObserver | None = None
 
@@ -582,7 +582,7 @@ def _several(
             return TOO_LONG  # Once there is no room, what has run can't be undone either.
         while waiting:
             answer = open_.execute(
-                waiting[0], seed=seed(), fuel=step.fuel, budget=budget, **options
+                waiting[0], seed=seed(), step_limit=step.step_limit, budget=budget, **options
             )
             waiting.popleft()
             if isinstance(answer, Done):

@@ -16,7 +16,7 @@ import apsw
 import msgspec
 
 from raftsql.engine.changes import WATCHED_MS, Wanted, Watched, following, lost, parsed, problem
-from raftsql.engine.reader import ReadBroken, ReadBusy, ReadCut
+from raftsql.engine.reader import ReadBroken, ReadBusy, ReadCancelled
 from raftsql.replica.requests import CommandReply, Reply, Write
 from raftsql.sql.commands import CommandKind, Failed, Why, encode
 
@@ -151,7 +151,7 @@ class Watches:
             try:
                 if not (poll.cancelled or self._answer(poll, same)):
                     self.waiting.append(poll)
-            except (ReadBusy, ReadCut):
+            except (ReadBusy, ReadCancelled):
                 poll.reply.refused(Why.OVERLOADED, "the node has no reader free for changes")
             except ReadBroken as error:
                 poll.reply.refused(Why.SHUTTING_DOWN, "the node stops")
@@ -166,7 +166,7 @@ class Watches:
             return False
         key = poll.index, poll.wanted, poll.user, poll.is_new
         if failed is None and key not in same:
-            looked = self._replica_loop.stores.readers.inside(partial(self._look, poll))
+            looked = self._replica_loop.stores.readers.run_internal(partial(self._look, poll))
             same[key] = (0, looked) if isinstance(looked, Failed) else looked
         upto, answer = (0, failed) if failed is not None else same[key]
         if isinstance(answer, Failed):

@@ -458,7 +458,7 @@ class Archive:
                         f" {last - 1} for the moment before it"
                     )
             if entries and entries[0].index == failed:
-                machine.pass_over(entries.pop(0))
+                machine.skip(entries.pop(0))
         writer = machine.writer
         if writer.wal_bytes > WAL_BYTES_MAX:
             with closing(open_connection(writer.path, ConnectionKind.SERVICE)) as connection:

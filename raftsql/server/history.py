@@ -14,7 +14,7 @@ from raftsql.engine.headers import HEADER_BYTES, header_of
 from raftsql.raft.messages import EntryKind
 from raftsql.server.archive import Archive, NoMoment, Piece, Unusable, shown
 from raftsql.sql.commands import USER_SHIFT, CommandKind, texts_of
-from raftsql.sql.tokens import QUOTED, WORD, ascii_capitals, tokenize
+from raftsql_proto.tokens import QUOTED, WORD, ascii_capitals, tokenize
 
 FOREVER: Final = 1 << 47
 """A time after all others, in ms."""

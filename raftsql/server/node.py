@@ -37,14 +37,14 @@ from raftsql.raft.messages import Envelope, Message, NodeId, Removed
 from raftsql.raft.ready import ProposalRefused, RoleChange, RoleName
 from raftsql.replica.compaction import LogBounds
 from raftsql.replica.loop import ReplicaLoop, wall_ms
-from raftsql.replica.requests import Fuel
+from raftsql.replica.requests import StepLimits
 from raftsql.replica.stores import found_cluster, open_stores
 from raftsql.server.bootstrap import Bootstrap, end_bootstrap
 from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.settings import ServeSettings, demands_users, is_loopback
 from raftsql.server.status import describe
 from raftsql.sql.classify import Mode
-from raftsql.sql.commands import FUEL_UNIT
+from raftsql.sql.commands import STEPS_PER_UNIT
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
 from raftsql_proto import peers_pb2 as wire
@@ -233,8 +233,8 @@ class NodeServer:
         except OSError as error:
             log.error("the audit log stays where it is: %s", error)
         self.clients.request_metrics.slower_than(settings.slow_statement_ms)
-        self.clients.fuel = Fuel(
-            settings.write_steps_max // FUEL_UNIT, settings.schema_steps_max // FUEL_UNIT
+        self.clients.step_limits = StepLimits(
+            settings.write_steps_max // STEPS_PER_UNIT, settings.schema_steps_max // STEPS_PER_UNIT
         )
         self.peers.allow_fingerprint = settings.allow_fingerprint
         if self.replica_loop is None:

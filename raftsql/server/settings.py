@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftsql.sql.commands import FUEL_UNIT, SCHEMA_FUEL, WRITE_FUEL
+from raftsql.sql.commands import SCHEMA_STEP_LIMIT, STEPS_PER_UNIT, WRITE_STEP_LIMIT
 
 T = TypeVar("T")
 
@@ -98,7 +98,7 @@ MS: Final = whole("milliseconds")
 SECONDS: Final = whole("seconds")
 ENTRIES: Final = whole("entries")
 BYTES: Final = whole("bytes")
-STEPS: Final = whole("steps of SQLite's machine", least=FUEL_UNIT)
+STEPS: Final = whole("steps of SQLite's machine", least=STEPS_PER_UNIT)
 
 
 def choice(*names: str) -> SettingType:
@@ -179,12 +179,12 @@ class ServeSettings:
         "pinned", choice("pinned", "strict"), "how SQL with time or randomness is treated"
     )
     write_steps_max: int = _live(
-        WRITE_FUEL * FUEL_UNIT,
+        WRITE_STEP_LIMIT * STEPS_PER_UNIT,
         STEPS,
         "steps of SQLite's machine for a write; 20 million are about a second",
     )
     schema_steps_max: int = _live(
-        SCHEMA_FUEL * FUEL_UNIT,
+        SCHEMA_STEP_LIMIT * STEPS_PER_UNIT,
         STEPS,
         "the same for a change of the schema, and for a script or transaction that has one",
     )

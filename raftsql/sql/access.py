@@ -130,7 +130,7 @@ class Rights(NamedTuple):
 
 _VERB: Final = {READS: "read", WRITES: "write to", SHAPES: "change"}
 
-NOBODY_YET: Final = Access()
+NO_USERS: Final = Access()
 """The access state of a cluster without users."""
 
 

@@ -33,7 +33,7 @@ from raftsql.sql.commands import (
     decode_script,
     decode_statement,
 )
-from raftsql.sql.tokens import Control
+from raftsql_proto.tokens import Control
 
 
 class StatementInfo(NamedTuple):
@@ -48,7 +48,7 @@ class StatementInfo(NamedTuple):
     """Set when the kind is SETTING."""
     message: str = ""
     """The refusal in words, when the kind is REFUSED."""
-    asks_past: bool = False
+    uses_counters: bool = False
     """Whether it may call changes(), total_changes() or last_insert_rowid()."""
 
 
@@ -75,9 +75,9 @@ def plan(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
     except StatementRefused as refused:
         decided, verdict = Class(StatementKind.REFUSED), refused.verdict
         message = sentence(text, verdict)
-    asks_past = _PAST.search(text) is not None
+    uses_counters = _PAST.search(text) is not None
     return StatementInfo(
-        text, decided.kind, verdict, decided.control, decided.setting, message, asks_past
+        text, decided.kind, verdict, decided.control, decided.setting, message, uses_counters
     )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftsql.sql.commands import Settings
-from raftsql.sql.tokens import words
+from raftsql_proto.tokens import words
 
 ADDED_FUNCTIONS: Final = {
     **dict.fromkeys(words("rand uuidv4"), 0),

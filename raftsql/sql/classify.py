@@ -50,7 +50,8 @@ from raftsql.sql.allowlist import (
 )
 from raftsql.sql.commands import Settings
 from raftsql.sql.names import Name, NameKind, closings, direct, names
-from raftsql.sql.tokens import (
+from raftsql.sql.tree import reading_of
+from raftsql_proto.tokens import (
     KEYWORDS,
     OPERATOR,
     QUOTED,
@@ -72,7 +73,6 @@ from raftsql.sql.tokens import (
     word,
     words,
 )
-from raftsql.sql.tree import reading_of
 
 
 class Mode(Enum):
@@ -91,7 +91,7 @@ class Call(NamedTuple):
     position: int
 
 
-class Pure(msgspec.Struct, frozen=True):
+class Deterministic(msgspec.Struct, frozen=True):
     """The same rows on every node, in any environment."""
 
 
@@ -101,7 +101,7 @@ class Pinned(msgspec.Struct, frozen=True):
     calls: tuple[Call, ...]
 
 
-class Refused(msgspec.Struct, frozen=True):
+class Rejected(msgspec.Struct, frozen=True):
     """It may not run. All texts are parts of a sentence, without its full stop."""
 
     what: str
@@ -113,7 +113,7 @@ class Refused(msgspec.Struct, frozen=True):
     instead: str
 
 
-Verdict = Pure | Pinned | Refused
+Verdict = Deterministic | Pinned | Rejected
 
 
 def line_and_column(text: str, position: int) -> tuple[int, int]:
@@ -122,7 +122,7 @@ def line_and_column(text: str, position: int) -> tuple[int, int]:
     return text.count("\n", 0, position) + 1, position - line_start + 1
 
 
-def sentence(text: str, refused: Refused) -> str:
+def sentence(text: str, refused: Rejected) -> str:
     """Say a refusal in one or two plain sentences."""
     line, column = line_and_column(text, refused.position)
     return (
@@ -196,7 +196,7 @@ class Class(NamedTuple):
 class StatementRefused(Exception):
     """Ends the judging of a statement; `verdict` says where and why."""
 
-    def __init__(self, verdict: Refused) -> None:
+    def __init__(self, verdict: Rejected) -> None:
         super().__init__(verdict.what)
         self.verdict = verdict
 
@@ -204,7 +204,7 @@ class StatementRefused(Exception):
 def refuse(tokens: list[Token], place: int, what: str, reason: Reason) -> NoReturn:
     """Refuse a statement for the token at a place."""
     token = tokens[min(place, len(tokens) - 1)]
-    raise StatementRefused(Refused(what, token.start, token.end - token.start, *reason))
+    raise StatementRefused(Rejected(what, token.start, token.end - token.start, *reason))
 
 
 def classify(tokens: list[Token]) -> Class:
@@ -405,10 +405,10 @@ _DATE_LITERAL: Final = re.compile(r"[-+0-9.]")
 
 _CATALOGUES: Final = ("SQLITE_SCHEMA", "SQLITE_MASTER")
 
-_PURE: Final = Pure()
+_PURE: Final = Deterministic()
 
 
-def judge(text: str, mode: Mode) -> tuple[Class, Pure | Pinned]:
+def judge(text: str, mode: Mode) -> tuple[Class, Deterministic | Pinned]:
     """Classify and judge one statement, from its text alone. Raises StatementRefused."""
     tokens = list(islice(tokens_of(text), TOKENS_MAX + 1))
     if len(tokens) > TOKENS_MAX:
@@ -437,13 +437,13 @@ def _check_characters(text: str, tokens: list[Token]) -> None:
     if cut >= 0:
         why = "SQLite ends a statement at a NUL character and ignores the rest"
         raise StatementRefused(
-            Refused("a NUL character", cut, 1, why, "pass it inside a parameter")
+            Rejected("a NUL character", cut, 1, why, "pass it inside a parameter")
         )
     surrogate = None if text.isascii() else re.search("[\ud800-\udfff]", text)
     if surrogate is not None:
         why = "half a surrogate pair is no character and has no UTF-8 form"
         raise StatementRefused(
-            Refused("a lone surrogate", surrogate.start(), 1, why, "write whole characters")
+            Rejected("a lone surrogate", surrogate.start(), 1, why, "write whole characters")
         )
     for place, token in enumerate(tokens):
         if token.kind is TokenKind.ILLEGAL:
@@ -452,14 +452,14 @@ def _check_characters(text: str, tokens: list[Token]) -> None:
             refuse(tokens, place, f"{token.key[:20]!r}", Reason(NO_TOKEN, "correct the spelling"))
 
 
-def _judge_write(tokens: list[Token], mode: Mode) -> Pure | Pinned:
+def _judge_write(tokens: list[Token], mode: Mode) -> Deterministic | Pinned:
     _check_module(tokens)
     _check_page_numbers(tokens)
     verdict = _scan(tokens, is_logged=True)
     if mode is Mode.STRICT:
         if isinstance(verdict, Pinned):
             name, position = verdict.calls[0]
-            raise StatementRefused(Refused(name.lower(), position, len(name), *_UNPINNED))
+            raise StatementRefused(Rejected(name.lower(), position, len(name), *_UNPINNED))
         _check_order(tokens)
     return verdict
 
@@ -511,7 +511,7 @@ def _place_of(tokens: list[Token], key: str) -> int:
     return next((place for place, token in enumerate(tokens) if token.key == key), 0)
 
 
-def _scan(tokens: list[Token], *, is_logged: bool) -> Pure | Pinned:
+def _scan(tokens: list[Token], *, is_logged: bool) -> Deterministic | Pinned:
     """Judge each name of a statement; the first bad one refuses it."""
     calls = []
     ends = closings(tokens)

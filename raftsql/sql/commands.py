@@ -42,7 +42,7 @@ class CommandKind(IntEnum):
     """One statement for many rows of parameters, all or nothing: body is `Many`."""
     SCRIPT = 3
     """Several statements, all or nothing: body is a list of `Statement`."""
-    FOLLOWING = 4
+    WITH_COUNTERS = 4
     """One of the above that may ask what its client's connection did before: see `following`."""
     TRANSACTION = 5
     """An interactive transaction, with what each statement did on the leader: `Transaction`."""
@@ -55,7 +55,7 @@ class CommandKind(IntEnum):
     """Marks the index at which every node takes its checksum, with pauses if it says `GENTLY`."""
     RESTORE = 9
     """Replaces the whole database by a file that every node has: body is `Restore`."""
-    ASK = 10
+    QUERY_OUTCOME = 10
     """Asks for the answer to `header.sequence` of `header.session`. If that write was not applied,
     its answer is NEVER_HAPPENED from now on. No body."""
     ACCESS = 11
@@ -81,7 +81,7 @@ _BOOKKEEPING: Final = frozenset(CommandKind) - {
     CommandKind.EXECUTE,
     CommandKind.MANY,
     CommandKind.SCRIPT,
-    CommandKind.FOLLOWING,
+    CommandKind.WITH_COUNTERS,
     CommandKind.TRANSACTION,
     CommandKind.RESTORE,
 }
@@ -102,13 +102,13 @@ USER_SHIFT: Final = 4
 SETTINGS_ALL: Final = (1 << USER_SHIFT) - 1
 """The bits below it, which are the connection's settings."""
 
-FUEL_UNIT: Final = 1_000
+STEPS_PER_UNIT: Final = 1_000
 """Steps of SQLite's virtual machine in one unit, at which its progress handler is called."""
 
-WRITE_FUEL: Final = 20_000
+WRITE_STEP_LIMIT: Final = 20_000
 """Twenty million steps: about a second of one core."""
 
-SCHEMA_FUEL: Final = 500_000
+SCHEMA_STEP_LIMIT: Final = 500_000
 """For a schema change: an index of fifty million rows takes so many, and most of a minute."""
 
 
@@ -130,7 +130,7 @@ class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
     """The packed `Many` of a statement for many rows of parameters, whose `sql` is empty then."""
 
 
-class Past(msgspec.Struct, array_like=True, frozen=True):
+class Counters(msgspec.Struct, array_like=True, frozen=True):
     """The results of SQLite's functions of these names for a client's connection, before a command.
     Only commands that may call them contain it."""
 
@@ -139,14 +139,14 @@ class Past(msgspec.Struct, array_like=True, frozen=True):
     total_changes: int = 0
 
 
-NO_PAST: Final = Past()
+ZERO_COUNTERS: Final = Counters()
 
 
 class TransactionBody(msgspec.Struct, array_like=True, frozen=True):
     """An interactive transaction from its first write to its COMMIT."""
 
     steps: list[LoggedStatement]
-    past: Past | None = None
+    counters: Counters | None = None
 
 
 class Batch(msgspec.Struct, frozen=True):
@@ -210,14 +210,14 @@ def encode_command(
     clock_ms: int,
     seed: int,
     settings: Settings = Settings.FOREIGN_KEYS,
-    fuel: int = WRITE_FUEL,
+    step_limit: int = WRITE_STEP_LIMIT,
     session: int = 0,
     sequence: int = 0,
     acknowledged: int = 0,
 ) -> bytes:
     """Return the payload of a log entry: the leader's decisions, then the body."""
     header = HEADER.pack(
-        VERSION, kind, settings, fuel, clock_ms, seed, session, sequence, acknowledged
+        VERSION, kind, settings, step_limit, clock_ms, seed, session, sequence, acknowledged
     )
     return header + body
 
@@ -225,15 +225,19 @@ def encode_command(
 _PAST: Final = struct.Struct("<Bqqq")
 
 
-def following(kind: CommandKind, body: bytes, past: Past) -> bytes:
-    """Return the body of a FOLLOWING command: the kind, the past and the body of another one."""
-    return _PAST.pack(kind, past.last_insert_rowid, past.changes, past.total_changes) + body
+def with_counters(kind: CommandKind, body: bytes, counters: Counters) -> bytes:
+    """Return the body of a WITH_COUNTERS command: the kind, the past and the body of another
+    one."""
+    return (
+        _PAST.pack(kind, counters.last_insert_rowid, counters.changes, counters.total_changes)
+        + body
+    )
 
 
-def followed(body: memoryview) -> tuple[int, memoryview, Past]:
-    """Return kind, body and past of a FOLLOWING command."""
-    kind, *past = _PAST.unpack_from(body)
-    return kind, body[_PAST.size :], Past(*past)
+def split_counters(body: memoryview) -> tuple[int, memoryview, Counters]:
+    """Return kind, body and past of a WITH_COUNTERS command."""
+    kind, *counters = _PAST.unpack_from(body)
+    return kind, body[_PAST.size :], Counters(*counters)
 
 
 class _Counted(msgspec.Struct, array_like=True):
@@ -248,8 +252,8 @@ _decode_counted = msgspec.msgpack.Decoder(_Counted).decode
 
 def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
     """Return the texts of a command's statements, and how often each ran."""
-    if kind == CommandKind.FOLLOWING:
-        kind, body, _ = followed(memoryview(body))
+    if kind == CommandKind.WITH_COUNTERS:
+        kind, body, _ = split_counters(memoryview(body))
     match kind:
         case CommandKind.EXECUTE:
             return [(decode_statement(body).sql, 1)]

@@ -17,8 +17,8 @@ from raftsql.net.auth import Caller
 from raftsql.server.metrics import Metrics
 from raftsql.server.web import Web
 from raftsql.sql import classify
-from raftsql.sql.tokens import Token, tokens_of
 from raftsql_proto import tokens as sql_tokens
+from raftsql_proto.tokens import Token, tokens_of
 from tests.console.browsing import Browser, served, until
 from tests.server.test_node import made
 

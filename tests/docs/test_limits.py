@@ -20,7 +20,7 @@ SETTINGS = "raftsql.server.settings.ServeSettings"
 CONSTANTS = {
     "a text, a blob": "raftsql.sql.admission.LENGTH_MAX",
     "the text of a statement": "raftsql.sql.admission.TEXT_CHARACTERS_MAX",
-    "names, numbers": "raftsql.sql.tokens.TOKENS_MAX",
+    "names, numbers": "raftsql_proto.tokens.TOKENS_MAX",
     "a script": "raftsql.sql.commands.STATEMENTS_MAX raftsql.net.admission.SCRIPT_CHARACTERS_MAX",
     "a statement or script": "raftsql_driver._connection_base.BODY_BYTES_MAX",
     "parameters": "raftsql.sql.admission.PARAMETERS_MAX",

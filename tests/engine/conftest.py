@@ -47,11 +47,11 @@ class Log:
     def many(self, sql: str, rows: Sequence[Any], **header: Any) -> Entry:
         return self.append(CommandKind.MANY, commands.Many(sql, list(rows)), **header)
 
-    def following(self, past: commands.Past, body: object, **header: Any) -> Entry:
+    def with_counters(self, counters: commands.Counters, body: object, **header: Any) -> Entry:
         """A statement, or one for many rows, of a connection that has done something before."""
         kind = CommandKind.MANY if isinstance(body, commands.Many) else CommandKind.EXECUTE
-        whole = commands.following(kind, commands.encode(body), past)
-        return self.append(CommandKind.FOLLOWING, msgspec.Raw(whole), **header)
+        whole = commands.with_counters(kind, commands.encode(body), counters)
+        return self.append(CommandKind.WITH_COUNTERS, msgspec.Raw(whole), **header)
 
     def open_session(self, nonce: bytes, keep_ms: int = 60_000, **header: Any) -> Entry:
         return self.append(CommandKind.OPEN_SESSION, commands.OpenSession(nonce, keep_ms), **header)

@@ -16,7 +16,7 @@ from raftsql.engine.errors import BudgetExceeded
 from raftsql.engine.reader import ConnectionCounters, Limits
 from raftsql.engine.reader_pool import Page, Readers
 from raftsql.raft.messages import Entry
-from raftsql.sql.commands import CommandKind, Failed, Past, Settings, Statement
+from raftsql.sql.commands import CommandKind, Counters, Failed, Settings, Statement
 from tests.engine.conftest import Bench
 from tests.marks import sample
 
@@ -87,7 +87,7 @@ class Reading:
         self.bench = Bench(folder / "a.db")
         self.bench.script(*TABLES)
         self.readers = Readers(self.bench.path)
-        self.moment = self.readers.open_moment()
+        self.moment = self.readers.open_snapshot()
 
     def read(self, sql: str, parameters: Any = None, **more: Any) -> Page | Failed:
         return self.moment.read(sql, parameters, **more)
@@ -95,7 +95,7 @@ class Reading:
     def again(self) -> None:
         """Read at a new moment."""
         self.moment.close()
-        self.moment = self.readers.open_moment()
+        self.moment = self.readers.open_snapshot()
 
     def entries(self) -> list[Entry]:
         return self.bench.log.entries[self.moment.position.index :]
@@ -287,19 +287,19 @@ def test_what_was_written_is_told_by_the_texts_of_every_kind_of_command(reading:
     insert, delete = "INSERT INTO other(n) VALUES (?)", "DELETE FROM child WHERE n = ?"
     bench.many(insert, [["a"], ["b"]])
     bench.script("INSERT INTO numbered VALUES (NULL)", "UPDATE parent SET n = 1")
-    bench.apply(bench.log.following(Past(1, 1, 1), Statement(insert, ["c"])))
+    bench.apply(bench.log.with_counters(Counters(1, 1, 1), Statement(insert, ["c"])))
     open_ = bench.machine.begin(ON)
     for sql in ("SAVEPOINT s", delete, "RELEASE s"):
         parameters = [1] if "?" in sql else None
-        open_.execute(Statement(sql, parameters), clock_ms=1, seed=1, fuel=1000)
-    entry = bench.log.append(CommandKind.TRANSACTION, open_.steps())
-    open_.seal(entry.index, entry.payload)
+        open_.execute(Statement(sql, parameters), clock_ms=1, seed=1, step_limit=1000)
+    entry = bench.log.append(CommandKind.TRANSACTION, open_.body())
+    open_.proposed(entry.index, entry.payload)
     open_.commit([entry])
     plans = bench.machine.writer.statements.plans
-    *_, many, script, following, transaction = bench.log.entries
+    *_, many, script, with_counters, transaction = bench.log.entries
     assert tables_written([script], plans, ON) == {"numbered", "parent"}
     assert tables_written([many], plans, ON) == {"other"}
-    assert tables_written([following], plans, ON) == {"other"}
+    assert tables_written([with_counters], plans, ON) == {"other"}
     assert tables_written([transaction], plans, ON) == {"child", "noted"}
     assert tables_written([many, transaction], plans, ON) == {"other", "child", "noted"}
     assert tables_written([many], plans, Settings(0)) is None, "foreign keys acted otherwise"

@@ -13,7 +13,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import BudgetExceeded
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.sql import commands
-from raftsql.sql.commands import CommandKind, Done, Failed, Past, Refusal, Settings
+from raftsql.sql.commands import CommandKind, Counters, Done, Failed, Refusal, Settings
 from tests.engine.conftest import Bench
 from tests.marks import sample
 
@@ -339,9 +339,9 @@ def test_a_command_is_told_what_its_connection_did_before(bench: Any) -> None:
     insert = "INSERT INTO t(b, c, d) VALUES (last_insert_rowid(), changes(), total_changes())"
     for batched in (False, True):
         entries = [
-            bench.log.following(Past(70, 3, 500), commands.Statement(insert)),
+            bench.log.with_counters(Counters(70, 3, 500), commands.Statement(insert)),
             bench.log.sql("INSERT INTO t(b) VALUES ('unlike it')"),
-            bench.log.following(Past(-5, 0, 2), commands.Many(insert, [[], []])),
+            bench.log.with_counters(Counters(-5, 0, 2), commands.Many(insert, [[], []])),
             bench.log.sql(insert),
         ]
         answers = bench.batch(*entries) if batched else [bench.batch(entry)[0] for entry in entries]
@@ -356,9 +356,9 @@ def test_a_client_may_claim_any_past(bench: Any) -> None:
     bench.sql("CREATE TABLE t(a)")
     most = (1 << 63) - 1
     total = commands.Statement("INSERT INTO t VALUES (1), (2), (total_changes())")
-    assert bench.apply(bench.log.following(Past(most, 1, most), total)).changes == 3
+    assert bench.apply(bench.log.with_counters(Counters(most, 1, most), total)).changes == 3
     endless = commands.Statement("INSERT INTO t VALUES (changes())")
-    failed = bench.apply(bench.log.following(Past(0, most, 0), endless, fuel=100))
+    failed = bench.apply(bench.log.with_counters(Counters(0, most, 0), endless, step_limit=100))
     assert failed.refusal is Refusal.STEP_LIMIT
     assert bench.rows("SELECT * FROM t") == [(1,), (2,), (most,)]
 

@@ -133,7 +133,7 @@ def test_deferred_keys_are_looked_at_after_each(tmp_path: Path, log: Log) -> Non
 def test_a_runaway_is_ended_and_takes_no_rows_of_others(tmp_path: Path, log: Log) -> None:
     rows = [[n] for n in (*range(8), 10**9, *range(8), 10**9, *range(8))]
     log.sql("INSERT INTO w VALUES (1, 1)")
-    repeated(log, f"UPDATE w SET b = ({COUNT} SELECT count(*) FROM x)", rows, fuel=200)
+    repeated(log, f"UPDATE w SET b = ({COUNT} SELECT count(*) FROM x)", rows, step_limit=200)
     answers = same(tmp_path, log)
     refusals = [a.refusal for a in answers[3:] if isinstance(a, Failed)]
     assert refusals == [Refusal.STEP_LIMIT] * 2
@@ -238,7 +238,7 @@ def test_entries_that_are_no_commands_and_other_settings_between_like_commands(
     repeated(log, INSERT, [[n] for n in range(5, 8)])
     log.plain(EntryKind.MEMBERSHIP, log.entries[-1].payload)
     repeated(log, INSERT, [[n] for n in range(8, 11)])
-    repeated(log, INSERT, [[n] for n in range(11, 14)], fuel=77)
+    repeated(log, INSERT, [[n] for n in range(11, 14)], step_limit=77)
     repeated(log, INSERT, [[n] for n in range(14, 18)], settings=Settings(0))
     log.many(INSERT, [[18], [19]])
     log.script("CREATE TABLE late(a)")

@@ -133,8 +133,10 @@ def test_a_command_near_its_step_limit_is_recorded_under_its_own_index(bench: Be
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000)"
         " INSERT INTO t(a) SELECT i FROM n"
     )
-    fuel = next(f for f in range(64, 400, 8) if bench.sql(fill, fuel=f) == Done(5000, 5000))
-    assert fuel > 64, "with fewer steps it is counted exactly, on a fresh connection"
+    step_limit = next(
+        f for f in range(64, 400, 8) if bench.sql(fill, step_limit=f) == Done(5000, 5000)
+    )
+    assert step_limit > 64, "with fewer steps it is counted exactly, on a fresh connection"
     assert len(newest(bench)) == 5000
 
 

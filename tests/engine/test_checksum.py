@@ -242,7 +242,7 @@ def test_nodes_that_batch_differently_agree_on_sessions_too(tmp_path: Path) -> N
         path = tmp_path / f"together {together}"
         running = machine(path, together=together)
         positions: list[Position] = []
-        sums.append(checksum.sum_file(path, positions.append, cluster=True))
+        sums.append(checksum.checksum_file(path, positions.append, cluster=True))
         assert positions == [running.applied]
         running.close()
     assert not checksum.compare(*sums)
@@ -258,7 +258,7 @@ def test_a_difference_in_what_the_cluster_keeps_is_found(tmp_path: Path) -> None
             connection.execute(system_tables.KEEP_SESSION, (1, b"nonce", 999, 1000))
             system_tables.keep_fact(connection, "more", b"")
             connection.close()
-        sums.append(checksum.sum_file(tmp_path / name, cluster=True))
+        sums.append(checksum.checksum_file(tmp_path / name, cluster=True))
     assert checksum.compare(*sums).tables == ["sqlite_raftsql_facts", "sqlite_raftsql_sessions"]
 
 
@@ -271,7 +271,7 @@ def test_a_sum_is_of_the_moment_it_was_begun(tmp_path: Path) -> None:
     def change(_: Position) -> None:
         connection.execute("DELETE FROM plain; DROP TABLE dense")
 
-    found = checksum.sum_file(tmp_path / "left", change)
+    found = checksum.checksum_file(tmp_path / "left", change)
     assert not checksum.compare(found, before)
     assert checksum.compare(summed(connection), before)
 
@@ -286,7 +286,7 @@ def test_a_sum_that_is_left_holds_nothing(tmp_path: Path, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(checksum, "STEP_BYTES", 1)
     with pytest.raises(KeyError, match="left"):
-        checksum.sum_file(tmp_path / "left", between=leave)
+        checksum.checksum_file(tmp_path / "left", between=leave)
     connection.execute("DELETE FROM plain")
     assert connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE) == (0, 0)
 

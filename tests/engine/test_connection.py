@@ -233,7 +233,7 @@ def test_a_runaway_write_ends_and_takes_nobodys_rows(bench: Any) -> None:
     bench.sql("CREATE TABLE t(a)")
     answers = bench.batch(
         log.sql("INSERT INTO t VALUES ('before')"),
-        log.sql(RUNAWAY, fuel=300),
+        log.sql(RUNAWAY, step_limit=300),
         log.sql("INSERT INTO t VALUES ('after')"),
     )
     assert answers[1].refusal is Refusal.STEP_LIMIT
@@ -244,11 +244,13 @@ def test_a_runaway_write_ends_and_takes_nobodys_rows(bench: Any) -> None:
 def test_commands_of_every_form_run_out_of_fuel(bench: Any, form: str) -> None:
     bench.sql("CREATE TABLE t(a)")
     if form == "many":
-        answer = bench.many(COUNT.format("?") + "INSERT INTO t SELECT i FROM x", [[-1]], fuel=200)
+        answer = bench.many(
+            COUNT.format("?") + "INSERT INTO t SELECT i FROM x", [[-1]], step_limit=200
+        )
     elif form == "script":
-        answer = bench.script("INSERT INTO t VALUES (1)", RUNAWAY, fuel=200)
+        answer = bench.script("INSERT INTO t VALUES (1)", RUNAWAY, step_limit=200)
     else:
-        answer = bench.sql(COUNT.format(-1) + "SELECT sum(i) FROM x", fuel=200)
+        answer = bench.sql(COUNT.format(-1) + "SELECT sum(i) FROM x", step_limit=200)
     assert isinstance(answer, Failed)
     assert answer.refusal is Refusal.STEP_LIMIT
     assert bench.rows("SELECT * FROM t") == []
@@ -270,8 +272,8 @@ def test_the_limit_is_exact_whatever_the_statement_cache_holds(
             bench.sql(sql)
             bench.sql("DELETE FROM t")
         passed = []
-        for fuel in range(1, 60):
-            passed.append(isinstance(bench.sql(sql, fuel=fuel), Done))
+        for step_limit in range(1, 60):
+            passed.append(isinstance(bench.sql(sql, step_limit=step_limit), Done))
             bench.sql("DELETE FROM t")
         outcomes.add(tuple(passed))
         bench.machine.close()

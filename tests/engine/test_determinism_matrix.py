@@ -16,6 +16,7 @@ from raftsql.engine.connection import UNIX_EPOCH_JULIAN_MS
 from raftsql.raft.messages import Entry
 from raftsql.sql import commands
 from raftsql.sql.admission import plan
+from raftsql.sql.classify import Deterministic, Pinned, Rejected
 from raftsql.sql.commands import Done, Failed
 from tests.engine.conftest import CLOCK_MS, Bench, Log, dump
 from tests.engine.matrix import CASES, REFUSED, Case
@@ -110,7 +111,8 @@ def test_every_statement_leaves_the_same_rows_on_three_different_machines(tmp_pa
 
 @pytest.mark.parametrize("case", CASES, ids=[case.sql[:60] for case in CASES])
 def test_every_statement_gets_its_verdict(case: Case) -> None:
-    assert type(plan(case.sql).verdict).__name__.lower() == case.verdict
+    kinds = {"pure": Deterministic, "pinned": Pinned, "refused": Rejected}
+    assert isinstance(plan(case.sql).verdict, kinds[case.verdict])
 
 
 CLOCKS = [

@@ -22,7 +22,7 @@ import pytest
 from raftsql.engine.connection import ConnectionKind, add_functions, exact_text, open_connection
 from raftsql.engine.errors import BudgetExceeded
 from raftsql.engine.functions import Functions
-from raftsql.engine.reader import NO_COUNTERS, Limits, ReadCut, Reader
+from raftsql.engine.reader import NO_COUNTERS, Limits, ReadCancelled, Reader
 from raftsql.sql.allowlist import (
     ADDED_AGGREGATES,
     ADDED_FUNCTIONS,
@@ -310,20 +310,20 @@ def test_indexes_and_computed_columns_may_use_what_never_changes(
 
 def test_strict_mode_refuses_chance_and_unstated_order() -> None:
     from raftsql.sql.admission import plan
-    from raftsql.sql.classify import Mode, Refused
+    from raftsql.sql.classify import Mode, Rejected
 
     for text in ("UPDATE t SET a = rand()", "INSERT INTO t SELECT any_value(a) FROM u"):
-        assert isinstance(plan(text, Mode.STRICT).verdict, Refused)
-        assert not isinstance(plan(text, Mode.PINNED).verdict, Refused)
-    assert not isinstance(plan("DELETE FROM t WHERE a REGEXP 'x'", Mode.STRICT).verdict, Refused)
+        assert isinstance(plan(text, Mode.STRICT).verdict, Rejected)
+        assert not isinstance(plan(text, Mode.PINNED).verdict, Rejected)
+    assert not isinstance(plan("DELETE FROM t WHERE a REGEXP 'x'", Mode.STRICT).verdict, Rejected)
 
 
 def test_a_pattern_that_works_too_long_ends_the_write(bench: Bench) -> None:
     bench.sql("CREATE TABLE t(a)")
     write = "INSERT INTO t SELECT value FROM json_each('[1, 2]') WHERE ? REGEXP ? OR value"
     text = "abbab" * 100
-    assert isinstance(bench.sql(write, [text, EVIL], fuel=10_000), Done)
-    ended = bench.sql(write, [text, EVIL], fuel=20)
+    assert isinstance(bench.sql(write, [text, EVIL], step_limit=10_000), Done)
+    ended = bench.sql(write, [text, EVIL], step_limit=20)
     assert isinstance(ended, Failed)
     assert ended.refusal is Refusal.STEP_LIMIT
     assert bench.rows("SELECT count(*) FROM t") == [(2,)]
@@ -340,11 +340,11 @@ def test_a_restarted_node_counts_the_same_steps_of_functions(tmp_path: Path) -> 
         bench.many("INSERT INTO t VALUES (?, 0, ?, 1)", [[n % 40, n] for n in range(300)])
         bench.sql("ANALYZE")
         for _ in range(3):
-            assert isinstance(bench.sql(write, fuel=1_000), Done)
+            assert isinstance(bench.sql(write, step_limit=1_000), Done)
         bench.sql("UPDATE t SET d = 17440000 WHERE c = 7")
         if name == "restarted":
             bench.reopen()
-        answers.append(bench.sql(write, fuel=1_000))
+        answers.append(bench.sql(write, step_limit=1_000))
         bench.machine.close()
     assert answers[0] == answers[1]
 
@@ -363,7 +363,7 @@ def test_a_write_that_a_function_ends_leaves_no_row(bench: Bench) -> None:
     bench.sql("CREATE TABLE u(a)")
     bench.many("INSERT INTO u VALUES (?)", [["x"], ["abbab" * 100]])
     for values in ([EVIL], ["("]):
-        answer = bench.sql("INSERT INTO t SELECT a REGEXP ? FROM u", values, fuel=20)
+        answer = bench.sql("INSERT INTO t SELECT a REGEXP ? FROM u", values, step_limit=20)
         assert isinstance(answer, Failed)
     assert bench.rows("SELECT count(*) FROM t") == [(0,)]
 
@@ -383,12 +383,14 @@ def test_a_function_that_takes_too_long_ends_the_transaction(bench: Bench) -> No
     bench.sql("CREATE TABLE t(a)")
     opened = bench.machine.begin(Settings(0))
     run = {"clock_ms": 1, "seed": 1}
-    assert isinstance(opened.execute(Statement("INSERT INTO t VALUES (1)"), fuel=99, **run), Done)
+    assert isinstance(
+        opened.execute(Statement("INSERT INTO t VALUES (1)"), step_limit=99, **run), Done
+    )
     evil = Statement("INSERT INTO t SELECT ? REGEXP ? FROM t", ["abbab" * 100, EVIL])
     with pytest.raises(BudgetExceeded):
-        opened.execute(evil, fuel=10_000, budget=20, **run)
-    assert isinstance(opened.execute(evil, fuel=10_000, **run), Done)
-    ended = opened.execute(evil, fuel=20, **run)
+        opened.execute(evil, step_limit=10_000, budget=20, **run)
+    assert isinstance(opened.execute(evil, step_limit=10_000, **run), Done)
+    ended = opened.execute(evil, step_limit=20, **run)
     assert isinstance(ended, Failed)
     assert ended.ended
     opened.roll_back()
@@ -405,7 +407,7 @@ def test_a_read_ends_within_one_call_when_its_time_is_up(tmp_path: Path) -> None
         asked.append(None)
         return len(asked) == 3
 
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         reader.first("SELECT ? REGEXP ?", [text, EVIL], NO_COUNTERS, Limits(expired=expired))
     assert len(asked) == 3
     reader.close()

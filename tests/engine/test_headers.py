@@ -14,7 +14,7 @@ from raftsql.sql.commands import CommandKind, Settings, Statement, encode, encod
 
 DECIDED = {
     "settings": Settings.FOREIGN_KEYS,
-    "fuel": 9,
+    "step_limit": 9,
     "clock_ms": 8,
     "seed": 2**64 - 1,
     "session": 6,

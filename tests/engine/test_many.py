@@ -48,15 +48,15 @@ def run(open_: OpenTransaction, statement: Batch | str, **bounds: Any) -> Any:
     """One statement, at a clock and with a seed of its own."""
     number = len(open_.logged) + 1
     asked = Statement(statement) if isinstance(statement, str) else statement
-    bounds.setdefault("fuel", 10_000)
+    bounds.setdefault("step_limit", 10_000)
     return open_.execute(asked, clock_ms=1_800_000_000_000 + number, seed=number, **bounds)
 
 
 def committed(bench: Bench, open_: OpenTransaction) -> None:
     """End it, and let two other machines come to the same: in one go, and restarted often."""
     assert open_.problem() is None
-    entry = bench.log.append(CommandKind.TRANSACTION, open_.steps())
-    open_.seal(entry.index, entry.payload)
+    entry = bench.log.append(CommandKind.TRANSACTION, open_.body())
+    open_.proposed(entry.index, entry.payload)
     open_.commit([entry])
     for name, at_once in (("follower", len(bench.log.entries)), ("restarted", 1)):
         path = bench.path.with_name(f"{name}.db")
@@ -73,7 +73,7 @@ def test_a_batch_is_one_step_with_the_clients_own_bytes(bench: Any) -> None:
     sent = batch(INSERT, [(n, f"b{n}") for n in range(1, 1001)])
     assert run(open_, sent) == Done(1000, 1000, counted=(1, 1000))
     assert run(open_, "SELECT count(*), count(DISTINCT c) FROM t").rows == [[1000, 1000]]
-    (step,) = open_.steps().steps
+    (step,) = open_.body().steps
     assert step.many is sent.body
     assert (step.sql, step.parameters, step.changes) == ("", None, 1000)
     committed(bench, open_)
@@ -238,7 +238,7 @@ def test_what_ends_a_transaction_in_sqlite_ends_it_in_the_middle_of_a_batch(benc
 def test_a_batch_without_fuel_is_undone_with_its_transaction(bench: Any) -> None:
     bench.script(TABLE)
     open_ = bench.machine.begin(ON)
-    answer = run(open_, batch(HEAVY, [(n,) for n in range(50)]), fuel=2_000)
+    answer = run(open_, batch(HEAVY, [(n,) for n in range(50)]), step_limit=2_000)
     assert answer.refusal is Refusal.STEP_LIMIT
     assert open_.aborted
     open_.roll_back()
@@ -263,15 +263,15 @@ def test_a_batch_that_is_stopped_is_undone_with_all_its_rows(bench: Any, wanted:
     run(open_, batch(INSERT, [(1, 1), (2, 2)]))
     drawn = run(open_, "SELECT c FROM t ORDER BY a").rows
     rows = [(n,) for n in range(100)]
-    meter = bench.machine.writer.meter
+    steps = bench.machine.writer.steps
     bounds: dict[str, Any] = {"budget": 2_000}
     if wanted == "unwanted":
-        bounds = {"unwanted": lambda: meter.burnt > 2_000}
+        bounds = {"unwanted": lambda: steps.used > 2_000}
     with pytest.raises(BudgetExceeded):
         run(open_, batch(HEAVY, rows), **bounds)
     assert len(open_.logged) == 1
     assert run(open_, "SELECT c FROM t ORDER BY a").rows == drawn
-    assert run(open_, batch(HEAVY, rows), fuel=100_000) == Done(100, 102, counted=(1, 100))
+    assert run(open_, batch(HEAVY, rows), step_limit=100_000) == Done(100, 102, counted=(1, 100))
     assert open_.is_long
     committed(bench, open_)
 
@@ -445,7 +445,7 @@ def test_beside_a_virtual_table_rows_count_alike_whoever_has_met_their_text(
     for _ in range(3):
         open_ = bench.machine.begin(ON)
         run(open_, batch("INSERT INTO t VALUES (?)", [(n,) for n in range(count)]))
-        assert [step.changes for step in open_.steps().steps] == [count]
+        assert [step.changes for step in open_.body().steps] == [count]
         committed(bench, open_)
 
 

@@ -223,7 +223,9 @@ def test_going_back_over_a_change_of_the_schema_forgets_its_plans(tmp_path: Path
         pair.run(transaction, sql, given)
     many = Many(insert, [[5], [6], [(1 << 63) - 1]])  # The last would leave no number for others.
     clock_ms = pair.leader.log.clock_ms
-    answer = transaction.execute(Batch(many, encode(many)), clock_ms=clock_ms, seed=9, fuel=10_000)
+    answer = transaction.execute(
+        Batch(many, encode(many)), clock_ms=clock_ms, seed=9, step_limit=10_000
+    )
     assert isinstance(answer, Failed)
 
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.checksum import sum_file
+from raftsql.engine.checksum import checksum_file
 from raftsql.engine.errors import MachineStopped
 from raftsql.engine.reader_pool import Page, Readers
 from raftsql.engine.snapshot import Disk
@@ -90,7 +90,7 @@ def query(path: Path, vfs: str) -> Any:
 
 
 def checksum(path: Path, vfs: str) -> Any:
-    return sum_file(path, cluster=True, vfs=vfs).total
+    return checksum_file(path, cluster=True, vfs=vfs).total
 
 
 def copy(path: Path, vfs: str) -> Any:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raftsql.engine.connection import STATEMENTS_CACHED, open_writer
-from raftsql.engine.reader import Limits, ReadBroken, ReadBusy, ReadCut, ServerCursor, answer
+from raftsql.engine.reader import Limits, ReadBroken, ReadBusy, ReadCancelled, ServerCursor, answer
 from raftsql.engine.reader_pool import Page, Readers
 from raftsql.sql.commands import Column, Failed, Refusal
 from raftsql_proto.frames import decode_rows
@@ -60,7 +60,7 @@ def test_pages_hold_what_their_limits_say_and_every_row_once(
         (apsw.exception_for(apsw.SQLITE_CANTOPEN), ReadBroken),
         (apsw.exception_for(apsw.SQLITE_INTERNAL), ReadBroken),
         (apsw.IOError("from a faulty VFS"), ReadBroken),
-        (apsw.exception_for(apsw.SQLITE_INTERRUPT), ReadCut),
+        (apsw.exception_for(apsw.SQLITE_INTERRUPT), ReadCancelled),
         (apsw.exception_for(apsw.SQLITE_BUSY), ReadBusy),
         (apsw.exception_for(apsw.SQLITE_LOCKED), ReadBusy),
     ],
@@ -174,7 +174,7 @@ def test_a_job_inside_is_not_cut_as_the_query_before_it(bench: Bench) -> None:
     readers.read("SELECT 1", limits=Limits(expired=lambda: True))
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100000)"
     count = f"{numbers} SELECT count(*) FROM n"
-    assert readers.inside(lambda own: own.execute(count).fetchall()) == [(100_000,)]
+    assert readers.run_internal(lambda own: own.execute(count).fetchall()) == [(100_000,)]
     readers.close()
 
 
@@ -212,7 +212,7 @@ def test_a_job_inside_that_meets_a_broken_view_is_answered(bench: Bench) -> None
     bench.sql("CREATE TABLE t(a)")
     bench.sql("CREATE VIEW v AS SELECT absent FROM t")
     readers = Readers(bench.path)
-    failed = readers.inside(lambda own: own.execute("SELECT * FROM v").fetchall())
+    failed = readers.run_internal(lambda own: own.execute("SELECT * FROM v").fetchall())
     readers.close()
     assert isinstance(failed, Failed)
     assert "no such column: absent" in failed.message

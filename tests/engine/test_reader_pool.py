@@ -20,12 +20,12 @@ from raftsql.engine.connection import open_writer
 from raftsql.engine.errors import BudgetExceeded, DatabaseDamaged
 from raftsql.engine.reader import (
     ConnectionCounters,
-    HoldEnded,
-    InUse,
     Limits,
     ReadBroken,
     ReadBusy,
-    ReadCut,
+    ReadCancelled,
+    SnapshotClosed,
+    SnapshotInUse,
 )
 from raftsql.engine.reader_pool import Page, Query, Readers, ServerCursor
 from raftsql.raft.messages import EntryKind, Position
@@ -113,7 +113,7 @@ def test_a_virtual_table_without_rows_has_columns_too(readers: Readers) -> None:
         answer = readers.read("SELECT name, type FROM pragma_table_info('missing')")
         assert rows(answer) == []
         assert [column.name for column in page(answer).columns] == ["name", "type"]
-        moment = readers.open_moment()
+        moment = readers.open_snapshot()
         assert rows(moment.read("SELECT key FROM json_each('[]')")) == []
         assert rows(moment.read("SELECT * FROM pragma_table_info('missing')")) == []
         moment.close()
@@ -207,7 +207,7 @@ def test_a_user_with_many_results_gives_way_to_one_with_few(
     modest = [read(2) for _ in range(2)]
     with pytest.raises(ReadBusy):
         read(2)
-    with pytest.raises(HoldEnded):
+    with pytest.raises(SnapshotClosed):
         greedy[0].next_page(SMALL)
     for cursor in (*greedy[2:], *modest):
         assert page(cursor.next_page(SMALL)).length
@@ -218,7 +218,7 @@ def test_what_was_closed_does_not_go_on(readers: Readers) -> None:
     more = rest(readers.read(MANY, [100], limits=SMALL))
     more.close()
     more.close()
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         more.next_page()
 
 
@@ -301,7 +301,7 @@ def test_internal_tables_are_empty_for_clients(readers: Readers) -> None:
 
 
 def test_internal_tables_are_not_there_for_clients(readers: Readers) -> None:
-    readers.open_moment().close()
+    readers.open_snapshot().close()
     answer = readers.read(system_tables.POSITION_SQL)
     assert isinstance(answer, Failed)
     assert answer.code & 0xFF == apsw.SQLITE_AUTH
@@ -366,7 +366,7 @@ def test_threads_read_beside_a_writer_and_a_close_and_nothing_is_left_open(
                         seen += rows(answer)
                     assert seen == [[i] for i in range(1, 36)]
                 elif turn % 3 == 1:
-                    moment = readers.open_moment()
+                    moment = readers.open_snapshot()
                     counts = [rows(moment.read("SELECT count(*) FROM t")) for _ in range(3)]
                     assert counts[0] == counts[1] == counts[2]
                     moment.close()
@@ -377,7 +377,7 @@ def test_threads_read_beside_a_writer_and_a_close_and_nothing_is_left_open(
                         )
                     ) == [[number]]
                 outcomes["read"] += 1
-            except (ReadBusy, ReadCut) as error:
+            except (ReadBusy, ReadCancelled) as error:
                 outcomes[type(error).__name__] += 1
 
     def write() -> None:
@@ -404,7 +404,7 @@ def test_functions_of_the_clients_own_connection_answer_for_it(readers: Readers)
 
 def test_an_expired_read_is_cut_and_the_reader_serves_on(readers: Readers) -> None:
     looks = iter([False, False, True])
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         readers.read(
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n",
             limits=Limits(expired=lambda: next(looks)),
@@ -420,7 +420,7 @@ def test_long_values_are_not_compared_where_there_is_no_time(
     short, long, limits = "a" * 50, "a" * 101, Limits(multiplied_max=100)
     calls, view = "SELECT ? LIKE 'b'", "SELECT found FROM v"
     for _ in range(2):  # Compiled, and then remembered.
-        with pytest.raises(ReadCut):
+        with pytest.raises(ReadCancelled):
             readers.read(calls, [long], limits=limits)
         assert rows(readers.read(calls, [short], limits=limits)) == [[0]]
         assert rows(readers.read(calls, [long])) == [[0]]
@@ -430,7 +430,7 @@ def test_long_values_are_not_compared_where_there_is_no_time(
     writer.execute("DROP VIEW v")
     writer.execute("CREATE VIEW v AS SELECT hex(zeroblob(99)) GLOB '1' AS found")
     for _ in range(2):
-        with pytest.raises(ReadCut):
+        with pytest.raises(ReadCancelled):
             readers.read(view, limits=limits)
     assert rows(readers.read(view)) == [[0]]
 
@@ -450,9 +450,9 @@ def test_a_read_that_can_not_be_cut_is_told_of(
         read = thread.submit(readers.read, search, limits=limits)
         told = 0
         while not read.done():
-            told = max(told, readers.cut_late())
+            told = max(told, readers.cancel_late())
         assert told == 1
-        assert readers.cut_late() == 0
+        assert readers.cancel_late() == 0
 
 
 def test_text_that_is_not_utf_8_reads_as_replacement_characters(
@@ -498,7 +498,7 @@ def test_reads_that_can_not_all_be_held_are_all_let_go(readers: Readers) -> None
 def test_an_open_moment_is_the_same_over_many_statements(
     readers: Readers, writer: apsw.Connection
 ) -> None:
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     writer.execute("BEGIN; DELETE FROM t; UPDATE sqlite_raftsql_position SET log_index = 8; COMMIT")
     assert moment.position == Position(index=7, term=3)
     assert rows(moment.read("SELECT count(*) FROM t")) == [[2]]
@@ -509,28 +509,28 @@ def test_an_open_moment_is_the_same_over_many_statements(
     assert rows(moment.read("SELECT count(*) FROM t")) == [[2]]
     assert readers.holds == 1
     moment.close()
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         moment.read("SELECT 1")
-    assert readers.open_moment().position.index == 8
+    assert readers.open_snapshot().position.index == 8
 
 
 def test_half_read_results_of_a_moment_are_bounded_and_end_with_it(readers: Readers) -> None:
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     rests = [rest(moment.read(MANY, [25], limits=SMALL)) for _ in range(8)]
     with pytest.raises(ReadBusy):
         moment.read("SELECT 1")
     rests[0].close()
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         rests[0].next_page()
     assert rows(moment.read("SELECT 1")) == [[1]]
     moment.close()
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         rests[1].next_page()
     assert readers.outstanding == 0
 
 
 def test_a_moment_that_is_finished_is_held_until_its_results_are_read(readers: Readers) -> None:
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     one, other = (rest(moment.read(MANY, [25], limits=SMALL)) for _ in range(2))
     moment.finish()
     last = one.next_page()
@@ -540,19 +540,19 @@ def test_a_moment_that_is_finished_is_held_until_its_results_are_read(readers: R
     assert readers.holds == 1
     other.close()
     assert readers.holds == 0
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         other.next_page()
 
 
 def test_what_is_closed_while_another_call_works_ends_when_that_is_done(readers: Readers) -> None:
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     one, other = (rest(moment.read(MANY, [25], limits=SMALL)) for _ in range(2))
     at_work = moment.enter()
     moment.finish()
     other.close()
     assert readers.holds == 1
     moment.leave(at_work)
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         other.next_page()
     last = one.next_page()
     while page(last).more is not None:
@@ -563,7 +563,7 @@ def test_what_is_closed_while_another_call_works_ends_when_that_is_done(readers:
 def test_what_is_half_read_by_a_client_that_goes_while_a_page_is_made_is_let_go(
     readers: Readers,
 ) -> None:
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     one, other = (rest(moment.read(MANY, [25], limits=SMALL)) for _ in range(2))
     at_work = moment.enter()
     moment.finish()
@@ -576,10 +576,10 @@ def test_what_is_half_read_by_a_client_that_goes_while_a_page_is_made_is_let_go(
 def test_a_result_that_is_asked_for_while_another_call_works_can_be_asked_for_again(
     readers: Readers,
 ) -> None:
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     more = rest(moment.read(MANY, [25], limits=SMALL))
     at_work = moment.enter()
-    with pytest.raises(InUse):
+    with pytest.raises(SnapshotInUse):
         more.next_page()
     moment.leave(at_work)
     assert rows(more.next_page())[0] == [11]
@@ -587,31 +587,31 @@ def test_a_result_that_is_asked_for_while_another_call_works_can_be_asked_for_ag
 
 
 def test_a_moment_at_which_nothing_is_half_read_is_finished_at_once(readers: Readers) -> None:
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     moment.read("SELECT 1")
     moment.finish()
     assert readers.holds == 0
 
 
 def test_a_finished_moment_can_be_closed_before_its_results_are_read(readers: Readers) -> None:
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     more = rest(moment.read(MANY, [25], limits=SMALL))
     moment.finish()
     moment.close()
     assert readers.holds == 0
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         more.next_page()
 
 
 def test_closing_ends_what_is_held(path: Path, writer: apsw.Connection) -> None:
     readers = Readers(path)
     more = rest(readers.read(MANY, [25], limits=SMALL))
-    moment = readers.open_moment()
+    moment = readers.open_snapshot()
     readers.close()
     assert readers.outstanding == 0
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         more.next_page()
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         moment.read("SELECT 1")
     with pytest.raises(ReadBusy):
         readers.read("SELECT 1")
@@ -621,10 +621,10 @@ def test_connections_beyond_those_that_may_wait_for_work_are_closed(
     path: Path, writer: apsw.Connection
 ) -> None:
     readers = Readers(path)
-    for moment in [readers.open_moment() for _ in range(reader_pool.HELD_MAX)]:
+    for moment in [readers.open_snapshot() for _ in range(reader_pool.HELD_MAX)]:
         moment.close()
     assert len(readers._idle) == reader_pool.IDLE_MAX
-    for moment in [readers.open_moment() for _ in range(reader_pool.HELD_MAX)]:
+    for moment in [readers.open_snapshot() for _ in range(reader_pool.HELD_MAX)]:
         assert rows(moment.read("SELECT count(*) FROM t")) == [[2]]
         moment.close()
     readers.close()
@@ -638,13 +638,13 @@ def test_connections_are_bounded(path: Path, writer: apsw.Connection) -> None:
     def look() -> bool:
         try:
             readers.read("SELECT 1")
-            readers.open_moment()
+            readers.open_snapshot()
             readers.read("SELECT 1")
         except ReadBusy as busy:
             inside.append(type(busy))
         return True
 
-    with pytest.raises(ReadCut):
+    with pytest.raises(ReadCancelled):
         readers.read(MANY, [100_000], limits=Limits(expired=look))
     assert inside == [ReadBusy]
     readers.close()
@@ -785,7 +785,7 @@ def test_a_replayed_transaction_and_a_command_near_its_fuel_end_patience_too(ben
     step = commands.LoggedStatement(LONG, None, bench.log.clock_ms, 7, 20_000)
     entries = [
         bench.log.append(CommandKind.TRANSACTION, commands.TransactionBody([step])),
-        bench.log.sql(LONG, fuel=100),
+        bench.log.sql(LONG, step_limit=100),
         bench.log.many(LONG.replace("20000", "?"), [[5], [20_000]]),
         bench.log.script(INSERT.replace("?", "1"), LONG),
     ]
@@ -844,7 +844,7 @@ def run(
         Statement(sql, parameters),
         clock_ms=1_900_000_000_000,
         seed=11,
-        fuel=10_000,
+        step_limit=10_000,
         budget=budget,
         unwanted=unwanted,
     )
@@ -875,11 +875,11 @@ def test_a_long_statement_is_undone_alone_and_its_transaction_goes_on(
     assert run(open_, "SELECT luck FROM t WHERE a = 5", budget=UNITS).rows == drawn
     run(open_, "ROLLBACK TO s")
     assert run(open_, INSERT, ["z"], budget=UNITS) == Done(1, 6)
-    steps = open_.steps()
+    steps = open_.body()
     assert len(steps.steps) == 6
     assert open_.problem() is None
     entry = bench.log.append(CommandKind.TRANSACTION, steps)
-    open_.seal(entry.index, entry.payload)
+    open_.proposed(entry.index, entry.payload)
     open_.commit([entry])
     other = Bench(bench.path.with_name("other.db"))
     other.batch(*bench.log.entries)

@@ -126,5 +126,5 @@ def test_no_fuel_limits_what_was_seen_to_end(bench: Any) -> None:
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 50000)"
         " INSERT INTO t(a) SELECT i FROM n"
     )
-    replayed(bench, step(long, 50_000), fuel=1)
+    replayed(bench, step(long, 50_000), step_limit=1)
     assert bench.rows("SELECT count(*) FROM t") == [(50_000,)]

@@ -217,7 +217,7 @@ def test_a_check_that_never_ends_is_cut(path: Path) -> None:
     connection.execute("INSERT INTO t SELECT i FROM " + COUNT.format(300_000))
     connection.close()
     looks = iter([False] * 3 + [True] * 1000)
-    with pytest.raises(restore.InspectionCut):
+    with pytest.raises(restore.InspectionTimeout):
         restore.inspect(path, expired=lambda: next(looks))
     assert "t" in reasons(
         forged(path.with_name("other"), "t", f"CREATE TABLE t (a CHECK (({endless})))")
@@ -306,9 +306,9 @@ def test_a_restore_takes_the_place_of_the_rows_and_keeps_the_cluster(
     again = command(6, CommandKind.EXECUTE, insert, sequence=2)
     fresh = command(7, CommandKind.EXECUTE, insert, sequence=4)
     assert decode_answer(machine.apply([again])[0] or b"") == Done(1, 1)
-    assert not checksum.compare(checksum.sum_file(live), before)
+    assert not checksum.compare(checksum.checksum_file(live), before)
     assert decode_answer(machine.apply([fresh])[0] or b"") == Done(1, 7)
-    assert checksum.compare(checksum.sum_file(live), before).tables == ["fine"]
+    assert checksum.compare(checksum.checksum_file(live), before).tables == ["fine"]
     machine.close()
 
 

@@ -116,7 +116,7 @@ class Beside:
         """A moment is held, and read later."""
         if len(self.moments) < HELD_MAX:
             told = {sql: self.expected(sql) for sql in TEXTS}
-            self.moments.append((self.readers.open_moment(), told))
+            self.moments.append((self.readers.open_snapshot(), told))
 
     def read_held(self) -> None:
         if self.moments:
@@ -155,8 +155,8 @@ class Beside:
             sql = self.chance.choice(TEXTS)
             self.same(sql, shown(self.readers.read(sql)), told[sql])
         if self.chance.random() < 0.5:
-            entry = self.bench.log.append(CommandKind.TRANSACTION, open_.steps())
-            open_.seal(entry.index, entry.payload)
+            entry = self.bench.log.append(CommandKind.TRANSACTION, open_.body())
+            open_.proposed(entry.index, entry.payload)
             open_.commit([entry])
             self.plain.execute("COMMIT")
         else:
@@ -165,7 +165,7 @@ class Beside:
 
     def _run(self, open_: OpenTransaction, sql: str) -> Done | Failed:
         clock_ms = self.bench.log.clock_ms
-        return open_.execute(Statement(sql), clock_ms=clock_ms, seed=1, fuel=10_000)
+        return open_.execute(Statement(sql), clock_ms=clock_ms, seed=1, step_limit=10_000)
 
     def vacuum(self) -> None:
         assert isinstance(self.bench.sql("VACUUM"), Done)

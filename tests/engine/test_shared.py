@@ -33,7 +33,12 @@ CREATE TABLE child(a REFERENCES t(a) DEFERRABLE INITIALLY DEFERRED);
 def payload(sql: str, parameters: list[object] | None = None) -> bytes:
     body = encode(Statement(sql, parameters))  # type: ignore[arg-type]
     return encode_command(
-        CommandKind.EXECUTE, body, settings=Settings.FOREIGN_KEYS, fuel=10_000, clock_ms=0, seed=0
+        CommandKind.EXECUTE,
+        body,
+        settings=Settings.FOREIGN_KEYS,
+        step_limit=10_000,
+        clock_ms=0,
+        seed=0,
     )
 
 
@@ -76,7 +81,7 @@ def test_what_ends_the_transaction_has_to_be_run_alone(writer: Writer) -> None:
 
 
 def test_what_comes_near_its_fuel_has_to_be_counted_alone(writer: Writer) -> None:
-    writer.meter.start(10)
+    writer.steps.start(10)
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
     with pytest.raises(NeedsOwnTransaction) as news:
         execute(writer, f"{endless} INSERT INTO t(a) SELECT i FROM n")

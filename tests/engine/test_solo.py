@@ -74,10 +74,10 @@ def test_fuel_is_counted_exactly_on_a_fresh_connection(alone: Alone) -> None:
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000)"
         " INSERT INTO t SELECT i FROM n"
     )
-    assert alone.sql(many, fuel=3).refusal is Refusal.STEP_LIMIT
+    assert alone.sql(many, step_limit=3).refusal is Refusal.STEP_LIMIT
     assert alone.writer.connection is not before
     assert rows(alone, "SELECT count(*) FROM t") == [(0,)]
-    assert alone.apply(alone.log.sql(many, fuel=100_000), exact=True) == Done(5000, 5000)
+    assert alone.apply(alone.log.sql(many, step_limit=100_000), exact=True) == Done(5000, 5000)
 
 
 def test_the_database_is_never_closed_for_a_fresh_connection(tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ def test_a_retried_command_is_not_applied_again(alone: Alone) -> None:
 def test_asking_about_a_write_settles_that_it_never_happens(alone: Alone) -> None:
     alone.sql("CREATE TABLE t(a)")
     header = {"session": alone.session(), "sequence": 1}
-    asked = alone.apply(alone.log.append(CommandKind.ASK, None, **header))
+    asked = alone.apply(alone.log.append(CommandKind.QUERY_OUTCOME, None, **header))
     assert asked == decode_answer(NEVER_HAPPENED)
     assert alone.sql("INSERT INTO t VALUES (1)", **header) == asked
     assert rows(alone, "SELECT a FROM t") == []

@@ -18,7 +18,7 @@ from raftsql.engine.connection import LIMITS
 from raftsql.engine.errors import Diverged, MachineStopped
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.messages import Entry, EntryKind
-from raftsql.sql.commands import CommandKind, Done, Failed, Past, Refusal, Settings, Statement
+from raftsql.sql.commands import CommandKind, Counters, Done, Failed, Refusal, Settings, Statement
 from tests.engine.conftest import Bench, dump
 
 ON = Settings.FOREIGN_KEYS
@@ -52,7 +52,7 @@ class Pair:
             Statement(sql, parameters),
             clock_ms=self.leader.log.clock_ms,
             seed=self._seed,
-            fuel=10_000,
+            step_limit=10_000,
         )
 
     def commit(self, transaction: OpenTransaction, **header: Any) -> None:
@@ -61,8 +61,8 @@ class Pair:
         self.check()
 
     def seal(self, transaction: OpenTransaction, **header: Any) -> Entry:
-        entry = self.leader.log.append(CommandKind.TRANSACTION, transaction.steps(), **header)
-        self.may_follow = transaction.seal(entry.index, entry.payload)
+        entry = self.leader.log.append(CommandKind.TRANSACTION, transaction.body(), **header)
+        self.may_follow = transaction.proposed(entry.index, entry.payload)
         return entry
 
     def check(self) -> None:
@@ -94,17 +94,17 @@ def test_a_transaction_sees_its_own_writes_and_others_do_not(pair: Pair) -> None
 
 
 def test_a_transaction_goes_on_from_what_its_connection_did_before(pair: Pair) -> None:
-    """The past travels with those that ask for it, and with no others."""
-    past = Past(70, 3, 500)
-    plain = pair.leader.machine.begin(ON, past)
+    """The counters travel with those that ask for it, and with no others."""
+    counters = Counters(70, 3, 500)
+    plain = pair.leader.machine.begin(ON, counters)
     pair.run(plain, "INSERT INTO t(b) VALUES (1)")
-    assert plain.steps().past is None
+    assert plain.body().counters is None
     pair.commit(plain)
-    asking = pair.leader.machine.begin(ON, past)
+    asking = pair.leader.machine.begin(ON, counters)
     pair.run(asking, "CREATE TABLE v(a)")
     pair.run(asking, "INSERT INTO t(b, c) VALUES (last_insert_rowid(), changes())")
     pair.run(asking, "INSERT INTO t(b, c) VALUES (total_changes(), changes())")
-    assert asking.steps().past == past
+    assert asking.body().counters == counters
     pair.commit(asking)
     assert pair.leader.rows("SELECT b, c FROM t") == [(1, None), (70, 3), (501, 1)]
 
@@ -118,7 +118,7 @@ def test_a_byte_order_mark_hides_no_write_from_the_replicas(pair: Pair, before: 
     open_one = pair.leader.machine.begin(ON)
     assert pair.run(open_one, before + "INSERT INTO t(b) VALUES (1)") == Done(1, 1)
     assert pair.run(open_one, before + "CREATE TABLE v(a)").changes == -1
-    assert len(open_one.steps().steps) == 2
+    assert len(open_one.body().steps) == 2
     pair.commit(open_one)
     assert pair.leader.rows("SELECT b FROM t, (SELECT count(*) FROM v)") == [(1,)]
 
@@ -295,7 +295,7 @@ def test_a_retried_commit_is_not_applied_twice(pair: Pair) -> None:
     header = {"session": 2, "sequence": 1}
     first = pair.leader.machine.begin(ON)
     pair.run(first, "INSERT INTO u VALUES (1)")
-    steps = first.steps()
+    steps = first.body()
     pair.commit(first, **header)
     pair.both(pair.leader.log.append(CommandKind.TRANSACTION, steps, **header))
     again = pair.leader.machine.begin(ON)
@@ -309,7 +309,7 @@ def test_a_rolled_back_transaction_that_is_committed_after_all_arrives_by_the_lo
 ) -> None:
     open_one = pair.leader.machine.begin(ON)
     pair.run(open_one, "INSERT INTO t(b, c) VALUES (random(), datetime('now'))")
-    steps = open_one.steps()
+    steps = open_one.body()
     open_one.roll_back()
     pair.both(pair.leader.log.append(CommandKind.TRANSACTION, steps))
     pair.check()
@@ -319,7 +319,7 @@ def test_a_rolled_back_transaction_that_is_committed_after_all_arrives_by_the_lo
 def test_a_replica_that_counts_other_changes_stops(pair: Pair) -> None:
     open_one = pair.leader.machine.begin(ON)
     pair.run(open_one, "INSERT INTO u VALUES (1), (2)")
-    steps = open_one.steps()
+    steps = open_one.body()
     open_one.roll_back()
     steps.steps[0] = type(steps.steps[0])("INSERT INTO u VALUES (1)", None, 1, 1, 2, False)
     entry = pair.leader.log.append(CommandKind.TRANSACTION, steps)
@@ -436,7 +436,9 @@ def test_a_read_out_of_fuel_is_not_repeated_by_replicas_which_have_no_limit(pair
     open_one = pair.leader.machine.begin(ON)
     pair.run(open_one, "INSERT INTO t(b) VALUES ('a')")
     clock_ms = pair.leader.log.clock_ms
-    answer = open_one.execute(Statement(ENDLESS_READ, None), clock_ms=clock_ms, seed=1, fuel=5)
+    answer = open_one.execute(
+        Statement(ENDLESS_READ, None), clock_ms=clock_ms, seed=1, step_limit=5
+    )
     assert isinstance(answer, Failed)
     assert answer.refusal is Refusal.STEP_LIMIT
     assert len(open_one.logged) == 1
@@ -449,7 +451,7 @@ def test_a_read_out_of_fuel_ends_what_full_text_tables_have_gathered(pair: Pair)
     open_one = pair.leader.machine.begin(ON)
     pair.run(open_one, "INSERT INTO words VALUES ('one two')")
     clock_ms = pair.leader.log.clock_ms
-    open_one.execute(Statement(ENDLESS_READ, None), clock_ms=clock_ms, seed=1, fuel=5)
+    open_one.execute(Statement(ENDLESS_READ, None), clock_ms=clock_ms, seed=1, step_limit=5)
     assert open_one.aborted
     open_one.roll_back()
     assert pair.leader.rows("SELECT a FROM words") == []

@@ -21,7 +21,7 @@ from tests.faults.network import LINKS_VARIABLE
 
 DIARY: Final = "life"
 """The file in which a node notes what becomes of it."""
-FUEL_UNITS: Final = 1_000
+STEP_LIMIT: Final = 1_000
 """Thousands of steps that one command may burn."""
 
 
@@ -49,7 +49,7 @@ def main(arguments: list[str]) -> int:
 def give_little_fuel() -> None:
     """Let a runaway write end after milliseconds: its bound is another, and works the same."""
     for setting in ("WRITE_STEPS_MAX", "SCHEMA_STEPS_MAX"):
-        os.environ[f"RAFTSQL_{setting}"] = str(FUEL_UNITS * 1_000)
+        os.environ[f"RAFTSQL_{setting}"] = str(STEP_LIMIT * 1_000)
 
 
 def keep_a_diary(note: Callable[[What, str], None]) -> None:

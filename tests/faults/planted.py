@@ -103,9 +103,9 @@ def _clocks_of_their_own() -> None:
 
 
 def _chance_of_their_own() -> None:
-    from raftsql.engine.connection import Pinned, SeededRandom
+    from raftsql.engine.connection import PinnedEnvironment, SeededRandom
 
-    Pinned.draw = lambda self: SeededRandom(secrets.randbits(64))  # type: ignore[method-assign]
+    PinnedEnvironment.draw = lambda self: SeededRandom(secrets.randbits(64))  # type: ignore[method-assign]
 
 
 def _fuel_of_their_own() -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.engine.schema import DEFINITIONS_SQL, TABLES_SQL, is_full_text, with_shadows
-from raftsql.sql.tokens import quoted
+from raftsql_proto.tokens import quoted
 
 DEPTH_MAX: Final = 5
 """From there on a rule takes its first line, which leads to no other."""

@@ -26,7 +26,7 @@ from tests.fuzz.grammar import Grammar
 
 STATEMENTS: Final = 400
 """Of a round."""
-FUEL: Final = 3_000
+STEP_LIMIT: Final = 3_000
 LOGGED: Final = (StatementKind.WRITE, StatementKind.DDL, StatementKind.MAINTENANCE)
 HARMLESS: Final = ("malformed inverted", "unable to validate", "CHECK constraint", "NULL value in")
 """How findings of integrity_check begin that plain SQL brings about in plain SQLite too."""
@@ -52,7 +52,7 @@ def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
         note(sql)
         sent += 1
         settings = Settings(chance.choice([1, 1, 1, 0, 3, 5]))
-        entry = one.log.sql(sql, fuel=FUEL, settings=settings)
+        entry = one.log.sql(sql, step_limit=STEP_LIMIT, settings=settings)
         (answer,) = one.machine.apply([entry])
         assert answer is not None
         done += isinstance(decode_answer(answer), Done)
@@ -85,7 +85,7 @@ def catch_up(other: Bench, waiting: list[tuple[Entry, bytes | None, str]], chanc
 def same(left: Path, right: Path) -> None:
     """Compare what two databases hold, as verify does."""
     difference = checksum.compare(
-        checksum.sum_file(left, cluster=True), checksum.sum_file(right, cluster=True)
+        checksum.checksum_file(left, cluster=True), checksum.checksum_file(right, cluster=True)
     )
     assert not difference, f"replicas differ: {difference}"
 

@@ -23,11 +23,11 @@ from raftsql.sql.access import AddUser, Grant, Role
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import CommandKind, Settings, of_user
-from raftsql.sql.tokens import quoted
 from raftsql_proto.frames import decode_rows
+from raftsql_proto.tokens import quoted
 from tests.engine.conftest import Bench, rows
 from tests.fuzz.grammar import Grammar
-from tests.fuzz.replicas import FUEL, admitted
+from tests.fuzz.replicas import STEP_LIMIT, admitted
 
 STATEMENTS: Final = 90
 ASKED: Final = 250
@@ -58,7 +58,7 @@ def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
 
     def write(sql: str, settings: Settings, benches: list[Bench]) -> list[Any]:
         note(sql)
-        return [bench.sql(sql, settings=settings, fuel=FUEL) for bench in benches]
+        return [bench.sql(sql, settings=settings, step_limit=STEP_LIMIT) for bench in benches]
 
     while len(two[0].log.entries) < STATEMENTS:
         sql = grammar.make("define" if len(grammar.columns) < 6 else "statement")

@@ -14,7 +14,7 @@ from raftsql.net.admission import Admission
 from raftsql.net.auth import Audit, Authenticator, Caller
 from raftsql.net.client_stream import ClientStream
 from raftsql.net.metrics import RequestMetrics
-from raftsql.replica.requests import Fuel
+from raftsql.replica.requests import StepLimits
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.commands import Done, Failed, Opened, decode_answer
 from raftsql_proto import frames
@@ -59,7 +59,7 @@ class Service:
     def __init__(self, stage: Stage) -> None:
         self.replica_loop = Runner(stage)
         self.door = Admission(StatementCache())
-        self.fuel = Fuel()
+        self.step_limits = StepLimits()
         self.request_metrics = RequestMetrics()
         self.tracing = None
         self.is_leaving = False

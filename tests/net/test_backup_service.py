@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftsql.engine import snapshot
-from raftsql.engine.checksum import Checksum, TableSum
+from raftsql.engine.checksum import Checksum, TableChecksum
 from raftsql.engine.snapshot import new_digest
 from raftsql.net import backup_service
 from raftsql.net.backup_service import Backups, NoBackup, Sum, compared
@@ -106,7 +106,7 @@ async def test_what_an_earlier_process_left_is_removed(solo: Solo) -> None:
 
 
 def held(schema: bytes = b"s", **tables: int) -> Checksum:
-    return Checksum(schema, {name: TableSum(n, bytes([n])) for name, n in tables.items()})
+    return Checksum(schema, {name: TableChecksum(n, bytes([n])) for name, n in tables.items()})
 
 
 def sums(*checksums: Checksum | None) -> list[Sum]:

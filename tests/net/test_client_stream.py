@@ -16,7 +16,7 @@ from raftsql.net.auth import Caller
 from raftsql.net.client_stream import NotNow, StreamIdentity
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
-from raftsql.replica.requests import Fuel
+from raftsql.replica.requests import StepLimits
 from raftsql.sql.access import Access, Role, User
 from raftsql.sql.commands import Done, Failed, Opened, Refusal, Why
 from raftsql_proto import frames
@@ -144,7 +144,7 @@ RUNAWAY = (
 
 
 def test_a_write_may_take_less_than_a_change_of_the_schema(desk: Desk) -> None:
-    desk.service.fuel = Fuel(write=50, schema=1_000)
+    desk.service.step_limits = StepLimits(write=50, schema=1_000)
     refused = desk.execute(f"INSERT INTO t (y) {RUNAWAY}")
     assert isinstance(refused, Failed)
     assert refused.refusal is Refusal.STEP_LIMIT
@@ -155,7 +155,7 @@ def test_a_write_may_take_less_than_a_change_of_the_schema(desk: Desk) -> None:
 
 
 def test_a_transaction_may_take_more_once_it_has_changed_the_schema(desk: Desk) -> None:
-    desk.service.fuel = Fuel(write=50, schema=1_000)
+    desk.service.step_limits = StepLimits(write=50, schema=1_000)
     inside: dict[str, Any] = {"transaction": 4, "begin": Begin.IMMEDIATE}
     refused = desk.execute(f"INSERT INTO t (y) {RUNAWAY}", **inside)
     assert isinstance(refused, Failed)

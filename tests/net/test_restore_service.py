@@ -15,7 +15,7 @@ import pytest
 
 from raftsql.engine import restore
 from raftsql.engine.backup import checksum_of
-from raftsql.engine.restore import InspectionCut, lay_out
+from raftsql.engine.restore import InspectionTimeout, lay_out
 from raftsql.engine.snapshot import Disk, is_laid_out
 from raftsql.net import restore_service
 from raftsql.net.file_transfer import FileTransfer
@@ -393,7 +393,7 @@ def test_work_for_a_client_that_is_gone_ends_early(
     file_store: FileStore, foreign: Path, tmp_path: Path
 ) -> None:
     intake = uploaded(file_store, foreign, over=lambda: True)
-    with pytest.raises(InspectionCut):
+    with pytest.raises(InspectionTimeout):
         intake.believed()
     intake.abandon()
     assert left(tmp_path) == []

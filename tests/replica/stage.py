@@ -198,7 +198,7 @@ class World:
         while self.queries:
             read = self.queries.pop(0)
             if read.hold is not None:
-                read.moment = read.hold(self.readers.open_moment())
+                read.moment = read.hold(self.readers.open_snapshot())
             where = self.readers if read.moment is None else read.moment
             page = read.early_answer() or where.read(read.sql, read.parameters)
             if isinstance(page, Failed):

@@ -168,7 +168,7 @@ async def test_a_held_moment_is_not_pressed_and_not_waited_for_for_ever(
     )
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
-        moment = node.replica_loop.stores.readers.open_moment()
+        moment = node.replica_loop.stores.readers.open_snapshot()
         await node.write("INSERT INTO t VALUES (?)", MB * 5)
         await until(lambda: tries == [False])
         moment.close()

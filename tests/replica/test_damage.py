@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftsql.engine.checksum import sum_file
+from raftsql.engine.checksum import checksum_file
 from raftsql.engine.errors import MachineStopped
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Entry, HardState, Position
@@ -82,7 +82,7 @@ def used(folder: Path) -> Any:
         journal, machine = stores.journal, stores.machine
         held = journal.read(journal.base.index + 1, journal.last.index, 1 << 30)
         machine.apply([entry for entry in held if entry.index > machine.applied.index])
-        checksum = sum_file(stores.database, cluster=True)
+        checksum = checksum_file(stores.database, cluster=True)
         return held, journal.state, machine.applied, checksum.total
     finally:
         close(stores)

@@ -196,8 +196,8 @@ async def test_a_batch_that_nobody_waits_for_stops_with_its_transaction(tmp_path
         heard = Heard()
         step = Step([Batch(many, encode(many))], 100, heard)
         transaction.execute(step, None)
-        meter = solo.replica_loop.stores.machine.writer.meter
-        await turns_until(lambda: meter.burnt > 10)
+        steps = solo.replica_loop.stores.machine.writer.steps
+        await turns_until(lambda: steps.used > 10)
         step.cancelled = True
         await turns_until(lambda: heard.times > 0)
         assert heard.why is Why.CANCELLED
@@ -213,10 +213,10 @@ async def test_a_read_of_a_transaction_that_writes_stops_when_nobody_waits_for_i
         endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
         sql = f"{endless} SELECT max(i) FROM n"
         heard = Heard()
-        step = Step([Statement(sql)], 100, heard, fuel=200_000)
+        step = Step([Statement(sql)], 100, heard, step_limit=200_000)
         transaction.execute(step, Read(sql, None, heard))
-        meter = solo.replica_loop.stores.machine.writer.meter
-        await turns_until(lambda: meter.burnt > 10)
+        steps = solo.replica_loop.stores.machine.writer.steps
+        await turns_until(lambda: steps.used > 10)
         step.cancelled = True
         await turns_until(lambda: heard.times > 0)
         assert heard.why is Why.CANCELLED

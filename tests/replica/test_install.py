@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.checksum import Checksum, compare, sum_file
+from raftsql.engine.checksum import Checksum, checksum_file, compare
 from raftsql.engine.reader import Reader
 from raftsql.engine.reader_pool import Readers
 from raftsql.engine.restore import lay_out
@@ -261,14 +261,14 @@ def test_a_machine_moves_past_a_restore_that_must_not_be_done(tmp_path: Path) ->
     machine.apply([Entry(index=1, term=1, kind=EntryKind.COMMAND, payload=payload)])
     assert machine.apply([restoring(2)]) == []
     assert machine.applied.index == 1
-    machine.pass_over(restoring(2))
+    machine.skip(restoring(2))
     assert machine.applied.index == 2
     assert machine.writer.clock_ms == 77
     machine.close()
     machine = StateMachine.open(tmp_path / "database.db")
     assert machine.applied.index == 2
     with pytest.raises(AssertionError):
-        machine.pass_over(restoring(4))
+        machine.skip(restoring(4))
     machine.close()
 
 
@@ -284,9 +284,9 @@ async def test_more_sums_than_are_kept_hold_no_write_up(
             while not free.wait(0.001):
                 between()
 
-        return sum_file(path, wait, between, **more)
+        return checksum_file(path, wait, between, **more)
 
-    monkeypatch.setattr(background_jobs, "sum_file", held)
+    monkeypatch.setattr(background_jobs, "checksum_file", held)
     async with Solo(tmp_path / "data") as solo:
         await filled(solo)
         try:
@@ -322,7 +322,7 @@ async def test_a_moment_that_is_taken_as_the_database_goes_does_not_keep_it(
 
         monkeypatch.setattr(Reader, "position", late)
         monkeypatch.setattr(Readers, "close", noted)
-        holding = asyncio.create_task(asyncio.to_thread(replica_loop.stores.readers.open_moment))
+        holding = asyncio.create_task(asyncio.to_thread(replica_loop.stores.readers.open_snapshot))
         await asyncio.to_thread(taking.wait)
         replaced = asyncio.Event()
         replica_loop.on_database(

@@ -91,7 +91,7 @@ async def test_an_apply_that_takes_long_is_told_once_while_it_lasts(
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
         writing = asyncio.create_task(
-            node.attempt(f"INSERT INTO t {endless} WHERE i < 0", fuel=20_000)
+            node.attempt(f"INSERT INTO t {endless} WHERE i < 0", step_limit=20_000)
         )
         await until(lambda: "what ends with entry" in caplog.text)
         assert isinstance(await writing, Failed)
@@ -109,7 +109,7 @@ async def test_a_node_that_stops_leaves_off_what_takes_long(
         await node.write("CREATE TABLE t (x)")
         before = node.replica_loop.stores.machine.applied
         writing = asyncio.create_task(
-            node.attempt(f"INSERT INTO t {endless} WHERE i < 0", fuel=100_000)
+            node.attempt(f"INSERT INTO t {endless} WHERE i < 0", step_limit=100_000)
         )
         await until(lambda: node.replica_loop.applying_seconds > 0.05)
     with pytest.raises(Refused):

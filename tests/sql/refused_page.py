@@ -9,7 +9,7 @@ from pathlib import Path
 from raftsql.sql import allowlist
 from raftsql.sql.admission import plan
 from raftsql.sql.allowlist import Reason
-from raftsql.sql.classify import Mode, Refused
+from raftsql.sql.classify import Mode, Rejected
 
 PAGE = Path(__file__).parents[2] / "docs" / "sql-refused.md"
 
@@ -129,7 +129,7 @@ def _refusals(texts: list[str], mode: Mode = Mode.PINNED) -> Iterator[tuple[str,
     """Refused statements, each with its replacement."""
     for text in texts:
         verdict = plan(text, mode).verdict
-        assert isinstance(verdict, Refused), text
+        assert isinstance(verdict, Rejected), text
         yield text, verdict.instead
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftsql.sql import access
 from raftsql.sql.access import (
-    NOBODY_YET,
+    NO_USERS,
     READS,
     SHAPES,
     WRITES,
@@ -26,7 +26,7 @@ KNOWN = {name: name for name in ("orders", "secrets", "docs", "sqlite_sequence")
 KNOWN["docs_content"] = "docs"
 
 
-def after(*changes: Change, start: Access = NOBODY_YET, by: int = 1) -> Access:
+def after(*changes: Change, start: Access = NO_USERS, by: int = 1) -> Access:
     """The state after changes, each by the same user, at indexes from 10 on."""
     for index, change in enumerate(changes, start=10):
         start = changed(start, change, by=by, index=index)
@@ -43,8 +43,8 @@ def test_the_first_user_has_to_be_an_admin() -> None:
 
 
 def test_without_users_everybody_may_do_everything() -> None:
-    assert NOBODY_YET.rights(0) is None
-    assert not NOBODY_YET.on
+    assert NO_USERS.rights(0) is None
+    assert not NO_USERS.on
 
 
 def test_with_users_nobody_in_particular_may_do_nothing() -> None:

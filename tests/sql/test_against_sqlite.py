@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftsql.sql.admission import StatementInfo, plan
 from raftsql.sql.allowlist import FORBIDDEN_FUNCTIONS, LOCAL_FUNCTIONS, RANDOM_FUNCTIONS
-from raftsql.sql.classify import Pinned, Refused, StatementKind
+from raftsql.sql.classify import Pinned, Rejected, StatementKind
 from tests.sql import statements as s
 from tests.sql.sqlite import Witness
 
@@ -37,7 +37,7 @@ def witness() -> Iterator[Witness]:
 
 def nothing_is_hidden(decided: StatementInfo, witness: Witness) -> None:
     """Check that what SQLite has just asked for stands in the verdict."""
-    if isinstance(decided.verdict, Refused):
+    if isinstance(decided.verdict, Rejected):
         return
     named = (
         {c.name for c in decided.verdict.calls} if isinstance(decided.verdict, Pinned) else set()
@@ -122,5 +122,5 @@ def test_no_generated_statement_hides_a_call(
     decided = plan(text)
     if witness.run(text):
         nothing_is_hidden(decided, witness)
-        if isinstance(decided.verdict, Refused):
+        if isinstance(decided.verdict, Rejected):
             assert any(n in text.upper() for n in {*FORBIDDEN_FUNCTIONS, *LOCAL_FUNCTIONS})

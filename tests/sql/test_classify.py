@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 from raftsql.sql.admission import plan
 from raftsql.sql.classify import (
     Mode,
-    Refused,
+    Rejected,
     StatementKind,
     classify,
     line_and_column,
     sentence,
 )
-from raftsql.sql.tokens import Control, TokenKind, ascii_capitals, control_of, tokenize
+from raftsql_proto.tokens import Control, TokenKind, ascii_capitals, control_of, tokenize
 from tests.sql.statements import TRANSACTIONS
 
 
@@ -194,7 +194,7 @@ def test_nothing_is_defined_that_would_take_minutes_to_rename(sql: str, words: s
 
 
 def test_a_refusal_is_a_sentence_with_place_reason_and_remedy() -> None:
-    refused = Refused("ATTACH", 2, 6, "no replica has it", "put the tables here")
+    refused = Rejected("ATTACH", 2, 6, "no replica has it", "put the tables here")
     assert sentence("\n\nATTACH 'x'", refused) == (
         "ATTACH at 3:1 is refused: no replica has it. Instead, put the tables here."
     )

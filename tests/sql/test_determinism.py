@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftsql.sql.admission import plan
-from raftsql.sql.classify import Mode, Pinned, Pure, Refused, StatementKind
+from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind
 from tests.sql import statements as s
 
 PURE = [
@@ -30,7 +30,7 @@ def test_the_table_is_large() -> None:
 @pytest.mark.parametrize(("text", "kind"), PURE)
 def test_a_pure_statement_is_pure_in_both_modes(text: str, kind: StatementKind) -> None:
     decided = plan(text)
-    assert (decided.kind, decided.verdict) == (kind, Pure()), decided.message
+    assert (decided.kind, decided.verdict) == (kind, Deterministic()), decided.message
 
 
 @pytest.mark.parametrize(("text", "kind"), PINNED)
@@ -48,14 +48,14 @@ def test_strict_mode_refuses_what_pinned_mode_pins_unless_it_only_reads(
     text: str, kind: StatementKind
 ) -> None:
     decided = plan(text, Mode.STRICT)
-    assert isinstance(decided.verdict, Refused) == (kind is not StatementKind.READ)
+    assert isinstance(decided.verdict, Rejected) == (kind is not StatementKind.READ)
 
 
 @pytest.mark.parametrize(("text", "why"), s.REFUSED.items())
 def test_a_refusal_says_what_where_why_and_what_to_write(text: str, why: str) -> None:
     decided = plan(text)
     assert decided.kind is StatementKind.REFUSED
-    assert isinstance(decided.verdict, Refused)
+    assert isinstance(decided.verdict, Rejected)
     assert why in f"{decided.verdict.what}: {decided.verdict.why}"
     assert 0 <= decided.verdict.position < len(text)
     assert 0 < decided.verdict.length <= len(text) - decided.verdict.position
@@ -65,7 +65,7 @@ def test_a_refusal_says_what_where_why_and_what_to_write(text: str, why: str) ->
 
 @pytest.mark.parametrize(("text", "kind"), PURE + PINNED)
 def test_case_comments_and_spaces_change_no_verdict(text: str, kind: StatementKind) -> None:
-    from raftsql.sql.tokens import TokenKind, tokenize
+    from raftsql_proto.tokens import TokenKind, tokenize
 
     parts = [
         piece.swapcase() if token.kind is TokenKind.WORD and piece.isascii() else piece
@@ -80,7 +80,7 @@ def test_case_comments_and_spaces_change_no_verdict(text: str, kind: StatementKi
 def test_the_position_of_a_refusal_is_the_part_itself() -> None:
     text = "INSERT INTO t(b)\nVALUES (1, sqlite_version())"
     verdict = plan(text).verdict
-    assert isinstance(verdict, Refused)
+    assert isinstance(verdict, Rejected)
     part = text[verdict.position : verdict.position + verdict.length]
     assert part == "sqlite_version"
     assert "sqlite_version() at 2:12 is refused" in plan(text).message
@@ -108,10 +108,10 @@ def test_the_position_of_a_refusal_is_the_part_itself() -> None:
 )
 def test_a_limit_without_an_order_is_refused(text: str) -> None:
     verdict = plan(text, Mode.STRICT).verdict
-    assert isinstance(verdict, Refused)
+    assert isinstance(verdict, Rejected)
     assert verdict.what == "LIMIT"
     assert text[verdict.position :].startswith("LIMIT")
-    assert not isinstance(plan(text).verdict, Refused)
+    assert not isinstance(plan(text).verdict, Rejected)
 
 
 @pytest.mark.parametrize(
@@ -131,9 +131,9 @@ def test_a_limit_without_an_order_is_refused(text: str) -> None:
 )
 def test_an_aggregate_that_depends_on_order_is_refused_without_one(text: str) -> None:
     verdict = plan(text, Mode.STRICT).verdict
-    assert isinstance(verdict, Refused)
+    assert isinstance(verdict, Rejected)
     assert verdict.what.endswith("()")
-    assert not isinstance(plan(text).verdict, Refused)
+    assert not isinstance(plan(text).verdict, Rejected)
 
 
 @pytest.mark.parametrize(
@@ -159,8 +159,8 @@ def test_an_aggregate_that_depends_on_order_is_refused_without_one(text: str) ->
     ],
 )
 def test_what_says_its_order_or_needs_none_passes(text: str) -> None:
-    assert plan(text, Mode.STRICT).verdict == Pure()
+    assert plan(text, Mode.STRICT).verdict == Deterministic()
 
 
 def test_a_read_may_do_what_it_likes() -> None:
-    assert plan("SELECT a FROM t LIMIT 1", Mode.STRICT).verdict == Pure()
+    assert plan("SELECT a FROM t LIMIT 1", Mode.STRICT).verdict == Deterministic()

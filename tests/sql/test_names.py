@@ -9,7 +9,7 @@ import pytest
 from raftsql.sql.admission import plan
 from raftsql.sql.classify import Mode
 from raftsql.sql.names import NameKind, closings, joined_tables, names
-from raftsql.sql.tokens import tokenize
+from raftsql_proto.tokens import tokenize
 
 
 def roles(text: str) -> dict[str, NameKind]:

@@ -10,9 +10,9 @@ import pytest
 from raftsql.sql import classify, tree
 from raftsql.sql.admission import plan
 from raftsql.sql.allowlist import CLOCK_FUNCTIONS, CLOCK_WORDS, PINNED_FUNCTIONS, REFUSED_FUNCTIONS
-from raftsql.sql.classify import Mode, Pinned, Pure, Refused
-from raftsql.sql.tokens import tokenize
+from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected
 from raftsql.sql.tree import Reading, shape_of
+from raftsql_proto.tokens import tokenize
 from tests.sql import statements as s
 
 WRITES = [*s.lines(s.PURE_WRITES), *s.lines(s.PINNED_WRITES)]
@@ -51,9 +51,9 @@ def test_the_tree_sees_no_call_that_tokens_miss(text: str) -> None:
 def test_strict_mode_lets_through_what_both_find_pure(text: str) -> None:
     verdict = plan(text, Mode.STRICT).verdict
     if ("LIMIT" in text and "ORDER" not in text) or "group_concat" in text:
-        assert isinstance(verdict, Refused)
+        assert isinstance(verdict, Rejected)
     else:
-        assert verdict == Pure()
+        assert verdict == Deterministic()
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_the_tree_tells_what_may_be_refused_by_sqlites_name(name: str) -> None:
 def test_the_tree_refuses_by_itself_what_tokens_miss(
     monkeypatch: pytest.MonkeyPatch, text: str, words: str
 ) -> None:
-    monkeypatch.setattr(classify, "_judge_write", lambda *_: Pure())
+    monkeypatch.setattr(classify, "_judge_write", lambda *_: Deterministic())
     monkeypatch.setattr(classify, "_check_internal_names", lambda *_: None)
     assert words in plan(text).message
 

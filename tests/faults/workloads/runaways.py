@@ -14,12 +14,12 @@ import raftsql
 from tests.driver.exactly_once.ledger import Fate
 from tests.faults.checkers import promises
 from tests.faults.history import Operation, Violation
-from tests.faults.node import FUEL_UNITS
+from tests.faults.node import STEP_LIMIT
 from tests.faults.workloads.workload import Reached, Workload, patience
 
 TURNS: Final = (5_000, 200_000)
 """So many rounds a write counts; more than a half of them is too much."""
-SURELY_TOO_MUCH: Final = FUEL_UNITS * 1_000 // 8
+SURELY_TOO_MUCH: Final = STEP_LIMIT * 1_000 // 8
 """A round takes more than eight steps of SQLite's machine."""
 REST_S: Final = 0.6
 BURN: Final = """

@@ -16,7 +16,7 @@ from raftsql.engine.reader_pool import Page
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import ClientTransaction, Step
 from raftsql.sql.commands import (
-    WRITE_FUEL,
+    WRITE_STEP_LIMIT,
     Batch,
     CommandKind,
     Consistency,
@@ -188,7 +188,7 @@ class Client:
         kind: CommandKind,
         body: bytes,
         settings: Settings = Settings.FOREIGN_KEYS,
-        fuel: int = WRITE_FUEL,
+        step_limit: int = WRITE_STEP_LIMIT,
     ) -> Generator[Any, Heard, Done | Failed]:
         """Until the outcome is certain."""
         self.sequence += 1
@@ -203,7 +203,7 @@ class Client:
                         body,
                         asked,
                         settings,
-                        fuel=fuel,
+                        step_limit=step_limit,
                         session=self.session,
                         sequence=sequence,
                         acknowledged=self.acknowledged,
@@ -332,7 +332,7 @@ class Client:
     def _do_whatever(self) -> Life:
         chance = self.world.chance
         kind, body = medley.command(chance)
-        yield from self._write(kind, body, medley.settings(chance), medley.fuel(chance))
+        yield from self._write(kind, body, medley.settings(chance), medley.step_limit(chance))
 
     # Transactions.
 
@@ -390,7 +390,9 @@ class Client:
         def work(open_: OpenOne) -> Generator[Any, Heard, bool]:
             open_.may_fail = True
             for _ in range(chance.randrange(1, 6)):
-                heard = yield from open_.step(medley.step(chance), fuel=medley.fuel(chance))
+                heard = yield from open_.step(
+                    medley.step(chance), step_limit=medley.step_limit(chance)
+                )
                 if heard.answer is None:
                     return False
             return True
@@ -446,7 +448,7 @@ class OpenOne:
         asking: list[Statement] | list[Batch],
         *,
         reads: bool = False,
-        fuel: int = WRITE_FUEL,
+        step_limit: int = WRITE_STEP_LIMIT,
     ) -> Generator[Any, Heard, Heard]:
         """Ask for this much at once."""
 
@@ -462,7 +464,7 @@ class OpenOne:
                 return
             sql, deadline = asking[0].sql, _now(asked) + DEADLINE_MS
             read = Read(sql, None, asked, deadline_ms=deadline) if reads else None
-            self.transaction.execute(Step(asking, len(sql), asked, deadline, fuel), read)
+            self.transaction.execute(Step(asking, len(sql), asked, deadline, step_limit), read)
 
         return (yield self.process, ask)
 
@@ -510,7 +512,7 @@ class OpenOne:
             yield client.world.chance.randrange(1, 60) * MS
             heard = yield (
                 client._somewhere(),
-                lambda asked: _replica(asked).write(write(asked, CommandKind.ASK)),
+                lambda asked: _replica(asked).write(write(asked, CommandKind.QUERY_OUTCOME)),
             )
         client.acknowledged = sequence
         client.token = max(client.token, heard.index)

@@ -62,7 +62,7 @@ def settings(chance: Random) -> Settings:
     return Settings(chance.choice([1, 1, 0, 3, 5]))
 
 
-def fuel(chance: Random) -> int:
+def step_limit(chance: Random) -> int:
     """Enough for anything, or hardly for a statement that counts to 2000."""
     return chance.choice([1_000_000] * 9 + [5])
 

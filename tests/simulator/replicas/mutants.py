@@ -81,7 +81,7 @@ MUTANTS: dict[str, tuple[type, str, Callable[..., Any]]] = {
     "of all that a transaction has read only the last answer is compared": (
         Answers, "add", _forgets_reads,
     ),
-    "a retried write is applied again": (Sessions, "known", _remembers_nothing),
+    "a retried write is applied again": (Sessions, "lookup", _remembers_nothing),
     "single writes pass an open transaction": (TransactionScheduler, "admits_singles", _admits_always),  # noqa: E501
     "a write whose outcome is unknown is called failed": (
         PendingWrites, "leadership_lost", _knows_it_failed,

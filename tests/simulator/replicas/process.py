@@ -17,10 +17,10 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.checksum import sum_file
+from raftsql.engine.checksum import checksum_file
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.errors import Diverged
-from raftsql.engine.reader import ReadBusy, ReadCut
+from raftsql.engine.reader import ReadBusy, ReadCancelled
 from raftsql.engine.reader_pool import Readers
 from raftsql.engine.restore import finish_install, install
 from raftsql.engine.snapshot import Disk
@@ -435,7 +435,7 @@ class Process:
         elif said_at := failed_at(log, index):
             if said_at <= log.committed:
                 self._open()
-                self.machine.pass_over(entry)
+                self.machine.skip(entry)
                 self.world.failed += 1
                 self._go_on()
         elif applied := [p.id for p in others if p.node and p.node.log.applied >= index]:
@@ -506,12 +506,12 @@ class Process:
         for read in reads:
             try:
                 if read.hold is not None:
-                    read.moment = read.hold(self.readers.open_moment())
+                    read.moment = read.hold(self.readers.open_snapshot())
                 where = self.readers if read.moment is None else read.moment
                 page = read.early_answer() or where.read(read.sql, read.parameters)
             except ReadBusy as error:
                 read.reply.refused(Why.OVERLOADED, str(error))
-            except ReadCut as error:
+            except ReadCancelled as error:
                 read.reply.refused(Why.TRANSACTION_GONE, str(error))
             else:
                 if isinstance(page, Failed):
@@ -540,4 +540,4 @@ class Process:
 
 def total_of(database: Path) -> bytes:
     """One digest over all that a database holds."""
-    return sum_file(database, cluster=True).total
+    return checksum_file(database, cluster=True).total

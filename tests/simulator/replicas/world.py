@@ -23,7 +23,7 @@ from pathlib import Path
 from random import Random
 
 from raftsql.engine import apply
-from raftsql.engine.checksum import Checksum, Difference, compare, sum_file
+from raftsql.engine.checksum import Checksum, Difference, checksum_file, compare
 from raftsql.engine.reader_pool import Page
 from raftsql.engine.writer import Writer
 from raftsql.raft.config import Config
@@ -374,7 +374,7 @@ class ReplicaWorld:
             assert not process.replica.writer.transactions, "transactions: one is left open"
             assert process.readers.holds == 0, "reads: a moment is left held"
             assert len(process.replica.proposals) == 0, "proposals: one was never answered"
-            sums.append(sum_file(process.database, cluster=True))
+            sums.append(checksum_file(process.database, cluster=True))
         for other in sums[1:]:
             difference = compare(sums[0], other)
             lost = not has_majority and difference == Difference(schema=False, tables=["ballast"])

@@ -30,7 +30,7 @@ LONG = (
 )
 
 
-class Chain:
+class Pipeline:
     """A leader whose transactions begin one upon another, and a follower that replays them."""
 
     def __init__(self, folder: Path) -> None:
@@ -57,13 +57,17 @@ class Chain:
         self._seed += 1
         self.log.clock_ms += 3
         return self.open.execute(
-            Statement(sql, None), clock_ms=self.log.clock_ms, seed=self._seed, fuel=10_000, **bounds
+            Statement(sql, None),
+            clock_ms=self.log.clock_ms,
+            seed=self._seed,
+            step_limit=10_000,
+            **bounds,
         )
 
     def seal(self, **header: Any) -> bool:
         assert self.open is not None
-        entry = self.log.append(CommandKind.TRANSACTION, self.open.steps(), **header)
-        self.may_follow = self.open.seal(entry.index, entry.payload)
+        entry = self.log.append(CommandKind.TRANSACTION, self.open.body(), **header)
+        self.may_follow = self.open.proposed(entry.index, entry.payload)
         self.sealed.append(self.open)
         self.on_the_way.append(entry)
         self.open = None
@@ -101,7 +105,7 @@ class Chain:
         if self.open is not None or not self.sealed:
             return False
         newest = self.sealed[-1]
-        is_plain = len(self.sealed) == 1 or newest.is_noted
+        is_plain = len(self.sealed) == 1 or newest.is_recorded
         return is_plain and entries[-1].index >= newest.index
 
     def check(self) -> None:
@@ -121,104 +125,105 @@ class Chain:
 
 
 @pytest.fixture
-def chain(tmp_path: Path) -> Iterator[Chain]:
-    chain = Chain(tmp_path)
-    yield chain
-    chain.close()
+def pipeline(tmp_path: Path) -> Iterator[Pipeline]:
+    pipeline = Pipeline(tmp_path)
+    yield pipeline
+    pipeline.close()
 
 
-def test_the_next_transaction_sees_what_is_on_its_way(chain: Chain) -> None:
-    chain.begin()
-    chain.run("INSERT INTO t(b) VALUES ('a')")
-    assert chain.seal()
-    chain.begin()
-    answer = chain.run("SELECT b FROM t")
+def test_the_next_transaction_sees_what_is_on_its_way(pipeline: Pipeline) -> None:
+    pipeline.begin()
+    pipeline.run("INSERT INTO t(b) VALUES ('a')")
+    assert pipeline.seal()
+    pipeline.begin()
+    answer = pipeline.run("SELECT b FROM t")
     assert isinstance(answer, Done)
     assert answer.rows == [["a"]]
-    assert chain.leader.rows("SELECT b FROM t") == [], "readers do not"
-    chain.run("INSERT INTO t(b) VALUES ('b')")
-    chain.seal()
-    chain.check()
-    assert chain.leader.rows("SELECT b FROM t") == [("a",), ("b",)]
+    assert pipeline.leader.rows("SELECT b FROM t") == [], "readers do not"
+    pipeline.run("INSERT INTO t(b) VALUES ('b')")
+    pipeline.seal()
+    pipeline.check()
+    assert pipeline.leader.rows("SELECT b FROM t") == [("a",), ("b",)]
 
 
-def test_the_first_is_committed_beneath_an_open_one(chain: Chain) -> None:
-    chain.begin()
-    chain.run("INSERT INTO t(b, c) VALUES ('a', random())")
-    chain.seal()
-    chain.begin()
-    chain.run("INSERT INTO t(b, c) VALUES ('b', random())")
-    chain.arrive()
-    assert chain.leader.rows("SELECT b FROM t") == [("a",)]
-    answer = chain.run("SELECT b, last_insert_rowid() FROM t")
+def test_the_first_is_committed_beneath_an_open_one(pipeline: Pipeline) -> None:
+    pipeline.begin()
+    pipeline.run("INSERT INTO t(b, c) VALUES ('a', random())")
+    pipeline.seal()
+    pipeline.begin()
+    pipeline.run("INSERT INTO t(b, c) VALUES ('b', random())")
+    pipeline.arrive()
+    assert pipeline.leader.rows("SELECT b FROM t") == [("a",)]
+    answer = pipeline.run("SELECT b, last_insert_rowid() FROM t")
     assert isinstance(answer, Done)
     assert answer.rows == [["a", 2], ["b", 2]]
-    chain.seal()
-    chain.check()
+    pipeline.seal()
+    pipeline.check()
 
 
-def test_one_that_is_rolled_back_takes_nobody_with_it(chain: Chain) -> None:
+def test_one_that_is_rolled_back_takes_nobody_with_it(pipeline: Pipeline) -> None:
     for name in "ab":
-        chain.begin()
-        chain.run(f"INSERT INTO t(b) VALUES ('{name}')")
-        assert chain.seal()
-    chain.begin()
-    chain.run("INSERT INTO t(b) VALUES ('c')")
-    chain.roll_back()
-    chain.begin()
-    answer = chain.run("SELECT b FROM t")
+        pipeline.begin()
+        pipeline.run(f"INSERT INTO t(b) VALUES ('{name}')")
+        assert pipeline.seal()
+    pipeline.begin()
+    pipeline.run("INSERT INTO t(b) VALUES ('c')")
+    pipeline.roll_back()
+    pipeline.begin()
+    answer = pipeline.run("SELECT b FROM t")
     assert isinstance(answer, Done)
     assert answer.rows == [["a"], ["b"]]
-    chain.check()
-    assert chain.leader.rows("SELECT b FROM t") == [("a",), ("b",)]
+    pipeline.check()
+    assert pipeline.leader.rows("SELECT b FROM t") == [("a",), ("b",)]
 
 
 @pytest.mark.parametrize("ends", ["INSERT OR ROLLBACK INTO t VALUES (1, 1, 1)", LONG])
-def test_one_that_ends_inside_sqlite_takes_nobody_with_it(chain: Chain, ends: str) -> None:
-    chain.begin()
-    chain.run("INSERT INTO t VALUES (1, 'a', 1)")
-    assert chain.seal()
-    open_ = chain.begin()
-    chain.run("INSERT INTO t(b) VALUES ('b')")
+def test_one_that_ends_inside_sqlite_takes_nobody_with_it(pipeline: Pipeline, ends: str) -> None:
+    pipeline.begin()
+    pipeline.run("INSERT INTO t VALUES (1, 'a', 1)")
+    assert pipeline.seal()
+    open_ = pipeline.begin()
+    pipeline.run("INSERT INTO t(b) VALUES ('b')")
     assert isinstance(
-        open_.execute(Statement(ends, None), clock_ms=chain.log.clock_ms, seed=1, fuel=9), Failed
+        open_.execute(Statement(ends, None), clock_ms=pipeline.log.clock_ms, seed=1, step_limit=9),
+        Failed,
     )
     assert open_.aborted
-    chain.roll_back()
-    chain.begin()
-    chain.run("INSERT INTO t(b) SELECT b || 'c' FROM t")
-    chain.seal()
-    chain.check()
-    assert chain.leader.rows("SELECT b FROM t") == [("a",), ("ac",)]
+    pipeline.roll_back()
+    pipeline.begin()
+    pipeline.run("INSERT INTO t(b) SELECT b || 'c' FROM t")
+    pipeline.seal()
+    pipeline.check()
+    assert pipeline.leader.rows("SELECT b FROM t") == [("a",), ("ac",)]
 
 
-def test_a_statement_that_takes_long_is_run_again_upon_the_same(chain: Chain) -> None:
-    chain.begin()
-    chain.run("INSERT INTO u VALUES (1)")
-    chain.seal()
-    chain.begin()
-    chain.run("INSERT INTO u VALUES (2)")
+def test_a_statement_that_takes_long_is_run_again_upon_the_same(pipeline: Pipeline) -> None:
+    pipeline.begin()
+    pipeline.run("INSERT INTO u VALUES (1)")
+    pipeline.seal()
+    pipeline.begin()
+    pipeline.run("INSERT INTO u VALUES (2)")
     with pytest.raises(BudgetExceeded):
-        chain.run(LONG, budget=5)
-    chain.run(LONG)
-    assert chain.seal() is False, "what takes long is not built upon"
-    chain.check()
-    assert chain.leader.rows("SELECT a FROM u") == [(1,), (2,), (12502500,)]
+        pipeline.run(LONG, budget=5)
+    pipeline.run(LONG)
+    assert pipeline.seal() is False, "what takes long is not built upon"
+    pipeline.check()
+    assert pipeline.leader.rows("SELECT a FROM u") == [(1,), (2,), (12502500,)]
 
 
-def test_large_values_are_not_built_upon_nor_done_again_in_a_hurry(chain: Chain) -> None:
-    chain.begin()
-    chain.run(f"INSERT INTO u VALUES ('{'x' * (2 << 20)}')")
-    assert not chain.leader.machine.chain.is_quick
-    chain.plain(EntryKind.NOOP)
-    chain.arrive()
+def test_large_values_are_not_built_upon_nor_done_again_in_a_hurry(pipeline: Pipeline) -> None:
+    pipeline.begin()
+    pipeline.run(f"INSERT INTO u VALUES ('{'x' * (2 << 20)}')")
+    assert not pipeline.leader.machine.pipeline.is_quick
+    pipeline.plain(EntryKind.NOOP)
+    pipeline.arrive()
     with pytest.raises(BudgetExceeded):
-        chain.run("SELECT 1", budget=1_000)
-    answer = chain.run("SELECT count(*) FROM u")
+        pipeline.run("SELECT 1", budget=1_000)
+    answer = pipeline.run("SELECT count(*) FROM u")
     assert isinstance(answer, Done)
     assert answer.rows == [[1]]
-    assert chain.seal() is False
-    chain.check()
+    assert pipeline.seal() is False
+    pipeline.check()
 
 
 @pytest.mark.parametrize(
@@ -229,116 +234,116 @@ def test_large_values_are_not_built_upon_nor_done_again_in_a_hurry(chain: Chain)
         "SAVEPOINT s",
     ],
 )
-def test_what_has_to_be_left_first_is_not_built_upon(chain: Chain, sql: str) -> None:
-    chain.begin()
-    chain.run("INSERT INTO t(b) VALUES ('a')")
-    chain.run(sql)
-    assert chain.seal() is False
-    chain.check()
+def test_what_has_to_be_left_first_is_not_built_upon(pipeline: Pipeline, sql: str) -> None:
+    pipeline.begin()
+    pipeline.run("INSERT INTO t(b) VALUES ('a')")
+    pipeline.run(sql)
+    assert pipeline.seal() is False
+    pipeline.check()
 
 
-def test_a_savepoint_of_another_time_keeps_nobody_from_building(chain: Chain) -> None:
+def test_a_savepoint_of_another_time_keeps_nobody_from_building(pipeline: Pipeline) -> None:
     for sql in ("INSERT INTO u VALUES (1)", "INSERT INTO u VALUES (1)", "SAVEPOINT s"):
-        chain.begin()
-        chain.run(sql)
-        chain.run("INSERT INTO u VALUES (1)")
-        chain.seal()
-        chain.arrive()
-    chain.begin()
-    chain.run("INSERT INTO u VALUES (1)")
-    assert chain.seal()
-    chain.check()
+        pipeline.begin()
+        pipeline.run(sql)
+        pipeline.run("INSERT INTO u VALUES (1)")
+        pipeline.seal()
+        pipeline.arrive()
+    pipeline.begin()
+    pipeline.run("INSERT INTO u VALUES (1)")
+    assert pipeline.seal()
+    pipeline.check()
 
 
-def test_what_its_session_refuses_is_not_built_upon(chain: Chain) -> None:
+def test_what_its_session_refuses_is_not_built_upon(pipeline: Pipeline) -> None:
     header = {"session": 2, "sequence": 1}
     for expected in (True, False):
-        chain.begin()
-        chain.run("INSERT INTO u VALUES (1)")
-        assert chain.seal(**header) is expected
+        pipeline.begin()
+        pipeline.run("INSERT INTO u VALUES (1)")
+        assert pipeline.seal(**header) is expected
         if not expected:
             break
-    chain.check()
-    assert chain.leader.rows("SELECT a FROM u") == [(1,)]
+    pipeline.check()
+    assert pipeline.leader.rows("SELECT a FROM u") == [(1,)]
 
 
 def test_a_session_that_is_full_is_so_within_a_chain(
-    chain: Chain, monkeypatch: pytest.MonkeyPatch
+    pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftsql.engine.sessions.OUTSTANDING_MAX", 2)
     for sequence in (1, 2, 3):
-        chain.begin()
-        chain.run("INSERT INTO u VALUES (1)")
-        assert chain.seal(session=2, sequence=sequence) is (sequence < 3)
-    chain.check()
-    assert chain.leader.rows("SELECT a FROM u") == [(1,), (1,)]
+        pipeline.begin()
+        pipeline.run("INSERT INTO u VALUES (1)")
+        assert pipeline.seal(session=2, sequence=sequence) is (sequence < 3)
+    pipeline.check()
+    assert pipeline.leader.rows("SELECT a FROM u") == [(1,), (1,)]
 
 
-def _torn_and_mended(chain: Chain) -> None:
+def _torn_and_mended(pipeline: Pipeline) -> None:
     """One is on its way under a session, and another upon it has been done again."""
-    chain.begin()
-    chain.run("INSERT INTO u VALUES (1)")
-    assert chain.seal(session=2, sequence=1)
-    chain.begin()
+    pipeline.begin()
+    pipeline.run("INSERT INTO u VALUES (1)")
+    assert pipeline.seal(session=2, sequence=1)
+    pipeline.begin()
     with pytest.raises(BudgetExceeded):
-        chain.run(LONG, budget=5)
-    chain.run("SELECT 1")
+        pipeline.run(LONG, budget=5)
+    pipeline.run("SELECT 1")
 
 
-def test_what_is_done_again_is_known_to_its_session_again(chain: Chain) -> None:
-    _torn_and_mended(chain)
-    chain.run("INSERT INTO u VALUES (2)")
-    assert chain.seal(session=2, sequence=1) is False
-    chain.check()
-    assert chain.leader.rows("SELECT a FROM u") == [(1,)]
+def test_what_is_done_again_is_known_to_its_session_again(pipeline: Pipeline) -> None:
+    _torn_and_mended(pipeline)
+    pipeline.run("INSERT INTO u VALUES (2)")
+    assert pipeline.seal(session=2, sequence=1) is False
+    pipeline.check()
+    assert pipeline.leader.rows("SELECT a FROM u") == [(1,)]
 
 
-def test_what_is_done_again_may_be_committed_where_it_stands(chain: Chain) -> None:
-    _torn_and_mended(chain)
-    chain.roll_back()
-    chain.check()
+def test_what_is_done_again_may_be_committed_where_it_stands(pipeline: Pipeline) -> None:
+    _torn_and_mended(pipeline)
+    pipeline.roll_back()
+    pipeline.check()
 
 
-def test_a_membership_is_taken_beneath_an_open_one(chain: Chain) -> None:
-    chain.begin()
-    chain.run("INSERT INTO t(b) VALUES ('a')")
-    chain.plain(EntryKind.MEMBERSHIP, b"four")
-    chain.arrive()
-    assert chain.leader.machine.writer.membership == b"four"
-    chain.seal()
-    chain.check()
-    assert chain.leader.rows("SELECT b FROM t") == [("a",)]
+def test_a_membership_is_taken_beneath_an_open_one(pipeline: Pipeline) -> None:
+    pipeline.begin()
+    pipeline.run("INSERT INTO t(b) VALUES ('a')")
+    pipeline.plain(EntryKind.MEMBERSHIP, b"four")
+    pipeline.arrive()
+    assert pipeline.leader.machine.writer.membership == b"four"
+    pipeline.seal()
+    pipeline.check()
+    assert pipeline.leader.rows("SELECT b FROM t") == [("a",)]
 
 
-def test_a_foreign_key_left_open_is_seen_after_unwinding(chain: Chain) -> None:
-    chain.begin()
-    chain.run("INSERT INTO u VALUES (1)")
-    chain.seal()
-    open_ = chain.begin()
-    chain.run("INSERT INTO child VALUES (99)")
-    chain.arrive()
+def test_a_foreign_key_left_open_is_seen_after_unwinding(pipeline: Pipeline) -> None:
+    pipeline.begin()
+    pipeline.run("INSERT INTO u VALUES (1)")
+    pipeline.seal()
+    open_ = pipeline.begin()
+    pipeline.run("INSERT INTO child VALUES (99)")
+    pipeline.arrive()
     assert isinstance(open_.problem(), Failed)
-    chain.run("DELETE FROM child")
+    pipeline.run("DELETE FROM child")
     assert open_.problem() is None
-    chain.seal()
-    chain.check()
+    pipeline.seal()
+    pipeline.check()
 
 
-def test_nothing_is_left_to_roll_back_of_a_database_that_was_let_go(chain: Chain) -> None:
+def test_nothing_is_left_to_roll_back_of_a_database_that_was_let_go(pipeline: Pipeline) -> None:
     """A snapshot may have taken its place before the end of a lost lead's transaction got there."""
-    open_ = chain.begin()
-    chain.run("INSERT INTO u VALUES (1)")
-    chain.leader.machine.close()
+    open_ = pipeline.begin()
+    pipeline.run("INSERT INTO u VALUES (1)")
+    pipeline.leader.machine.close()
     open_.roll_back()
     assert not open_.is_open
 
 
-def test_others_settings_are_not_built_upon(chain: Chain) -> None:
-    chain.begin()
-    chain.run("INSERT INTO u VALUES (1)")
-    chain.seal()
+def test_others_settings_are_not_built_upon(pipeline: Pipeline) -> None:
+    pipeline.begin()
+    pipeline.run("INSERT INTO u VALUES (1)")
+    pipeline.seal()
     with pytest.raises(AssertionError, match="settings"):
-        chain.leader.machine.begin(Settings(0))
+        pipeline.leader.machine.begin(Settings(0))
 
 
 ACTIONS = [
@@ -363,33 +368,33 @@ ACTIONS = [
 ]  # fmt: skip
 
 
-def _act(chain: Chain, action: str, number: int) -> None:
-    open_ = chain.open
+def _act(pipeline: Pipeline, action: str, number: int) -> None:
+    open_ = pipeline.open
     match action:
         case "> arrive":
-            chain.arrive()
+            pipeline.arrive()
         case "> one arrives":
-            chain.arrive(1)
+            pipeline.arrive(1)
         case "> no-op":
             if open_ is None:
-                chain.plain(EntryKind.NOOP)
+                pipeline.plain(EntryKind.NOOP)
         case "> roll back":
             if open_ is not None:
-                chain.roll_back()
+                pipeline.roll_back()
         case "> seal" | "> seal of a session":
             if open_ is None or not open_.logged or open_.problem() is not None:
                 return
             session = {"session": 2, "sequence": 1 + number // 3} if action != "> seal" else {}
-            chain.seal(**session)
+            pipeline.seal(**session)
         case _:
-            if open_ is None and not chain.may_follow:
+            if open_ is None and not pipeline.may_follow:
                 return
             if open_ is None:
-                chain.begin()
+                pipeline.begin()
             try:
-                chain.run(action, budget=8)
+                pipeline.run(action, budget=8)
             except BudgetExceeded:
-                chain.run(action)
+                pipeline.run(action)
 
 
 @pytest.mark.long
@@ -398,8 +403,8 @@ def _act(chain: Chain, action: str, number: int) -> None:
 def test_any_chain_comes_to_what_its_log_comes_to(
     tmp_path_factory: pytest.TempPathFactory, actions: list[str]
 ) -> None:
-    chain = Chain(tmp_path_factory.mktemp("chain"))
+    pipeline = Pipeline(tmp_path_factory.mktemp("chain"))
     for number, action in enumerate(actions):
-        _act(chain, action, number)
-    chain.check()
-    chain.close()
+        _act(pipeline, action, number)
+    pipeline.check()
+    pipeline.close()
