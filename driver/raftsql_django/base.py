@@ -26,8 +26,8 @@ import raftsql_driver as Database
 from raftsql_django.creation import DatabaseCreation
 from raftsql_django.features import DatabaseFeatures
 from raftsql_driver.errors import OperationalError, TooStale, TransactionLost
-from raftsql_driver.generators import Answered, Flow
-from raftsql_driver.statements import Control, Text, look_at
+from raftsql_driver.generators import StatementResult, Steps
+from raftsql_driver.statements import Control, StatementTraits, traits_of
 from raftsql_proto.frames import Begin, Run
 
 for _name, _parse in {
@@ -62,67 +62,67 @@ class Connection(Database.Connection):
         cluster hears of it with the first write, or with the first read if it is serializable."""
         self.isolation_level = level or self._address.isolation_level
 
-    def _begins_before(self, text: Text, level: int) -> Begin:
+    def _begins_before(self, traits: StatementTraits, level: int) -> Begin:
         """Begin before a change of the schema too: a migration is one transaction."""
-        return super()._begins_before(text, level) if text.reads else Begin.IMMEDIATE
+        return super()._begins_before(traits, level) if traits.reads else Begin.IMMEDIATE
 
     @property
     def _has_written(self) -> bool:
         return self._transaction is not None and not self._transaction.reads_only
 
-    def _savepoint(self, text: Text, sql: str, deadline: float) -> Flow[None]:
+    def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
         """Keep a savepoint that nothing was written before: it has nothing to undo yet."""
         if self._autocommit or (self._has_written and not self._savepoints):
-            yield from super()._savepoint(text, sql, deadline)
+            yield from super()._savepoint(traits, sql, deadline)
             return
-        name, waiting = text.argument.casefold(), self._savepoints
-        if text.control is Control.SAVEPOINT:
+        name, waiting = traits.argument.casefold(), self._savepoints
+        if traits.control is Control.SAVEPOINT:
             waiting.append((name, sql))
             return
         places = [place for place, (each, _) in enumerate(waiting) if each == name]
         if not places:
-            raise OperationalError(f"no such savepoint: {text.argument}")
-        del waiting[places[-1] + (text.control is Control.ROLLBACK_TO) :]
+            raise OperationalError(f"no such savepoint: {traits.argument}")
+        del waiting[places[-1] + (traits.control is Control.ROLLBACK_TO) :]
 
     def _send(
-        self, run: Run, text: Text, deadline: float, *said: str, alone: bool
-    ) -> Flow[Answered]:
+        self, run: Run, traits: StatementTraits, deadline: float, *said: str, alone: bool
+    ) -> Steps[StatementResult]:
         """Send the savepoints that wait ahead of the first write. The program has seen nothing of
         the transaction until that is answered, so if it is lost before it begins again."""
-        if alone or not self._savepoints or (text.reads and not text.locks):
-            return (yield from super()._send(run, text, deadline, *said, alone=alone))
+        if alone or not self._savepoints or (traits.reads and not traits.locks):
+            return (yield from super()._send(run, traits, deadline, *said, alone=alone))
         waiting, self._savepoints = self._savepoints, []
         began = self._transaction is None
         while True:
             try:
                 for _, sql in waiting:
-                    yield from super()._savepoint(look_at(sql), sql, deadline)
-                return (yield from super()._send(run, text, deadline, *said, alone=alone))
+                    yield from super()._savepoint(traits_of(sql), sql, deadline)
+                return (yield from super()._send(run, traits, deadline, *said, alone=alone))
             except TransactionLost:
                 if not began or self._cluster.state.clock() >= deadline:
                     raise
                 yield from self._rollback()
 
-    def _sync(self) -> Flow[None]:
+    def _sync(self) -> Steps[None]:
         """Send the savepoints that wait ahead of a pipeline with a write."""
         if self._savepoints and any(
-            text.locks or not text.reads for _, text, _ in self._queue or ()
+            traits.locks or not traits.reads for _, traits, _ in self._queue or ()
         ):
             waiting, self._savepoints = self._savepoints, []
             for _, sql in waiting:
-                yield from super()._savepoint(look_at(sql), sql, self._deadline(None))
+                yield from super()._savepoint(traits_of(sql), sql, self._deadline(None))
         yield from super()._sync()
 
-    def _set(self, cursor: Any, text: Text, deadline: float) -> Flow[None]:
+    def _set(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
         """As in SQLite a transaction can't switch foreign keys. It may have begun here alone."""
-        if text.argument != "foreign_keys" or text.value is None or not self._is_announced:
-            yield from super()._set(cursor, text, deadline)
+        if traits.argument != "foreign_keys" or traits.value is None or not self._is_announced:
+            yield from super()._set(cursor, traits, deadline)
 
-    def _commit(self, deadline: float) -> Flow[None]:
+    def _commit(self, deadline: float) -> Steps[None]:
         self._savepoints.clear()
         yield from super()._commit(deadline)
 
-    def _rollback(self) -> Flow[None]:
+    def _rollback(self) -> Steps[None]:
         self._savepoints.clear()
         yield from super()._rollback()
 

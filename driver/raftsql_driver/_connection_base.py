@@ -42,9 +42,9 @@ from raftsql_driver.errors import (
     TransactionLost,
     WrongType,
 )
-from raftsql_driver.generators import Answered, Ask, Send, Transaction
+from raftsql_driver.generators import Ask, Send, StatementResult, TransactionState
 from raftsql_driver.session import Session
-from raftsql_driver.statements import Control, Text, look_at
+from raftsql_driver.statements import Control, StatementTraits, traits_of
 from raftsql_proto.frames import (
     Begin,
     Column,
@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from raftsql_driver.cluster import BaseCluster
     from raftsql_driver.conninfo import ConnInfo, Options
     from raftsql_driver.conversion import Parameters
-    from raftsql_driver.generators import Flow
+    from raftsql_driver.generators import Steps
     from raftsql_driver.rows import RowFactory
 
 BODY_BYTES_MAX: Final = 64 << 20
@@ -88,7 +88,7 @@ _SERIALIZABLE: Final = {
 Asked: TypeAlias = "tuple[str, Parameters | None, str | None, float | None]"
 """The arguments of `execute`: a statement, its parameters, the level of a read, and the timeout."""
 
-Plain: TypeAlias = tuple[Text, Ask, Session | Transaction | None]
+FirstTry: TypeAlias = tuple[StatementTraits, Ask, Session | TransactionState | None]
 """A statement that is sent as it is, its first try, and the session of a write or the open
 transaction."""
 
@@ -139,18 +139,18 @@ class BaseConnection(Generic[C]):
         self._cursor_type = cursor_type
         self._cursor_factory = options.get("cursor_factory") or cursor_type
         self._autocommit = address.autocommit
-        self._level_name = address.isolation_level
+        self._isolation_level = address.isolation_level
         self._settings = 1
         self._token = 0
         self._last_rowid = 0
         self._changes = 0
         self._total_changes = 0
-        self._transaction: Transaction | None = None
+        self._transaction: TransactionState | None = None
         self._by_savepoint = False
         """The transaction was begun by SAVEPOINT, and ends with its RELEASE."""
         self._is_announced = False
         """A framework has begun a transaction, and will end it."""
-        self._queue: list[tuple[BaseCursor[Any], Text, Run]] | None = None
+        self._queue: list[tuple[BaseCursor[Any], StatementTraits, Run]] | None = None
         """The statements of a pipeline that are sent together; None outside of one."""
         self._is_block = False
         """The transaction is a `with` block, and ends with that alone."""
@@ -167,11 +167,11 @@ class BaseConnection(Generic[C]):
         self._cache_size = -2000
         """What PRAGMA cache_size answers. SQLite too takes it for a suggestion."""
         self._closed = False
-        self._trace_flow: Callable[[Any, Flow[Any]], Flow[Any]] | None = None
+        self._traced: Callable[[Any, Steps[Any]], Steps[Any]] | None = None
         if address.tracing != "off":
             from raftsql_driver.tracing import follow  # It needs OpenTelemetry.
 
-            self._trace_flow = follow
+            self._traced = follow
 
     if not TYPE_CHECKING:
 
@@ -195,7 +195,7 @@ class BaseConnection(Generic[C]):
     @property
     def isolation_level(self) -> str | None:
         """How transactions begin, as in sqlite3, or SERIALIZABLE; None under autocommit."""
-        return None if self._autocommit else self._level_name
+        return None if self._autocommit else self._isolation_level
 
     @property
     def _is_free(self) -> bool:
@@ -249,12 +249,12 @@ class BaseConnection(Generic[C]):
             raise ProgrammingError("the bookmark belongs to another cluster")
         self._token = max(self._token, int(number))
 
-    def _usable(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:  # Raises too where the constructor was not called.
             raise ProgrammingError("Cannot operate on a closed database; connect again.")
 
-    def _outside(self) -> None:
-        self._usable()
+    def _check_no_transaction(self) -> None:
+        self._check_open()
         if self._transaction is not None:
             raise ProgrammingError(
                 "run_transaction() begins a transaction of its own, and this connection is inside"
@@ -274,30 +274,30 @@ class BaseConnection(Generic[C]):
             lost = TransactionLost("the process was forked inside a transaction")
             self._transaction.lost, self._transaction.open = lost, False
 
-    def _forsake(self, flow: Flow[None]) -> None:
+    def _forsake(self, steps: Steps[None]) -> None:
         """Carry out a generator that waits for nothing, in any thread."""
         raise NotImplementedError
 
     def set_trace_callback(self, callback: Callable[[str], Any] | None, /) -> None:
         """Call this with the text of each statement from now on, also of those by which the
         connection itself begins and ends transactions."""
-        self._usable()
+        self._check_open()
         self._trace = callback
 
-    def _said(self, sql: str) -> None:
+    def _trace_statement(self, sql: str) -> None:
         if self._trace is not None:
             self._trace(sql)
 
-    def _interrupt(self) -> Flow[None]:
+    def _interrupt(self) -> Steps[None]:
         """Cancel the latest statement. Only the node that runs it knows its number."""
-        self._usable()
+        self._check_open()
         if self._latest is not None:
             for node, stream in list(self._cluster.streams.items()):
                 yield Send(node, Interrupt(self._latest.id), stream.serial)
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
         """Stand for what sqlite3 does with the file or the functions of its own process."""
-        self._usable()
+        self._check_open()
         raise NotSupportedError(
             "the database runs on other machines, which can't call functions of this process, load"
             " its extensions or open its files; `raftsql backup` and `raftsql restore` copy a"
@@ -310,7 +310,7 @@ class BaseConnection(Generic[C]):
 
     def getlimit(self, category: int, /) -> int:
         """Return one of SQLite's limits: the nodes', or a lower one of this connection."""
-        self._usable()
+        self._check_open()
         if category not in LIMITS:
             raise ProgrammingError("'category' is out of bounds")
         return self._limits.get(category, LIMITS[category])
@@ -333,7 +333,7 @@ class BaseConnection(Generic[C]):
     ) -> C:
         """Return a new cursor; `consistency` is the level of its reads."""
         if self._closed:
-            self._usable()
+            self._check_open()
         if factory is None:
             cursor = self._cursor_factory(self)
         else:
@@ -346,7 +346,7 @@ class BaseConnection(Generic[C]):
 
     # Statements.
 
-    def _first_try(self, cursor: BaseCursor[Any], *asked: *Asked) -> Plain | None:
+    def _first_try(self, cursor: BaseCursor[Any], *asked: *Asked) -> FirstTry | None:
         """Return the request of a statement that can be sent as it is, without a generator.
 
         None where something else has to happen first, or is wrong: `_execute` knows the rest.
@@ -361,49 +361,53 @@ class BaseConnection(Generic[C]):
             or self._trace is not None
             or self._limits
             or type(sql) is not str
-            or len(sql) > statements.REMEMBERED_MAX
+            or len(sql) > statements.CACHED_LENGTH_MAX
             or not 0 < seconds < generators.WAIT_S_MAX
         ):
             return None
-        text, current, state = statements.remembered(sql), self._transaction, self._cluster.state
-        if not text.is_plain:
+        traits, current, state = (
+            statements.cached_traits(sql),
+            self._transaction,
+            self._cluster.state,
+        )
+        if not traits.is_plain:
             return None
         session = None
         if current is not None:
-            if not current.open or current.lost or (current.reads_only and not text.reads):
+            if not current.open or current.lost or (current.reads_only and not traits.reads):
                 return None
-        elif not text.reads:
+        elif not traits.reads:
             session = state.session if self._autocommit else None
             if session is None or not session.is_ready(state.clock()):
                 return None
         elif not self._autocommit and not self._is_legacy:
             return None
         if cursor._is_used:
-            cursor._forget()
+            cursor._reset_result()
         cursor._is_used = True
-        run = self._run_of(conversion.pack(sql, conversion.parameters(sql, given)), consistency)
+        run = self._make_run(conversion.pack(sql, conversion.parameters(sql, given)), consistency)
         deadline = state.clock() + seconds
         if current is not None:
-            return text, generators.next_statement(state, current, run, deadline), current
+            return traits, generators.next_statement(state, current, run, deadline), current
         if session is not None:
             run.session, run.sequence, run.acknowledged = (
                 session.number,
-                session.take(),
+                session.next_sequence(),
                 session.acknowledged,
             )
-        return text, generators.next_try(state, run, deadline), session
+        return traits, generators.next_try(state, run, deadline), session
 
-    def _give_up(self, plain: Plain) -> None:
+    def _give_up(self, plain: FirstTry) -> None:
         """Note that the caller does not wait for the answer to a first try."""
         _, ask, owner = plain
         if type(owner) is Session:
             owner.settle(ask.frame.sequence)
-        elif type(owner) is Transaction:
+        elif type(owner) is TransactionState:
             owner.interrupted()
 
-    def _finish(self, cursor: BaseCursor[Any], plain: Plain, outcome: Any) -> bool:
+    def _finish(self, cursor: BaseCursor[Any], plain: FirstTry, outcome: Any) -> bool:
         """Leave the result of a first try in the cursor; return whether there is one."""
-        text, ask, owner = plain
+        traits, ask, owner = plain
         page = outcome if type(outcome) is Page else None
         done: Any = decode_answer(outcome.answer) if type(outcome) is Result else None
         if page is None and type(done) is not Done:
@@ -411,68 +415,70 @@ class BaseConnection(Generic[C]):
         if type(owner) is Session:
             owner.heard_at = self._cluster.state.clock()
             owner.settle(ask.frame.sequence)
-        self._note(text, Answered(done, page, outcome.index, ask.node, ask.serial), cursor)
+        self._record(
+            traits, StatementResult(done, page, outcome.index, ask.node, ask.serial), cursor
+        )
         return True
 
-    def _go_on(self, cursor: BaseCursor[Any], plain: Plain, outcome: Any) -> Flow[None]:
+    def _resume(self, cursor: BaseCursor[Any], plain: FirstTry, outcome: Any) -> Steps[None]:
         """Get the result of a statement whose first try had none."""
-        self._note(plain[0], (yield from self._carry(self._retry(plain, outcome))), cursor)
+        self._record(plain[0], (yield from self._carry(self._retry(plain, outcome))), cursor)
 
-    def _retry(self, plain: Plain, outcome: Any) -> Flow[Answered]:
+    def _retry(self, plain: FirstTry, outcome: Any) -> Steps[StatementResult]:
         _, ask, owner = plain
         state, run, tried = self._cluster.state, ask.frame, (ask, outcome)
-        if type(owner) is Transaction:
+        if type(owner) is TransactionState:
             return generators.content(owner, ask, outcome)
         if type(owner) is Session:
             return (yield from generators.write(state, run, ask.deadline, owner, tried))
         return (yield from generators.read(state, run, ask.deadline, tried))
 
-    def _execute(self, cursor: BaseCursor[Any], *asked: *Asked) -> Flow[None]:
+    def _execute(self, cursor: BaseCursor[Any], *asked: *Asked) -> Steps[None]:
         """Run one statement and leave its result in the cursor."""
         sql, given, consistency, timeout = asked
-        cursor._usable()
+        cursor._check_open()
         deadline = self._deadline(timeout)
-        text = look_at(self._checked(sql))
-        if self._queue and not (text.reads or text.counts):
+        traits = traits_of(self._checked(sql))
+        if self._queue and not (traits.reads or traits.counts):
             yield from self._sync()
         if cursor._unread is not None:
             yield from cursor._let_go()
-        cursor._forget()
-        if text.control is not Control.NONE:
-            yield from self._control(cursor, text, sql, deadline)
+        cursor._reset_result()
+        if traits.control is not Control.NONE:
+            yield from self._control(cursor, traits, sql, deadline)
             cursor._lastrowid = self._last_rowid
-        elif text.keyword:
-            said = sql if text.end is None else sql[: text.end]
+        elif traits.keyword:
+            said = sql if traits.end is None else sql[: traits.end]
             values = conversion.parameters(sql, given)
             most = self._limits.get(SQLITE_LIMIT_VARIABLE_NUMBER)
             if most is not None and values and len(values) > most:
                 raise OperationalError("too many SQL variables")
-            run = self._run_of(conversion.pack(said, values), consistency)
-            if self._queue is not None and (text.reads or text.counts):
-                self._said(sql)
+            run = self._make_run(conversion.pack(said, values), consistency)
+            if self._queue is not None and (traits.reads or traits.counts):
+                self._trace_statement(sql)
                 cursor._wait()
-                self._queue.append((cursor, text, run))
+                self._queue.append((cursor, traits, run))
                 return
-            alone = text.reads and consistency is not None
-            answered = yield from self._carry(self._send(run, text, deadline, sql, alone=alone))
-            self._note(text, answered, cursor)
+            alone = traits.reads and consistency is not None
+            answered = yield from self._carry(self._send(run, traits, deadline, sql, alone=alone))
+            self._record(traits, answered, cursor)
 
-    def _sync(self) -> Flow[None]:
+    def _sync(self) -> Steps[None]:
         """Send the statements of a pipeline, and wait for all answers.
 
         Statements between two syncs are one transaction. Under autocommit it is committed here, and
         one that has only read ends here.
         """
-        self._usable()
+        self._check_open()
         if not self._queue:
             return
         queue, self._queue = self._queue, []
         current, deadline = self._transaction, self._deadline(None)
-        reads = all(text.reads and not text.locks for _, text, _ in queue)
+        reads = all(traits.reads and not traits.locks for _, traits, _ in queue)
         ends = current is None and (self._autocommit or (reads and self._is_legacy))
         if current is None:
             current = self._new_transaction(Begin.DEFERRED if reads else Begin.IMMEDIATE)
-        elif any(text.locks for _, text, _ in queue):
+        elif any(traits.locks for _, traits, _ in queue):
             yield from self._take_writer(current, deadline)
         runs = [run for _, _, run in queue]
         for run in runs:
@@ -485,17 +491,19 @@ class BaseConnection(Generic[C]):
             if ends or not current.open:
                 yield from self._rollback()
             raise
-        for (cursor, text, _), answered in zip(queue, done, strict=True):
-            cursor._forget()  # It may have had an earlier statement of the pipeline.
-            self._note(text, answered, cursor)
+        for (cursor, traits, _), answered in zip(queue, done, strict=True):
+            cursor._reset_result()  # It may have had an earlier statement of the pipeline.
+            self._record(traits, answered, cursor)
         if ends:
             yield from self._end_block(failed=False, deadline=deadline)
 
-    def _examine(self, sql: str, strict: bool) -> Flow[Verdict]:
+    def _examine(self, sql: str, strict: bool) -> Steps[Verdict]:
         """Ask for a verdict, outside of any transaction."""
-        self._usable()
+        self._check_open()
         deadline = self._deadline(None)
-        self._run_of(conversion.pack(self._checked(sql), None), None)  # Refuses what can't travel.
+        self._make_run(
+            conversion.pack(self._checked(sql), None), None
+        )  # Refuses what can't travel.
         found = yield from generators.examine(self._cluster.state, sql, strict, deadline)
         return Verdict(found.verdict, found.kind, found.detail, found.position, found.length)
 
@@ -509,7 +517,7 @@ class BaseConnection(Generic[C]):
             raise DataError("query string is too large")
         return sql
 
-    def _run_of(self, body: bytes, consistency: str | None, work: int = Work.EXECUTE) -> Run:
+    def _make_run(self, body: bytes, consistency: str | None, work: int = Work.EXECUTE) -> Run:
         if len(body) > BODY_BYTES_MAX:
             raise DataError(
                 f"the statement and its values take {len(body)} bytes, and a node takes at most "
@@ -537,11 +545,11 @@ class BaseConnection(Generic[C]):
             )
         return int(self.max_staleness * 1000)
 
-    def _carry(self, flow: Flow[Answered]) -> Flow[Answered]:
+    def _carry(self, steps: Steps[StatementResult]) -> Steps[StatementResult]:
         """Wait for a statement's answer. An error shows a state of the database too, which was then
         seen."""
         try:
-            return (yield from flow)
+            return (yield from steps)
         except errors.Error as error:
             self._token = max(self._token, error.index)
             if isinstance(error, IntegrityError):
@@ -554,49 +562,49 @@ class BaseConnection(Generic[C]):
             raise
 
     def _send(
-        self, run: Run, text: Text, deadline: float, *said: str, alone: bool
-    ) -> Flow[Answered]:
+        self, run: Run, traits: StatementTraits, deadline: float, *said: str, alone: bool
+    ) -> Steps[StatementResult]:
         """Send a statement alone, in the open transaction, or as the first of a new one. `said` is
         what a trace callback is told of it."""
         state = self._cluster.state
         current = self._transaction
         begin = Begin.NO
         if current is None and not (alone or self._autocommit):
-            begin = self._begins_before(text, run.consistency)
+            begin = self._begins_before(traits, run.consistency)
         if self._trace is not None:
             if begin is not Begin.NO:
-                self._said(f"BEGIN {self._level_name if self._is_legacy else ''}")
+                self._trace_statement(f"BEGIN {self._isolation_level if self._is_legacy else ''}")
             for sql in said:
-                self._said(sql)
+                self._trace_statement(sql)
         if begin is not Begin.NO:
             current = self._new_transaction(begin)
-        elif current is not None and text.locks:
+        elif current is not None and traits.locks:
             yield from self._take_writer(current, deadline)
         if current is None:
-            way = generators.read if text.reads else generators.write
+            way = generators.read if traits.reads else generators.write
             return (yield from way(state, run, deadline))
         try:
-            flow = generators.statement(state, current, run, deadline, reads=text.reads)
-            return (yield from flow)
+            steps = generators.statement(state, current, run, deadline, reads=traits.reads)
+            return (yield from steps)
         finally:
             if begin is not Begin.NO and not current.open:  # It was refused: nothing has begun.
                 self._transaction = None
 
-    def _begins_before(self, text: Text, level: int) -> Begin:
+    def _begins_before(self, traits: StatementTraits, level: int) -> Begin:
         """Return how a transaction begins by itself before a statement.
 
         As in sqlite3 it begins with the first write. That takes the writer along, so it can't
         conflict; reads before it, and what defines tables, stand alone. SERIALIZABLE begins with
         the first statement of any kind, except a weak read, which may see older data anyway.
         """
-        if text.counts or text.locks:
+        if traits.counts or traits.locks:
             return Begin.IMMEDIATE
-        with_reads = _SERIALIZABLE.get(self._level_name)
-        if with_reads is None or (text.reads and level > Consistency.LEASE):
+        with_reads = _SERIALIZABLE.get(self._isolation_level)
+        if with_reads is None or (traits.reads and level > Consistency.LEASE):
             return Begin.NO
-        return with_reads if text.reads else Begin.IMMEDIATE
+        return with_reads if traits.reads else Begin.IMMEDIATE
 
-    def _take_writer(self, current: Transaction, deadline: float) -> Flow[None]:
+    def _take_writer(self, current: TransactionState, deadline: float) -> Steps[None]:
         """Take the writer for a transaction that has only read."""
         if not current.open:
             current.begin = Begin.IMMEDIATE
@@ -605,55 +613,60 @@ class BaseConnection(Generic[C]):
                 yield from self._say(current, sql, deadline)
 
     def _say(
-        self, current: Transaction, sql: str, deadline: float, *, reads: bool = False
-    ) -> Flow[Answered]:
+        self, current: TransactionState, sql: str, deadline: float, *, reads: bool = False
+    ) -> Steps[StatementResult]:
         """Run a statement that controls the transaction."""
-        run = self._run_of(conversion.pack(sql, None), None)
+        run = self._make_run(conversion.pack(sql, None), None)
         return generators.statement(self._cluster.state, current, run, deadline, reads=reads)
 
-    def _note(self, text: Text, answered: Answered, cursor: BaseCursor[Any] | None = None) -> None:
+    def _record(
+        self,
+        traits: StatementTraits,
+        answered: StatementResult,
+        cursor: BaseCursor[Any] | None = None,
+    ) -> None:
         """Remember what SQLite remembers for a connection, and leave the result in the cursor."""
         self._node = answered.node
         if answered.index > self._token:
             self._token = answered.index
         done = answered.done
-        if done is not None and text.counts and done.changes >= 0:  # A script may change no rows.
+        if done is not None and traits.counts and done.changes >= 0:  # A script may change no rows.
             self._changes, added = done.counted or (done.changes, done.changes)
             self._total_changes += added
-            if text.inserts and done.changes and done.last_insert_rowid:
+            if traits.inserts and done.changes and done.last_insert_rowid:
                 # Without one it changed a row that was there, or a table that has no numbers.
                 self._last_rowid = done.last_insert_rowid
         if cursor is not None:
-            cursor._take(text, answered, self._last_rowid)
+            cursor._set_result(traits, answered, self._last_rowid)
 
     def _execute_many(
         self, cursor: BaseCursor[Any], sql: str, rows: Iterable[Parameters], timeout: float | None
-    ) -> Flow[None]:
+    ) -> Steps[None]:
         """Run one statement for many rows, a bounded chunk at a time."""
-        cursor._usable()
-        text = look_at(self._checked(sql))
-        if not text.counts:
+        cursor._check_open()
+        traits = traits_of(self._checked(sql))
+        if not traits.counts:
             raise ProgrammingError("executemany() is for INSERT, UPDATE, DELETE and REPLACE")
         if not isinstance(rows, Iterable) or isinstance(rows, (str, bytes)):
             raise WrongType("executemany() takes an iterable of rows of parameters")
         yield from self._sync()
         if cursor._unread is not None:
             yield from cursor._let_go()
-        cursor._forget()
+        cursor._reset_result()
         changed = written = 0
         # Another thread may begin a transaction between two chunks.
         stands_alone = self._autocommit and self._transaction is None
         try:
             with cursor._busy():
                 for end, body in chunks(sql, iter(rows)):
-                    run, deadline = self._run_of(body, None, Work.MANY), self._deadline(timeout)
+                    run, deadline = self._make_run(body, None, Work.MANY), self._deadline(timeout)
                     if stands_alone:
-                        self._said(sql)
-                        flow = generators.write(self._cluster.state, run, deadline)
+                        self._trace_statement(sql)
+                        steps = generators.write(self._cluster.state, run, deadline)
                     else:
-                        flow = self._send(run, text, deadline, sql, alone=False)
-                    answered = yield from self._carry(flow)
-                    self._note(text, answered)
+                        steps = self._send(run, traits, deadline, sql, alone=False)
+                    answered = yield from self._carry(steps)
+                    self._record(traits, answered)
                     changed += answered.done.changes if answered.done is not None else 0
                     written = end
         except Exception as error:  # Perhaps of the iterator that gives the rows.
@@ -664,43 +677,43 @@ class BaseConnection(Generic[C]):
                 error.add_note(f"rows 0 to {written - 1} of executemany() were written before it")
             raise
         finally:
-            cursor._forget()
+            cursor._reset_result()
             cursor._rowcount = changed
 
     @property
     def _is_legacy(self) -> bool:
         """Whether transactions begin by themselves before writes, as in sqlite3."""
-        return not self._autocommit and self._level_name not in _SERIALIZABLE
+        return not self._autocommit and self._isolation_level not in _SERIALIZABLE
 
     def _execute_script(
         self, cursor: BaseCursor[Any], script: str, timeout: float | None
-    ) -> Flow[None]:
+    ) -> Steps[None]:
         """Run a script. All statements between two control statements happen, or none.
 
         As in sqlite3 a script is no part of the transaction that is open, which is committed first,
         and begins none.
         """
-        cursor._usable()
+        cursor._check_open()
         deadline = self._deadline(timeout)
         if cursor._unread is not None:
             yield from cursor._let_go()
-        cursor._forget()
+        cursor._reset_result()
         yield from self._sync()
         if self._is_legacy and not self._is_block:
             yield from self._commit(deadline)
         together: list[Statement] = []
         for sql in statements.split(self._checked(script)):
-            text = look_at(sql)
-            if text.control is Control.NONE:
+            traits = traits_of(sql)
+            if traits.control is Control.NONE:
                 together.append(Statement(sql))
                 continue
-            yield from self._run_together(together, deadline)
+            yield from self._run_as_one(together, deadline)
             together = []
-            yield from self._control(cursor, text, sql, deadline)
-        yield from self._run_together(together, deadline)
-        cursor._forget()
+            yield from self._control(cursor, traits, sql, deadline)
+        yield from self._run_as_one(together, deadline)
+        cursor._reset_result()
 
-    def _run_together(self, together: list[Statement], deadline: float) -> Flow[None]:
+    def _run_as_one(self, together: list[Statement], deadline: float) -> Steps[None]:
         if not together:
             return
         try:
@@ -708,38 +721,38 @@ class BaseConnection(Generic[C]):
         except UnicodeEncodeError as error:
             what = "the script holds a lone surrogate, and so is no Unicode"
             raise NotUnicode(what, error) from None
-        run = self._run_of(body, None, Work.SCRIPT)
-        text = Text("", reads=False, counts=True, inserts=True)
+        run = self._make_run(body, None, Work.SCRIPT)
+        traits = StatementTraits("", reads=False, counts=True, inserts=True)
         said = [statement.sql for statement in together] if self._trace is not None else []
-        flow = self._send(run, text, deadline, *said, alone=self._is_legacy)
-        self._note(text, (yield from self._carry(flow)))
+        steps = self._send(run, traits, deadline, *said, alone=self._is_legacy)
+        self._record(traits, (yield from self._carry(steps)))
 
     # Transactions.
 
     def _control(
-        self, cursor: BaseCursor[Any], text: Text, sql: str, deadline: float
-    ) -> Flow[None]:
+        self, cursor: BaseCursor[Any], traits: StatementTraits, sql: str, deadline: float
+    ) -> Steps[None]:
         """Carry out a statement that changes the connection's own state."""
-        if text.control not in (Control.COMMIT, Control.ROLLBACK):  # They say so themselves.
-            self._said(sql)
-        if text.control is Control.BEGIN:
-            yield from self._begin(_BEGINS[text.argument.upper()], deadline)
-        elif text.control in (Control.COMMIT, Control.ROLLBACK):
+        if traits.control not in (Control.COMMIT, Control.ROLLBACK):  # They say so themselves.
+            self._trace_statement(sql)
+        if traits.control is Control.BEGIN:
+            yield from self._begin(_BEGINS[traits.argument.upper()], deadline)
+        elif traits.control in (Control.COMMIT, Control.ROLLBACK):
             if self._transaction is None and (self._autocommit or self._is_legacy):
-                word = text.control.name.lower()
+                word = traits.control.name.lower()
                 raise OperationalError(f"cannot {word} - no transaction is active")
-            is_commit = text.control is Control.COMMIT
+            is_commit = traits.control is Control.COMMIT
             yield from self._commit(deadline) if is_commit else self._rollback()
-        elif text.control is Control.SETTING:
-            yield from self._set(cursor, text, deadline)
+        elif traits.control is Control.SETTING:
+            yield from self._set(cursor, traits, deadline)
         else:
-            yield from self._savepoint(text, sql, deadline)
+            yield from self._savepoint(traits, sql, deadline)
 
-    def _new_transaction(self, begin: Begin) -> Transaction:
+    def _new_transaction(self, begin: Begin) -> TransactionState:
         if self._has_conflicted:  # Or a faster client could overtake each of its retries.
             begin, self._has_conflicted = Begin.IMMEDIATE, False
         self._owner = threading.get_ident()
-        self._transaction = Transaction(begin)
+        self._transaction = TransactionState(begin)
         return self._transaction
 
     def _announce(self) -> None:
@@ -747,7 +760,7 @@ class BaseConnection(Generic[C]):
         before a statement needs it, and the RELEASE of its first savepoint does not commit it."""
         self._is_announced = True
 
-    def _begin(self, begin: Begin, deadline: float) -> Flow[None]:
+    def _begin(self, begin: Begin, deadline: float) -> Steps[None]:
         """Begin a transaction. BEGIN is sent with the first statement, unless it takes the
         writer."""
         if self._transaction is not None:
@@ -761,59 +774,59 @@ class BaseConnection(Generic[C]):
                 raise
             current.untouched = True
 
-    def _commit(self, deadline: float) -> Flow[None]:
+    def _commit(self, deadline: float) -> Steps[None]:
         if self._queue:
             yield from self._sync()
         if self._transaction is None:
             self._is_announced = False
             return
-        self._said("COMMIT")
+        self._trace_statement("COMMIT")
         try:
             index = yield from generators.commit(self._cluster.state, self._transaction, deadline)
         except OutcomeUnknown:
-            self._over()
+            self._forget_transaction()
             raise
         except errors.Error:  # It is open still, or lost: a rollback ends it.
             raise
         except BaseException:
             # The caller gave up: the transaction is over, and its outcome unknown.
             current = self._transaction
-            self._over()
+            self._forget_transaction()
             yield from generators.abandon(current)
             raise
         self._token = max(self._token, index)
-        self._over()
+        self._forget_transaction()
 
-    def _rollback(self) -> Flow[None]:
+    def _rollback(self) -> Steps[None]:
         if self._queue:
             self._queue.clear()
         if self._transaction is None:
             self._is_announced = False
             return
-        self._said("ROLLBACK")
+        self._trace_statement("ROLLBACK")
         self._has_conflicted = type(self._transaction.lost) is SerializationFailure
         try:
             yield from generators.rollback(self._cluster.state, self._transaction)
         finally:
-            self._over()
+            self._forget_transaction()
 
-    def _over(self) -> None:
+    def _forget_transaction(self) -> None:
         self._transaction = None
         self._by_savepoint = self._is_block = self._is_announced = False
         self._settings &= ~statements.SETTINGS["defer_foreign_keys"]
 
-    def _savepoint(self, text: Text, sql: str, deadline: float) -> Flow[None]:
+    def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
         """SAVEPOINT, RELEASE and ROLLBACK TO; the outermost savepoint may be the transaction."""
-        name = text.argument.casefold()
+        name = traits.argument.casefold()
         current, begins = self._transaction, self._transaction is None
         if current is None:
-            if text.control is not Control.SAVEPOINT:
-                raise OperationalError(f"no such savepoint: {text.argument}")
+            if traits.control is not Control.SAVEPOINT:
+                raise OperationalError(f"no such savepoint: {traits.argument}")
             current = self._new_transaction(Begin.IMMEDIATE)
             self._by_savepoint = self._autocommit or (self._is_legacy and not self._is_announced)
         names = current.savepoints
         place = len(names) - 1 - names[::-1].index(name) if name in names else -1
-        if text.control is Control.RELEASE and place == 0 and self._by_savepoint:
+        if traits.control is Control.RELEASE and place == 0 and self._by_savepoint:
             yield from self._commit(deadline)
             return
         try:
@@ -825,15 +838,17 @@ class BaseConnection(Generic[C]):
                 yield from self._rollback()
                 self._is_announced = is_announced  # The framework ends its transaction still.
             raise
-        if text.control is Control.SAVEPOINT:
+        if traits.control is Control.SAVEPOINT:
             names.append(name)
         elif place >= 0:
-            del names[place + (text.control is Control.ROLLBACK_TO) :]
+            del names[place + (traits.control is Control.ROLLBACK_TO) :]
 
-    def _set(self, cursor: BaseCursor[Any], text: Text, deadline: float) -> Flow[None]:
+    def _set(
+        self, cursor: BaseCursor[Any], traits: StatementTraits, deadline: float
+    ) -> Steps[None]:
         """Read or change a PRAGMA that the connection keeps, and sends with each statement. For a
         transaction those of its first statement hold."""
-        name, value = text.argument, text.value
+        name, value = traits.argument, traits.value
         if name == statements.BUSY_TIMEOUT:
             if value is not None:
                 self.timeout = statements.seconds(value)
@@ -856,23 +871,23 @@ class BaseConnection(Generic[C]):
                 yield from self._begin(Begin.IMMEDIATE, deadline)
                 self._is_block = is_block
 
-    def _set_autocommit(self, autocommit: bool) -> Flow[None]:
+    def _set_autocommit(self, autocommit: bool) -> Steps[None]:
         """Change autocommit. As in sqlite3, turning it on commits an open transaction."""
-        self._usable()
+        self._check_open()
         yield from self._sync()
         is_on = bool(autocommit) and autocommit != LEGACY_TRANSACTION_CONTROL
         if is_on and not self._autocommit:
             yield from self._commit(self._deadline(None))
         self._autocommit = is_on
 
-    def _set_isolation_level(self, level: str | None) -> Flow[None]:
+    def _set_isolation_level(self, level: str | None) -> Steps[None]:
         if level is None:
             yield from self._set_autocommit(True)
             return
-        self._level_name = conninfo.isolation_level(level)
+        self._isolation_level = conninfo.isolation_level(level)
         yield from self._set_autocommit(False)
 
-    def _end_block(self, failed: bool, deadline: float | None = None) -> Flow[None]:
+    def _end_block(self, failed: bool, deadline: float | None = None) -> Steps[None]:
         """Leave `with connection:`. As in sqlite3 this commits or rolls back, and does not
         close."""
         if failed:
@@ -901,13 +916,13 @@ class PipelineBlock(Block[K]):
     _is_outermost = False
 
     def _enter(self) -> None:
-        self._connection._usable()
+        self._connection._check_open()
         if self._connection._queue is None:
             self._connection._owner = threading.get_ident()
             self._connection._queue = []
             self._is_outermost = True
 
-    def _exit(self, failed: bool) -> Flow[None]:
+    def _exit(self, failed: bool) -> Steps[None]:
         """Leave the block. If it failed, statements that were not sent are dropped."""
         if not failed:
             yield from self._connection._sync()
@@ -929,15 +944,15 @@ class TransactionBlock(Block[K]):
             raise ProgrammingError(f"{mode!r}: expected DEFERRED, IMMEDIATE or EXCLUSIVE")
         self._name = ""
 
-    def _enter(self) -> Flow[None]:
+    def _enter(self) -> Steps[None]:
         connection = self._connection
-        connection._usable()
+        connection._check_open()
         deadline = connection._deadline(None)
         if connection._queue:
             yield from connection._sync()
         if connection._transaction is None:
             levels = _BEGINS | _SERIALIZABLE
-            begin = self._begin or levels[connection._level_name]
+            begin = self._begin or levels[connection._isolation_level]
             yield from connection._begin(begin, deadline)
             connection._is_block = True
             return
@@ -945,7 +960,7 @@ class TransactionBlock(Block[K]):
         self._name = f"raftsql_{TransactionBlock._number}"
         yield from self._say(f"SAVEPOINT {self._name}", deadline)
 
-    def _exit(self, failed: bool) -> Flow[None]:
+    def _exit(self, failed: bool) -> Steps[None]:
         connection = self._connection
         deadline = connection._deadline(None)
         if failed and connection._queue:
@@ -964,8 +979,8 @@ class TransactionBlock(Block[K]):
                 yield from self._say(f"ROLLBACK TO {self._name}", deadline)
                 yield from self._say(f"RELEASE {self._name}", deadline)
 
-    def _say(self, sql: str, deadline: float) -> Flow[None]:
-        yield from self._connection._savepoint(look_at(sql), sql, deadline)
+    def _say(self, sql: str, deadline: float) -> Steps[None]:
+        yield from self._connection._savepoint(traits_of(sql), sql, deadline)
 
 
 class Verdict(NamedTuple):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 import msgspec
 
 from raftsql_driver.errors import ProgrammingError, WrongType, kind_of, name_of
-from raftsql_driver.generators import Answered, Flow, RemainingRows
+from raftsql_driver.generators import RemainingRows, StatementResult, Steps
 from raftsql_driver.rows import (
     Description,
     RowFactory,
@@ -25,7 +25,7 @@ from raftsql_driver.rows import (
     describe,
     tuple_row,
 )
-from raftsql_driver.statements import Text
+from raftsql_driver.statements import StatementTraits
 from raftsql_proto.frames import Column
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class BaseCursor(Generic[K]):
     _is_busy = False
     """It makes rows, or `executemany` reads what it is to write: the cursor counts as closed."""
     _is_used = False
-    """A statement was executed: the next one begins with `_forget`."""
+    """A statement was executed: the next one begins with `_reset_result`."""
     _lastrowid: int | None = None
 
     # A new cursor needs none of these set: most run one statement.
@@ -74,7 +74,7 @@ class BaseCursor(Generic[K]):
 
     def __init__(self, connection: Any, /) -> None:
         if self._is_busy:  # A converter calls it once more.
-            self._usable()
+            self._check_open()
         self._connection: K = connection
         try:
             self._row_factory: RowFactory | None = connection.row_factory
@@ -91,7 +91,7 @@ class BaseCursor(Generic[K]):
                 raise ProgrammingError("Base Cursor.__init__ not called.")
             raise AttributeError(f"{name_of(self)} has no attribute {name!r}")
 
-    def _forget(self) -> None:
+    def _reset_result(self) -> None:
         self._is_used = True
         self._rowcount = -1
         self._columns = self._first = self._description = self._converters = None
@@ -148,9 +148,9 @@ class BaseCursor(Generic[K]):
         return self._seen - length_hint(self._stored)
 
     @property
-    def _rest(self) -> int:
-        """The node's number for the rows after this page; 0: there are none."""
-        return self._unread.number if self._unread is not None else 0
+    def _has_more_pages(self) -> bool:
+        """Whether a node holds rows after the current page."""
+        return self._unread is not None
 
     def setinputsizes(self, sizes: object, /) -> None:
         """Do nothing: SQLite needs no such hints."""
@@ -177,7 +177,7 @@ class BaseCursor(Generic[K]):
         finally:
             self._closed = self._is_busy = False
 
-    def _usable(self) -> None:
+    def _check_open(self) -> None:
         if self._is_busy:
             raise ProgrammingError(
                 "Recursive use of cursors not allowed: take another cursor in a converter, and to"
@@ -185,9 +185,9 @@ class BaseCursor(Generic[K]):
             )
         if self._closed:
             raise ProgrammingError("Cannot operate on a closed cursor; ask the connection for one.")
-        self._connection._usable()
+        self._connection._check_open()
 
-    def _take(self, text: Text, answered: Answered, rowid: int) -> None:
+    def _set_result(self, traits: StatementTraits, answered: StatementResult, rowid: int) -> None:
         """Show the result of a statement; `rowid` is the connection's last one."""
         self._lastrowid = rowid
         page, done = answered.page, answered.done
@@ -197,7 +197,7 @@ class BaseCursor(Generic[K]):
                 self._unread = RemainingRows(page.cursor, *where, self._connection._forsake)
             self._load(_decode_rows(page.rows), page.columns or [])
         elif done is not None:
-            if text.counts:
+            if traits.counts:
                 self._rowcount = done.changes
             if done.columns is not None:
                 self._load([tuple(row) for row in done.rows or ()], done.columns)
@@ -229,10 +229,10 @@ class BaseCursor(Generic[K]):
         else:
             self._page = map(partial(factory, self), self._values)
 
-    def _next_page(self) -> Flow[None]:
+    def _next_page(self) -> Steps[None]:
         """Fetch the next page; from the second on also request the one after it."""
         connection, unread = self._connection, self._unread
-        connection._usable()
+        connection._check_open()
         timeout, now = connection.timeout, connection._cluster.state.clock()
         assert unread is not None, "there are more rows"
         page = yield from unread.next_page(timeout, now)
@@ -242,14 +242,14 @@ class BaseCursor(Generic[K]):
         elif self._pages >= 2:
             yield from unread.ask_ahead(timeout, now)
 
-    def _let_go(self) -> Flow[None]:
+    def _let_go(self) -> Steps[None]:
         """Release the rest of the rows at the node. The description stays."""
         unread, self._unread = self._unread, None
         self._page = self._values = self._stored = _EMPTY
         if unread is not None:
             yield from unread.let_go()
 
-    def _taken(self, number: int) -> list[Any]:
+    def _take_rows(self, number: int) -> list[Any]:
         if number < 0:
             raise ProgrammingError(f"fetchmany({number}): expected a number of rows, 0 or more")
         return list(islice(self._page, number))

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from raftsql_driver.conninfo import secured
+from raftsql_driver.conninfo import tls_context
 from raftsql_driver.transport import RECEIVE_BYTES, open_socket
 from raftsql_wire import dial, http2
 from raftsql_wire.call import CallState
@@ -55,7 +55,7 @@ def call(
     fields = [("grpc-timeout", http2.timeout_field(seconds))] if seconds < SECONDS_MAX else []
     if token:
         fields.append(("authorization", f"Bearer {token}"))
-    context = secured(address)
+    context = tls_context(address)
     state = CallState(node, f"/raftsql.v1.{method}", encrypted=context is not None, fields=fields)
     try:
         opened = open_socket(node, context, give_up_at)

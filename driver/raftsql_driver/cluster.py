@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import Unavailable
-from raftsql_driver.generators import Lost, State
-from raftsql_driver.session import Nodes
+from raftsql_driver.generators import ClusterState, Lost
+from raftsql_driver.session import Routes
 from raftsql_proto.frames import Leader, Welcome
 
 if TYPE_CHECKING:
     from raftsql_driver.protocol import BaseStream
 
-GREETING_S: Final = 3.0
+HANDSHAKE_S: Final = 3.0
 """A node that does not greet by then is left for another one, where there is another one."""
 
 
@@ -28,7 +28,7 @@ class BaseCluster:
     streams: dict[str, Any]
     """The open ones, by the node's address."""
 
-    is_parents = False
+    is_inherited = False
     """It belongs to the process that has forked this one."""
 
     is_replaced = False
@@ -37,28 +37,28 @@ class BaseCluster:
 
     def __init__(self, address: ConnInfo) -> None:
         self.address = address
-        self.state = State(Nodes(address.nodes), time.monotonic)
+        self.state = ClusterState(Routes(address.nodes), time.monotonic)
         self.welcome: Welcome | None = None
         self._replaced: set[str] = set()
         """The addresses where another cluster answers now."""
         self.node_ids: dict[str, int] = {}
         """The numbers of the nodes that were greeted, by address."""
-        self.met = ""
+        self.cluster_id = ""
         """The id of the last cluster: another one may be at its address now."""
         self.token = ""
         """Replaces the password, whose check costs a node a tenth of a second."""
         self._token_until = 0.0
 
     @property
-    def greeting_seconds(self) -> float:
+    def handshake_seconds(self) -> float:
         most = self.address.connect_timeout
-        return most if len(self.state.routes.nodes) == 1 else min(GREETING_S, most)
+        return most if len(self.state.routes.nodes) == 1 else min(HANDSHAKE_S, most)
 
     def valid_token(self) -> str:
         """Return the token of an earlier welcome, while it lasts."""
         return self.token if time.monotonic() < self._token_until else ""
 
-    def greeted(self, stream: BaseStream) -> Lost | None:
+    def add_stream(self, stream: BaseStream) -> Lost | None:
         """Learn from a node's welcome, and keep its stream, unless it can't be used."""
         node, welcome, routes = stream.node, stream.welcome, self.state.routes
         if self.welcome is not None and self.welcome.cluster != welcome.cluster:
@@ -71,9 +71,11 @@ class BaseCluster:
             return Lost(reason, sent=False)
         self.welcome = welcome
         self._replaced.discard(node)
-        if self.met != welcome.cluster:  # There the session's number may belong to another client.
+        if (
+            self.cluster_id != welcome.cluster
+        ):  # There the session's number may belong to another client.
             self.state.renew(self.state.session)
-            self.met = welcome.cluster
+            self.cluster_id = welcome.cluster
         if welcome.token:
             self.token = welcome.token
             self._token_until = time.monotonic() + welcome.token_seconds * 0.9
@@ -109,7 +111,7 @@ class BaseCluster:
         raise NotImplementedError
 
 
-def unreached(address: ConnInfo, reasons: list[str]) -> Unavailable:
+def unreachable_error(address: ConnInfo, reasons: list[str]) -> Unavailable:
     """Return the error for an address where no node answers."""
     text = "no node can be reached: " + "; ".join(reasons)
     if address.nodes == ConnInfo().nodes and all("refused" in reason for reason in reasons):

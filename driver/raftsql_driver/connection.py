@@ -22,14 +22,14 @@ from raftsql_driver._cursor_base import BaseCursor, given
 from raftsql_driver.conninfo import AddressOptions, Options, parse
 from raftsql_driver.conversion import Parameters
 from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
-from raftsql_driver.generators import Ask, Flow, Pause, Send, Step, Wait, abandon, has_ended
+from raftsql_driver.generators import Ask, Pause, Send, Step, Steps, Wait, abandon, has_ended
 from raftsql_driver.rows import RowFactory
 from raftsql_driver.transport import Cluster, cluster_of, connected
 from raftsql_driver.watch import BaseWatch, Changes
 
 T = TypeVar("T")
 
-_AT_WORK: Final = "thread"
+_RUNNING: Final = "thread"
 
 _CARRY_OUT: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
     Ask: Cluster.ask,
@@ -39,26 +39,26 @@ _CARRY_OUT: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
 }
 
 
-def run(cluster: Cluster, flow: Flow[T]) -> T:
+def run(cluster: Cluster, steps: Steps[T]) -> T:
     """Carry out a generator's steps, and return its result.
 
     An interrupt (KeyboardInterrupt) is thrown into the generator, wherever it happens: there may be
     something to cancel at the node.
     """
-    resume: Callable[[Any], Step] = flow.send
+    resume: Callable[[Any], Step] = steps.send
     given: Any = None
     while True:
         try:
             step = resume(given)
             while True:
-                step = flow.send(_CARRY_OUT[type(step)](cluster, step))
+                step = steps.send(_CARRY_OUT[type(step)](cluster, step))
         except StopIteration as end:
             result: T = end.value
             return result
         except BaseException as error:
-            if has_ended(flow):
+            if has_ended(steps):
                 raise
-            resume, given = flow.throw, error
+            resume, given = steps.throw, error
 
 
 class Connection(BaseConnection["Cursor"]):
@@ -72,26 +72,26 @@ class Connection(BaseConnection["Cursor"]):
         self._check_same_thread = address.check_same_thread
         self._lock = threading.RLock()
         """Reentrant: the rows of `executemany` may be read from this connection."""
-        self._at_work: dict[str, int] = {}
+        self._running: dict[str, int] = {}
         """The thread that runs a statement. Not a lock: Ctrl-C may come between taking one and the
         `try`, and then the thread itself could not go on any more."""
         self._closed = True  # Until there is something to close.
         self._cluster = connected(address)
         self._closed = False
 
-    def _run(self, flow: Flow[T], *, beside: bool = False) -> T:
-        """Run it; `beside`: it is no part of a transaction, and another thread may be in one."""
-        if self._cluster.is_parents:
+    def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
+        """Run it; `shared`: it is no part of a transaction, and another thread may be in one."""
+        if self._cluster.is_inherited:
             self._lock = threading.RLock()
-            self._at_work.clear()
+            self._running.clear()
             self._reattached(cluster_of(self._address))
             self._cluster.use()
-        if self._trace_flow is not None:
-            flow = self._trace_flow(self, flow)
+        if self._traced is not None:
+            steps = self._traced(self, steps)
         try:
-            if beside or self._is_free:
-                return run(self._cluster, flow)
-            result: T = self._alone(run, self._cluster, flow)
+            if shared or self._is_free:
+                return run(self._cluster, steps)
+            result: T = self._exclusively(run, self._cluster, steps)
             return result
         except Error as error:
             hide_frames(error)
@@ -108,10 +108,10 @@ class Connection(BaseConnection["Cursor"]):
             self._give_up(plain)
             raise
         if not self._finish(cursor, plain, outcome):
-            run(self._cluster, self._go_on(cursor, plain, outcome))
+            run(self._cluster, self._resume(cursor, plain, outcome))
         return None
 
-    def _alone(self, work: Callable[..., Any], *args: Any) -> Any:
+    def _exclusively(self, work: Callable[..., Any], *args: Any) -> Any:
         """Call `work` while no other thread uses the transaction."""
         if not self._check_same_thread:
             with self._lock:
@@ -119,12 +119,12 @@ class Connection(BaseConnection["Cursor"]):
         me = threading.get_ident()
         if self._owner != me and (self._transaction is not None or self._queue is not None):
             raise _other_thread()
-        if self._at_work.setdefault(_AT_WORK, me) != me:
+        if self._running.setdefault(_RUNNING, me) != me:
             raise _other_thread()
         try:
             return work(*args)
         finally:
-            self._at_work.pop(_AT_WORK, None)
+            self._running.pop(_RUNNING, None)
 
     @property
     def autocommit(self) -> bool:
@@ -142,7 +142,7 @@ class Connection(BaseConnection["Cursor"]):
     @property
     def isolation_level(self) -> str | None:
         """How transactions begin, as in sqlite3, or SERIALIZABLE; None under autocommit."""
-        return None if self._autocommit else self._level_name
+        return None if self._autocommit else self._isolation_level
 
     @isolation_level.setter
     def isolation_level(self, level: str | None) -> None:
@@ -182,7 +182,7 @@ class Connection(BaseConnection["Cursor"]):
         they show one moment. `filter`, from Python 3.13 on, is a LIKE pattern of names."""
         from sqlite3 import dump  # It asks whatever connection it is given.
 
-        self._usable()
+        self._check_open()
         options = {} if filter is None else {"filter": filter}
         return dump._iterdump(self, **options)  # type: ignore[attr-defined,no-any-return]
 
@@ -192,12 +192,12 @@ class Connection(BaseConnection["Cursor"]):
 
     def commit(self) -> None:
         """Commit the transaction: it is durable on a majority of the nodes."""
-        self._usable()
+        self._check_open()
         self._run(self._commit(self._deadline(None)))
 
     def rollback(self) -> None:
         """Roll back the transaction."""
-        self._usable()
+        self._check_open()
         self._run(self._rollback())
 
     def transaction(self, mode: str | None = None) -> Transaction:
@@ -215,7 +215,7 @@ class Connection(BaseConnection["Cursor"]):
         or from a position on."""
         watch = Watch(self, tables, since, columns)
         if since is None:
-            self._run(watch._begin(), beside=True)
+            self._run(watch._begin(), shared=True)
         return watch
 
     def run_transaction(self, work: Callable[[Self], T], /, *, retries_max: int = RETRIES_MAX) -> T:
@@ -224,7 +224,7 @@ class Connection(BaseConnection["Cursor"]):
 
         `work` may run more than once, so it must do nothing that a rollback does not undo.
         """
-        self._outside()
+        self._check_no_transaction()
         for tries in count(1):
             try:
                 with self.transaction("IMMEDIATE" if tries > 1 else None):
@@ -254,15 +254,15 @@ class Connection(BaseConnection["Cursor"]):
         if self._closed:
             return  # Two threads have closed it at the same time.
         self._closed = True
-        if not self._cluster.is_parents:
+        if not self._cluster.is_inherited:
             self._cluster.release()
 
-    def _forsake(self, flow: Flow[None]) -> None:
-        if not self._cluster.is_parents:
-            run(self._cluster, flow)
+    def _forsake(self, steps: Steps[None]) -> None:
+        if not self._cluster.is_inherited:
+            run(self._cluster, steps)
 
     def __enter__(self) -> Self:
-        self._usable()
+        self._check_open()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
@@ -300,12 +300,14 @@ class Cursor(BaseCursor[Connection]):
         level = consistency or self.consistency
         connection = self._connection
         try:
-            if connection._trace_flow is not None or connection._cluster.is_parents:
+            if connection._traced is not None or connection._cluster.is_inherited:
                 connection._run(connection._execute(self, sql, parameters, level, timeout))
             elif connection._is_free:
                 connection._execute_now(self, sql, parameters, level, timeout)
             else:
-                connection._alone(connection._execute_now, self, sql, parameters, level, timeout)
+                connection._exclusively(
+                    connection._execute_now, self, sql, parameters, level, timeout
+                )
         except Error as error:
             hide_frames(error)
             raise
@@ -325,42 +327,42 @@ class Cursor(BaseCursor[Connection]):
         connection._run(connection._execute_script(self, script, timeout))
         return self
 
-    def _turn_page(self) -> None:
-        self._connection._run(self._next_page(), beside=True)
+    def _fetch_page(self) -> None:
+        self._connection._run(self._next_page(), shared=True)
 
     def fetchone(self) -> Any:
         """Return the next row; None after the last."""
         if self._closed:
-            self._usable()
+            self._check_open()
         for row in self._page:
             return row
         return next(self, None)
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
         """Return the next rows, at most `size` (or `arraysize`) of them."""
-        self._usable()
+        self._check_open()
         wanted = self.arraysize if size is None else size
-        rows = self._taken(wanted)
+        rows = self._take_rows(wanted)
         while len(rows) < wanted and self._unread:
-            self._turn_page()
-            rows += self._taken(wanted - len(rows))
+            self._fetch_page()
+            rows += self._take_rows(wanted - len(rows))
         return rows
 
     def fetchall(self) -> list[Any]:
         """Return all rows that are left."""
-        self._usable()
+        self._check_open()
         rows = list(self._page)
         while self._unread:
-            self._turn_page()
+            self._fetch_page()
             rows.extend(self._page)
         return rows
 
     def close(self) -> None:
         """Release the result, and close the cursor."""
         if self._is_busy:
-            self._usable()
+            self._check_open()
         if not self._closed and not self._connection._closed:
-            self._connection._run(self._let_go(), beside=True)
+            self._connection._run(self._let_go(), shared=True)
         self._closed = True
 
     def __iter__(self) -> Self:
@@ -370,9 +372,9 @@ class Cursor(BaseCursor[Connection]):
         for row in self._page:
             return row
         if self._closed:
-            self._usable()
+            self._check_open()
         while self._unread:
-            self._turn_page()
+            self._fetch_page()
             for row in self._page:
                 return row
         raise StopIteration
@@ -391,7 +393,7 @@ class Watch(BaseWatch[Connection]):
         return self
 
     def __next__(self) -> Changes:
-        return self._connection._run(self._next(), beside=True)
+        return self._connection._run(self._next(), shared=True)
 
 
 class Pipeline(PipelineBlock[Connection]):
@@ -402,7 +404,7 @@ class Pipeline(PipelineBlock[Connection]):
         self._connection._run(self._connection._sync())
 
     def __enter__(self) -> Self:
-        self._connection._alone(self._enter)
+        self._connection._exclusively(self._enter)
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:

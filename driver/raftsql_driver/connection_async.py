@@ -25,11 +25,11 @@ from raftsql_driver.conversion import Parameters
 from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
 from raftsql_driver.generators import (
     Ask,
-    Flow,
     Pause,
     Send,
     Step,
-    Transaction,
+    Steps,
+    TransactionState,
     Wait,
     abandon,
     has_ended,
@@ -50,26 +50,26 @@ _CARRY_OUT: Final[dict[type[Step], Callable[[AsyncCluster, Any], Any]]] = {
 """All but `Send` have to be awaited."""
 
 
-async def run(cluster: AsyncCluster, flow: Flow[T]) -> T:
+async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
     """Carry out a generator's steps, and return its result.
 
     A cancellation is thrown into the generator: there may be something to cancel at the node.
     """
-    resume: Callable[[Any], Step] = flow.send
+    resume: Callable[[Any], Step] = steps.send
     given: Any = None
     while True:
         try:
             step = resume(given)
             while True:
                 outcome = _CARRY_OUT[type(step)](cluster, step)
-                step = flow.send(outcome if type(step) is Send else await outcome)
+                step = steps.send(outcome if type(step) is Send else await outcome)
         except StopIteration as end:
             result: T = end.value
             return result
         except BaseException as error:
-            if has_ended(flow):
+            if has_ended(steps):
                 raise
-            resume, given = flow.throw, error
+            resume, given = steps.throw, error
 
 
 class Closing(Coroutine[Any, Any, C]):
@@ -137,17 +137,17 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         """Whether `close` was called, or its event loop has ended."""
         return self._closed or self._cluster.loop.is_closed()
 
-    async def _run(self, flow: Flow[T], *, beside: bool = False) -> T:
-        """Run it; `beside`: it is no part of a transaction, and another task may be in one."""
+    async def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
+        """Run it; `shared`: it is no part of a transaction, and another task may be in one."""
         if self._cluster.loop is not asyncio.get_running_loop():
             raise _other_loop(ended=self._cluster.loop.is_closed())
-        if self._trace_flow is not None:
-            flow = self._trace_flow(self, flow)
+        if self._traced is not None:
+            steps = self._traced(self, steps)
         try:
-            if beside or self._is_free:
-                return await run(self._cluster, flow)
+            if shared or self._is_free:
+                return await run(self._cluster, steps)
             async with self._lock:
-                return await run(self._cluster, flow)
+                return await run(self._cluster, steps)
         except Error as error:
             hide_frames(error)
             raise
@@ -170,7 +170,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
             self._give_up(plain)
             raise
         if not self._finish(cursor, plain, outcome):
-            await run(cluster, self._go_on(cursor, plain, outcome))
+            await run(cluster, self._resume(cursor, plain, outcome))
         return None
 
     async def set_autocommit(self, autocommit: bool) -> None:
@@ -214,11 +214,11 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         return await self._run(self._examine(sql, strict))
 
     async def commit(self) -> None:
-        self._usable()
+        self._check_open()
         await self._run(self._commit(self._deadline(None)))
 
     async def rollback(self) -> None:
-        self._usable()
+        self._check_open()
         await self._run(self._rollback())
 
     def transaction(self, mode: str | None = None) -> AsyncTransaction:
@@ -237,7 +237,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
     async def run_transaction(
         self, work: Callable[[Self], Awaitable[T]], /, *, retries_max: int = RETRIES_MAX
     ) -> T:
-        self._outside()
+        self._check_no_transaction()
         for tries in count(1):
             try:
                 async with self.transaction("IMMEDIATE" if tries > 1 else None):
@@ -264,14 +264,14 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
             self._cluster.release()
 
     async def __aenter__(self) -> Self:
-        self._usable()
+        self._check_open()
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self._run(self._end_block(error is not None))
 
-    def _forsake(self, flow: Flow[None]) -> None:
-        self._cluster.loop.call_soon_threadsafe(_carry_out_now, self._cluster, flow)
+    def _forsake(self, steps: Steps[None]) -> None:
+        self._cluster.loop.call_soon_threadsafe(_carry_out_now, self._cluster, steps)
 
     def __del__(self) -> None:
         if not self.__dict__.get("_closed", True):  # Else its constructor has failed.
@@ -294,16 +294,16 @@ def _other_loop(*, ended: bool) -> ProgrammingError:
     )
 
 
-def _let_go(cluster: AsyncCluster, open_: Transaction | None) -> None:
+def _let_go(cluster: AsyncCluster, open_: TransactionState | None) -> None:
     """Release what a forgotten connection held: it may be the writer."""
     if open_ is not None:
         _carry_out_now(cluster, abandon(open_))
     cluster.release()
 
 
-def _carry_out_now(cluster: AsyncCluster, flow: Flow[None]) -> None:
+def _carry_out_now(cluster: AsyncCluster, steps: Steps[None]) -> None:
     """Carry out a generator that waits for nothing, outside of any task."""
-    step, outcome = next(flow, None), None
+    step, outcome = next(steps, None), None
     with suppress(StopIteration):
         while step is not None:
             if type(step) is Send:
@@ -311,7 +311,7 @@ def _carry_out_now(cluster: AsyncCluster, flow: Flow[None]) -> None:
             else:
                 assert type(step) is Wait, "no task is there to wait"
                 outcome = step.ticket.result()
-            step = flow.send(outcome)
+            step = steps.send(outcome)
 
 
 class AsyncCursor(BaseCursor[AsyncConnection]):
@@ -329,7 +329,7 @@ class AsyncCursor(BaseCursor[AsyncConnection]):
         connection = self._connection
         try:
             if (
-                connection._trace_flow is not None
+                connection._traced is not None
                 or connection._cluster.loop is not asyncio.get_running_loop()
             ):
                 await connection._run(connection._execute(self, sql, parameters, level, timeout))
@@ -355,36 +355,36 @@ class AsyncCursor(BaseCursor[AsyncConnection]):
         await connection._run(connection._execute_script(self, script, timeout))
         return self
 
-    async def _turn_page(self) -> None:
+    async def _fetch_page(self) -> None:
         await self._connection._run(self._next_page())
 
     async def fetchone(self) -> Any:
         if self._closed:
-            self._usable()
+            self._check_open()
         for row in self._page:
             return row
         return await anext(self, None)
 
     async def fetchmany(self, size: int | None = None) -> list[Any]:
-        self._usable()
+        self._check_open()
         wanted = self.arraysize if size is None else size
-        rows = self._taken(wanted)
+        rows = self._take_rows(wanted)
         while len(rows) < wanted and self._unread:
-            await self._turn_page()
-            rows += self._taken(wanted - len(rows))
+            await self._fetch_page()
+            rows += self._take_rows(wanted - len(rows))
         return rows
 
     async def fetchall(self) -> list[Any]:
-        self._usable()
+        self._check_open()
         rows = list(self._page)
         while self._unread:
-            await self._turn_page()
+            await self._fetch_page()
             rows.extend(self._page)
         return rows
 
     async def close(self) -> None:
         if self._is_busy:
-            self._usable()
+            self._check_open()
         if not self._closed and not self._connection._closed:
             await self._connection._run(self._let_go())
         self._closed = True
@@ -396,9 +396,9 @@ class AsyncCursor(BaseCursor[AsyncConnection]):
         for row in self._page:
             return row
         if self._closed:
-            self._usable()
+            self._check_open()
         while self._unread:
-            await self._turn_page()
+            await self._fetch_page()
             for row in self._page:
                 return row
         raise StopAsyncIteration
@@ -420,13 +420,13 @@ class AsyncWatch(BaseWatch[AsyncConnection]):
 
     async def begin(self) -> None:
         """Have a position now: the first step tells what is committed from here on."""
-        await self._connection._run(self._begin(), beside=True)
+        await self._connection._run(self._begin(), shared=True)
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Changes:
-        return await self._connection._run(self._next(), beside=True)
+        return await self._connection._run(self._next(), shared=True)
 
 
 class AsyncPipeline(PipelineBlock[AsyncConnection]):

@@ -321,7 +321,7 @@ def _checked(address: ConnInfo) -> ConnInfo:
     return address
 
 
-def secured(address: ConnInfo) -> ssl.SSLContext | None:
+def tls_context(address: ConnInfo) -> ssl.SSLContext | None:
     """Return the TLS context of a URL; None without TLS. Raises InterfaceError if a file can't be
     used."""
     if not address.tls:

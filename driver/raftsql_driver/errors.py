@@ -188,7 +188,7 @@ _BY_CODE: dict[int, type[DatabaseError]] = {
 """By SQLite's primary code, as the standard sqlite3 module has it; all others: OperationalError."""
 
 
-def of_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
+def from_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
     """Return the error for a message of SQLite's."""
     error = _BY_CODE.get(code & 0xFF, OperationalError)(message)
     error.sqlite_errorcode = code
@@ -198,7 +198,7 @@ def of_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
 
 
 OF_REFUSAL: Final[dict[int, type[Error]]] = {
-    Refusal.SQL: DatabaseError,  # errors.of_sqlite looks closer.
+    Refusal.SQL: DatabaseError,  # `from_sqlite` chooses by the code.
     Refusal.DETERMINISM: NotSupportedError,
     Refusal.STEP_LIMIT: OperationalError,
     Refusal.SESSION_UNKNOWN: OperationalError,  # Never seen by programs: the flows act.
@@ -228,15 +228,15 @@ OF_WHY: Final[dict[int, type[Error]]] = {
 }
 """Refusals of a request by one node."""
 
-PASSING: Final = frozenset({Why.NOT_LEADER, Why.OVERLOADED, Why.SHUTTING_DOWN})
+TRANSIENT: Final = frozenset({Why.NOT_LEADER, Why.OVERLOADED, Why.SHUTTING_DOWN})
 """Nothing happened for certain, and another try may succeed."""
 
 
-def of_failed(failed: Failed, index: int = 0) -> Error:
+def from_failed(failed: Failed, index: int = 0) -> Error:
     """Return the error for a command that the state machine refused at this index."""
     error: Error
     if failed.refusal == Refusal.SQL and failed.code:
-        error = of_sqlite(failed.code, failed.message, failed.position)
+        error = from_sqlite(failed.code, failed.message, failed.position)
     else:
         error = OF_REFUSAL.get(failed.refusal, DatabaseError)(failed.message)
         error.position = failed.position
@@ -246,7 +246,7 @@ def of_failed(failed: Failed, index: int = 0) -> Error:
     return error
 
 
-def of_refused(refused: Refused) -> Error:
+def from_refused(refused: Refused) -> Error:
     """Return the error for a request that a node refused."""
     error = OF_WHY.get(refused.why, OperationalError)(refused.message)
     error.position = refused.position

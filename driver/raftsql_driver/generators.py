@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from msgspec import Struct
 
 from raftsql_driver.errors import (
-    PASSING,
+    TRANSIENT,
     Error,
     OperationalError,
     OutcomeUnknown,
@@ -31,10 +31,10 @@ from raftsql_driver.errors import (
     TimedOut,
     TransactionLost,
     Unavailable,
-    of_failed,
-    of_refused,
+    from_failed,
+    from_refused,
 )
-from raftsql_driver.session import KEEP_MS, Nodes, Session
+from raftsql_driver.session import KEEP_MS, Routes, Session
 from raftsql_proto.frames import (
     KEEP_MS_MAX,
     Begin,
@@ -80,7 +80,7 @@ class Ask(Struct, eq=False):
     deadline: float
     serial: int = 0
     """The only stream that will do; 0: any to this node, and the runner writes here which."""
-    behind: Sequence[Wait] = ()
+    pipelined: Sequence[Wait] = ()
     """Requests that leave right behind this one. The runner writes their tickets."""
 
 
@@ -129,19 +129,19 @@ Step: TypeAlias = Ask | Send | Wait | Pause
 
 Outcome: TypeAlias = Result | Page | Refused | Verdict | Lost
 
-Flow: TypeAlias = Generator[Step, Any, T]
+Steps: TypeAlias = Generator[Step, Any, T]
 
 
-def has_ended(flow: Flow[Any]) -> bool:
+def has_ended(steps: Steps[Any]) -> bool:
     """Whether an error came out of a flow itself. Else its runner was interrupted, and tells it."""
-    return getgeneratorstate(flow) == GEN_CLOSED
+    return getgeneratorstate(steps) == GEN_CLOSED
 
 
 @dataclass(slots=True, eq=False)
-class State:
+class ClusterState:
     """The knowledge that one process has of one cluster."""
 
-    routes: Nodes
+    routes: Routes
     clock: Callable[[], float]
     session: Session = field(default_factory=Session)
 
@@ -151,7 +151,7 @@ class State:
             self.session = Session()
 
 
-class Answered(Struct, eq=False):
+class StatementResult(Struct, eq=False):
     """The result of a statement, and the node and stream that it came from."""
 
     done: Done | None
@@ -169,31 +169,31 @@ def budget_ms(deadline: float, now: float) -> int:
 
 
 @dataclass(slots=True, eq=False)
-class Trial:
+class Retries:
     """The tries of one request."""
 
-    state: State
+    state: ClusterState
     deadline: float
     repeatable: bool = False
     """Doing it twice is as good as once: nothing to be unsure about."""
-    unsure: bool = False
+    in_doubt: bool = False
     """An earlier try may have happened, or may still happen."""
     tries: int = 0
 
-    def again(self, ask: Ask, outcome: Lost | Refused) -> Pause:
+    def next_pause(self, ask: Ask, outcome: Lost | Refused) -> Pause:
         """Return the pause before the next try, or raise the error to end with."""
         pause = min(PAUSE_MAX_S, PAUSE_S * 2 ** min(self.tries, 10))
         self.tries += 1
         now = self.state.clock()
         if type(outcome) is Lost:
-            self.unsure |= outcome.sent and not self.repeatable
+            self.in_doubt |= outcome.sent and not self.repeatable
             if outcome.is_final:
                 raise self.final(Unavailable(outcome.reason))
         elif type(outcome) is Refused:
             if outcome.why == Why.UNKNOWN:
-                self.unsure |= not self.repeatable
-            elif outcome.why not in PASSING:
-                raise self.final(of_refused(outcome))
+                self.in_doubt |= not self.repeatable
+            elif outcome.why not in TRANSIENT:
+                raise self.final(from_refused(outcome))
             elif outcome.why == Why.NOT_LEADER:
                 self.state.routes.not_leader(ask.node, outcome.leader, now)
                 if outcome.leader and self.tries == 1:
@@ -206,7 +206,7 @@ class Trial:
 
     def final(self, error: Error) -> Error:
         """Return this error, or OutcomeUnknown if an earlier try may have happened."""
-        if not self.unsure:
+        if not self.in_doubt:
             return error
         unknown = OutcomeUnknown(
             "the statement may have run, or may still run: its answer was lost, and no retry got it"
@@ -226,7 +226,7 @@ def _too_late(ask: Ask, outcome: Lost | Refused) -> Error:
     return Unavailable(f"{outcome.reason}; no node could answer before the time was up")
 
 
-def next_try(state: State, run: Run, deadline: float) -> Ask:
+def next_try(state: ClusterState, run: Run, deadline: float) -> Ask:
     """Return the request for a statement outside of a transaction. A write has a sequence."""
     now = state.clock()
     run.id, run.timeout_ms = next_id(), budget_ms(deadline, now)
@@ -239,48 +239,50 @@ Tried: TypeAlias = tuple[Ask, Outcome]
 """A first try that was made without a generator, and what came of it. The rules go on from it."""
 
 
-def _insist(trial: Trial, run: Run, tried: Tried | None) -> Flow[tuple[Ask, Any]]:
+def _until_answered(retries: Retries, run: Run, tried: Tried | None) -> Steps[tuple[Ask, Any]]:
     """Send a statement until it has a result; a write under the same sequence."""
     while True:
         if tried is None:
-            ask = next_try(trial.state, run, trial.deadline)
+            ask = next_try(retries.state, run, retries.deadline)
             try:
                 outcome = yield ask
             except Error as error:  # A node that will not have us; an earlier one may have done it.
-                raise trial.final(error)  # noqa: B904 - it has its cause
+                raise retries.final(error)  # noqa: B904 - it has its cause
         else:
             (ask, outcome), tried = tried, None
         if type(outcome) is Result or type(outcome) is Page:
             return ask, outcome
-        yield trial.again(ask, outcome)
+        yield retries.next_pause(ask, outcome)
 
 
-def read(state: State, run: Run, deadline: float, tried: Tried | None = None) -> Flow[Answered]:
+def read(
+    state: ClusterState, run: Run, deadline: float, tried: Tried | None = None
+) -> Steps[StatementResult]:
     """Run a statement that changes nothing, outside of a transaction."""
-    trial = Trial(state, deadline, repeatable=True)
-    return answered(*(yield from _insist(trial, run, tried)))
+    retries = Retries(state, deadline, repeatable=True)
+    return answered(*(yield from _until_answered(retries, run, tried)))
 
 
 def write(
-    state: State,
+    state: ClusterState,
     run: Run,
     deadline: float,
     session: Session | None = None,
     tried: Tried | None = None,
-) -> Flow[Answered]:
+) -> Steps[StatementResult]:
     """Run any other statement outside of a transaction: it happens once, however often it is sent.
     `session` is the one whose sequence the first try had."""
     while True:
         if session is None:
-            session = yield from ready_session(state, deadline)
+            session = yield from ensure_session(state, deadline)
             run.session, run.sequence, run.acknowledged = (
                 session.number,
-                session.take(),
+                session.next_sequence(),
                 session.acknowledged,
             )
-        trial = Trial(state, deadline)
+        retries = Retries(state, deadline)
         try:
-            ask, outcome = yield from _insist(trial, run, tried)
+            ask, outcome = yield from _until_answered(retries, run, tried)
         finally:
             session.settle(run.sequence)
         session.heard_at = state.clock()
@@ -288,37 +290,39 @@ def write(
             return answered(ask, outcome)
         answer = decode_answer(outcome.answer)
         if type(answer) is Done:
-            return Answered(answer, None, outcome.index, ask.node, ask.serial)
-        if error := _refused(state, session, trial, answer, outcome.index):
+            return StatementResult(answer, None, outcome.index, ask.node, ask.serial)
+        if error := _refused(state, session, retries, answer, outcome.index):
             raise error
         session = tried = None
 
 
-def _refused(state: State, session: Session, trial: Trial, answer: Any, index: int) -> Error | None:
+def _refused(
+    state: ClusterState, session: Session, retries: Retries, answer: Any, index: int
+) -> Error | None:
     """Return the error for a refused write; None if it did not happen, for want of its session."""
     assert type(answer) is Failed, "a write is not answered by a session's number"
     if answer.refusal == Refusal.SESSION_UNKNOWN:
         state.renew(session)
-        if not trial.unsure:
+        if not retries.in_doubt:
             return None
-    error = of_failed(answer, index)
+    error = from_failed(answer, index)
     if answer.refusal in (Refusal.SESSION_UNKNOWN, Refusal.SEQUENCE_FORGOTTEN):
-        return trial.final(error)  # It says nothing of an earlier try.
+        return retries.final(error)  # It says nothing of an earlier try.
     return error
 
 
-def answered(ask: Ask | Wait, outcome: Any) -> Answered:
+def answered(ask: Ask | Wait, outcome: Any) -> StatementResult:
     """Return the content of a result, or raise the error that it holds."""
     if type(outcome) is Page:
-        return Answered(None, outcome, outcome.index, ask.node, ask.serial)
+        return StatementResult(None, outcome, outcome.index, ask.node, ask.serial)
     answer = decode_answer(outcome.answer)
     if type(answer) is not Done:
         assert type(answer) is Failed, "a statement is not answered by a session's number"
-        raise of_failed(answer, outcome.index)
-    return Answered(answer, None, outcome.index, ask.node, ask.serial)
+        raise from_failed(answer, outcome.index)
+    return StatementResult(answer, None, outcome.index, ask.node, ask.serial)
 
 
-def ready_session(state: State, deadline: float) -> Flow[Session]:
+def ensure_session(state: ClusterState, deadline: float) -> Steps[Session]:
     """Return the process's session, opened or replaced if it is not ready for a write. More
     requests may have waited for it than it has room for."""
     while True:
@@ -331,9 +335,9 @@ def ready_session(state: State, deadline: float) -> Flow[Session]:
         yield from open_session(state, session, deadline)
 
 
-def open_session(state: State, session: Session, deadline: float) -> Flow[None]:
+def open_session(state: ClusterState, session: Session, deadline: float) -> Steps[None]:
     """Register with the cluster. Requests may do it at once: the nonce makes it one session."""
-    trial = Trial(state, deadline, repeatable=True)
+    retries = Retries(state, deadline, repeatable=True)
     while not session.number:
         now = state.clock()
         left_ms = budget_ms(deadline, now)
@@ -342,23 +346,23 @@ def open_session(state: State, session: Session, deadline: float) -> Flow[None]:
         ask = Ask(state.routes.writer(now), frame, deadline)
         outcome = yield ask
         if type(outcome) is not Result:
-            yield trial.again(ask, outcome)
+            yield retries.next_pause(ask, outcome)
             continue
         answer = decode_answer(outcome.answer)
         if type(answer) is not Opened:
             assert type(answer) is Failed, "a session is answered by its number"
-            raise of_failed(answer)
+            raise from_failed(answer)
         session.number, session.heard_at = answer.session, state.clock()
 
 
-def examine(state: State, sql: str, strict: bool, deadline: float) -> Flow[Verdict]:
+def examine(state: ClusterState, sql: str, strict: bool, deadline: float) -> Steps[Verdict]:
     """Ask how the cluster classifies a statement, without running it."""
-    trial = Trial(state, deadline, repeatable=True)
+    retries = Retries(state, deadline, repeatable=True)
     while True:
         outcome = yield (ask := Ask(state.routes.home, Examine(next_id(), sql, strict), deadline))
         if type(outcome) is Verdict:
             return outcome
-        yield trial.again(ask, outcome)
+        yield retries.next_pause(ask, outcome)
 
 
 ROLLBACK_S: Final = 5.0
@@ -373,7 +377,7 @@ can't meet a stranger there."""
 
 
 @dataclass(slots=True, eq=False)
-class Transaction:
+class TransactionState:
     begin: Begin
     number: int = field(default_factory=_next_number)
     node: str = ""
@@ -403,14 +407,14 @@ class Transaction:
 
 
 def statement(
-    state: State,
-    transaction: Transaction,
+    state: ClusterState,
+    transaction: TransactionState,
     run: Run,
     deadline: float,
     *,
     reads: bool,
-    behind: Sequence[Wait] = (),
-) -> Flow[Answered]:
+    pipelined: Sequence[Wait] = (),
+) -> Steps[StatementResult]:
     """Run a statement in the transaction; the first one opens it."""
     transaction.usable()
     transaction.untouched = False
@@ -418,22 +422,24 @@ def statement(
     if takes_writer and transaction.reads_only:
         # Its COMMIT needs a session, which could not be opened while it holds the writer.
         try:
-            yield from ready_session(state, deadline)
+            yield from ensure_session(state, deadline)
         except ProgrammingError:  # The user may write to no table, so this BEGIN IMMEDIATE reads.
             if not reads:
                 raise
         transaction.reads_only = False
     if not transaction.open:
         run.transaction = transaction.number
-        return (yield from _first(state, transaction, run, deadline, behind))
+        return (yield from _first(state, transaction, run, deadline, pipelined))
     ask = next_statement(state, transaction, run, deadline)
-    if behind:
-        ask.behind = behind
-        _follow(behind, run)
+    if pipelined:
+        ask.pipelined = pipelined
+        _follow(pipelined, run)
     return (yield from _middle(transaction, ask))
 
 
-def next_statement(state: State, transaction: Transaction, run: Run, deadline: float) -> Ask:
+def next_statement(
+    state: ClusterState, transaction: TransactionState, run: Run, deadline: float
+) -> Ask:
     """Return the request for a statement of an open transaction."""
     transaction.untouched = False
     run.transaction, run.id = transaction.number, next_id()
@@ -441,7 +447,7 @@ def next_statement(state: State, transaction: Transaction, run: Run, deadline: f
     return Ask(transaction.node, run, deadline, transaction.serial)
 
 
-def _middle(transaction: Transaction, step: Ask | Wait) -> Flow[Answered]:
+def _middle(transaction: TransactionState, step: Ask | Wait) -> Steps[StatementResult]:
     """Have the answer to a statement of an open transaction."""
     settled = False
     try:
@@ -454,19 +460,28 @@ def _middle(transaction: Transaction, step: Ask | Wait) -> Flow[Answered]:
 
 
 def together(
-    state: State, transaction: Transaction, runs: list[Run], deadline: float, *, reads: bool
-) -> Flow[list[Answered]]:
+    state: ClusterState,
+    transaction: TransactionState,
+    runs: list[Run],
+    deadline: float,
+    *,
+    reads: bool,
+) -> Steps[list[StatementResult]]:
     """Run several statements, of which none waits for the answer to the one before it. The node
     runs them in their order. An error is that of the first one that failed: those behind it may
     have run, so the transaction can only be rolled back."""
     first, *others = runs
-    behind = [Wait(None, run, "", 0, deadline) for run in others]
-    done: list[Answered] = []
+    pipelined = [Wait(None, run, "", 0, deadline) for run in others]
+    done: list[StatementResult] = []
     try:
         done.append(
-            (yield from statement(state, transaction, first, deadline, reads=reads, behind=behind))
+            (
+                yield from statement(
+                    state, transaction, first, deadline, reads=reads, pipelined=pipelined
+                )
+            )
         )
-        for wait in behind:
+        for wait in pipelined:
             wait.node, wait.serial = transaction.node, transaction.serial
             done.append((yield from _middle(transaction, wait)))
     except Error as error:
@@ -476,16 +491,20 @@ def together(
     return done
 
 
-def _follow(behind: Sequence[Wait], run: Run) -> None:
-    for frame in (wait.frame for wait in behind):
+def _follow(pipelined: Sequence[Wait], run: Run) -> None:
+    for frame in (wait.frame for wait in pipelined):
         frame.id, frame.transaction, frame.timeout_ms = next_id(), run.transaction, run.timeout_ms
 
 
 def _first(
-    state: State, transaction: Transaction, run: Run, deadline: float, behind: Sequence[Wait]
-) -> Flow[Answered]:
+    state: ClusterState,
+    transaction: TransactionState,
+    run: Run,
+    deadline: float,
+    pipelined: Sequence[Wait],
+) -> Steps[StatementResult]:
     """Run the first statement. Nothing was read or written yet, so other nodes may be tried."""
-    trial = Trial(state, deadline, repeatable=True)
+    retries = Retries(state, deadline, repeatable=True)
     run.begin = transaction.begin
     if run.consistency > Consistency.LEASE:  # A transaction reads the newest state.
         run.consistency = Consistency.LINEARIZABLE
@@ -494,9 +513,9 @@ def _first(
             run.id = next_id()
             now = state.clock()
             run.timeout_ms = budget_ms(deadline, now)
-            if behind:
-                _follow(behind, run)
-            ask = Ask(state.routes.writer(now), run, deadline, behind=behind)
+            if pipelined:
+                _follow(pipelined, run)
+            ask = Ask(state.routes.writer(now), run, deadline, pipelined=pipelined)
             try:
                 outcome = yield ask
                 if type(outcome) is Page or (type(outcome) is Result and _begun(outcome)):
@@ -515,7 +534,7 @@ def _first(
             run.transaction = transaction.number = _next_number()
             if type(outcome) is Result:
                 return answered(ask, outcome)
-            yield trial.again(ask, outcome)
+            yield retries.next_pause(ask, outcome)
     finally:
         run.begin = Begin.NO
 
@@ -532,7 +551,7 @@ def _begun(result: Result) -> bool:
     return answer.row > 0 or answer.code & 0xFF == _CONSTRAINT
 
 
-def content(transaction: Transaction, ask: Ask | Wait, outcome: Any) -> Answered:
+def content(transaction: TransactionState, ask: Ask | Wait, outcome: Any) -> StatementResult:
     """Return the result of a statement in an open transaction, or raise its error."""
     if type(outcome) is Page or type(outcome) is Result:
         return answered(ask, outcome)
@@ -548,16 +567,16 @@ def _loss(outcome: Any) -> Error:
         if outcome.late:
             return TimedOut("no answer in time inside a transaction, which is now rolled back")
         return _rolled_back(outcome.reason)
-    if outcome.why in PASSING or outcome.why == Why.UNKNOWN:
+    if outcome.why in TRANSIENT or outcome.why == Why.UNKNOWN:
         return _rolled_back(outcome.message or Why(outcome.why).name)
-    return of_refused(outcome)
+    return from_refused(outcome)
 
 
 def _rolled_back(reason: str) -> TransactionLost:
     return TransactionLost(f"the cluster rolled the transaction back: run it again ({reason})")
 
 
-def commit(state: State, transaction: Transaction, deadline: float) -> Flow[int]:
+def commit(state: ClusterState, transaction: TransactionState, deadline: float) -> Steps[int]:
     """Commit, and return the index in the log; 0 if nothing was written."""
     transaction.usable()
     if not transaction.open:
@@ -566,10 +585,10 @@ def commit(state: State, transaction: Transaction, deadline: float) -> Flow[int]
         yield from rollback(state, transaction)
         return 0
     while True:
-        session, trial = state.session, Trial(state, deadline)
-        sequence = session.take() if session.number else 0
+        session, retries = state.session, Retries(state, deadline)
+        sequence = session.next_sequence() if session.number else 0
         try:
-            result = yield from _commit(state, transaction, trial, session, sequence)
+            result = yield from _commit(state, transaction, retries, session, sequence)
         finally:
             if sequence:
                 session.settle(sequence)
@@ -578,47 +597,51 @@ def commit(state: State, transaction: Transaction, deadline: float) -> Flow[int]
         if type(answer) is Done:
             return int(result.index)
         # Without a session it will be sent just once.
-        if error := _refused(state, session, trial, answer, 0):
+        if error := _refused(state, session, retries, answer, 0):
             if type(error) is TransactionLost:
                 transaction.lost = error
             raise error
 
 
 def _commit(
-    state: State, transaction: Transaction, trial: Trial, session: Session, sequence: int
-) -> Flow[Result]:
+    state: ClusterState,
+    transaction: TransactionState,
+    retries: Retries,
+    session: Session,
+    sequence: int,
+) -> Steps[Result]:
     """Send COMMIT to where the transaction lives; once that is gone, ask what became of it."""
     number = session.number if sequence else 0
     node, serial = transaction.node, transaction.serial
     while True:
-        left_ms = budget_ms(trial.deadline, state.clock())
+        left_ms = budget_ms(retries.deadline, state.clock())
         frame = Commit(
             next_id(), transaction.number, number, sequence, session.acknowledged, left_ms
         )
-        ask = Ask(node, frame, trial.deadline, serial)
+        ask = Ask(node, frame, retries.deadline, serial)
         try:
             outcome = yield ask
         except Error as error:  # A node that will not have us; an earlier one may have done it.
-            raise trial.final(error)  # noqa: B904 - it has its cause
+            raise retries.final(error)  # noqa: B904 - it has its cause
         if type(outcome) is Result:
             return outcome
         is_gone = type(outcome) is Refused and outcome.why == Why.TRANSACTION_GONE
         if not is_gone:
-            pause = trial.again(ask, outcome)
-            if trial.unsure and not sequence:
-                raise trial.final(_loss(outcome))
+            pause = retries.next_pause(ask, outcome)
+            if retries.in_doubt and not sequence:
+                raise retries.final(_loss(outcome))
             elsewhere = type(outcome) is Lost or outcome.why in (Why.NOT_LEADER, Why.SHUTTING_DOWN)
-            is_gone = elsewhere and not trial.unsure
+            is_gone = elsewhere and not retries.in_doubt
         if is_gone:
             reason = outcome.reason if type(outcome) is Lost else outcome.message
             transaction.lost = _rolled_back(reason)
             raise transaction.lost
         yield pause
-        if trial.unsure:
+        if retries.in_doubt:
             node, serial = state.routes.writer(state.clock()), 0
 
 
-def abandon(transaction: Transaction) -> Flow[None]:
+def abandon(transaction: TransactionState) -> Steps[None]:
     """Tell the node to roll it back, without waiting. A thread that waits for the answer that opens
     the transaction does the same when that comes."""
     transaction.lost = transaction.lost or TransactionLost("its connection was closed")
@@ -627,7 +650,7 @@ def abandon(transaction: Transaction) -> Flow[None]:
         yield Send(transaction.node, frame, transaction.serial)
 
 
-def rollback(state: State, transaction: Transaction) -> Flow[None]:
+def rollback(state: ClusterState, transaction: TransactionState) -> Steps[None]:
     """Roll back. The writer is free for the next transaction when this returns.
 
     A node never refuses, and rolls back by itself what it can't be told of.
@@ -660,11 +683,11 @@ class RemainingRows:
     """The node's number for them; 0: there are none."""
     node: str
     serial: int
-    forsake: Callable[[Flow[None]], None]
+    forsake: Callable[[Steps[None]], None]
     ahead: Wait | None = None
     """The request for the next page, if it was made ahead of the program."""
 
-    def next_page(self, timeout: float, now: float) -> Flow[Page]:
+    def next_page(self, timeout: float, now: float) -> Steps[Page]:
         """Return more rows. Their number stays after an error: a result that broke off must not
         look like one that has ended."""
         deadline = now + timeout
@@ -681,7 +704,7 @@ class RemainingRows:
         reason = "it was not answered with rows"
         if type(outcome) is Refused:
             if outcome.why not in _ROWS_LOST:
-                raise of_refused(outcome)
+                raise from_refused(outcome)
             reason = outcome.message
         elif type(outcome) is Lost:
             if outcome.late:
@@ -689,13 +712,13 @@ class RemainingRows:
             reason = outcome.reason
         raise OperationalError(f"the rest of the rows is lost: {reason}; run the query again")
 
-    def ask_ahead(self, timeout: float, now: float) -> Flow[None]:
+    def ask_ahead(self, timeout: float, now: float) -> Steps[None]:
         """Ask for the next page while this one is read."""
         frame = Fetch(next_id(), self.number, timeout_ms=budget_ms(now + timeout, now))
         ticket = yield Send(self.node, frame, self.serial)
         self.ahead = Wait(ticket, frame, self.node, self.serial, 0.0)
 
-    def let_go(self) -> Flow[None]:
+    def let_go(self) -> Steps[None]:
         """Release them at the node, without waiting."""
         number, ahead = self.number, self.ahead
         self.number, self.ahead = 0, None
@@ -709,7 +732,7 @@ class RemainingRows:
                 pass
 
 
-def _farewell(node: str, serial: int, number: int, ahead: Wait | None) -> Flow[None]:
+def _farewell(node: str, serial: int, number: int, ahead: Wait | None) -> Steps[None]:
     if ahead is not None and ahead.ticket.done():
         page = yield ahead
         number = page.cursor if type(page) is Page else 0

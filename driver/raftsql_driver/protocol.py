@@ -16,8 +16,8 @@ from raftsql_driver.errors import (
     AuthenticationFailed,
     InterfaceError,
     Unavailable,
+    from_refused,
     hint,
-    of_refused,
 )
 from raftsql_driver.generators import Lost, next_id
 from raftsql_proto import scram
@@ -118,7 +118,7 @@ def _greeting(node: str, messages: list[bytes]) -> list[Any]:
     if type(first) is Refused:
         if first.why == Why.BAD_REQUEST:
             raise InterfaceError(f"{node}: {first.message}")
-        raise of_refused(first)
+        raise from_refused(first)
     if type(first) is Challenge:
         return frames
     if type(first) is not Welcome:
@@ -132,7 +132,7 @@ def _greeting(node: str, messages: list[bytes]) -> list[Any]:
     return frames
 
 
-def unwelcome(
+def handshake_error(
     node: str, address: ConnInfo, said: str, status: Status = Status.UNAVAILABLE
 ) -> Exception:
     """Return the error for a greeting without a welcome."""
@@ -197,9 +197,9 @@ class BaseStream:
         self._pending: dict[int, Ticket] = {}
         self._waiting: list[Any] = []
         """Requests that were not sent yet. Threads only append; the sender takes from the front."""
-        self._is_asked = False
+        self._is_probed = False
         """The node was asked for a sign of life, and has sent nothing since."""
-        self._patience_s = 0.0
+        self._grace_s = 0.0
         """The time that a long message may need."""
 
     def next_message(self) -> bytes:
@@ -209,10 +209,10 @@ class BaseStream:
         batch = encode(waiting[:number])
         del waiting[:number]
         if len(batch) > LONG_BYTES:
-            self._patience_s += len(batch) / SLOW_BYTES_S
+            self._grace_s += len(batch) / SLOW_BYTES_S
         return to_message(batch)
 
-    def take(self, frames: list[Any]) -> None:
+    def dispatch(self, frames: list[Any]) -> None:
         """Take frames of the node, and give each answer to its ticket."""
         for frame in frames:
             if isinstance(frame, Leader):
@@ -221,27 +221,27 @@ class BaseStream:
             assert not isinstance(frame, Welcome | Challenge), "a stream is greeted once"
             ticket = self._pending.pop(frame.id, None)
             if ticket is None:
-                self.let_go(frame)
+                self.discard(frame)
                 continue
             try:
                 ticket.set_result(frame)
             except self.given_up:
-                self.let_go(frame)
+                self.discard(frame)
 
-    def let_go(self, answer: Any) -> None:
+    def discard(self, answer: Any) -> None:
         """Drop an answer that came too late: the node need not keep the rest of its rows."""
         if type(answer) is Page and answer.cursor:
             self._waiting.append(Release(answer.cursor))
 
-    def heard_nothing(self) -> None:
+    def on_silence(self) -> None:
         """Answers have been missing for `SILENCE_S`, and nothing has come: ask the node for a sign
         of life, and the next time give it up."""
-        if self._patience_s > 0:
-            self._patience_s -= SILENCE_S
-        elif self._is_asked:
+        if self._grace_s > 0:
+            self._grace_s -= SILENCE_S
+        elif self._is_probed:
             self.end(f"{self.node} has not answered for {2 * SILENCE_S:g} s")
         else:
-            self._is_asked = True
+            self._is_probed = True
             self._waiting.append(Examine(next_id(), "SELECT 1"))
 
     def end(self, reason: str) -> None:

@@ -48,7 +48,7 @@ class Session:
             and self._last - self.acknowledged < OPEN_MAX
         )
 
-    def take(self) -> int:
+    def next_sequence(self) -> int:
         """Return the next sequence. No other call returns the same one."""
         with self._lock:
             self._last += 1
@@ -71,7 +71,7 @@ AVOID_S: Final = 1.0
 """A node that could not be reached is not asked for so long while there are others."""
 
 
-class Nodes:
+class Routes:
     """The nodes of one cluster, as one process sees them."""
 
     __slots__ = ("nodes", "leader", "home", "_avoided")

@@ -31,7 +31,7 @@ from raftsql_proto.tokens import (
 from raftsql_proto.tokens import Control as Control
 
 
-class Text(NamedTuple):
+class StatementTraits(NamedTuple):
     """The properties of a statement that matter to the driver."""
 
     keyword: str
@@ -114,26 +114,26 @@ _NUMBER: Final = re.compile(r"\+?0*(\d{1,9})(?!\d)")
 CONTROL_TOKENS_MAX: Final = 20
 """More than any statement has that controls the connection."""
 
-REMEMBERED_MAX: Final = 4_000
+CACHED_LENGTH_MAX: Final = 4_000
 """Longer statements are not cached: they are seldom repeated, and thousands would fill any
 memory."""
 
 
-def look_at(sql: str) -> Text:
+def traits_of(sql: str) -> StatementTraits:
     """Return the properties of a statement."""
-    return remembered(sql) if len(sql) <= REMEMBERED_MAX else _look_at(sql)
+    return cached_traits(sql) if len(sql) <= CACHED_LENGTH_MAX else _traits_of(sql)
 
 
-def _look_at(sql: str) -> Text:
+def _traits_of(sql: str) -> StatementTraits:
     if "\0" in sql:
         raise WrongValue("the query contains a null character: pass it inside a parameter")
-    text = _classified(sql)
+    traits = _classified(sql)
     if ";" in sql.rstrip("; \n") and len(list(islice(tokens.statements(_tokens(sql)), 2))) > 1:
         raise ProgrammingError(
             "You can only execute one statement at a time; executescript() takes several"
         )
-    is_plain = text.keyword != "" and text.control is Control.NONE and text.end is None
-    return text._replace(is_plain=is_plain)
+    is_plain = traits.keyword != "" and traits.control is Control.NONE and traits.end is None
+    return traits._replace(is_plain=is_plain)
 
 
 def _tokens(sql: str) -> Iterator[Token]:
@@ -141,11 +141,11 @@ def _tokens(sql: str) -> Iterator[Token]:
     return islice(tokens.tokens_of(sql), tokens.TOKENS_MAX)
 
 
-def _classified(sql: str) -> Text:
+def _classified(sql: str) -> StatementTraits:
     rest = _tokens(sql)
     first = next((token for token in rest if token.kind is not SEMICOLON), None)
     if first is None:
-        return Text("", False, False, False)
+        return StatementTraits("", False, False, False)
     keyword = first.key if first.kind is WORD else sql[first.start]
     if keyword == "PRAGMA" or keyword in CONTROLS:
         following = islice(rest, CONTROL_TOKENS_MAX)
@@ -154,11 +154,11 @@ def _classified(sql: str) -> Text:
             return _pragma(statement)
         control, place = control_of(statement)
         name = sql[statement[place].start : statement[place].end] if place else ""
-        return Text(keyword, False, False, False, control, _unquoted(name))
+        return StatementTraits(keyword, False, False, False, control, _unquoted(name))
     end = _end_before_lock(sql) if keyword in _READING or keyword == "WITH" else None
     if keyword in _READING or (keyword == "WITH" and verb_after_with(rest) in _READING):
-        return Text(keyword, reads=True, counts=False, inserts=False, end=end)
-    return Text(keyword, False, keyword in _COUNTING, keyword in _INSERTING)
+        return StatementTraits(keyword, reads=True, counts=False, inserts=False, end=end)
+    return StatementTraits(keyword, False, keyword in _COUNTING, keyword in _INSERTING)
 
 
 def _end_before_lock(sql: str) -> int | None:
@@ -185,15 +185,15 @@ _UPDATE: Final = re.compile(r"\bUPDATE\b", re.IGNORECASE)
 _LOCK: Final = ["FOR", "UPDATE"]
 
 
-def _pragma(statement: list[Token]) -> Text:
+def _pragma(statement: list[Token]) -> StatementTraits:
     place, value = pragma_of(statement)
     name = statement[place].key.lower() if is_name(statement, place) else ""
-    behind = [token.key for token in statement[place + 1 :] if token.key not in ("+", "-")]
-    is_whole = len(behind) == {"=": 2, "(": 3}.get("".join(behind[:1]), 0)
+    following = [token.key for token in statement[place + 1 :] if token.key not in ("+", "-")]
+    is_whole = len(following) == {"=": 2, "(": 3}.get("".join(following[:1]), 0)
     if is_whole and (name in SETTINGS or name in (BUSY_TIMEOUT, CACHE_SIZE)):
         value = None if value is None else value.lower()
-        return Text("PRAGMA", True, False, False, Control.SETTING, name, value)
-    return Text("PRAGMA", value is None or name not in _WRITING_PRAGMAS, False, False)
+        return StatementTraits("PRAGMA", True, False, False, Control.SETTING, name, value)
+    return StatementTraits("PRAGMA", value is None or name not in _WRITING_PRAGMAS, False, False)
 
 
 def _unquoted(name: str) -> str:
@@ -202,8 +202,8 @@ def _unquoted(name: str) -> str:
     return name[1:-1] if name[:1] == "[" else name
 
 
-remembered: Final = lru_cache(maxsize=2048)(_look_at)
-"""`look_at` for statements of at most `REMEMBERED_MAX` characters."""
+cached_traits: Final = lru_cache(maxsize=2048)(_traits_of)
+"""`traits_of` for statements of at most `CACHED_LENGTH_MAX` characters."""
 
 
 def integer(value: str) -> int:

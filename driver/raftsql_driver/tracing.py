@@ -17,12 +17,12 @@ import msgspec
 
 from raftsql_driver.errors import InterfaceError, OutcomeUnknown
 from raftsql_driver.generators import Ask, Lost, Send
-from raftsql_driver.statements import look_at
+from raftsql_driver.statements import traits_of
 from raftsql_proto.frames import Commit, OpenSession, Refused, Rollback, Run, Why, Work
 
 if TYPE_CHECKING:
     from raftsql_driver._connection_base import BaseConnection
-    from raftsql_driver.generators import Flow, Transaction
+    from raftsql_driver.generators import Steps, TransactionState
 
 try:
     from opentelemetry import trace
@@ -59,20 +59,20 @@ _many: Final = msgspec.msgpack.Decoder(_Rows).decode
 _script: Final = msgspec.msgpack.Decoder(list[_Sql]).decode
 
 
-def follow(connection: BaseConnection[Any], flow: Flow[T]) -> Flow[T]:
+def follow(connection: BaseConnection[Any], steps: Steps[T]) -> Steps[T]:
     """The same flow, step by step, with its span."""
     call = _Call(connection)
     try:
-        step = next(flow)
+        step = next(steps)
         while True:
             call.asks(step)
             try:
                 outcome = yield step
             except BaseException as error:
-                step = flow.throw(error)
+                step = steps.throw(error)
             else:
                 call.hears(outcome)
-                step = flow.send(outcome)
+                step = steps.send(outcome)
     except StopIteration as end:
         call.ends(None)
         result: T = end.value
@@ -89,7 +89,7 @@ class _Call:
         self._connection = connection
         self._mode = connection._address.tracing
         self._before = connection._transaction
-        self._within: Transaction | None = None
+        self._within: TransactionState | None = None
         self._began_ns = time.time_ns()
         self._span: Span | None = None
         self._opens = False
@@ -120,11 +120,11 @@ class _Call:
 
     def _sends(self, step: Ask | Send, frame: Any) -> None:
         self._node = step.node
-        again = frame is self._frame or (type(frame) is Commit and type(self._frame) is Commit)
+        is_retry = frame is self._frame or (type(frame) is Commit and type(self._frame) is Commit)
         self._frame = frame
         if self._span is None:
             self._begin(frame)
-        elif again:
+        elif is_retry:
             self._tries += 1
             self._span.add_event("retry", {"raftsql.reason": self._reason, "node": step.node})
         else:
@@ -191,7 +191,7 @@ class _Call:
             span.set_attribute("error.type", name or type(error).__qualname__)
             span.set_status(Status(StatusCode.ERROR))
 
-    def _end_transaction(self, transaction: Transaction, error: BaseException | None) -> None:
+    def _end_transaction(self, transaction: TransactionState, error: BaseException | None) -> None:
         if transaction.span is None:
             return
         span: Span = transaction.span[0]
@@ -292,7 +292,7 @@ def _of_shown(text: str) -> Caption:
     masked = _TOKEN.sub(_without_values, text).strip()
     found = (match[1] for match in _TARGET.finditer(masked))
     targets = tuple(dict.fromkeys(found))[:TARGETS_MAX]
-    keyword = look_at(text).keyword if len(text) <= TEXT_MAX else masked.partition(" ")[0].upper()
+    keyword = traits_of(text).keyword if len(text) <= TEXT_MAX else masked.partition(" ")[0].upper()
     return Caption(keyword, targets, masked)
 
 

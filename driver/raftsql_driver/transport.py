@@ -21,8 +21,8 @@ from _thread import LockType, allocate_lock, get_ident
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from raftsql_driver.cluster import BaseCluster, unreached
-from raftsql_driver.conninfo import secured
+from raftsql_driver.cluster import BaseCluster, unreachable_error
+from raftsql_driver.conninfo import tls_context
 from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable
 from raftsql_driver.generators import Ask, Lost, Pause, Send, Wait
 from raftsql_driver.protocol import (
@@ -30,8 +30,8 @@ from raftsql_driver.protocol import (
     SILENCE_S,
     BaseStream,
     Greeting,
+    handshake_error,
     status_text,
-    unwelcome,
 )
 from raftsql_proto.frames import (
     Cancel,
@@ -49,10 +49,10 @@ if TYPE_CHECKING:
 
     from raftsql_driver.conninfo import ConnInfo
 
-NAP_S: Final = 0.5
+WAIT_SLICE_S: Final = 0.5
 """A thread waits for at most so long at a time: a Ctrl-C just before does not wake it."""
 
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 """How often a pausing thread looks for news that another one may have read."""
 
 IDLE_S: Final = 1.0
@@ -67,7 +67,7 @@ IDLE_TURNS_MAX: Final = 2
 """After so many turns without another request, those that wait are sent."""
 
 
-class Ticket:
+class ThreadTicket:
     """A future for one thread."""
 
     outcome: Any = None
@@ -108,10 +108,10 @@ class Stream(BaseStream):
         self._inside = 0
         """The thread that sends or takes answers. A finalizer or a signal's handler may come back
         here in the same thread, which the lock lets in."""
-        self._reader: Ticket | None = None
+        self._reader: ThreadTicket | None = None
         """Its thread waits at the socket, and the others leave the reading to it: the kernel would
         not wake it for an answer that another thread has taken."""
-        self._sleepers: dict[Ticket, None] = {}
+        self._sleepers: dict[ThreadTicket, None] = {}
         self._silent_s = 0.0
         """The time for which threads have waited at the socket in vain."""
         self._expected = 0
@@ -121,13 +121,15 @@ class Stream(BaseStream):
     def fileno(self) -> int:
         return self._fileno
 
-    def ask(self, frame: Any, deadline: float, ticket: Ticket | None = None) -> Any:
+    def ask(self, frame: Any, deadline: float, ticket: ThreadTicket | None = None) -> Any:
         """Send a request and return the answer, or `Lost`. With a ticket, it was sent before."""
         if self._inside == get_ident():
             return self._ask_in_passing(frame)
         try:
             if ticket is None:
-                ticket = self._pending[frame.id] = Ticket()  # First: its answer may come at once.
+                ticket = self._pending[frame.id] = (
+                    ThreadTicket()
+                )  # First: its answer may come at once.
                 self._waiting.append(frame)
             if self._waiting and (self._expected == 0 or self._gather()):
                 self.exchange()
@@ -136,9 +138,9 @@ class Stream(BaseStream):
                 if left <= 0:
                     return self._give_up(frame.id, ticket)
                 if self._reader is None or self._unsent:
-                    self._listen(ticket, min(left, NAP_S))
+                    self._listen(ticket, min(left, WAIT_SLICE_S))
                 else:
-                    self._sleep(ticket, min(left, NAP_S))
+                    self._sleep(ticket, min(left, WAIT_SLICE_S))
             return ticket.outcome
         except BaseException:  # KeyboardInterrupt: the caller gives up.
             self.send(Cancel(frame.id))
@@ -147,7 +149,7 @@ class Stream(BaseStream):
             if self._sleepers:
                 self._wake_reader()
 
-    def put(self, frame: Any, ticket: Ticket) -> None:
+    def enqueue(self, frame: Any, ticket: ThreadTicket) -> None:
         """Let a request leave with the next message; the ticket gets the answer."""
         self._pending[frame.id] = ticket
         self._waiting.append(frame)
@@ -170,7 +172,7 @@ class Stream(BaseStream):
         self._waiting.append(frame)
         return Lost("a finalizer can't wait for the answer", sent=True)
 
-    def _give_up(self, number: int, ticket: Ticket) -> Any:
+    def _give_up(self, number: int, ticket: ThreadTicket) -> Any:
         """Cancel a request whose time is up."""
         with self._lock:  # The answer may be coming at this moment.
             self._pending.pop(number, None)
@@ -181,7 +183,7 @@ class Stream(BaseStream):
 
     # Several threads.
 
-    def _listen(self, ticket: Ticket, seconds: float) -> None:
+    def _listen(self, ticket: ThreadTicket, seconds: float) -> None:
         """Wait at the socket, and take what comes for all threads; beside a reader only until there
         is room for what was not sent."""
         reads = self._reader is None
@@ -201,7 +203,7 @@ class Stream(BaseStream):
             if self._reader is ticket:
                 self._reader = None
 
-    def _sleep(self, ticket: Ticket, seconds: float) -> None:
+    def _sleep(self, ticket: ThreadTicket, seconds: float) -> None:
         """Sleep until the answer is here, or this thread is to read."""
         if ticket.bell is None:
             bell = allocate_lock()
@@ -256,7 +258,7 @@ class Stream(BaseStream):
     def has_reader(self) -> bool:
         return self._reader is not None
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Take what has arrived, unless a thread waits for it."""
         with self._lock:
             if not self.has_reader:
@@ -302,9 +304,9 @@ class Stream(BaseStream):
             self.heard_at = time.monotonic()
             messages = call.receive(data)
             if messages or call.is_amid_message:
-                self._silent_s, self._is_asked = 0.0, False
+                self._silent_s, self._is_probed = 0.0, False
             for message in messages:
-                self.take(decode_server_frames(from_message(message)))
+                self.dispatch(decode_server_frames(from_message(message)))
             if call.output:
                 output, call.output = call.output, b""
                 self._write(output)
@@ -317,7 +319,7 @@ class Stream(BaseStream):
             self._expected = pending - len(self._pending)
         if self._silent_s >= SILENCE_S:
             self._silent_s = 0.0
-            self.heard_nothing()
+            self.on_silence()
 
     def _send(self) -> None:
         if self._unsent:
@@ -387,7 +389,7 @@ def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -
     """Connect to a node and log in, with the token of an earlier welcome or else by a proof.
     Raises Unavailable if the node can't be reached."""
     began = time.monotonic()
-    context = secured(address)
+    context = tls_context(address)
     call = CallState(node, CONNECT, encrypted=context is not None)
     opened: socket.socket | None = None
     try:
@@ -402,14 +404,14 @@ def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -
                 call.output = b""
             data = opened.recv(RECEIVE_BYTES)
             if not data:
-                raise unwelcome(node, address, call.lost(None))
+                raise handshake_error(node, address, call.lost(None))
             messages = call.receive(data)
             if messages and (answer := greeting.answer(messages)):
                 call.output += call.send(answer)
                 messages = []
         if not messages:
             assert call.ended is not None, "the loop has ended"
-            raise unwelcome(node, address, status_text(call.ended), call.ended[0])
+            raise handshake_error(node, address, status_text(call.ended), call.ended[0])
         opened.setblocking(False)
         return Stream(node, greeting.frames, call, opened)
     except BaseException as error:
@@ -420,9 +422,9 @@ def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -
             reason = f"{node}: no answer to the greeting within {spent:.1f} s"
             raise Unavailable(reason) from None
         if isinstance(error, ProtocolError):
-            raise unwelcome(node, address, call.lost(error)) from error
+            raise handshake_error(node, address, call.lost(error)) from error
         if isinstance(error, OSError):
-            raise unwelcome(node, address, dial.reason(error)) from error
+            raise handshake_error(node, address, dial.reason(error)) from error
         raise
 
 
@@ -452,7 +454,7 @@ class Cluster(BaseCluster):
         """Count one connection more."""
         with self._lock:
             for stream in list(self.streams.values()):
-                stream.look()  # It may have been closed while no thread called.
+                stream.poll()  # It may have been closed while no thread called.
             if not self._users and not self.streams:
                 self.welcome = None  # No connection is left that could mix up two clusters.
             self._users += 1
@@ -475,7 +477,7 @@ class Cluster(BaseCluster):
                 self.state.routes.home = node
                 return
             reasons.append(stream.reason)
-        raise unreached(self.address, reasons)
+        raise unreachable_error(self.address, reasons)
 
     def open(self, node: str, deadline: float) -> Stream | Lost:
         """Return the stream to a node, which another thread may be opening already."""
@@ -494,7 +496,7 @@ class Cluster(BaseCluster):
                         f"a signal's handler interrupted the greeting of {node}", sent=False
                     )
                 else:
-                    opening.done.wait(min(left, NAP_S))
+                    opening.done.wait(min(left, WAIT_SLICE_S))
                 if opening.outcome is not None:
                     return opening.outcome
             finally:
@@ -504,20 +506,20 @@ class Cluster(BaseCluster):
         return late
 
     def _open(self, node: str, deadline: float) -> Stream | Lost | None:
-        seconds = min(deadline - time.monotonic(), self.greeting_seconds)
+        seconds = min(deadline - time.monotonic(), self.handshake_seconds)
         try:
-            stream = self._greet(node, seconds)
+            stream = self._handshake(node, seconds)
         except Unavailable as error:
             if time.monotonic() >= deadline:
                 return None  # The caller's time is up, and perhaps not the node's.
             self.unreachable(node)
             return Lost(str(error), sent=False)
-        lost = self.greeted(stream)
+        lost = self.add_stream(stream)
         if lost is not None:
             stream.close()
         return lost or stream
 
-    def _greet(self, node: str, seconds: float) -> Stream:
+    def _handshake(self, node: str, seconds: float) -> Stream:
         if token := self.valid_token():
             try:
                 return open_stream(node, self.address, seconds, token)
@@ -533,7 +535,7 @@ class Cluster(BaseCluster):
     def ask(self, step: Ask) -> Any:
         stream = self.streams.get(step.node)
         if stream is not None and time.monotonic() - stream.heard_at > IDLE_S:
-            stream.look()
+            stream.poll()
             stream = self.streams.get(step.node)
         if stream is None or stream.serial != step.serial:
             if step.serial:
@@ -544,23 +546,23 @@ class Cluster(BaseCluster):
                     return opened
                 stream = opened
             step.serial = stream.serial
-        if not step.behind:
+        if not step.pipelined:
             return stream.ask(step.frame, step.deadline)
-        ticket = Ticket()
-        stream.put(step.frame, ticket)
-        for wait in step.behind:
-            wait.ticket = Ticket()
-            stream.put(wait.frame, wait.ticket)
+        ticket = ThreadTicket()
+        stream.enqueue(step.frame, ticket)
+        for wait in step.pipelined:
+            wait.ticket = ThreadTicket()
+            stream.enqueue(wait.frame, wait.ticket)
         return stream.ask(step.frame, step.deadline, ticket)
 
-    def send(self, step: Send) -> Ticket:
+    def send(self, step: Send) -> ThreadTicket:
         """Carry out a `Send`, and return a ticket for its answer."""
-        ticket = Ticket()
+        ticket = ThreadTicket()
         stream = self.streams.get(step.node)
         if stream is None or stream.serial != step.serial:
             ticket.set_result(Lost(f"the stream to {step.node} was lost", sent=False))
         elif hasattr(step.frame, "id") and not isinstance(step.frame, Cancel):
-            stream.put(step.frame, ticket)
+            stream.enqueue(step.frame, ticket)
             stream.exchange()
         else:
             stream.send(step.frame)
@@ -580,10 +582,10 @@ class Cluster(BaseCluster):
             sockets = select.poll()
             for stream in streams:
                 sockets.register(stream, select.POLLIN)
-            nap = NAP_S if len(streams) == len(self.streams) else LOOK_S
+            nap = WAIT_SLICE_S if len(streams) == len(self.streams) else POLL_S
             if sockets.poll(min(left, nap) * 1000):
                 for stream in streams:
-                    stream.look()
+                    stream.poll()
 
 
 _clusters: dict[Any, Cluster] = {}
@@ -616,7 +618,7 @@ def connected(address: ConnInfo) -> Cluster:
 def _after_fork_in_child() -> None:
     """Leave the parent's streams alone: each process has its own."""
     for cluster in _clusters.values():
-        cluster.is_parents = True
+        cluster.is_inherited = True
         for stream in cluster.streams.values():
             stream.leave_to_parent()
     _clusters.clear()

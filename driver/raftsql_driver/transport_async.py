@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftsql_driver.cluster import BaseCluster, unreached
-from raftsql_driver.conninfo import secured
+from raftsql_driver.cluster import BaseCluster, unreachable_error
+from raftsql_driver.conninfo import tls_context
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_driver.generators import Ask, Lost, Pause, Send, Wait
 from raftsql_driver.protocol import (
@@ -23,8 +23,8 @@ from raftsql_driver.protocol import (
     BaseStream,
     Greeting,
     Ticket,
+    handshake_error,
     status_text,
-    unwelcome,
 )
 from raftsql_driver.session import Session
 from raftsql_proto.frames import Cancel, Run, decode_server_frames, from_message
@@ -47,7 +47,7 @@ One for all of them looks every `CHECK_S`. The node itself ends a request in tim
 
 CHECK_S: Final = 0.25
 
-NOTICED_S: Final = 0.1
+POLLED_S: Final = 0.1
 """No node is replaced by another one in less."""
 
 LINGER_S: Final = 30.0
@@ -69,13 +69,13 @@ class AsyncStream(BaseStream):
         """The node has sent something since the last look."""
         self._watch: asyncio.TimerHandle | None = None
         """Runs while there are requests without an answer."""
-        self._task = self._loop.create_task(self._stay())
+        self._task = self._loop.create_task(self._close_with_loop())
         self._task._log_destroy_pending = False  # type: ignore[attr-defined]
 
-    async def _stay(self) -> None:
+    async def _close_with_loop(self) -> None:
         """Close the stream when the program's event loop is about to end: programs need not."""
         try:
-            await self._wire.gone()
+            await self._wire.wait_closed()
         except asyncio.CancelledError:
             self.end("the event loop has ended")
             raise
@@ -90,19 +90,19 @@ class AsyncStream(BaseStream):
             self._pending[frame.id] = ticket
             if self._watch is None:
                 self._has_heard = True
-                self._watch = self._loop.call_later(SILENCE_S, self._look)
+                self._watch = self._loop.call_later(SILENCE_S, self._check_silence)
         elif type(frame) is Cancel:
             self._pending.pop(frame.id, None)
         waiting = self._waiting
         if not waiting:
-            self._loop.call_soon(self.leave)
+            self._loop.call_soon(self.flush)
         waiting.append(frame)
         if type(frame) is Run and frame.session:
             self._waiting_max = WRITES_MAX
         if len(waiting) >= self._waiting_max:
-            self.leave()
+            self.flush()
 
-    def leave(self) -> None:
+    def flush(self) -> None:
         """Send what waits, as far as the node has room for it."""
         while self._waiting and not self._wire.is_blocked:
             self._wire.send(self.next_message())
@@ -110,25 +110,25 @@ class AsyncStream(BaseStream):
 
     def received(self, messages: list[bytes]) -> None:
         """Take messages of the node; none, while one has arrived only in part."""
-        self._has_heard, self._is_asked = True, False
+        self._has_heard, self._is_probed = True, False
         for message in messages:
-            self.take(decode_server_frames(from_message(message)))
+            self.dispatch(decode_server_frames(from_message(message)))
 
-    def let_go(self, answer: Any) -> None:
-        super().let_go(answer)
-        self._loop.call_soon(self.leave)  # There may be no other request to go with.
+    def discard(self, answer: Any) -> None:
+        super().discard(answer)
+        self._loop.call_soon(self.flush)  # There may be no other request to go with.
 
-    def _look(self) -> None:
+    def _check_silence(self) -> None:
         """Ask a silent node for a sign of life, or give it up."""
         self._watch = None
         if not self._pending:
             return
         if not self._has_heard:
-            self.heard_nothing()
-            self.leave()
+            self.on_silence()
+            self.flush()
         self._has_heard = False
         if not self.closed:
-            self._watch = self._loop.call_later(SILENCE_S, self._look)
+            self._watch = self._loop.call_later(SILENCE_S, self._check_silence)
 
     def end(self, reason: str) -> None:
         """Close the stream without waiting for that."""
@@ -141,7 +141,7 @@ class AsyncStream(BaseStream):
     async def close(self, reason: str = "the connection was closed") -> None:
         """Close the stream. Requests without an answer get `Lost`."""
         self.end(reason)
-        await self._wire.gone()
+        await self._wire.wait_closed()
 
 
 class _Connection(asyncio.Protocol):
@@ -157,7 +157,7 @@ class _Connection(asyncio.Protocol):
 
     @property
     def is_blocked(self) -> bool:
-        """Whether a message has to wait; `AsyncStream.leave` is called when there is room."""
+        """Whether a message has to wait; `AsyncStream.flush` is called when there is room."""
         return self._call.is_blocked
 
     def connection_made(self, transport: Any) -> None:
@@ -186,7 +186,7 @@ class _Connection(asyncio.Protocol):
             if messages or call.is_amid_message:
                 self.stream.received(messages)
             if was_blocked:
-                self.stream.leave()
+                self.stream.flush()
         elif messages and not self._greeting.done():
             self._greeting.set_result(messages)
         if call.ended is not None:
@@ -214,20 +214,22 @@ class _Connection(asyncio.Protocol):
     def close(self) -> None:
         self._transport.abort()  # Nothing is worth waiting for a node that may be gone.
 
-    async def gone(self) -> None:
+    async def wait_closed(self) -> None:
         await asyncio.shield(self._gone)
 
-    def unwelcome(self, node: str, address: ConnInfo) -> Exception:
+    def handshake_error(self, node: str, address: ConnInfo) -> Exception:
         """Return the error for a greeting without a welcome."""
         ended = self._call.ended
-        return unwelcome(node, address, self._reason, ended[0] if ended else Status.UNAVAILABLE)
+        return handshake_error(
+            node, address, self._reason, ended[0] if ended else Status.UNAVAILABLE
+        )
 
 
 async def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> AsyncStream:
     """Connect to a node and log in, with the token of an earlier welcome or else by a proof.
     Raises Unavailable if the node can't be reached."""
     host, _, port = node.rpartition(":")
-    context = secured(address)
+    context = tls_context(address)
     connection: _Connection | None = None
     try:
         async with asyncio.timeout(seconds):
@@ -242,7 +244,7 @@ async def open_stream(node: str, address: ConnInfo, seconds: float, token: str =
             while answer:
                 messages = await connection.greet(answer)
                 if not messages:
-                    raise connection.unwelcome(node, address)
+                    raise connection.handshake_error(node, address)
                 if address.user and not token:  # It may ask for a proof, which takes long.
                     answer = await asyncio.to_thread(greeting.answer, messages)
                 else:
@@ -255,7 +257,7 @@ async def open_stream(node: str, address: ConnInfo, seconds: float, token: str =
             reason = f"{node}: no answer to the greeting within {seconds:g} s"
             raise Unavailable(reason) from None
         if isinstance(error, OSError):
-            raise unwelcome(node, address, dial.reason(error)) from error
+            raise handshake_error(node, address, dial.reason(error)) from error
         raise
     connection.stream = stream
     return stream
@@ -276,7 +278,7 @@ class AsyncCluster(BaseCluster):
         self._opening: dict[str, asyncio.Task[AsyncStream | Lost]] = {}
         self._users = 0
         self._closer: asyncio.TimerHandle | None = None
-        self._noticed_at = 0.0
+        self._polled_at = 0.0
         self._closing: asyncio.Task[None] | None = None
 
     def use(self) -> None:
@@ -308,10 +310,10 @@ class AsyncCluster(BaseCluster):
 
     async def notice(self) -> None:
         """Let the loop find out which streams were closed while the program kept it busy."""
-        if self.loop.time() - self._noticed_at > NOTICED_S:
+        if self.loop.time() - self._polled_at > POLLED_S:
             for _ in range(3):  # It looks at the sockets, reads, and ends the stream.
                 await asyncio.sleep(0)
-        self._noticed_at = self.loop.time()
+        self._polled_at = self.loop.time()
 
     async def connect(self) -> None:
         reasons = []
@@ -321,7 +323,7 @@ class AsyncCluster(BaseCluster):
                 self.state.routes.home = node
                 return
             reasons.append(stream.reason)
-        raise unreached(self.address, reasons)
+        raise unreachable_error(self.address, reasons)
 
     async def open(self, node: str) -> AsyncStream | Lost:
         """Return the stream to a node, which many requests may wait for."""
@@ -340,16 +342,16 @@ class AsyncCluster(BaseCluster):
 
     async def _open(self, node: str) -> AsyncStream | Lost:
         try:
-            stream = await self._greet(node, self.greeting_seconds)
+            stream = await self._handshake(node, self.handshake_seconds)
         except Unavailable as error:
             self.unreachable(node)
             return Lost(str(error), sent=False)
-        lost = self.greeted(stream)
+        lost = self.add_stream(stream)
         if lost is not None:
             await stream.close()
         return lost or stream
 
-    async def _greet(self, node: str, seconds: float) -> AsyncStream:
+    async def _handshake(self, node: str, seconds: float) -> AsyncStream:
         if token := self.valid_token():
             try:
                 return await open_stream(node, self.address, seconds, token)
@@ -393,7 +395,7 @@ class AsyncCluster(BaseCluster):
         future = self.begin(step)
         if future is None:
             return Lost(f"the stream to {step.node} was lost", sent=False)
-        for wait in step.behind:
+        for wait in step.pipelined:
             wait.ticket = self.loop.create_future()
             self.streams[step.node].submit(wait.frame, wait.ticket)
         return await self._answer(future)
@@ -420,7 +422,7 @@ class AsyncCluster(BaseCluster):
         _, stream, number = self.awaited.pop(future)
         stream.submit(Cancel(number), None)
         if future.done() and not future.cancelled():  # The answer has come at the same moment.
-            stream.let_go(future.result())
+            stream.discard(future.result())
 
     def _expire(self, future: asyncio.Future[Any]) -> None:
         """Cancel a request whose time is up."""
@@ -471,13 +473,13 @@ def cluster_of(address: ConnInfo, loop: asyncio.AbstractEventLoop) -> AsyncClust
     for each in list(_clusters):
         if each.is_closed():  # A program may run thousands, one after the other.
             for key, ended in _clusters.pop(each, {}).items():
-                _sessions[key] = ended.met, ended.state.session
+                _sessions[key] = ended.cluster_id, ended.state.session
     shared = _clusters.setdefault(loop, {})
     cluster = shared.get(address.key)
     if cluster is None or cluster.is_replaced:
         cluster = shared[address.key] = AsyncCluster(address, loop)
         if inherited := _sessions.pop(address.key, None):
-            cluster.met, cluster.state.session = inherited
+            cluster.cluster_id, cluster.state.session = inherited
     return cluster
 
 

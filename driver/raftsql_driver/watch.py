@@ -14,7 +14,7 @@ from msgspec import json
 
 from raftsql_driver._cursor_base import K
 from raftsql_driver.errors import WrongType
-from raftsql_driver.generators import Ask, Flow, Trial, answered, next_id
+from raftsql_driver.generators import Ask, Retries, Steps, answered, next_id
 from raftsql_proto import frames
 
 WAIT_S: Final = 10.0
@@ -77,7 +77,7 @@ class BaseWatch(Generic[K]):
         self._columns = list(columns or ())
         self._ahead: deque[Changes] = deque()
 
-    def _next(self) -> Flow[Changes]:
+    def _next(self) -> Steps[Changes]:
         """Return the changes of the next transaction."""
         while not self._ahead:
             before = self.position
@@ -93,16 +93,16 @@ class BaseWatch(Generic[K]):
         self.position = changes.position
         return changes
 
-    def _begin(self) -> Flow[None]:
+    def _begin(self) -> Steps[None]:
         """Have a position: whatever is committed from now on will be told."""
         self.position = (yield from self._ask()).position
 
-    def _ask(self) -> Flow[frames.Changes]:
+    def _ask(self) -> Steps[frames.Changes]:
         connection = self._connection
         state = connection._cluster.state
-        trial = Trial(state, connection._deadline(None) + WAIT_S, repeatable=True)
+        retries = Retries(state, connection._deadline(None) + WAIT_S, repeatable=True)
         while True:
-            connection._usable()
+            connection._check_open()
             frame = frames.Watch(
                 next_id(), self.position, self._tables, self._columns, int(WAIT_S * 1000)
             )
@@ -112,4 +112,4 @@ class BaseWatch(Generic[K]):
                 return outcome
             if type(outcome) is frames.Result:
                 answered(ask, outcome)
-            yield trial.again(ask, outcome)
+            yield retries.next_pause(ask, outcome)

@@ -20,8 +20,8 @@ from raftsql.net.client_stream import ClientStream, is_long
 from raftsql.net.responses import ResponseQueue
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
-from raftsql_driver.generators import State
-from raftsql_driver.session import Nodes
+from raftsql_driver.generators import ClusterState
+from raftsql_driver.session import Routes
 from raftsql_driver.transport_async import AsyncCluster, AsyncStream
 from raftsql_proto.frames import ServerFrame
 
@@ -88,13 +88,13 @@ class _Inside:
         self.service.release(self.stream)
         self.stream.over.set()
 
-    async def gone(self) -> None:
+    async def wait_closed(self) -> None:
         await self.stream.over.wait()
 
 
 class LoopbackStream(AsyncStream):
     def __init__(self, service: ClientService, caller: Caller | None, client: str) -> None:
-        stream = service.open_inside(caller, client, partial(_Answers, self.take))
+        stream = service.open_inside(caller, client, partial(_Answers, self.dispatch))
         self._inside = wire = _Inside(service, stream)
         self._checking: asyncio.Task[None] | None = None
         """Takes long requests; those behind them wait."""
@@ -105,7 +105,7 @@ class LoopbackStream(AsyncStream):
         super().submit(frame, ticket)
         self._inside.service.replica_loop.wake()
 
-    def leave(self) -> None:
+    def flush(self) -> None:
         if self._checking is not None or not self._waiting:
             return
         batch, self._waiting = self._waiting, []
@@ -127,7 +127,7 @@ class LoopbackStream(AsyncStream):
             self._failed(batch, error)
         self._checking = None
         self._inside.service.replica_loop.wake()
-        self.leave()
+        self.flush()
 
     def _failed(self, batch: list[Any], error: Exception) -> None:
         if isinstance(error, AuthError):
@@ -137,15 +137,15 @@ class LoopbackStream(AsyncStream):
             log.error("a stream inside the node failed", exc_info=error)
             self.end(f"the node failed: {type(error).__name__}")
 
-    async def _stay(self) -> None:
-        await super()._stay()
+    async def _close_with_loop(self) -> None:
+        await super()._close_with_loop()
         self.end("the node ended the stream")
 
-    def heard_nothing(self) -> None:
+    def on_silence(self) -> None:
         """Go on waiting: a busy event loop keeps both sides from speaking, and neither is gone."""
 
 
-class _OneNode(Nodes):
+class _OneNode(Routes):
     """Routes that always lead to this node, which forwards requests to the leader."""
 
     __slots__ = ()
@@ -175,11 +175,11 @@ class LoopbackCluster(AsyncCluster):
             (NODE,), user=name, application_name=f"raftsql-{client}", autocommit=True
         )
         super().__init__(address, asyncio.get_running_loop())
-        self.state = State(_OneNode([NODE]), time.monotonic)
+        self.state = ClusterState(_OneNode([NODE]), time.monotonic)
         self._service = service
         self._caller = caller
 
-    async def _greet(self, node: str, seconds: float) -> AsyncStream:
+    async def _handshake(self, node: str, seconds: float) -> AsyncStream:
         try:
             self._service.authenticator.user_of(self._caller)
             return LoopbackStream(self._service, self._caller, self.address.application_name)

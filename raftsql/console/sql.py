@@ -33,7 +33,7 @@ from raftsql.sql.admission import StatementInfo, plan
 from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind, sentence
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.errors import Error, TimedOut, Unavailable
-from raftsql_driver.statements import look_at, numbered_parameters
+from raftsql_driver.statements import numbered_parameters, traits_of
 from raftsql_proto.tokens import WORD, Piece, split, tokenize
 
 T = TypeVar("T")
@@ -236,7 +236,7 @@ class Query:
 
     def hold(self, cursor: AsyncCursor) -> None:
         """Count a result with more rows to come, for which the node keeps a snapshot."""
-        if not cursor._rest or self._holds:
+        if not cursor._has_more_pages or self._holds:
             return
         if self.console.held >= HELD_MAX:
             raise busy("too many large results are being read: wait for one, or cancel it")
@@ -248,7 +248,7 @@ class Query:
             return Problem(409, "cancelled", "it was cancelled, and its transaction rolled back")
         if self.connection.in_transaction:
             return Problem(409, "cancelled", "it was cancelled; the transaction goes on")
-        if look_at(piece.text).reads:
+        if traits_of(piece.text).reads:
             return Problem(409, "cancelled", "it was cancelled")
         return Problem(
             409, "cancelled",

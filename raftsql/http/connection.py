@@ -26,7 +26,7 @@ from raftsql_driver.conninfo import LEVELS
 from raftsql_driver.conversion import pack, parameters
 from raftsql_driver.generators import next_try
 from raftsql_driver.session import Session
-from raftsql_driver.statements import look_at
+from raftsql_driver.statements import traits_of
 from raftsql_proto.frames import (
     Cancel,
     Done,
@@ -108,7 +108,7 @@ class HttpConnection(PromptHeads):
             if stream is None or statement is None or now > head.until:
                 return False
             sql, given, level = statement
-            text, number = look_at(sql), LEVELS[level or "linearizable"]
+            text, number = traits_of(sql), LEVELS[level or "linearizable"]
             frame = Run(0, Work.EXECUTE, pack(sql, parameters(sql, given)), consistency=number)
         except Exception:
             return False  # The usual way says what is wrong.
@@ -116,7 +116,7 @@ class HttpConnection(PromptHeads):
         if not text.is_plain or (session is not None and not session.is_ready(now)):
             return False
         if session is not None:
-            frame.session, frame.sequence = session.number, session.take()
+            frame.session, frame.sequence = session.number, session.next_sequence()
             frame.acknowledged = session.acknowledged
         ask = next_try(state, frame, now + cluster.address.timeout)
         ask.serial = stream.serial

@@ -30,11 +30,11 @@ from raftsql.console.http import (
 )
 from raftsql.net.auth import TOKEN_SECONDS, Authenticator, AuthError, Caller
 from raftsql_driver import errors
-from raftsql_driver._connection_base import Plain
+from raftsql_driver._connection_base import FirstTry
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, run
 from raftsql_driver.constants import NAMES
 from raftsql_driver.session import Session
-from raftsql_driver.statements import Text, look_at
+from raftsql_driver.statements import StatementTraits, traits_of
 from raftsql_driver.transport_async import AsyncStream
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class Begun(msgspec.Struct):
     """The whole request."""
     head: Any
     body: Any
-    plain: Plain
+    plain: FirstTry
     stream: AsyncStream
     outcome: Any = None
     """The node's answer, where it is no small result."""
@@ -65,7 +65,7 @@ class Begun(msgspec.Struct):
         """Return the result in a cursor. More tries may be needed."""
         cursor = connection.cursor()
         if not connection._finish(cursor, self.plain, self.outcome):
-            await run(connection._cluster, connection._go_on(cursor, self.plain, self.outcome))
+            await run(connection._cluster, connection._resume(cursor, self.plain, self.outcome))
         return cursor
 
     def close(self) -> None:
@@ -176,7 +176,7 @@ class Exchange:
         self, connection: AsyncConnection, sql: str, parameters: Any, level: str | None = None
     ) -> AsyncCursor:
         """Run a statement, or go on with the one that was begun."""
-        self.may_write = self.may_write or not look_at(sql).reads
+        self.may_write = self.may_write or not traits_of(sql).reads
         begun, self.begun = self.begun, None
         if begun is not None:
             return await begun.result(connection)
@@ -215,7 +215,7 @@ class Exchange:
         return part
 
 
-def effects(text: Text, cursor: AsyncCursor) -> tuple[int, int | None]:
+def effects(text: StatementTraits, cursor: AsyncCursor) -> tuple[int, int | None]:
     """Return the rows that a statement has changed, or -1, and the rowid if it has inserted one."""
     changes = cursor.rowcount
     return changes, cursor.lastrowid if text.inserts and changes > 0 else None

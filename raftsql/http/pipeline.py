@@ -28,7 +28,7 @@ from raftsql_driver import statements
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.conversion import INTEGER_MAX, INTEGER_MIN
 from raftsql_driver.errors import Error, ProgrammingError, WrongValue
-from raftsql_driver.statements import Text, look_at, numbered_parameters
+from raftsql_driver.statements import StatementTraits, numbered_parameters, traits_of
 from raftsql_proto.frames import Column
 from raftsql_proto.tokens import OPERATOR, WORD, tokenize
 
@@ -329,7 +329,9 @@ class Stream:
             raise Problem(400, "sql_store_full", "too many texts are stored: close some of them")
         self.texts[request.sql_id] = request.sql
 
-    async def start(self, exchange: Exchange, statement: Statement) -> tuple[Text, AsyncCursor]:
+    async def start(
+        self, exchange: Exchange, statement: Statement
+    ) -> tuple[StatementTraits, AsyncCursor]:
         """Run a statement. Its rows wait in the cursor."""
         sql = self.text(statement)
         text = single(sql)
@@ -354,10 +356,10 @@ class Stream:
                 assert_never(condition)
 
 
-def single(sql: str) -> Text:
+def single(sql: str) -> StatementTraits:
     """Return the properties of a text that has to be one statement."""
     try:
-        text = look_at(sql)
+        text = traits_of(sql)
     except WrongValue:
         raise
     except ProgrammingError:
@@ -598,7 +600,7 @@ async def _batch(exchange: Exchange, stream: Stream, steps: list[Step]) -> dict[
 
 async def _released(cursor: AsyncCursor) -> None:
     """Close a result whose other rows the client does not want."""
-    if cursor._rest:
+    if cursor._has_more_pages:
         with suppress(Error):
             await cursor.close()
 
@@ -728,7 +730,7 @@ async def _step(
     exchange: Exchange, stream: Stream, statement: Statement, number: int
 ) -> AsyncGenerator[bytes, None]:
     text, rows = await stream.start(exchange, statement)
-    api, holds = exchange.api, bool(rows._rest)
+    api, holds = exchange.api, rows._has_more_pages
     if holds and api.held_results >= HELD_MAX:
         await _released(rows)
         raise busy("too many large results are being read: try again")

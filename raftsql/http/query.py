@@ -26,9 +26,9 @@ from raftsql.http.exchange import Exchange, effects, error_of
 from raftsql.http.pipeline import check_count, single
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, AsyncWatch
 from raftsql_driver.errors import AnswerLost, Error, OutcomeUnknown
-from raftsql_driver.generators import State
-from raftsql_driver.session import KEEP_MS, Nodes, Session
-from raftsql_driver.statements import Control, look_at
+from raftsql_driver.generators import ClusterState
+from raftsql_driver.session import KEEP_MS, Routes, Session
+from raftsql_driver.statements import Control, traits_of
 from raftsql_driver.watch import Changes
 from raftsql_proto.frames import Column, Statement
 
@@ -121,7 +121,7 @@ async def _script(connection: AsyncConnection, queries: list[Query]) -> Result:
     """Run the statements as one write. It has one answer."""
     together = [Statement(each.sql, each.params) for each in queries]
     deadline = connection._deadline(None)
-    await connection._run(connection._run_together(together, deadline))
+    await connection._run(connection._run_as_one(together, deadline))
     return Result(changes=connection.total_changes)
 
 
@@ -132,7 +132,7 @@ def statement(body: Query | list[Query]) -> tuple[str, Any, str | None] | None:
 
 async def _result(exchange: Exchange, query: Query, cursor: AsyncCursor) -> Result:
     rows = await exchange.rows(cursor, rows_json)
-    return answer(query, cursor._columns, rows, *effects(look_at(query.sql), cursor))
+    return answer(query, cursor._columns, rows, *effects(traits_of(query.sql), cursor))
 
 
 def answer(
@@ -160,12 +160,12 @@ def _value_json(value: Any) -> Any:
 # Requests that happen once.
 
 
-class KeyedState(State):
+class KeyedState(ClusterState):
     """The state of a client whose only session is the one that a key names."""
 
     __slots__ = ("_nonce",)
 
-    def __init__(self, routes: Nodes, clock: Callable[[], float], nonce: bytes) -> None:
+    def __init__(self, routes: Routes, clock: Callable[[], float], nonce: bytes) -> None:
         super().__init__(routes, clock)
         self._nonce = self.session.nonce = nonce
 

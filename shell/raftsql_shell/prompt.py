@@ -36,7 +36,7 @@ from pygments.token import Comment, Keyword, Name, Number, Operator, Punctuation
 from pygments.util import ClassNotFound
 
 from raftsql import __version__
-from raftsql_driver.statements import Control, look_at
+from raftsql_driver.statements import Control, traits_of
 from raftsql_proto.tokens import KEYWORDS
 from raftsql_shell import config as configs
 from raftsql_shell.commands import command_for_alias
@@ -214,7 +214,7 @@ class Prompt:
 
 def _possible_effect(sql: str) -> str:
     """Return what a cancelled statement may have done, since it may be in the log already."""
-    text = look_at(sql)
+    text = traits_of(sql)
     if text.control in (Control.COMMIT, Control.RELEASE):
         return "the transaction may be committed"
     writes = text.keyword and text.control is Control.NONE and not text.reads

@@ -51,7 +51,7 @@ async def test_a_crowd_that_waits_for_long_is_answered_as_others_are(tmp_path: P
         waiting = [asyncio.create_task(each.execute("INSERT INTO t VALUES (1)")) for each in others]
         await until(lambda: len(proposals.gathered) == len(others))
         for _ in range(3):  # As after seconds in which the busy event loop carried nothing.
-            cluster.streams[NODE]._look()
+            cluster.streams[NODE]._check_silence()
         await holder.execute("COMMIT")
         await asyncio.gather(*waiting)
         for connection in (holder, *others):
@@ -68,7 +68,7 @@ async def test_rows_that_come_after_their_request_was_given_up_are_released(tmp_
         (stream,) = node.host.clients.streams
         (number,) = stream._cursors
         late = Page(1 << 40, None, Raw(b""), number, 0)  # No request with this number is open.
-        cluster.streams[NODE].take([late])
+        cluster.streams[NODE].dispatch([late])
         await until(lambda: not stream._cursors)
         await cursor.close()
         await connection.close()

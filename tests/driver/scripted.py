@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from raftsql_driver.generators import Ask, Lost, Pause, Send, State, Wait
-from raftsql_driver.session import Nodes
+from raftsql_driver.generators import Ask, ClusterState, Lost, Pause, Send, Wait
+from raftsql_driver.session import Routes
 from raftsql_proto import frames as f
 
 
@@ -27,7 +27,7 @@ class Script:
 
     def __init__(self, *nodes: str, leader: str = "") -> None:
         self.clock = Clock()
-        self.state = State(Nodes(nodes or ("a:1", "b:2", "c:3")), self.clock)
+        self.state = ClusterState(Routes(nodes or ("a:1", "b:2", "c:3")), self.clock)
         self.state.routes.leader = leader
         self.asked: list[Ask] = []
         self.sent: list[Send] = []
@@ -46,15 +46,15 @@ class Script:
         self.state.session.heard_at = self.clock.now
         return self
 
-    def play(self, flow: Any, *answers: Any) -> Any:
+    def play(self, steps: Any, *answers: Any) -> Any:
         """Run the flow to its end; an answer may be a function of the Ask, or an exception."""
         left, outcome = list(answers), None
         try:
             while True:
                 if isinstance(outcome, BaseException):
-                    step = flow.throw(outcome)
+                    step = steps.throw(outcome)
                 else:
-                    step = flow.send(outcome)
+                    step = steps.send(outcome)
                 outcome = None
                 if isinstance(step, Pause):
                     self.paused.append(step.seconds)
@@ -69,7 +69,7 @@ class Script:
             assert not left, f"the flow ended before it saw {left}"
             return end.value
         finally:
-            flow.close()
+            steps.close()
 
     def _answer(self, step: Any, left: list[Any]) -> Any:
         if isinstance(step, Ask):

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from raftsql_driver import transport_async
-from raftsql_driver.cluster import unreached
+from raftsql_driver.cluster import unreachable_error
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.conninfo import ConnInfo, parse
 from raftsql_driver.generators import Ask, Lost, Pause, Send, Wait, next_id
@@ -99,7 +99,7 @@ async def test_a_node_is_not_left_for_what_holds_the_program_itself_up(
         asked = asyncio.create_task(aconnection.execute("SELECT 1"))
         await asyncio.sleep(0)
         stream._has_heard = False  # The loop has stood still for long, and goes on with this:
-        stream._look()
+        stream._check_silence()
         assert await (await asked).fetchone() == (1,)
 
 
@@ -156,14 +156,14 @@ async def test_the_members_that_a_welcome_names_become_known(three: FakeServer) 
 
 def test_who_named_no_node_is_told_how_to_start_one() -> None:
     refused = ["127.0.0.1:4001: Connection refused"]
-    assert str(unreached(ConnInfo(), refused)).endswith(
+    assert str(unreachable_error(ConnInfo(), refused)).endswith(
         "refused; `raftsql up` starts a cluster there, and RAFTSQL_URL names another"
     )
     for address, reason in [
         (parse("raftsql://db:1/"), "db:1: Connection refused"),
         (ConnInfo(), "127.0.0.1:4001: Tls handshake failed"),
     ]:
-        assert str(unreached(address, [reason])) == f"no node can be reached: {reason}"
+        assert str(unreachable_error(address, [reason])) == f"no node can be reached: {reason}"
 
 
 async def test_a_pause_ends_when_a_leader_is_heard_of_and_no_sooner(server: FakeServer) -> None:

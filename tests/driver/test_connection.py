@@ -15,8 +15,8 @@ from raftsql_driver import errors, rows
 from raftsql_driver._connection_base import RETRIES_MAX, pause
 from raftsql_driver.connection import Connection, Cursor, connect
 from raftsql_driver.connection_async import AsyncConnection
-from raftsql_driver.generators import Answered
-from raftsql_driver.statements import Text, look_at
+from raftsql_driver.generators import StatementResult
+from raftsql_driver.statements import StatementTraits, traits_of
 from raftsql_proto import frames as f
 from tests.driver.fake import FakeServer
 
@@ -260,23 +260,24 @@ def test_counts_and_rowids_are_those_of_sqlite(table: Connection) -> None:
 
 def test_a_script_that_changes_no_rows_counts_none(table: Connection) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
-    table._note(
-        Text("", reads=False, counts=True, inserts=True), Answered(f.Done(-1, 0), None, 1, "a:1", 5)
+    table._record(
+        StatementTraits("", reads=False, counts=True, inserts=True),
+        StatementResult(f.Done(-1, 0), None, 1, "a:1", 5),
     )
     assert (table.total_changes, table._changes) == (1, 1)
 
 
 def test_a_row_without_a_number_leaves_the_last_one(table: Connection) -> None:
     for last in (7, 0):  # As after INSERT … ON CONFLICT DO UPDATE, or into a WITHOUT ROWID table.
-        table._note(look_at("INSERT"), Answered(f.Done(1, last), None, 1, "a:1", 5))
-        assert table._run_of(b"", None).last_insert_rowid == 7
+        table._record(traits_of("INSERT"), StatementResult(f.Done(1, last), None, 1, "a:1", 5))
+        assert table._make_run(b"", None).last_insert_rowid == 7
 
 
 def test_what_was_counted_beside_the_changes_is_remembered(table: Connection) -> None:
     """As after executemany(), or where triggers have changed rows too."""
     done = f.Done(5, 9, counted=(1, 12))
-    table._note(look_at("INSERT"), Answered(done, None, 1, "a:1", 5))
-    run = table._run_of(b"", None)
+    table._record(traits_of("INSERT"), StatementResult(done, None, 1, "a:1", 5))
+    run = table._make_run(b"", None)
     assert (run.last_insert_rowid, run.changes, run.total_changes) == (9, 1, 12)
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftsql_driver import errors
 from raftsql_driver.connection import Connection, connect, run
-from raftsql_driver.generators import Flow, Pause
+from raftsql_driver.generators import Pause, Steps
 from raftsql_proto.frames import Begin
 from tests.driver.fake import FakeServer
 
@@ -180,22 +180,22 @@ def test_an_interrupt_at_any_moment_leaves_the_connection_usable(server: FakeSer
 class _InterruptedBetween:
     """A flow whose runner is interrupted when it has been handed the first step."""
 
-    def __init__(self, flow: Any) -> None:
-        self._flow = flow
-        self.throw = flow.throw
+    def __init__(self, steps: Any) -> None:
+        self._steps = steps
+        self.throw = steps.throw
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._flow, name)
+        return getattr(self._steps, name)
 
     def send(self, given: Any) -> Any:
-        self._flow.send(given)
+        self._steps.send(given)
         raise KeyboardInterrupt
 
 
 def test_a_flow_is_told_of_an_interrupt_between_two_of_its_steps(connection: Connection) -> None:
     said: list[str] = []
 
-    def flow() -> Flow[None]:
+    def steps() -> Steps[None]:
         try:
             yield Pause(0)
         except KeyboardInterrupt:
@@ -204,7 +204,7 @@ def test_a_flow_is_told_of_an_interrupt_between_two_of_its_steps(connection: Con
             said.append("the last word was carried out")
             raise
 
-    interrupted: Any = _InterruptedBetween(flow())
+    interrupted: Any = _InterruptedBetween(steps())
     with pytest.raises(KeyboardInterrupt):
         run(connection._cluster, interrupted)
     assert said == ["told", "the last word was carried out"]

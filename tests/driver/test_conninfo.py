@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftsql_driver.conninfo import LEVELS, parse, secured
+from raftsql_driver.conninfo import LEVELS, parse, tls_context
 from raftsql_driver.errors import InterfaceError, ProgrammingError
 from tests.security.authority import Authority
 
@@ -178,14 +178,14 @@ def test_any_text_is_read_or_refused_in_words(text: str) -> None:
 
 
 def test_a_url_that_says_nothing_of_tls_speaks_plainly() -> None:
-    assert secured(parse("raftsql://db:4001/")) is None
-    assert secured(parse("raftsql://db:4001/?sslmode=disable")) is None
+    assert tls_context(parse("raftsql://db:4001/")) is None
+    assert tls_context(parse("raftsql://db:4001/?sslmode=disable")) is None
 
 
 def test_whoever_answers_has_to_show_a_certificate_for_its_name(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "ca")
     for url in (f"db:4001/?sslrootcert={authority.certificate}", "db:4001/?sslmode=verify-full"):
-        context = secured(parse(f"raftsql://{url}"))
+        context = tls_context(parse(f"raftsql://{url}"))
         assert context is not None
         assert context.verify_mode is ssl.CERT_REQUIRED
         assert context.check_hostname
@@ -200,4 +200,4 @@ def test_files_that_can_not_be_used_are_named(tmp_path: Path) -> None:
         f"sslcert={key}&sslkey={certificate}",
     ):
         with pytest.raises(InterfaceError, match=str(tmp_path)):
-            secured(parse(f"raftsql://db:4001/?{option}"))
+            tls_context(parse(f"raftsql://db:4001/?{option}"))

@@ -9,25 +9,27 @@ import pytest
 
 from raftsql_driver import errors
 from raftsql_driver._cursor_base import BaseCursor
-from raftsql_driver.generators import Answered
+from raftsql_driver.generators import StatementResult
 from raftsql_driver.rows import Row
-from raftsql_driver.statements import look_at
+from raftsql_driver.statements import traits_of
 from raftsql_proto import frames as f
 from raftsql_proto.frames import Why
 from tests.driver.scripted import LATE, LOST, Script, done, page, refused
 
 
-def _nothing(flow: Any) -> None:
+def _nothing(steps: Any) -> None:
     """What a cursor that a test drops has to say."""
 
 
 def reading(script: Script, *rows: Any, cursor: int) -> BaseCursor:
     connection = SimpleNamespace(
         row_factory=None, _detect_types=0, _forsake=_nothing, text_factory=str,
-        timeout=5.0, _usable=lambda: None, _cluster=script,
+        timeout=5.0, _check_open=lambda: None, _cluster=script,
     )  # fmt: skip
     base = BaseCursor(connection)
-    base._take(look_at("SELECT x"), Answered(None, page(*rows, cursor=cursor), 1, "a:1", 5), 0)
+    base._set_result(
+        traits_of("SELECT x"), StatementResult(None, page(*rows, cursor=cursor), 1, "a:1", 5), 0
+    )
     return base
 
 
@@ -40,7 +42,7 @@ def test_from_the_second_page_on_the_next_one_is_asked_for_ahead() -> None:
     script.play(cursor._next_page(), page([3], cursor=12))
     assert [send.frame.cursor for send in script.sent] == [11, 12]
     script.play(cursor._next_page(), page([4]))
-    assert (list(cursor._page), cursor._rest) == ([(4,)], 0)
+    assert (list(cursor._page), cursor._has_more_pages) == ([(4,)], False)
     assert cursor.rownumber == 4
     assert len(script.asked) == 1, "later pages were asked for ahead"
 
@@ -53,7 +55,7 @@ def test_a_result_that_broke_off_does_not_look_like_one_that_has_ended(trouble: 
     for _ in range(2):
         with pytest.raises((KeyboardInterrupt, errors.OperationalError)):
             script.play(cursor._next_page(), trouble)
-        assert cursor._rest == 11
+        assert cursor._unread.number == 11
     assert script.frames[-1].cursor == 11, "what was asked for ahead is asked for again"
 
 
@@ -69,8 +71,8 @@ def test_letting_go_releases_the_rest_at_the_node() -> None:
     cursor = reading(script, [1], cursor=10)
     script.play(cursor._let_go())
     assert script.sent[0].frame == f.Release(10)
-    assert cursor._taken(1) == []
-    assert cursor._rest == 0
+    assert cursor._take_rows(1) == []
+    assert not cursor._has_more_pages
     script.play(cursor._let_go())
     assert len(script.sent) == 1
 
@@ -104,7 +106,7 @@ def test_a_row_factory_sees_the_description() -> None:
         row_factory=Row, _detect_types=0, _forsake=_nothing, text_factory=str
     )
     base = BaseCursor(connection)
-    base._take(look_at("SELECT x"), Answered(None, page([1]), 1, "a:1", 5), 0)
+    base._set_result(traits_of("SELECT x"), StatementResult(None, page([1]), 1, "a:1", 5), 0)
     assert [row["x"] for row in base._page] == [1]
 
 
@@ -119,8 +121,8 @@ def test_counts_are_for_changes() -> None:
         ("INSERT INTO t VALUES(1)", 1),
         ("DELETE FROM t", 1),
     ]:
-        base._forget()
+        base._reset_result()
         answer = f.decode_answer(done().answer)
         assert isinstance(answer, f.Done)
-        base._take(look_at(sql), Answered(answer, None, 1, "a:1", 5), 0)
+        base._set_result(traits_of(sql), StatementResult(answer, None, 1, "a:1", 5), 0)
         assert base.rowcount == rowcount

@@ -12,11 +12,11 @@ from raftsql_driver.errors import (
     NAMES,
     OF_REFUSAL,
     OF_WHY,
-    PASSING,
+    TRANSIENT,
+    from_failed,
+    from_refused,
+    from_sqlite,
     hint,
-    of_failed,
-    of_refused,
-    of_sqlite,
 )
 from raftsql_proto.frames import Failed, Refusal, Refused, Why
 
@@ -43,7 +43,7 @@ def test_every_refusal_has_a_class() -> None:
     ],
 )
 def test_sqlite_codes_become_classes(code: int, kind: type, name: str) -> None:
-    error = of_sqlite(code, "no", 7)
+    error = from_sqlite(code, "no", 7)
     assert type(error) is kind
     assert (error.sqlite_errorcode, error.sqlite_errorname) == (code, name)
     assert (str(error), error.position) == ("no", 7)
@@ -55,16 +55,16 @@ def test_code_and_name_are_what_the_standard_module_says() -> None:
     with pytest.raises(sqlite3.IntegrityError) as theirs:
         database.execute("INSERT INTO t VALUES(1), (1)")
     database.close()
-    ours = of_sqlite(theirs.value.sqlite_errorcode, "")
+    ours = from_sqlite(theirs.value.sqlite_errorcode, "")
     assert ours.sqlite_errorname == theirs.value.sqlite_errorname
 
 
 def test_a_refusal_tells_where_in_the_text() -> None:
     failed = Failed(Refusal.DETERMINISM, 0, "random files can't be equal", 12)
-    error = of_failed(failed)
+    error = from_failed(failed)
     assert isinstance(error, errors.NotSupportedError)
     assert error.position == 12
-    assert of_refused(Refused(1, Why.BAD_REQUEST, "no", position=3)).position == 3
+    assert from_refused(Refused(1, Why.BAD_REQUEST, "no", position=3)).position == 3
 
 
 def test_the_tree_is_that_of_pep_249() -> None:
@@ -78,7 +78,7 @@ def test_the_tree_is_that_of_pep_249() -> None:
 
 
 def test_an_error_survives_its_way_between_processes() -> None:
-    error = pickle.loads(pickle.dumps(of_sqlite(2067, "UNIQUE constraint failed", 3)))
+    error = pickle.loads(pickle.dumps(from_sqlite(2067, "UNIQUE constraint failed", 3)))
     assert isinstance(error, errors.IntegrityError)
     assert (error.sqlite_errorname, error.position) == ("SQLITE_CONSTRAINT_UNIQUE", 3)
 
@@ -94,16 +94,16 @@ def test_names_agree_with_the_standard_module() -> None:
 
 
 def test_what_passes_by_itself_promises_that_nothing_happened() -> None:
-    assert Why.UNKNOWN not in PASSING
-    assert Why.TIMEOUT not in PASSING
+    assert Why.UNKNOWN not in TRANSIENT
+    assert Why.TIMEOUT not in TRANSIENT
 
 
 def test_an_answer_of_a_newer_server_is_still_an_error() -> None:
-    assert isinstance(of_refused(Refused(1, 99, "new")), errors.OperationalError)
+    assert isinstance(from_refused(Refused(1, 99, "new")), errors.OperationalError)
 
 
 def test_a_refusal_by_the_driver_of_sqlite_without_a_code_is_a_database_error() -> None:
-    assert type(of_failed(Failed(Refusal.SQL, 0, "odd"))) is errors.DatabaseError
+    assert type(from_failed(Failed(Refusal.SQL, 0, "odd"))) is errors.DatabaseError
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raftsql_driver import errors, generators, session
-from raftsql_driver.generators import RemainingRows, Transaction
+from raftsql_driver.generators import RemainingRows, TransactionState
 from raftsql_proto import frames as f
 from raftsql_proto.frames import Begin, Refusal, Why
 from tests.driver.scripted import (
@@ -26,15 +26,15 @@ from tests.driver.scripted import (
 )
 
 
-def write(script: Script, *answers: Any, deadline_s: float = 10.0) -> generators.Answered:
-    flow = generators.write(script.state, run(), script.clock.now + deadline_s)
-    return script.play(flow, *answers)
+def write(script: Script, *answers: Any, deadline_s: float = 10.0) -> generators.StatementResult:
+    steps = generators.write(script.state, run(), script.clock.now + deadline_s)
+    return script.play(steps, *answers)
 
 
 def read(script: Script, *answers: Any, level: int = 0, deadline_s: float = 10.0) -> Any:
     request = run("SELECT 1", level)
-    flow = generators.read(script.state, request, script.clock.now + deadline_s)
-    return script.play(flow, *answers)
+    steps = generators.read(script.state, request, script.clock.now + deadline_s)
+    return script.play(steps, *answers)
 
 
 def test_the_first_write_opens_a_session_and_takes_its_first_sequence() -> None:
@@ -172,9 +172,9 @@ def test_a_given_up_write_does_not_hold_the_floor_and_its_sequence_is_not_used_a
 
 def test_an_interrupted_write_settles_its_sequence_too() -> None:
     script = Script().with_session()
-    flow = generators.write(script.state, run(), script.clock.now + 10)
-    next(flow)
-    flow.close()
+    steps = generators.write(script.state, run(), script.clock.now + 10)
+    next(steps)
+    steps.close()
     assert script.state.session.acknowledged == 1
 
 
@@ -238,9 +238,9 @@ def test_more_writes_at_once_than_a_session_takes_go_on_in_another(
     monkeypatch.setattr(session, "OPEN_MAX", 2)
     script = Script()
     many = [generators.write(script.state, run(), script.clock.now + 10) for _ in range(3)]
-    for flow in many:
-        next(flow)
-    first, second, third = [flow.send(opened(7)).frame for flow in many]
+    for steps in many:
+        next(steps)
+    first, second, third = [steps.send(opened(7)).frame for steps in many]
     assert [(x.session, x.sequence) for x in (first, second)] == [(7, 1), (7, 2)]
     assert type(third) is f.OpenSession
     again = many[2].send(opened(8)).frame
@@ -254,8 +254,8 @@ def test_no_room_for_a_session_is_told() -> None:
 
 def test_the_next_page_belongs_to_the_stream_of_the_first() -> None:
     script = Script()
-    flow = unread([]).next_page(5.0, script.clock.now)
-    assert script.play(flow, page([3])).rows
+    steps = unread([]).next_page(5.0, script.clock.now)
+    assert script.play(steps, page([3])).rows
     assert (script.asked[0].serial, script.frames[0].cursor) == (5, 10)
 
 
@@ -270,25 +270,25 @@ def test_the_next_page_belongs_to_the_stream_of_the_first() -> None:
 )
 def test_rows_that_are_gone_are_not_asked_for_again(trouble: Any, kind: type[errors.Error]) -> None:
     script = Script()
-    flow = unread([]).next_page(5.0, script.clock.now)
+    steps = unread([]).next_page(5.0, script.clock.now)
     with pytest.raises(kind):
-        script.play(flow, trouble)
+        script.play(steps, trouble)
 
 
 @pytest.mark.parametrize("why", [Why.UNKNOWN, Why.NOT_LEADER])
 def test_rows_whose_leader_was_lost_behind_the_node_leave_nothing_in_doubt(why: Why) -> None:
     script = Script()
-    flow = unread([]).next_page(5.0, script.clock.now)
+    steps = unread([]).next_page(5.0, script.clock.now)
     with pytest.raises(errors.OperationalError, match="the rest of the rows is lost") as told:
-        script.play(flow, refused(why))
+        script.play(steps, refused(why))
     assert not isinstance(told.value, errors.OutcomeUnknown)
 
 
 def test_a_text_can_be_examined_on_any_node() -> None:
     script = Script()
-    flow = generators.examine(script.state, "SELECT 1", False, script.clock.now + 5)
+    steps = generators.examine(script.state, "SELECT 1", False, script.clock.now + 5)
     verdict = f.Verdict(0, "read", "pure")
-    assert script.play(flow, LOST, verdict) is verdict
+    assert script.play(steps, LOST, verdict) is verdict
 
 
 def test_a_read_answered_by_what_a_statement_did_is_handed_on() -> None:
@@ -299,36 +299,40 @@ def test_a_read_answered_by_what_a_statement_did_is_handed_on() -> None:
 
 def test_a_session_is_kept_no_longer_than_a_node_can_say() -> None:
     script = Script()
-    flow = generators.open_session(script.state, script.state.session, script.clock.now + 1e9)
-    ask = flow.send(None)
+    steps = generators.open_session(script.state, script.state.session, script.clock.now + 1e9)
+    ask = steps.send(None)
     assert isinstance(ask, generators.Ask)
     (heard,) = f.decode_client_frames(f.encode([ask.frame]))
     assert heard == ask.frame
 
 
 def statement(
-    script: Script, current: Transaction, *answers: Any, reads: bool = False, deadline_s: float = 10
+    script: Script,
+    current: TransactionState,
+    *answers: Any,
+    reads: bool = False,
+    deadline_s: float = 10,
 ) -> Any:
     deadline = script.clock.now + deadline_s
-    flow = generators.statement(script.state, current, run(), deadline, reads=reads)
-    return script.play(flow, *answers)
+    steps = generators.statement(script.state, current, run(), deadline, reads=reads)
+    return script.play(steps, *answers)
 
 
-def commit(script: Script, current: Transaction, *answers: Any, deadline_s: float = 10) -> int:
-    flow = generators.commit(script.state, current, script.clock.now + deadline_s)
-    return script.play(flow, *answers)
+def commit(script: Script, current: TransactionState, *answers: Any, deadline_s: float = 10) -> int:
+    steps = generators.commit(script.state, current, script.clock.now + deadline_s)
+    return script.play(steps, *answers)
 
 
-def begun(script: Script) -> Transaction:
+def begun(script: Script) -> TransactionState:
     script.with_session(script.state.session.number or 7)
-    current = Transaction(Begin.DEFERRED)
+    current = TransactionState(Begin.DEFERRED)
     statement(script, current, done())
     script.asked.clear()
     return current
 
 
 def test_begin_rides_with_the_first_statement_only() -> None:
-    script, current = Script().with_session(), Transaction(Begin.IMMEDIATE)
+    script, current = Script().with_session(), TransactionState(Begin.IMMEDIATE)
     statement(script, current, done())
     statement(script, current, done())
     assert [frame.begin for frame in script.frames] == [Begin.IMMEDIATE, Begin.NO]
@@ -337,7 +341,7 @@ def test_begin_rides_with_the_first_statement_only() -> None:
 
 
 def test_later_statements_stay_on_the_stream_of_the_first() -> None:
-    script, current = Script(leader="b:2").with_session(), Transaction(Begin.DEFERRED)
+    script, current = Script(leader="b:2").with_session(), TransactionState(Begin.DEFERRED)
     statement(script, current, done())
     script.state.routes.leader = "c:3"
     statement(script, current, done())
@@ -345,7 +349,7 @@ def test_later_statements_stay_on_the_stream_of_the_first() -> None:
 
 
 def test_the_first_statement_is_tried_elsewhere_with_a_new_number() -> None:
-    script, current = Script().with_session(), Transaction(Begin.DEFERRED)
+    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
     statement(script, current, refused(Why.NOT_LEADER, "b:2"), LOST, done())
     numbers = [frame.transaction for frame in script.frames]
     assert script.nodes == ["a:1", "b:2", "b:2"]
@@ -355,7 +359,7 @@ def test_the_first_statement_is_tried_elsewhere_with_a_new_number() -> None:
 
 
 def test_a_first_statement_that_is_refused_leaves_nothing_begun() -> None:
-    script, current = Script().with_session(), Transaction(Begin.DEFERRED)
+    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
     with pytest.raises(errors.OperationalError):
         statement(script, current, refusal(Refusal.SQL, 1, "no such table: t"))
     assert not current.open
@@ -363,7 +367,7 @@ def test_a_first_statement_that_is_refused_leaves_nothing_begun() -> None:
 
 
 def test_a_first_statement_that_breaks_a_constraint_leaves_the_transaction_open() -> None:
-    script, current = Script().with_session(), Transaction(Begin.DEFERRED)
+    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
     with pytest.raises(errors.IntegrityError):
         statement(script, current, refusal(Refusal.SQL, 2067))
     assert current.open
@@ -428,7 +432,7 @@ def test_an_interrupted_statement_loses_the_transaction() -> None:
 
 
 def test_a_first_answer_that_can_not_be_read_leaves_nothing_begun() -> None:
-    script, current = Script().with_session(), Transaction(Begin.IMMEDIATE)
+    script, current = Script().with_session(), TransactionState(Begin.IMMEDIATE)
     with pytest.raises(ValueError, match="truncated"):
         statement(script, current, f.Result(0, msgspec.Raw(b"")))
     assert not current.open
@@ -445,7 +449,7 @@ def test_who_gives_up_on_a_rollback_does_not_leave_the_transaction_to_the_node()
 
 
 def test_an_interrupted_first_statement_leaves_nothing_begun() -> None:
-    script, current = Script().with_session(), Transaction(Begin.IMMEDIATE)
+    script, current = Script().with_session(), TransactionState(Begin.IMMEDIATE)
     with pytest.raises(KeyboardInterrupt):
         statement(script, current, KeyboardInterrupt())
     assert not current.open
@@ -467,12 +471,12 @@ def test_a_commit_that_no_other_node_takes_stays_in_doubt() -> None:
 
 def test_an_empty_transaction_costs_nothing_to_commit() -> None:
     script = Script()
-    assert commit(script, Transaction(Begin.DEFERRED)) == 0
+    assert commit(script, TransactionState(Begin.DEFERRED)) == 0
     assert script.asked == []
 
 
 def test_a_transaction_that_only_read_is_ended_without_waiting() -> None:
-    script, current = Script().with_session(), Transaction(Begin.DEFERRED)
+    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     assert commit(script, current) == 0
     assert [type(send.frame) for send in script.sent] == [f.Rollback]
@@ -528,7 +532,7 @@ def test_an_overloaded_node_is_asked_to_commit_again_on_the_same_stream() -> Non
 
 
 def test_a_transaction_registers_before_its_first_write_takes_the_writer() -> None:
-    script, current = Script(), Transaction(Begin.DEFERRED)
+    script, current = Script(), TransactionState(Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     statement(script, current, opened(7), done())
     statement(script, current, done())
@@ -537,7 +541,7 @@ def test_a_transaction_registers_before_its_first_write_takes_the_writer() -> No
 
 
 def test_a_transaction_that_takes_the_writer_at_once_registers_before() -> None:
-    script, current = Script(), Transaction(Begin.IMMEDIATE)
+    script, current = Script(), TransactionState(Begin.IMMEDIATE)
     statement(script, current, opened(7), page([1]), reads=True)
     assert [type(frame) for frame in script.frames] == [f.OpenSession, f.Run]
 
@@ -545,7 +549,7 @@ def test_a_transaction_that_takes_the_writer_at_once_registers_before() -> None:
 def test_a_session_not_heard_of_for_long_is_replaced_before_a_transaction_needs_it() -> None:
     script = Script().with_session(7)
     script.clock.now += 200
-    statement(script, Transaction(Begin.DEFERRED), opened(8), done())
+    statement(script, TransactionState(Begin.DEFERRED), opened(8), done())
     assert script.state.session.number == 8
 
 
@@ -581,14 +585,14 @@ def test_rollback_waits_for_the_node_and_is_content_with_any_answer(answer: Any)
 
 
 def test_what_only_read_is_rolled_back_without_waiting() -> None:
-    script, current = Script().with_session(), Transaction(Begin.DEFERRED)
+    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     script.play(generators.rollback(script.state, current))
     assert script.sent[0].frame.transaction == current.number
 
 
 def test_numbers_are_never_given_twice_in_a_process() -> None:
-    assert Transaction(Begin.DEFERRED).number != Transaction(Begin.DEFERRED).number
+    assert TransactionState(Begin.DEFERRED).number != TransactionState(Begin.DEFERRED).number
 
 
 def unread(said: list[Any]) -> RemainingRows:
@@ -647,7 +651,7 @@ def test_what_names_the_rows_stays_after_an_error() -> None:
 
 
 def test_a_last_word_that_can_not_be_said_is_no_error() -> None:
-    def ended(flow: Any) -> None:
+    def ended(steps: Any) -> None:
         raise RuntimeError("the event loop is closed")
 
     rows = RemainingRows(10, "a:1", 5, ended)

@@ -10,17 +10,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftsql_driver.session import AVOID_S, Nodes, Session
+from raftsql_driver.session import AVOID_S, Routes, Session
 
 
 def test_sequences_count_up_from_one() -> None:
     session = Session()
-    assert [session.take(), session.take(), session.take()] == [1, 2, 3]
+    assert [session.next_sequence(), session.next_sequence(), session.next_sequence()] == [1, 2, 3]
 
 
 def test_the_floor_waits_for_the_oldest_open_write() -> None:
     session = Session()
-    first, second = session.take(), session.take()
+    first, second = session.next_sequence(), session.next_sequence()
     session.settle(second)
     assert session.acknowledged == 0
     session.settle(first)
@@ -33,11 +33,11 @@ def test_the_handler_of_a_signal_may_write_while_a_write_is_settled() -> None:
     class Interrupted(set[int]):
         def add(self, sequence: int) -> None:
             super().add(sequence)
-            taken.append(session.take())
+            taken.append(session.next_sequence())
 
     taken: list[int] = []
     session._settled = Interrupted()
-    first, second = session.take(), session.take()
+    first, second = session.next_sequence(), session.next_sequence()
     session.settle(second)
     session.settle(first)
     assert (taken, session.acknowledged) == ([3], 2)
@@ -53,7 +53,7 @@ def test_everything_up_to_the_floor_is_settled_and_the_next_is_not(
 ) -> None:
     session = Session()
     for _ in order:
-        session.take()
+        session.next_sequence()
     settled = set(order[:number])
     for sequence in order[:number]:
         session.settle(sequence)
@@ -61,8 +61,8 @@ def test_everything_up_to_the_floor_is_settled_and_the_next_is_not(
     assert session.acknowledged + 1 not in settled
 
 
-def routes() -> Nodes:
-    return Nodes(["a:1", "b:2", "c:3"])
+def routes() -> Routes:
+    return Routes(["a:1", "b:2", "c:3"])
 
 
 def test_the_first_node_is_home_until_it_fails() -> None:
@@ -130,7 +130,7 @@ def test_a_node_that_was_reached_again_is_believed_in_at_once() -> None:
 
 
 def test_members_that_the_url_does_not_name_are_used_too() -> None:
-    known = Nodes(["a:1"])
+    known = Routes(["a:1"])
     known.learned("", ["a:1", "d:4"], now=0.0)
     known.unreachable("a:1", now=0.0)
     assert known.home == "d:4"

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftsql_driver import statements
 from raftsql_driver.errors import NotSupportedError, ProgrammingError
-from raftsql_driver.statements import Control, changed, look_at, split
+from raftsql_driver.statements import Control, changed, split, traits_of
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ from raftsql_driver.statements import Control, changed, look_at, split
     ],
 )
 def test_what_surely_reads_may_be_sent_twice(sql: str) -> None:
-    assert look_at(sql).reads
+    assert traits_of(sql).reads
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_what_surely_reads_may_be_sent_twice(sql: str) -> None:
     ],
 )
 def test_everything_else_is_protected(sql: str) -> None:
-    assert not look_at(sql).reads
+    assert not traits_of(sql).reads
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_everything_else_is_protected(sql: str) -> None:
     ],
 )
 def test_control_of_transactions_is_seen(sql: str, control: Control, argument: str) -> None:
-    text = look_at(sql)
+    text = traits_of(sql)
     assert (text.control, text.argument) == (control, argument)
 
 
@@ -112,7 +112,7 @@ def test_control_of_transactions_is_seen(sql: str, control: Control, argument: s
     ],
 )
 def test_settings_of_the_connection_are_seen(sql: str, name: str, value: str | None) -> None:
-    text = look_at(sql)
+    text = traits_of(sql)
     assert (text.control, text.argument, text.value) == (Control.SETTING, name, value)
 
 
@@ -148,7 +148,7 @@ def test_a_setting_is_on_where_sqlite_has_it_on(value: str) -> None:
         for before in (0, 1):
             sqlite.execute(f"PRAGMA foreign_keys = {before}")
             sqlite.execute(sql)
-            text = look_at(sql)
+            text = traits_of(sql)
             assert text.value is not None
             after = changed(before, text.argument, text.value)
             assert (after,) == sqlite.execute("PRAGMA foreign_keys").fetchone()
@@ -156,8 +156,8 @@ def test_a_setting_is_on_where_sqlite_has_it_on(value: str) -> None:
 
 def test_rows_are_counted_for_changes_alone() -> None:
     counting = ["INSERT", "UPDATE", "DELETE", "REPLACE", "WITH x AS (SELECT 1) DELETE FROM t"]
-    assert all(look_at(word).counts for word in counting)
-    assert not any(look_at(word).counts for word in ["CREATE", "SELECT", "DROP", "PRAGMA"])
+    assert all(traits_of(word).counts for word in counting)
+    assert not any(traits_of(word).counts for word in ["CREATE", "SELECT", "DROP", "PRAGMA"])
 
 
 def test_a_script_is_split_where_sqlite_would() -> None:
@@ -169,7 +169,7 @@ def test_a_script_is_split_where_sqlite_would() -> None:
         END;
         /* ; */ SELECT 1
     """
-    assert [look_at(sql).keyword for sql in split(script)] == [
+    assert [traits_of(sql).keyword for sql in split(script)] == [
         "CREATE",
         "INSERT",
         "CREATE",
@@ -184,18 +184,18 @@ def test_a_script_of_nothing_has_no_statements() -> None:
 @given(st.text(alphabet=" \n;'\"-/*ABEGINCOMMITSELECT()=[]`", max_size=40))
 def test_any_text_has_an_answer(sql: str) -> None:
     if len(split(sql)) <= 1:
-        look_at(sql)
+        traits_of(sql)
 
 
 @pytest.mark.parametrize("sql", ["\\d t", "@foo", "1", "(SELECT 1)", "-- x\n;$y"])
 def test_what_begins_with_no_word_is_the_servers_to_judge(sql: str) -> None:
     """Taken for nothing at all, it would be answered as done."""
-    assert look_at(sql).keyword
+    assert traits_of(sql).keyword
 
 
 @pytest.mark.parametrize("sql", ["", " ;; ", "-- only a comment", "/* and another"])
 def test_nothing_at_all_is_seen_as_nothing(sql: str) -> None:
-    assert look_at(sql).keyword == ""
+    assert traits_of(sql).keyword == ""
 
 
 TRIGGER = "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT 1;"
@@ -213,26 +213,26 @@ def asked_at_each_semicolon(script: str) -> list[str]:
             start = end
     statements.append(script[start:])
     # To SQLite "/*" at the very end is no comment, but "/*" and a space is one.
-    return [sql.strip() for sql in statements if look_at(sql).keyword]
+    return [sql.strip() for sql in statements if traits_of(sql).keyword]
 
 
 @pytest.mark.parametrize(
     "tail", ["for update", "FOR UPDATE OF t", 'For Update OF "a b", main.[c]', "FOR\nUPDATE -- now"]
 )
 def test_a_query_takes_the_writer_whichever_tables_it_names(tail: str) -> None:
-    text = look_at(f"SELECT a FROM t {tail}")
+    text = traits_of(f"SELECT a FROM t {tail}")
     assert (text.locks, text.end) == (True, len("SELECT a FROM t "))
 
 
 @pytest.mark.parametrize("tail", ["OF t WHERE a", ") AS t"])
 def test_a_lock_within_a_query_is_the_servers_to_judge(tail: str) -> None:
-    assert not look_at(f"SELECT a FROM (SELECT a FROM t FOR UPDATE {tail}").locks
+    assert not traits_of(f"SELECT a FROM (SELECT a FROM t FOR UPDATE {tail}").locks
 
 
 @pytest.mark.parametrize("tail", ["NOWAIT", "OF t SKIP LOCKED"])
 def test_a_wish_for_locks_of_rows_is_told_what_is_there_instead(tail: str) -> None:
     with pytest.raises(NotSupportedError, match=r"timeout=.*RETURNING"):
-        look_at(f"SELECT a FROM t FOR UPDATE {tail}")
+        traits_of(f"SELECT a FROM t FOR UPDATE {tail}")
 
 
 @given(st.lists(PIECES, max_size=30).map("".join))
@@ -254,14 +254,14 @@ def test_a_text_with_very_many_semicolons_is_split_at_once() -> None:
 )
 def test_a_long_text_is_looked_at_at_once(before: str, many: str, behind: str) -> None:
     """Some of these took for ever, and a node's console looks at what strangers send."""
-    assert look_at(f"{before}{many * 100_000}{behind}").control is Control.NONE
+    assert traits_of(f"{before}{many * 100_000}{behind}").control is Control.NONE
 
 
 def test_long_statements_are_not_remembered() -> None:
-    kept = statements.remembered.cache_info().currsize
-    long = f"SELECT '{'x' * statements.REMEMBERED_MAX}'"
-    assert look_at(long).reads
-    assert statements.remembered.cache_info().currsize == kept
+    kept = statements.cached_traits.cache_info().currsize
+    long = f"SELECT '{'x' * statements.CACHED_LENGTH_MAX}'"
+    assert traits_of(long).reads
+    assert statements.cached_traits.cache_info().currsize == kept
 
 
 @pytest.mark.parametrize(
@@ -282,7 +282,7 @@ def test_a_long_text_is_read_once(text: str) -> None:
     """Nodes classify the texts of their HTTP clients too, and would stand still for hours."""
     began = process_time()
     with suppress(ProgrammingError):
-        look_at(text)
+        traits_of(text)
     assert process_time() - began < 5
 
 

@@ -106,15 +106,15 @@ def test_no_thread_takes_an_answer_for_which_another_one_waits_at_the_socket(
     connection = connect(server.url, autocommit=True)
     (stream,) = connection._cluster.streams.values()
     takers = []
-    take = stream.take
-    stream.take = lambda message: takers.append(threading.get_ident()) or take(message)  # type: ignore
+    dispatch = stream.dispatch
+    stream.dispatch = lambda message: takers.append(threading.get_ident()) or dispatch(message)  # type: ignore
     server.faults.slow_s = 0.2
     asking = threading.Thread(target=connection.execute, args=("SELECT 1",))
     asking.start()
     while not stream.has_reader:
         assert asking.is_alive()
     while not takers:
-        stream.look()
+        stream.poll()
     asking.join(10)
     assert takers == [asking.ident]
     connection.close()
@@ -423,7 +423,7 @@ def test_a_child_of_multiprocessing_works(server: FakeServer, tmp_path: Any) -> 
 def test_threads_that_meet_a_silent_node_wait_for_it_together(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raftsql_driver_cluster, "GREETING_S", 0.5)
+    monkeypatch.setattr(raftsql_driver_cluster, "HANDSHAKE_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent, connect(server.url) as connection:
         node = f"127.0.0.1:{silent.getsockname()[1]}"
         cluster = connection._cluster

@@ -94,7 +94,7 @@ async def test_requests_wait_together_while_a_long_one_finds_no_room(server: Fak
     stream = await opened(server)
     tickets = [future() for _ in range(3 * READS_MAX)]
     stream.submit(question(0, 32 << 20), tickets[0])
-    stream.leave()
+    stream.flush()
     for number, ticket in enumerate(tickets[1:], 1):
         stream.submit(question(number), ticket)
     assert len(stream._waiting) == len(tickets) - 1
@@ -144,10 +144,10 @@ async def test_a_long_message_may_arrive_late_though_it_was_written(
     monkeypatch.setattr(Node, "take", lambda *_: None)
     ticket = future()
     stream.submit(question(1, 1 << 20), ticket)
-    stream.leave()
+    stream.flush()
     looks = 0
     while not stream.closed:
-        stream.heard_nothing()
+        stream.on_silence()
         looks += 1
     assert looks > (1 << 20) / protocol.SLOW_BYTES_S / protocol.SILENCE_S
     assert type(await ticket) is Lost
