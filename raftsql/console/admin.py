@@ -14,16 +14,18 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from starlette.responses import Response
 
-from raftsql.console.http import (
-    Answer,
-    BrokenOff,
-    ConsoleRequest,
+from raftsql.console.login import ConsoleRequest, Session
+from raftsql.http.errors import (
     Problem,
-    StreamedResponse,
+    bad_request,
     busy,
+)
+from raftsql.http.messages import (
+    JsonResponse,
+    ResponseAborted,
+    StreamedResponse,
     while_connected,
 )
-from raftsql.console.login import Session
 from raftsql.net.auth import CallRefused
 from raftsql.net.metrics import shortened
 from raftsql.server.archive import NoMoment, shown
@@ -73,7 +75,7 @@ async def transfer(request: ConsoleRequest) -> Response:
     reply = await _call(request, "Transfer", message)
     text = f"node {reply.leader} leads" if reply.leader else "leadership was transferred"
     request.console.monitor.record("transfer", f"leadership was transferred: {text}")
-    return Answer({"text": text})
+    return JsonResponse({"text": text})
 
 
 async def add(request: ConsoleRequest) -> Response:
@@ -89,21 +91,21 @@ async def add(request: ConsoleRequest) -> Response:
     message = admin_pb2.AddMemberRequest(node=_number(given.node_id), learner=given.learner)
     await _call(request, "AddMember", message)
     has = "has no vote" if given.learner else "has a vote"
-    return Answer({"text": f"node {given.node_id} {has} now"})
+    return JsonResponse({"text": f"node {given.node_id} {has} now"})
 
 
 async def remove(request: ConsoleRequest) -> Response:
     message = admin_pb2.RemoveMemberRequest(node=_number(request.body.node_id))
     await _call(request, "RemoveMember", message)
     text = f"node {request.body.node_id} was removed; its number is not used again"
-    return Answer({"text": text})
+    return JsonResponse({"text": text})
 
 
 async def unlock(request: ConsoleRequest) -> Response:
     message = admin_pb2.UnlockRequest(transaction=_number(request.body.transaction))
     reply = await _call(request, "Unlock", message)
     text = "the transaction was rolled back" if reply.json else "the transaction has already ended"
-    return Answer({"text": text})
+    return JsonResponse({"text": text})
 
 
 async def snapshot(request: ConsoleRequest) -> Response:
@@ -113,7 +115,7 @@ async def snapshot(request: ConsoleRequest) -> Response:
         f"the log begins after entry {reply.dropped_upto}"
     )
     request.console.monitor.record("snapshot", f"taken from the console: {text}")
-    return Answer({"text": text})
+    return JsonResponse({"text": text})
 
 
 async def verify(request: ConsoleRequest) -> Response:
@@ -126,7 +128,7 @@ async def verify(request: ConsoleRequest) -> Response:
         text = "the nodes that answered are equal; the others could not be asked"
     else:
         text = "all nodes are equal"
-    return Answer({"text": f"at entry {report['index']}: {text}"})
+    return JsonResponse({"text": f"at entry {report['index']}: {text}"})
 
 
 async def backup(request: ConsoleRequest) -> Response:
@@ -170,7 +172,7 @@ async def _file(
             session.touched = monotonic()  # A large file takes longer than the login timeout.
             yield part.data
     except CallRefused as ended:
-        raise BrokenOff from ended
+        raise ResponseAborted from ended
 
 
 async def archive(request: ConsoleRequest) -> Response:
@@ -178,7 +180,7 @@ async def archive(request: ConsoleRequest) -> Response:
     table = request.http.query_params.get("table", "")
     with _counted(request.console):
         found = await while_connected(request.http.receive, _history(request.console, table))
-    return Answer(found)
+    return JsonResponse(found)
 
 
 async def _history(console: Console, table: str) -> dict[str, Any]:
@@ -228,5 +230,5 @@ def _counted(console: Console) -> Iterator[None]:
 
 def _number(node: int) -> int:
     if not 0 <= node < 1 << 31:
-        raise Problem(400, "bad_request", "the number of a node is a small whole number")
+        raise bad_request("the number of a node is a small whole number")
     return node

@@ -1,32 +1,45 @@
-"""The console of a node: its routes and the page's files."""
+"""The console of a node: its routes, the checks in front of them, and the page's files.
+
+A `Route` names the role that it needs, and its handler is only called with a session that has
+it. A request that changes something must come from the console's own page: it has a header that
+pages of other sites can't send, and its Origin, if there is one, is this host.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from starlette import routing
 from starlette.applications import Starlette
+from starlette.datastructures import MutableHeaders
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftsql.console import admin, login, monitor, schema, sql
-from raftsql.console.http import (
-    LOGIN_BYTES_MAX,
-    Bandwidth,
-    ConsoleRequest,
+from raftsql.console.login import ConsoleRequest
+from raftsql.http.errors import (
     Problem,
-    Route,
-    SafeHeaders,
-    endpoint,
-    error_response,
+    as_problem,
 )
-from raftsql.console.loopback import AdminCalls, LoopbackClusters
+from raftsql.http.loopback import AdminCalls, LoopbackClusters
+from raftsql.http.messages import (
+    BODY_SECONDS,
+    JsonResponse,
+    Throttle,
+    check_host,
+    decode_body,
+    is_cross_site,
+    read_body,
+    too_slow,
+)
 from raftsql.replica.executor import JobThread
 from raftsql.server.node import NodeServer
 from raftsql.server.status import console_url
@@ -35,8 +48,25 @@ from raftsql.sql.access import Role
 T = TypeVar("T")
 
 log = logging.getLogger("raftsql.console")
-SWEEP_SECONDS: Final = 1.0
 
+SWEEP_SECONDS: Final = 1.0
+SHARE: Final = 0.2
+"""The share of the event loop for all pages."""
+BODY_BYTES_MAX: Final = 4 << 20
+LOGIN_BYTES_MAX: Final = 16 << 10
+HEADERS: Final = {
+    "content-security-policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
+        "connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'self'"
+    ),
+    "x-content-type-options": "nosniff",
+    "x-frame-options": "DENY",
+    "referrer-policy": "no-referrer",
+    "cross-origin-opener-policy": "same-origin",
+    "cross-origin-resource-policy": "same-origin",
+}
+OWN_HEADER: Final = "x-raftsql-console"
+"""A header that only the console's own page can send."""
 FOLDER: Final = Path(__file__).parent / "page"
 KINDS: Final = {
     ".html": "text/html; charset=utf-8",
@@ -54,6 +84,18 @@ async def static(request: ConsoleRequest) -> Response:
             headers = {"cache-control": "no-cache", "content-type": KINDS[path.suffix]}
             return Response(path.read_bytes(), headers=headers)
     raise Problem(404, "not_found", "no such file")
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    method: str
+    path: str
+    role: Role | None
+    """The role that a user needs; None for the page itself and the login."""
+    serve: Callable[[ConsoleRequest], Awaitable[Response]]
+    body: type[Any] | None = None
+    """The type of the request's JSON."""
+    body_bytes_max: int = BODY_BYTES_MAX
 
 
 NOTHING, USER, ADMIN = None, Role.NONE, Role.ADMIN
@@ -95,7 +137,7 @@ class Console:
     def __init__(self, host: NodeServer) -> None:
         settings = host.settings
         self.host = host
-        self.bandwidth = Bandwidth()
+        self.throttle = Throttle(SHARE)
         self.queries = 0
         """Running queries of all sessions."""
         self.held = 0
@@ -155,3 +197,68 @@ class Console:
         await self.sessions.close()
         await self.clusters.keep(frozenset)
         self._thread.shutdown(wait=False, cancel_futures=True)
+
+
+def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Response]]:
+    """Return the handler of a route behind its checks."""
+
+    async def serve(http: Request) -> Response:
+        try:
+            changes = route.method != "GET"
+            headers = dict(http.scope["headers"])
+            check_host(console.host, headers)
+            if "/api/" in route.path and is_cross_site(http.scope, headers):
+                raise Problem(403, "csrf", "the request comes from another site")
+            if changes:
+                _check_own_page(http)
+            word = http.cookies.get(console.cookie, "")
+            request = ConsoleRequest(console, http, word, console.sessions.find(word))
+            if route.role is not None:
+                console.host.authenticator.check_role(request.session.caller, route.role)
+            if changes:
+                request.body = await _body(http.receive, route)
+            return await route.serve(request)
+        except Exception as error:
+            return error_response(error)
+
+    serve.route = route  # type: ignore[attr-defined]
+    return serve
+
+
+def _check_own_page(request: Request) -> None:
+    if request.headers.get(OWN_HEADER) != "1":
+        raise Problem(403, "csrf", "the request does not come from the console's page")
+    kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    if kind != "application/json":
+        raise Problem(403, "csrf", "the request is not JSON")
+
+
+async def _body(receive: Receive, route: Route) -> Any:
+    try:
+        async with asyncio.timeout(BODY_SECONDS):
+            content = await read_body(receive, route.body_bytes_max)
+    except TimeoutError:
+        raise too_slow() from None
+    return None if route.body is None else decode_body(content, route.body)
+
+
+def error_response(error: Exception) -> Response:
+    problem = as_problem(error)
+    return JsonResponse({"error": problem.as_json()}, problem.status)
+
+
+class SafeHeaders:
+    """Adds the security headers to every answer, errors included."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self.inner = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = MutableHeaders(scope=message)
+                headers.update(HEADERS)
+                headers.setdefault("cache-control", "no-store")
+            await send(message)
+
+        await self.inner(scope, receive, with_headers)

@@ -12,19 +12,31 @@ import hashlib
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from starlette.requests import Request
 from starlette.responses import Response
 
 import raftsql
-from raftsql.console.http import Answer, ConsoleRequest, Problem, busy, refusal
-from raftsql.console.loopback import LoopbackCluster
+from raftsql.http.errors import (
+    Problem,
+    as_problem,
+    busy,
+)
+from raftsql.http.loopback import LoopbackCluster
+from raftsql.http.messages import (
+    JsonResponse,
+    peer_of,
+)
 from raftsql.net.auth import Authenticator, AuthError, Caller
 from raftsql.sql.access import Role
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_proto.tokens import KEYWORDS
+
+if TYPE_CHECKING:
+    from raftsql.console.app import Console
 
 SESSIONS_MAX: Final = 512
 """For all users. The least recently used one makes room."""
@@ -218,6 +230,31 @@ def _seen(bookmark: str) -> int:
     return int(parts[2]) if len(parts) > 2 else -1
 
 
+@dataclass(slots=True)
+class ConsoleRequest:
+    """A request that passed the checks."""
+
+    console: Console
+    http: Request
+    word: str
+    """The browser's cookie."""
+    found: Session | None
+    """The session that it names, if that is valid."""
+    body: Any = None
+
+    @property
+    def session(self) -> Session:
+        """Return the session, or raise the Problem that the user has to log in."""
+        if self.found is None:
+            kind, message = ("expired", "again") if self.word else ("login", "first")
+            raise Problem(401, kind, f"log in {message}")
+        return self.found
+
+    @property
+    def peer(self) -> str:
+        return peer_of(self.http.scope)
+
+
 class Credentials(msgspec.Struct):
     user: str
     password: str
@@ -236,12 +273,11 @@ async def login(request: ConsoleRequest) -> Response:
             return await _answer(request, None)
         user = await authenticator.login(given.user, given.password, request.peer)
     except AuthError as denied:
-        problem = refusal(denied.status, str(denied))
-        raise Problem(problem.status, "login", str(denied)) from None
+        raise Problem(as_problem(denied).status, "login", str(denied)) from None
     caller = Caller(user.name, user.number, user.since)
     before = request.console.sessions.find(request.word)
     if before is not None and before.caller == caller:
-        return Answer(_describe(request, before))  # Another page of this browser logged in.
+        return JsonResponse(_describe(request, before))  # Another page of this browser logged in.
     if before is not None:
         await request.console.sessions.end(before)  # Its pages must not continue as another user.
     return await _answer(request, caller)
@@ -250,7 +286,7 @@ async def login(request: ConsoleRequest) -> Response:
 async def _answer(request: ConsoleRequest, caller: Caller | None) -> Response:
     console = request.console
     word, session = await console.sessions.begin(caller)
-    answer = Answer(_describe(request, session))
+    answer = JsonResponse(_describe(request, session))
     _set_cookie(request, answer, word)
     return answer
 
@@ -273,7 +309,7 @@ async def logout(request: ConsoleRequest) -> Response:
     name = session.caller.name if session.caller is not None else ""
     request.console.host.audit.note("logout", user=name, peer=request.peer)
     await request.console.sessions.end(session)
-    answer = Answer({})
+    answer = JsonResponse({})
     _set_cookie(request, answer, "")
     return answer
 
@@ -282,7 +318,7 @@ async def me(request: ConsoleRequest) -> Response:
     """Return the user. Without users, a session begins with this request."""
     if request.found is None and not request.console.host.authenticator.is_closed:
         return await _answer(request, None)
-    return Answer(_describe(request, request.session))
+    return JsonResponse(_describe(request, request.session))
 
 
 def _describe(request: ConsoleRequest, session: Session) -> dict[str, object]:

@@ -25,7 +25,15 @@ import msgspec
 from starlette.responses import Response
 
 from raftsql.console import schema
-from raftsql.console.http import Answer, ConsoleRequest, StreamedResponse, as_problem, busy
+from raftsql.console.login import ConsoleRequest
+from raftsql.http.errors import (
+    as_problem,
+    busy,
+)
+from raftsql.http.messages import (
+    JsonResponse,
+    StreamedResponse,
+)
 from raftsql.net.admin_service import without_names
 from raftsql.net.auth import Caller
 from raftsql.net.dialer import Dialer
@@ -455,4 +463,4 @@ async def events(request: ConsoleRequest) -> Response:
 
 
 async def timeline(request: ConsoleRequest) -> Response:
-    return Answer({"happened": list(request.console.monitor.events)})
+    return JsonResponse({"happened": list(request.console.monitor.events)})

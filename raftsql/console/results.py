@@ -1,7 +1,7 @@
 """Results for a browser: values as JSON, exact or visibly cut, and whole results as files.
 
 A number that JavaScript can't hold exactly is sent as text in an object that names its type. Long
-texts and blobs are cut, with their length beside them. Parameters are sent in the same form.
+texts and blobs are cut, with their length beside them.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from types import NoneType
 from typing import Any, Final
 
-import msgspec
-
-from raftsql.console.http import Problem
+from raftsql.http.messages import (
+    json_line,
+)
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 
 EXACT: Final = 1 << 53
@@ -36,11 +36,6 @@ ROW_BYTES_MAX: Final = 256 << 10
 """A row with many long texts shows less of each."""
 WIDE: Final = 64
 """Rows of more columns than this show less of each text."""
-encode: Final = msgspec.json.Encoder().encode
-
-
-def line(what: dict[str, Any]) -> bytes:
-    return encode(what) + b"\n"
 
 
 def cut(text: str | None, most: int = DEFINITION_MAX) -> str | None:
@@ -106,7 +101,7 @@ def _is_short(lengths: list[int], width: int) -> bool:
 def chunks(rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
     """Yield rows as lines of JSON of limited length."""
     if alike := _simple_rows(rows):
-        yield line({"rows": alike})
+        yield json_line({"rows": alike})
         return
     waiting: list[list[Any]] = []
     size = cells = 0
@@ -116,57 +111,10 @@ def chunks(rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
         size += length
         cells += len(shown)
         if size >= CHUNK_BYTES or cells >= CHUNK_CELLS or len(waiting) >= CHUNK_ROWS:
-            yield line({"rows": waiting})
+            yield json_line({"rows": waiting})
             waiting, size, cells = [], 0, 0
     if waiting:
-        yield line({"rows": waiting})
-
-
-Given = list[Any] | dict[str, Any] | None
-
-
-def parameters(given: Given) -> Given:
-    """Return the parameters that a page sent, as values for the driver."""
-    if isinstance(given, dict):
-        return {key: _value(value) for key, value in given.items()}
-    if given is None or _PLAIN.issuperset(map(type, given)):
-        return given
-    return [_value(value) for value in given]
-
-
-_PLAIN: Final = frozenset({NoneType, int, float, str})
-
-
-def _value(given: Any) -> Any:
-    match given:
-        case None | int() | float() | str():
-            return int(given) if isinstance(given, bool) else given
-        case {"int": str() as text}:
-            return _number(int, text)
-        case {"real": str() as text}:
-            return _number(float, text)
-        case {"text": str() as text}:
-            return text
-        case {"blob": str() as text}:
-            return _blob(text)
-        case _:
-            raise Problem(400, "bad_request", "a parameter is a number, a text, a blob or null")
-
-
-def _number(kind: type[int] | type[float], text: str) -> int | float:
-    try:
-        if len(text) > 40:
-            raise ValueError
-        return kind(text)
-    except ValueError:
-        raise Problem(400, "bad_request", f"{text[:40]!r} is no number") from None
-
-
-def _blob(text: str) -> bytes:
-    try:
-        return base64.b64decode(text, validate=True)
-    except ValueError:
-        raise Problem(400, "bad_request", "a blob is sent as base64") from None
+        yield json_line({"rows": waiting})
 
 
 class ResultFile:

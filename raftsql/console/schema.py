@@ -12,12 +12,17 @@ import msgspec
 from starlette.responses import Response
 
 from raftsql.console import results
-from raftsql.console.http import Answer, ConsoleRequest, Problem, problem_of
+from raftsql.console.login import ConsoleRequest
 from raftsql.console.sql import read_recent
+from raftsql.http.errors import (
+    Problem,
+)
+from raftsql.http.messages import (
+    JsonResponse,
+)
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.errors import (
     ChangesLost,
-    Error,
     NotSupportedError,
     OperationalError,
     TimedOut,
@@ -69,17 +74,15 @@ async def schema(request: ConsoleRequest) -> Response:
         objects = await _read(connection, OBJECTS)
         columns = await _columns(connection, tables)
         unique = dict(await _read(connection, INDEXES))
-    except Error as error:
-        raise problem_of(error) from error
     finally:
         await connection.close()
 
     def packed() -> bytes:
         found = assembled(tables, objects, columns, unique)
-        return results.encode({"tables": found, "truncated": len(tables) >= OBJECTS_MAX})
+        return msgspec.json.encode({"tables": found, "truncated": len(tables) >= OBJECTS_MAX})
 
     # Thousands of tables would block the event loop.
-    return Answer(msgspec.Raw(await request.console.run_in_thread(packed)))
+    return JsonResponse(msgspec.Raw(await request.console.run_in_thread(packed)))
 
 
 async def _columns(connection: AsyncConnection, tables: list[Any]) -> list[Any]:
@@ -147,7 +150,7 @@ async def table(request: ConsoleRequest) -> Response:
     name = request.http.query_params.get("name", "")  # Not in the path, where ".." has a meaning.
     connection = request.session.connection()
     try:
-        return Answer(await _first_rows(request.console, connection, name))
+        return JsonResponse(await _first_rows(request.console, connection, name))
     finally:
         await connection.close()
 
@@ -187,14 +190,12 @@ async def _first_rows(console: Console, connection: AsyncConnection, name: str) 
         for values in await cursor.fetchmany(FIRST_ROWS):
             began = perf_counter()
             first.append(results.row(values)[0])
-            await console.bandwidth.rest(began)
+            await console.throttle.pause(began)
         count = await _count(connection, quoted)
     except (NotSupportedError, OperationalError) as error:
         if isinstance(error, NotSupportedError) or str(error).startswith("no such table"):
             raise Problem(404, "not_found", str(error)) from error
-        raise problem_of(error) from error
-    except Error as error:
-        raise problem_of(error) from error
+        raise
     return {"rows": count, "columns": names, "first": first}
 
 

@@ -18,23 +18,28 @@ import msgspec
 from starlette.responses import Response
 
 from raftsql.console import results
-from raftsql.console.http import (
-    Answer,
-    BrokenOff,
-    ConsoleRequest,
+from raftsql.console.login import QUERIES_MAX, ConsoleRequest, OpenTransaction
+from raftsql.http.errors import (
     Problem,
-    StreamedResponse,
+    as_problem,
+    bad_request,
     busy,
-    problem_of,
+)
+from raftsql.http.messages import (
+    JsonResponse,
+    ResponseAborted,
+    StreamedResponse,
+    json_line,
+    parameters,
     while_connected,
 )
-from raftsql.console.login import QUERIES_MAX, OpenTransaction
 from raftsql.sql.admission import StatementInfo, plan
 from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind, sentence
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.errors import Error, TimedOut, Unavailable
 from raftsql_driver.statements import numbered_parameters, traits_of
 from raftsql_proto.tokens import WORD, Piece, split, tokenize
+from raftsql_shell.output import find_position
 
 T = TypeVar("T")
 
@@ -105,7 +110,7 @@ async def cancel(request: ConsoleRequest) -> Response:
     if running is None:
         raise Problem(404, "not_found", "no such query is running")
     running.cancel()
-    return Answer({})
+    return JsonResponse({})
 
 
 class Query:
@@ -119,7 +124,7 @@ class Query:
         self._ended = {"rows": 0, "changes": None, "last_row": None, "seconds": 0.0}
         self.name = given.id or f"unnamed-{id(self)}"
         self.open: OpenTransaction | None = None
-        self.parameters = results.parameters(given.parameters)
+        self.parameters = parameters(given.parameters)
         self.timeout = min(given.timeout or TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX)
         if given.transaction is not None:
             self.open = self.session.transaction(given.transaction)
@@ -134,19 +139,19 @@ class Query:
     async def begin(cls, request: ConsoleRequest, given: QueryOptions) -> Query:
         """Start a query, or raise the reason why it can't run."""
         if given.limit is not None and given.limit < 1:
-            raise Problem(400, "bad_request", "limit is a number from 1 on")
+            raise bad_request("limit is a number from 1 on")
         for value in (given.timeout, given.max_staleness):
             if value is not None and not 0 < value < 1e9:
                 message = "timeout and max_staleness are seconds, more than 0"
-                raise Problem(400, "bad_request", message)
+                raise bad_request(message)
         if len(given.id) > 100:
-            raise Problem(400, "bad_request", "the id is too long")
+            raise bad_request("the id is too long")
         pieces = await request.console.run_if_long(given.sql, _pieces)
         running = request.session.queries
         if len(running) >= QUERIES_MAX or request.console.queries >= ALL_QUERIES_MAX:
             raise busy("too many queries are running: wait for one, or cancel it")
         if given.parameters and len(pieces) > 1:
-            raise Problem(400, "bad_request", "parameters go with one statement, not with several")
+            raise bad_request("parameters go with one statement, not with several")
         if given.id in running:
             raise Problem(409, "conflict", "a query of this name is running")
         query = cls(request, given, pieces)
@@ -162,10 +167,10 @@ class Query:
         end = {"end": self._ended | {"transaction": self.given.transaction}}
         for number, piece in enumerate(self.pieces):
             if number:
-                yield results.line(end)
+                yield json_line(end)
             if len(self.pieces) > 1:
                 shown = piece.text[: results.TEXT_MAX]
-                yield results.line({"statement": number, "sql": shown})
+                yield json_line({"statement": number, "sql": shown})
             try:
                 async with aclosing(self.statement(piece)) as lines:
                     async for line in lines:
@@ -175,7 +180,7 @@ class Query:
                 end = {"error": problem.as_json() | {"transaction": await self._state()}}
                 break
         await self.close()
-        yield results.line(end)
+        yield json_line(end)
 
     async def statement(self, piece: Piece) -> AsyncGenerator[bytes, None]:
         """Yield a statement's columns and rows and set `_ended`, or raise its Problem."""
@@ -185,7 +190,7 @@ class Query:
             await self.execute(cursor, piece)
             if cursor.description is not None:
                 names = [results.cut(column[0], results.NAME_MAX) for column in cursor.description]
-                yield results.line({"columns": names})
+                yield json_line({"columns": names})
                 async with aclosing(self.pages(cursor)) as pages:
                     async for rows in pages:
                         count += len(rows)
@@ -194,7 +199,7 @@ class Query:
         except Cancelled:
             raise self._cancelled(piece) from None
         except Error as error:
-            raise problem_of(error, piece.text, piece.start) from error
+            raise problem_in(piece, error) from error
         finally:
             await _close(cursor)
         has_changed = cursor.rowcount >= 0
@@ -210,7 +215,7 @@ class Query:
     async def _encoded(self, rows: list[Any]) -> AsyncGenerator[bytes, None]:
         began = perf_counter()
         for line in results.chunks(rows):
-            await self.console.bandwidth.rest(began)
+            await self.console.throttle.pause(began)
             yield line
             began = perf_counter()
 
@@ -297,6 +302,18 @@ async def _close(cursor: AsyncCursor) -> None:
         await cursor.close()
 
 
+def problem_in(piece: Piece, error: Error) -> Problem:
+    """Return the problem for a statement's error, with the token that it is about."""
+    problem, sql = as_problem(error), piece.text
+    position = error.position if error.position >= 0 else find_position(str(error), sql)
+    if 0 <= position <= len(sql):
+        found = tokenize(sql[position : position + 1000])  # It may have millions of characters.
+        length = found[0].end if found and not found[0].start else 1
+        problem.start = piece.start + position
+        problem.end = piece.start + min(position + length, len(sql))
+    return problem
+
+
 # Checks: each statement's verdict and plan, before it runs.
 
 STATEMENTS_MAX: Final = 500
@@ -318,7 +335,7 @@ async def check(request: ConsoleRequest) -> Response:
     if len(sql) > CHARACTERS_MAX:
         raise Problem(413, "too_large", "the text is too long to be checked before it runs")
     found = await request.console.run_if_long(sql, lambda text: verdicts(text, mode))
-    return Answer({"statements": found})
+    return JsonResponse({"statements": found})
 
 
 def verdicts(sql: str, mode: Mode) -> list[dict[str, Any]]:
@@ -368,9 +385,9 @@ async def explain(request: ConsoleRequest) -> Response:
         raise Problem(413, "too_large", "the text is too long to be explained")
     pieces = await console.run_if_long(given.sql, _pieces)
     if len(pieces) != 1:
-        raise Problem(400, "bad_request", "only one statement can be explained at a time")
+        raise bad_request("only one statement can be explained at a time")
     piece, prefix = pieces[0], "EXPLAIN QUERY PLAN "
-    values = results.parameters(given.parameters)
+    values = parameters(given.parameters)
     if not values:  # A plan needs none.
         values = [None] * len(await console.run_if_long(piece.text, numbered_parameters))
     try:
@@ -380,14 +397,16 @@ async def explain(request: ConsoleRequest) -> Response:
     except Error as error:
         if error.position >= 0:
             error.position -= len(prefix)
-        problem = problem_of(error, piece.text, piece.start)
+        problem = problem_in(piece, error)
         mode = Mode(console.host.settings.mode)
         decided = await console.run_if_long(piece.text, lambda text: plan(text, mode))
         if problem.status == 400 and isinstance(decided.verdict, Rejected):
             # The node's message has a position in the text with the prefix.
             problem.args = (sentence(piece.text, decided.verdict),)
         raise problem from error
-    return Answer({"nodes": [{"id": row[0], "parent": row[1], "detail": row[3]} for row in rows]})
+    return JsonResponse(
+        {"nodes": [{"id": row[0], "parent": row[1], "detail": row[3]} for row in rows]}
+    )
 
 
 @asynccontextmanager
@@ -435,7 +454,7 @@ async def begin(request: ConsoleRequest) -> Response:
     except BaseException:
         await connection.close()
         raise
-    return Answer({"transaction": found.name})
+    return JsonResponse({"transaction": found.name})
 
 
 async def commit(request: ConsoleRequest) -> Response:
@@ -451,7 +470,7 @@ async def commit(request: ConsoleRequest) -> Response:
         request.session.seen(found.connection)
         if found.connection.transaction_lost or not found.connection.in_transaction:
             await request.session.close_transaction(found.name)
-    return Answer({"transaction": None})
+    return JsonResponse({"transaction": None})
 
 
 async def rollback(request: ConsoleRequest) -> Response:
@@ -459,7 +478,7 @@ async def rollback(request: ConsoleRequest) -> Response:
     with suppress(Error):
         await found.connection.rollback()
     await request.session.close_transaction(found.name)
-    return Answer({"transaction": None})
+    return JsonResponse({"transaction": None})
 
 
 def _named(request: ConsoleRequest) -> OpenTransaction:
@@ -497,18 +516,18 @@ async def export(request: ConsoleRequest) -> Response:
 async def _exported_cursor(query: Query) -> AsyncCursor:
     """Run the statement before the file begins, so that its error can be reported."""
     if len(query.pieces) != 1:
-        raise Problem(400, "bad_request", "only one statement can be exported at a time")
+        raise bad_request("only one statement can be exported at a time")
     if await query.console.run_if_long(query.pieces[0].text, _only_writes):
-        raise Problem(400, "bad_request", "the statement returns no rows to export; it was not run")
+        raise bad_request("the statement returns no rows to export; it was not run")
     cursor = query.connection.cursor()
     try:
         await query.execute(cursor, query.pieces[0])
     except Cancelled:
         raise Problem(409, "cancelled", "it was cancelled") from None
     except Error as error:
-        raise problem_of(error, query.pieces[0].text, query.pieces[0].start) from error
+        raise problem_in(query.pieces[0], error) from error
     if cursor.description is None:
-        raise Problem(400, "bad_request", "the statement returns no rows to export")
+        raise bad_request("the statement returns no rows to export")
     try:
         query.hold(cursor)
     except Problem:
@@ -538,10 +557,10 @@ async def _file(query: Query, cursor: AsyncCursor, kind: str) -> AsyncGenerator[
             async for rows in pages:
                 began = perf_counter()
                 part = await console.run_in_thread(partial(file.write, rows))
-                await console.bandwidth.rest(began)
+                await console.throttle.pause(began)
                 yield part
             yield file.end()
     except (Error, Cancelled, Problem) as error:
-        raise BrokenOff from error
+        raise ResponseAborted from error
     finally:
         await _close(cursor)

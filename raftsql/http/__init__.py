@@ -1,1 +1,4 @@
-"""SQL over HTTP: for clients of other languages, and for curl."""
+"""SQL over HTTP, for curl and for clients in other languages.
+
+The console is built on three of its modules: `errors`, `messages` and `loopback`.
+"""

@@ -21,11 +21,22 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 import raftsql
-from raftsql.console.http import Answer, Bandwidth, Problem, as_problem, check_host, is_foreign
-from raftsql.console.loopback import LoopbackClusters
 from raftsql.http import pipeline, query
 from raftsql.http.connection import Head, HttpConnection
-from raftsql.http.exchange import ErrorAnswer, Exchange, Gate, error_of
+from raftsql.http.errors import (
+    ErrorAnswer,
+    Problem,
+    as_problem,
+    error_of,
+)
+from raftsql.http.exchange import Exchange, Gate
+from raftsql.http.loopback import LoopbackClusters
+from raftsql.http.messages import (
+    JsonResponse,
+    Throttle,
+    check_host,
+    is_cross_site,
+)
 from raftsql.net.auth import TOKEN_SECONDS, Caller
 from raftsql.server.node import NodeServer
 from raftsql.sql.access import Role
@@ -98,7 +109,7 @@ class Api:
         """The memory of all requests and answers."""
         self.held_results = 0
         """Large results that are being sent."""
-        self.bandwidth = Bandwidth(SHARE)
+        self.throttle = Throttle(SHARE)
         self.running: set[Exchange] = set()
         self.ended = asyncio.Event()
         self.streams = pipeline.Streams(self)
@@ -139,16 +150,13 @@ class Api:
 
     def _endpoint(self, found: Endpoint) -> ASGIApp:
         """Return the application that carries out the requests for an endpoint."""
-        decode: Callable[[bytearray], Any] = lambda _: None  # noqa: E731
-        if found.body is not None:
-            decode = msgspec.json.Decoder(found.body).decode
 
         async def endpoint(scope: Scope, receive: Receive, send: Send) -> None:
             exchange = Exchange(self, scope, receive)
             self.running.add(exchange)
             try:
                 try:
-                    answer = await self._answer(exchange, found, decode)
+                    answer = await self._answer(exchange, found)
                 except asyncio.CancelledError:
                     answer = _refusal(exchange.reason(), scope["path"])
                 except Exception as error:
@@ -162,25 +170,23 @@ class Api:
 
         return endpoint
 
-    async def _answer(
-        self, exchange: Exchange, found: Endpoint, decode: Callable[[bytearray], Any]
-    ) -> ASGIApp:
+    async def _answer(self, exchange: Exchange, found: Endpoint) -> ASGIApp:
         if exchange.scope["method"] != found.method:
             return PlainTextResponse("Method Not Allowed", 405, {"allow": found.method})
         if exchange.begun is not None:
             exchange.caller = exchange.begun.head.caller
         else:
             # A cluster without users would carry them out.
-            if is_foreign(exchange.scope, exchange.headers):
+            if is_cross_site(exchange.scope, exchange.headers):
                 message = "requests of web pages of other sites are refused"
                 raise Problem(403, "forbidden", message)
             self._check_host(exchange)
             exchange.caller = await self._gate.caller_of(exchange)
             if "head" in exchange.scope["state"] and found.single is not None:
-                self._remember(exchange, found.single, decode)
-        return await found.serve(exchange, await exchange.body(decode))
+                self._remember(exchange, found)
+        return await found.serve(exchange, await exchange.body(found.body))
 
-    def _remember(self, exchange: Exchange, single: Any, decode: Callable[[Any], Any]) -> None:
+    def _remember(self, exchange: Exchange, found: Endpoint) -> None:
         """Let the next request with the same head go the short way."""
         digest, length = exchange.scope["state"]["head"]
         caller, headers = exchange.caller, exchange.headers
@@ -189,7 +195,8 @@ class Api:
         if caller is None or not caller.login_ms:  # A token may end sooner.
             while len(self.heads) >= HEADS_MAX:
                 self.heads.pop(next(iter(self.heads)))
-            self.heads[digest] = Head(single, decode, length, caller, monotonic() + TOKEN_SECONDS)
+            decode, until = msgspec.json.Decoder(found.body).decode, monotonic() + TOKEN_SECONDS
+            self.heads[digest] = Head(found.single, decode, length, caller, until)
 
     def _check_host(self, exchange: Exchange) -> None:
         host = exchange.headers.get(b"host", b"")
@@ -248,7 +255,7 @@ def _refusal(error: Exception, path: str) -> ASGIApp:
         found.code = "UNAUTHORIZED"
         # For Basic a browser would keep the password.
         headers.append((b"www-authenticate", b"Bearer"))
-    return Answer(found, problem.status, headers)
+    return JsonResponse(found, problem.status, headers)
 
 
 # The description of the endpoints in OpenAPI's format, made of the types that they use.

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec import Raw
 from msgspec.json import encode
 
-from raftsql.console.http import PIECE_BYTES
-from raftsql.console.loopback import NODE
 from raftsql.http.exchange import CHUNK_CELLS, Begun
+from raftsql.http.loopback import NODE
+from raftsql.http.messages import PIECE_BYTES
 from raftsql.net.auth import Caller
 from raftsql.server.web import PromptHeads
 from raftsql_driver.conninfo import LEVELS

@@ -16,23 +16,25 @@ from time import monotonic, perf_counter
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from starlette.requests import ClientDisconnect, Request
+from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope
 
-from raftsql.console.http import (
-    BODY_SECONDS,
-    ERROR_KINDS,
+from raftsql.http.errors import (
     Problem,
+)
+from raftsql.http.messages import (
+    BODY_SECONDS,
+    decode_body,
     disconnected,
     peer_of,
-    problem_of,
+    read_body,
     too_large,
+    too_slow,
 )
 from raftsql.net.auth import TOKEN_SECONDS, Authenticator, AuthError, Caller
 from raftsql_driver import errors
 from raftsql_driver._connection_base import FirstTry
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, run
-from raftsql_driver.constants import NAMES
 from raftsql_driver.session import Session
 from raftsql_driver.statements import StatementTraits, traits_of
 from raftsql_driver.transport_async import AsyncStream
@@ -107,29 +109,16 @@ class Exchange:
         self.api.held_bytes -= self._held
         self._held = 0
 
-    async def body(self, decode: Callable[[bytearray], Any]) -> Any:
-        """Return the content of the request, decoded."""
+    async def body(self, kind: Any) -> Any:
+        """Return the content of the request, decoded as this type."""
         announced = self.headers.get(b"content-length", b"")
         if announced.isdigit() and int(announced[:20]) > BODY_BYTES_MAX:
             raise too_large(BODY_BYTES_MAX)
-        content = bytearray()
-        while not self._has_body:
-            part = await self._receive()
-            if part["type"] == "http.disconnect":
-                raise ClientDisconnect
-            if self.begun is None:  # Else a refusal would deny what has happened.
-                self.hold(len(part["body"]))
-            content += part["body"]
-            if len(content) > BODY_BYTES_MAX:
-                raise too_large(BODY_BYTES_MAX)
-            self._has_body = not part["more_body"]
-        try:
-            return decode(content)
-        except RecursionError:
-            raise Problem(400, "bad_request", "the request is nested too deeply") from None
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            message = f"the request can't be understood: {str(error)[:300]}"
-            raise Problem(400, "bad_request", message) from None
+        # A statement that was sent already must not be refused: it may have happened.
+        hold = self.hold if self.begun is None else None
+        content = await read_body(self._receive, BODY_BYTES_MAX, hold)
+        self._has_body = True
+        return None if kind is None else decode_body(content, kind)
 
     # A timer and a task for each request would cost as much as a read. So one task looks at all
     # that take long.
@@ -140,8 +129,7 @@ class Exchange:
             self._leaving = asyncio.create_task(disconnected(self._receive))
             self._leaving.add_done_callback(self._left)
         elif not self._has_body and monotonic() - self._began > BODY_SECONDS:
-            message = f"the request did not arrive within {BODY_SECONDS:g} s"
-            self._end(Problem(408, "too_slow", message))
+            self._end(too_slow())
 
     def _left(self, leaving: asyncio.Task[None]) -> None:
         if not leaving.cancelled():
@@ -206,7 +194,7 @@ class Exchange:
         if not columns:
             return b""
         if self._worked:
-            await self.api.bandwidth.rest(perf_counter() - self._worked)
+            await self.api.throttle.pause(perf_counter() - self._worked)
         size = max(1, CHUNK_CELLS // len(columns))
         rows = await cursor.fetchmany(size)
         began = perf_counter()
@@ -219,33 +207,6 @@ def effects(text: StatementTraits, cursor: AsyncCursor) -> tuple[int, int | None
     """Return the rows that a statement has changed, or -1, and the rowid if it has inserted one."""
     changes = cursor.rowcount
     return changes, cursor.lastrowid if text.inserts and changes > 0 else None
-
-
-# Errors have the codes of SQLite and of the protocol.
-
-
-class ErrorAnswer(msgspec.Struct, omit_defaults=True):
-    """An error, as the protocol has it. `hint` says what to do, if the message does not."""
-
-    message: str
-    code: str
-    extended_code: str = ""
-    hint: str = ""
-    error: str = ""
-    """The message again, where a request of the protocol fails as a whole."""
-
-
-def error_of(error: errors.Error | Problem) -> ErrorAnswer:
-    """Return what a client is told of an error."""
-    if isinstance(error, Problem):
-        return ErrorAnswer(str(error), error.kind.upper(), hint=error.more.get("hint") or "")
-    hint = problem_of(error).more.get("hint") or ""
-    number = getattr(error, "sqlite_errorcode", 0)
-    if number:
-        code, extended = NAMES.get(number & 0xFF, "SQLITE_ERROR"), NAMES.get(number, "")
-    else:
-        *_, code, extended = next(each for each in ERROR_KINDS if isinstance(error, each[0]))
-    return ErrorAnswer(str(error), code, extended if extended != code else "", hint)
 
 
 # Authentication.
@@ -271,7 +232,7 @@ class Gate:
         given = exchange.headers.get(b"authorization", b"")
         if not given and not self._authenticator.is_closed:
             return None
-        shown, peer = _credentials(given.decode("latin-1")), peer_of(Request(exchange.scope))
+        shown, peer = _credentials(given.decode("latin-1")), peer_of(exchange.scope)
         if ":" not in shown or not self._authenticator.is_closed:
             return self._user(await self._authenticator.identify(shown, peer))
         digest = hmac.digest(self._key, shown.encode(), "sha256")

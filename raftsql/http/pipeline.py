@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import binascii
 import re
 import secrets
 from collections import deque
@@ -21,8 +20,19 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, assert_never
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.console.http import Answer, Problem, StreamedResponse, busy
-from raftsql.http.exchange import Exchange, effects, error_of
+from raftsql.http.errors import (
+    Problem,
+    bad_request,
+    busy,
+    error_of,
+)
+from raftsql.http.exchange import Exchange, effects
+from raftsql.http.messages import (
+    JsonResponse,
+    StreamedResponse,
+    decode_blob,
+    json_line,
+)
 from raftsql.net.auth import Caller
 from raftsql_driver import statements
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
@@ -72,7 +82,7 @@ class Integer(msgspec.Struct, tag="integer"):
     def plain(self) -> int:
         number = int(self.value)
         if not INTEGER_MIN <= number <= INTEGER_MAX:
-            raise Problem(400, "bad_request", f"{number} does not fit into 64 bits")
+            raise bad_request(f"{number} does not fit into 64 bits")
         return number
 
 
@@ -94,11 +104,7 @@ class Blob(msgspec.Struct, tag="blob"):
     base64: str
 
     def plain(self) -> bytes:
-        text = self.base64
-        try:
-            return base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
-        except (binascii.Error, ValueError):
-            raise Problem(400, "bad_request", "a blob is not in base64") from None
+        return decode_blob(self.base64 + "=" * (-len(self.base64) % 4))
 
 
 Value = Null | Integer | Float | TextValue | Blob
@@ -120,7 +126,7 @@ class Statement(msgspec.Struct):
         """Refuse what can't be a statement, before anything runs."""
         _check_sql(self)
         if self.args and self.named_args:
-            raise Problem(400, "bad_request", "a statement has either args or named_args")
+            raise bad_request("a statement has either args or named_args")
         for given in (*(self.args or ()), *(one.value for one in self.named_args or ())):
             if type(given) in (Integer, Blob):
                 given.plain()
@@ -240,7 +246,7 @@ class PipelineBody(msgspec.Struct):
                 case StoreSql():
                     count += request.sql.count(";")
                 case Close() if number < len(self.requests):
-                    raise Problem(400, "bad_request", "close is the last request of a pipeline")
+                    raise bad_request("close is the last request of a pipeline")
         check_count(count)
 
 
@@ -255,23 +261,21 @@ class CursorBody(msgspec.Struct):
 
 def _check_sql(given: Statement | Script | Describe) -> None:
     if (given.sql is None) == (given.sql_id is None):
-        raise Problem(400, "bad_request", "expected either sql or sql_id")
+        raise bad_request("expected either sql or sql_id")
 
 
 def check_count(count: int) -> None:
     if count > STEPS_MAX:
-        raise Problem(
-            400, "bad_request", f"more than {STEPS_MAX} statements: send several requests"
-        )
+        raise bad_request(f"more than {STEPS_MAX} statements: send several requests")
 
 
 def _check_condition(condition: Condition, step: int, depth: int) -> None:
     if not depth:
-        raise Problem(400, "bad_request", "a condition is nested too deeply")
+        raise bad_request("a condition is nested too deeply")
     match condition:
         case Ok() | Failed():
             if not 0 <= condition.step < step:
-                raise Problem(400, "bad_request", "a condition is about an earlier step")
+                raise bad_request("a condition is about an earlier step")
         case Not():
             _check_condition(condition.cond, step, depth - 1)
         case And() | Or():
@@ -383,7 +387,7 @@ def counters_in(baton: str) -> tuple[int, int, int] | None:
         if max(abs(rowid), changes, total) >= 1 << 63 or min(changes, total) < 0:
             raise ValueError
     except ValueError:
-        raise Problem(400, "bad_request", "the baton is none of this cluster") from None
+        raise bad_request("the baton is none of this cluster") from None
     return rowid, changes, total
 
 
@@ -493,7 +497,7 @@ async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
         baton = streams.keep(stream)
     else:
         await stream.connection.close()
-    return Answer(PipelineAnswer(baton, None, results))
+    return JsonResponse(PipelineAnswer(baton, None, results))
 
 
 async def _run(exchange: Exchange, stream: Stream, requests: list[Request]) -> list[Any]:
@@ -708,7 +712,7 @@ async def cursor(exchange: Exchange, body: CursorBody) -> ASGIApp:
 async def _lines(
     exchange: Exchange, stream: Stream, steps: list[Step], baton: str
 ) -> AsyncGenerator[bytes, None]:
-    yield _line({"baton": baton, "base_url": None})
+    yield json_line({"baton": baton, "base_url": None})
     done: list[bool] = []
     for number, step in enumerate(steps):
         is_done = False
@@ -720,10 +724,10 @@ async def _lines(
                 is_done = True
             except (Error, Problem) as error:
                 failure = error_of(error)
-                yield _line({"type": "step_error", "step": number, "error": failure})
+                yield json_line({"type": "step_error", "step": number, "error": failure})
         done.append(is_done)
     stream.touched, stream.is_busy = monotonic(), False
-    yield _line({"type": "replication_index", "replication_index": None})
+    yield json_line({"type": "replication_index", "replication_index": None})
 
 
 async def _step(
@@ -736,19 +740,15 @@ async def _step(
         raise busy("too many large results are being read: try again")
     api.held_results += holds
     try:
-        yield _line({"type": "step_begin", "step": number, "cols": _columns(rows._columns)})
+        yield json_line({"type": "step_begin", "step": number, "cols": _columns(rows._columns)})
         if statement.want_rows is not False:
             while lines := await exchange.part(rows, _row_lines):
                 yield lines
     finally:
         api.held_results -= holds
         await _released(rows)
-    yield _line({"type": "step_end"} | _effects(*effects(text, rows)))
+    yield json_line({"type": "step_end"} | _effects(*effects(text, rows)))
 
 
 def _row_lines(rows: list[Any]) -> bytes:
-    return b"".join(_line({"type": "row", "row": [value_json(v) for v in row]}) for row in rows)
-
-
-def _line(content: dict[str, Any]) -> bytes:
-    return msgspec.json.encode(content) + b"\n"
+    return b"".join(json_line({"type": "row", "row": [value_json(v) for v in row]}) for row in rows)

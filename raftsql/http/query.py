@@ -19,10 +19,19 @@ from urllib.parse import parse_qs
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.console.http import Answer, Problem, StreamedResponse, busy
-from raftsql.console.loopback import LoopbackCluster
-from raftsql.console.results import parameters
-from raftsql.http.exchange import Exchange, effects, error_of
+from raftsql.http.errors import (
+    Problem,
+    bad_request,
+    busy,
+    error_of,
+)
+from raftsql.http.exchange import Exchange, effects
+from raftsql.http.loopback import LoopbackCluster
+from raftsql.http.messages import (
+    JsonResponse,
+    StreamedResponse,
+    parameters,
+)
 from raftsql.http.pipeline import check_count, single
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, AsyncWatch
 from raftsql_driver.errors import AnswerLost, Error, OutcomeUnknown
@@ -71,15 +80,14 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
         each.params = parameters(each.params)
         control = single(each.sql).control
         if key is not None and control is Control.SETTING:
-            raise Problem(400, "bad_request", "a PRAGMA has no effect in a request with a key")
+            raise bad_request("a PRAGMA has no effect in a request with a key")
         if control not in (Control.NONE, Control.SETTING):
-            raise Problem(
-                400, "bad_request",
+            raise bad_request(
                 "a transaction does not outlive its request: send its statements as a list, or use "
-                "/v3/pipeline",
-            )  # fmt: skip
+                "/v3/pipeline"
+            )
         if each.level is not None and isinstance(body, list):
-            raise Problem(400, "bad_request", "level is for a single read, not for a transaction")
+            raise bad_request("level is for a single read, not for a transaction")
     cluster = None if key is None else _keyed(exchange, key)
     if cluster is None:
         connection = exchange.api.connection(exchange.caller)
@@ -88,11 +96,11 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
     try:
         if isinstance(body, Query):
             cursor = await exchange.execute(connection, body.sql, body.params, body.level)
-            return Answer(await _result(exchange, body, cursor))
+            return JsonResponse(await _result(exchange, body, cursor))
         exchange.may_write = True
         if key is None:
-            return Answer(await _transaction(exchange, connection, body))
-        return Answer(await _script(connection, body))
+            return JsonResponse(await _transaction(exchange, connection, body))
+        return JsonResponse(await _script(connection, body))
     except OutcomeUnknown as error:
         if key is None or isinstance(error, AnswerLost):
             raise
@@ -196,7 +204,7 @@ class Keys:
 def _keyed(exchange: Exchange, key: bytes) -> LoopbackCluster:
     """Return a client of its own for a key, with the key's session."""
     if not 0 < len(key) <= KEY_CHARACTERS_MAX:
-        raise Problem(400, "bad_request", f"a key has 1 to {KEY_CHARACTERS_MAX} characters")
+        raise bad_request(f"a key has 1 to {KEY_CHARACTERS_MAX} characters")
     nonce = hashlib.sha256(b"Idempotency-Key:" + key).digest()
     exchange.api.keys.take(nonce)
     cluster = exchange.api.clusters.new(exchange.caller)
@@ -219,7 +227,7 @@ async def watch(exchange: Exchange, _: None) -> ASGIApp:
     """Send the changes of tables from now on, or after `since` or the last event's id."""
     asked = parse_qs(exchange.scope["query_string"].decode("latin-1"), keep_blank_values=True)
     if unknown := asked.keys() - set(PARAMETERS):
-        raise Problem(400, "bad_request", f"{min(unknown)}: expected {', '.join(PARAMETERS)}")
+        raise bad_request(f"{min(unknown)}: expected {', '.join(PARAMETERS)}")
     last = exchange.headers.get(b"last-event-id", b"").decode("latin-1")
     since = last or asked.get("since", [None])[0]
     connection = exchange.api.connection(exchange.caller)

@@ -14,8 +14,8 @@ from unittest.mock import patch
 
 from benchmarks.ports import free_port
 from raftsql.console.app import Console
-from raftsql.console.loopback import Context
 from raftsql.http.api import Api
+from raftsql.http.loopback import Context
 from raftsql.server.metrics import Metrics
 from raftsql.server.node import NodeServer
 from raftsql.server.web import Web

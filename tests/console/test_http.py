@@ -1,35 +1,21 @@
-"""What every request passes: permission checks, streamed answers, errors as JSON."""
+"""The checks in front of every route of the console."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from time import perf_counter
 from typing import Any
 
-import grpc
 import pytest
-from starlette.requests import ClientDisconnect
 from starlette.routing import Route
 
-from raftsql.console import http as guarding
+from raftsql.console import app
 from raftsql.console.app import ROUTES
-from raftsql.console.http import (
-    ERROR_KINDS,
-    Bandwidth,
-    Problem,
-    StreamedResponse,
-    problem_of,
-    refusal,
-    token_range,
-    while_connected,
-)
 from raftsql.server import web
 from raftsql.sql.access import Role
-from raftsql_driver import errors
 from raftsql_proto import users_pb2
 from tests.console.browsing import PASSWORD, Browser, Served, served, until
 
@@ -334,7 +320,7 @@ async def test_a_body_that_is_too_long_is_refused(tmp_path: Path) -> None:
 async def test_a_body_that_does_not_come_is_not_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(guarding, "BODY_SECONDS", 0.05)
+    monkeypatch.setattr(app, "BODY_SECONDS", 0.05)
     async with closed(tmp_path) as node:
         place, _, port = node.address.rpartition(":")
         reader, writer = await asyncio.open_connection(place, int(port))
@@ -388,77 +374,6 @@ async def test_a_failure_shows_nothing_of_the_node(
         assert "default-src" in reply.headers["content-security-policy"]
 
 
-class Wire:
-    """The server's side of a response."""
-
-    def __init__(self) -> None:
-        self.sent: list[Any] = []
-        self.gone = asyncio.Event()
-
-    async def receive(self) -> Any:
-        await self.gone.wait()
-        return {"type": "http.disconnect"}
-
-    async def send(self, message: Any) -> None:
-        self.sent.append(message)
-
-
-class Content:
-    """What flows, and whether it was let go."""
-
-    def __init__(self, *, endless: bool = False) -> None:
-        self.begun = self.closed = False
-        self.dones = 0
-        self._endless = endless
-
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
-        self.begun = True
-        try:
-            yield b"one"
-            yield b"two"
-            if self._endless:
-                await asyncio.Event().wait()
-        finally:
-            self.closed = True
-
-    async def done(self) -> None:
-        self.dones += 1
-
-
-def flow(content: Content, until: asyncio.Event | None = None) -> StreamedResponse:
-    until = until or asyncio.Event()
-    return StreamedResponse(content.pieces(), "text/plain", until=until, done=content.done)
-
-
-async def test_all_of_it_is_sent_and_ended() -> None:
-    wire, content = Wire(), Content()
-    await flow(content)({}, wire.receive, wire.send)
-    start, *bodies = wire.sent
-    assert (start["status"], b"".join(m["body"] for m in bodies)) == (200, b"onetwo")
-    assert [m["more_body"] for m in bodies] == [True, True, False]
-    assert not any(name == b"content-length" for name, _ in start["headers"])
-    assert (b"x-accel-buffering", b"no") in start["headers"]
-    assert (content.closed, content.dones) == (True, 1)
-
-
-async def test_a_page_that_goes_away_ends_it() -> None:
-    wire, content = Wire(), Content(endless=True)
-    task = asyncio.create_task(flow(content)({}, wire.receive, wire.send))
-    while len(wire.sent) < 3:  # noqa: ASYNC110
-        await asyncio.sleep(0)
-    wire.gone.set()
-    await asyncio.wait_for(task, 10)
-    assert (content.closed, content.dones) == (True, 1)
-    assert wire.sent[-1]["more_body"], "it does not look whole"
-
-
-async def test_a_page_that_was_gone_before_it_began_leaves_nothing_behind() -> None:
-    wire, content = Wire(), Content()
-    wire.gone.set()
-    await flow(content)({}, wire.receive, wire.send)
-    assert content.dones == 1
-
-
 async def test_a_page_that_does_not_read_is_cut_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -472,89 +387,3 @@ async def test_a_page_that_does_not_read_is_cut_off(
         answer.writer.transport.pause_reading()  # type: ignore[attr-defined]
         assert node.console.queries == 1
         await until(lambda: not node.console.queries)
-
-
-async def test_the_end_of_a_session_ends_what_flows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guarding, "LAST_SECONDS", 0.01)
-    wire, content, until = Wire(), Content(endless=True), asyncio.Event()
-    until.set()
-    await asyncio.wait_for(flow(content, until)({}, wire.receive, wire.send), 10)
-    assert (content.closed, content.dones) == (True, 1)
-
-
-async def test_what_breaks_is_told_to_whoever_serves() -> None:
-    async def broken() -> AsyncGenerator[bytes, None]:
-        yield b"one"
-        raise RuntimeError("broken")
-
-    wire = Wire()
-    with pytest.raises(RuntimeError, match="broken"):
-        await StreamedResponse(broken(), "text/plain", until=asyncio.Event())(
-            {}, wire.receive, wire.send
-        )
-
-
-async def test_little_work_never_waits_and_much_work_takes_its_share() -> None:
-    pace = Bandwidth(share=0.5)
-    began = perf_counter()
-    await pace.rest(perf_counter() - 0.001)
-    assert perf_counter() - began < 0.5
-    began = perf_counter()
-    for _ in range(5):
-        await pace.rest(perf_counter() - 0.02)
-    assert perf_counter() - began > 0.1, "five times 20 ms of work at half the time"
-
-
-async def test_what_comes_before_an_answer_ends_with_the_page() -> None:
-    wire, ended = Wire(), asyncio.Event()
-
-    async def endless() -> None:
-        try:
-            wire.gone.set()
-            await asyncio.Event().wait()
-        finally:
-            ended.set()
-
-    assert await while_connected(wire.receive, asyncio.sleep(0, "done")) == "done"
-    with pytest.raises(ClientDisconnect):
-        await while_connected(wire.receive, endless())
-    assert ended.is_set()
-
-
-def all_errors(kind: type[errors.Error]) -> list[type[errors.Error]]:
-    return [kind, *(deeper for each in kind.__subclasses__() for deeper in all_errors(each))]
-
-
-@pytest.mark.parametrize("kind", all_errors(errors.Error))
-def test_every_error_of_the_driver_is_a_problem(kind: type[errors.Error]) -> None:
-    cause = UnicodeEncodeError("utf-8", "\ud800", 0, 1, "surrogates not allowed")
-    more = (cause,) if issubclass(kind, errors.NotUnicode) else ()
-    problem = problem_of(kind("what happened", *more))
-    assert str(problem) == "what happened"
-    assert problem.status >= 400
-    assert problem.as_json()["kind"] == problem.kind
-
-
-def test_a_narrower_class_comes_before_a_wider_one() -> None:
-    classes = [kind for kind, *_ in ERROR_KINDS]
-    for place, wide in enumerate(classes):
-        assert not any(issubclass(later, wide) for later in classes[place + 1 :])
-
-
-def test_an_error_points_at_a_token() -> None:
-    error = errors.OperationalError('near "FRM": syntax error')
-    error.position = 9
-    told = problem_of(error, "SELECT * FRM t", before=100).as_json()
-    assert (told["start"], told["end"]) == (109, 112)
-    assert token_range(-1, "x") == (None, None)
-    assert token_range(50, "x") == (None, None)
-    assert token_range(1, "x") == (1, 1)
-    assert token_range(0, "'open") == (0, 5)
-
-
-def test_what_services_refuse_has_a_status_of_the_web() -> None:
-    found = {code: refusal(code, "why").status for code in grpc.StatusCode}
-    assert found[grpc.StatusCode.PERMISSION_DENIED] == 403
-    assert found[grpc.StatusCode.UNAUTHENTICATED] == 401
-    assert found[grpc.StatusCode.INTERNAL] == 500
-    assert isinstance(refusal(grpc.StatusCode.INTERNAL, "why"), Problem)

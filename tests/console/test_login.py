@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raftsql.console import login as module
-from raftsql.console.http import Problem
 from raftsql.console.login import Sessions
+from raftsql.http.errors import Problem
 from raftsql.net.auth import Audit, Authenticator, Caller
 from raftsql.sql.access import Access, User
 from tests.console.browsing import Browser, served

@@ -13,8 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as some
 
 from raftsql.console import results as cells
-from raftsql.console.http import Problem
 from raftsql.console.results import ResultFile
+from raftsql.http.errors import Problem
+from raftsql.http.messages import json_line, parameters
 
 VALUES = some.one_of(
     some.none(),
@@ -27,8 +28,8 @@ VALUES = some.one_of(
 
 @given(some.lists(VALUES, max_size=20))
 def test_what_is_not_cut_comes_back_as_it_was(values: list[Any]) -> None:
-    shown = json.loads(cells.encode(cells.row(values)[0]))
-    assert cells.parameters(shown) == values
+    shown = json.loads(json_line(cells.row(values)[0]))
+    assert parameters(shown) == values
 
 
 @pytest.mark.long
@@ -36,7 +37,7 @@ def test_what_is_not_cut_comes_back_as_it_was(values: list[Any]) -> None:
 def test_chunks_hold_all_rows_in_order(rows: list[list[Any]]) -> None:
     lines = list(cells.chunks(rows))
     found = [row for line in lines for row in json.loads(line)["rows"]]
-    assert [cells.parameters(row) for row in found] == rows
+    assert [parameters(row) for row in found] == rows
     assert all(line.count(b"\n") == 1 and line.endswith(b"\n") for line in lines)
 
 
@@ -59,7 +60,7 @@ COLUMN = some.sampled_from(
 )
 def test_a_chunk_of_columns_of_one_kind_shows_what_each_cell_would(rows: list[Any]) -> None:
     found = [row for line in cells.chunks(rows) for row in json.loads(line)["rows"]]
-    assert found == [json.loads(cells.encode(cells.row(values)[0])) for values in rows]
+    assert found == [json.loads(json_line(cells.row(values)[0])) for values in rows]
 
 
 def test_what_a_browser_can_not_hold_is_named() -> None:
@@ -100,14 +101,14 @@ def test_chunks_are_bounded_however_wide_or_long_rows_are() -> None:
 )
 def test_other_parameters_are_refused(given: Any) -> None:
     with pytest.raises(Problem) as caught:
-        cells.parameters(given)
+        parameters(given)
     assert caught.value.kind == "bad_request"
 
 
 def test_truth_is_a_number() -> None:
-    assert cells.parameters([True, False]) == [1, 0]
-    assert cells.parameters({"a": {"text": "x"}}) == {"a": "x"}
-    assert cells.parameters(None) is None
+    assert parameters([True, False]) == [1, 0]
+    assert parameters({"a": {"text": "x"}}) == {"a": "x"}
+    assert parameters(None) is None
 
 
 ROWS: list[Any] = [(1, None, "é"), (2, "", 'a "b",\nc'), (3, b"\x00\xff", float("inf"))]

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from raftsql.console.sql import STATEMENTS_MAX, TIMEOUT_SECONDS, verdicts
+from raftsql.console.sql import STATEMENTS_MAX, TIMEOUT_SECONDS, problem_in, verdicts
 from raftsql.sql.classify import Mode
+from raftsql_driver.errors import OperationalError
+from raftsql_proto.tokens import Piece
 from tests.console.browsing import leave_all, served, until
 
 
@@ -45,6 +47,19 @@ async def test_an_error_points_at_its_place_in_the_whole_text(tmp_path: Path) ->
         assert (refused["kind"], refused["start"]) == ("refused", 10)
         unplaced = (await browser.query("SELECT json('{')"))[-1]["error"]
         assert (unplaced["start"], unplaced["end"]) == (None, None)
+
+
+def test_an_error_points_at_a_token() -> None:
+    def place(position: int, sql: str, start: int = 0) -> tuple[int | None, int | None]:
+        error = OperationalError("syntax error")
+        error.position = position
+        problem = problem_in(Piece(sql, start, start + len(sql)), error)
+        return problem.start, problem.end
+
+    assert place(9, "SELECT * FRM t", start=100) == (109, 112)
+    assert place(-1, "x") == place(50, "x") == (None, None)
+    assert place(1, "x") == (1, 1)
+    assert place(0, "'open") == (0, 5)
 
 
 async def test_parameters_of_every_kind(tmp_path: Path) -> None:

@@ -11,9 +11,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raftsql.console.loopback import LoopbackStream
 from raftsql.http import exchange
 from raftsql.http import pipeline as pipelines
+from raftsql.http.loopback import LoopbackStream
 from raftsql.server import web
 from tests.console.browsing import PASSWORD, Served, served, until
 from tests.http.client import execute

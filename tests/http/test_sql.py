@@ -15,9 +15,9 @@ import apsw
 import pytest
 
 from benchmarks.ports import free_port
-from raftsql.console.http import Problem
 from raftsql.http import query
 from raftsql.http.api import ENDPOINTS
+from raftsql.http.errors import Problem
 from raftsql.http.exchange import BODY_BYTES_MAX
 from raftsql.http.pipeline import STATELESS
 from raftsql_driver.statements import numbered_parameters

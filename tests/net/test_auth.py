@@ -13,8 +13,8 @@ from typing import Any
 import grpc
 import pytest
 
-from raftsql.console.loopback import Context
 from raftsql.engine.sessions import owned, owner_of
+from raftsql.http.loopback import Context
 from raftsql.net import auth
 from raftsql.net.auth import (
     Audit,

@@ -15,7 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.ports import free_port
-from raftsql.console.loopback import Context
+from raftsql.http.loopback import Context
 from raftsql.net.leader_proxy import proposed
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web

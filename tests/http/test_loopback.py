@@ -9,7 +9,7 @@ import grpc
 import pytest
 from msgspec import Raw
 
-from raftsql.console.loopback import (
+from raftsql.http.loopback import (
     NODE,
     AdminCalls,
     LoopbackCluster,
