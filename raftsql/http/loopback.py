@@ -61,13 +61,13 @@ class _Answers(ResponseQueue):
     """The answers to a client in this process, which takes them as they are."""
 
     def __init__(self, take: Callable[[list[Any]], None], service: ClientService) -> None:
-        super().__init__(service.replica_loop.after_lap, service.request_metrics.settle)
+        super().__init__(service.replica_loop.after_turn, service.request_metrics.settle)
         self._take = take
 
     def put(self, frame: ServerFrame, size: int = 64) -> None:
         """Hand over the answers of a lap together, after it."""
         if not self._frames:
-            self._after_lap(self.flush)
+            self._after_turn(self.flush)
         self._frames.append(frame)
         self.size += size
 

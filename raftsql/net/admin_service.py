@@ -94,7 +94,7 @@ class AdminService(LeaderService):
         """The result of the cluster's last `verify`, on the node that led it."""
         if self._replica_loop is None or self._verified is None:
             return None
-        is_last = self._replica_loop.installer.sums.newest <= self._verified["index"]
+        is_last = self._replica_loop.installer.checksums.newest <= self._verified["index"]
         return self._verified if is_last else None
 
     async def verify(self, seconds: float, *, gently: bool = False) -> dict[str, Any]:
@@ -158,7 +158,7 @@ class AdminService(LeaderService):
     @by_leader(repeatable=False)  # A repeated call could roll back another transaction.
     async def Unlock(self, request: admin_pb2.UnlockRequest) -> admin_pb2.UnlockReply:
         replica_loop, held = self.running, self._describe().writer_held_by
-        is_ended = replica_loop.replica.writer.abort_open_transaction(
+        is_ended = replica_loop.replica.scheduler.abort_open_transaction(
             "an administrator has ended it, since it had the writer", request.transaction
         )
         replica_loop.wake()
@@ -181,7 +181,7 @@ class AdminService(LeaderService):
         replica_loop = self.running
         now = replica_loop.clock.now_ms()
         if request.set:
-            replica_loop.replica.forget_clock()
+            replica_loop.replica.reset_clock()
             await proposed(replica_loop, CommandKind.SET_CLOCK, encode(now), CHANGE_SECONDS_MAX)
         return admin_pb2.ClockReply(log_ms=replica_loop.machine.writer.clock_ms, now_ms=now)
 

@@ -26,7 +26,7 @@ from raftsql.net.auth import CallRefused
 from raftsql.net.file_transfer import FileTransfer, PeerFileDamaged, Unreachable, sum_of
 from raftsql.net.leader_proxy import NotProposed, catch_up, proposed
 from raftsql.raft.messages import NodeId
-from raftsql.replica.background_jobs import JobCancelled, NoSum, copied
+from raftsql.replica.background_jobs import JobCancelled, NoChecksum, copy_database
 from raftsql.replica.executor import JobThread
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import GENTLY, CommandKind
@@ -117,7 +117,7 @@ class _Job:
         self._file: IO[bytes] | None = None
 
     def copy(self) -> None:
-        self.last_index = copied(self._replica_loop, self.target, self._heard).last.index
+        self.last_index = copy_database(self._replica_loop, self.target, self._heard).last.index
 
     def _heard(self, percent: int) -> None:
         self.percent = percent
@@ -181,8 +181,8 @@ async def verify(
                     return Sum(node, address, await sum_of(replica_loop, index))
                 found = await file_transfer.checksum(node, address, index, seconds)
                 return Sum(node, address, found)
-        except (NoSum, Unreachable) as error:
-            own = is_here and replica_loop.installer.sums.damage is not None
+        except (NoChecksum, Unreachable) as error:
+            own = is_here and replica_loop.installer.checksums.damage is not None
             damaged = own or isinstance(error, PeerFileDamaged)
             return Sum(node, address, None, str(error) or "no answer", damaged)
         except TimeoutError:
@@ -196,9 +196,9 @@ async def verify(
     for each in sums:
         if each.damaged:
             log.error("node %d has to be replaced: %s", each.node, each.problem)
-    if replica_loop.installer.sums.damage is not None:
+    if replica_loop.installer.checksums.damage is not None:
         replica_loop.loop.call_later(
-            STOP_SECONDS, replica_loop.fail, replica_loop.installer.sums.damage
+            STOP_SECONDS, replica_loop.fail, replica_loop.installer.checksums.damage
         )
     return {"index": index, **report}
 
@@ -219,7 +219,7 @@ def _repair(
     # All hear of it, so that whichever leads after the repair compares them again.
     for node in (each.node for each in sums) if odd else ():
         if node == replica_loop.node.id:
-            replica_loop.loop.call_later(STOP_SECONDS, replica_loop.repair.told, index, sound)
+            replica_loop.loop.call_later(STOP_SECONDS, replica_loop.repair.outvoted, index, sound)
         else:
             file_transfer.report_later(node, index, sound)
     return odd

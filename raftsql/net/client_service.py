@@ -247,7 +247,7 @@ class ClientService:
         self.streams.add(stream)  # After its Welcome, the client is told about new leaders.
         if self.is_leaving:
             stream.over.set()
-        reading, wake = self.replica_loop.replica.reading, self.replica_loop.wake_if_due
+        reading, wake = self.replica_loop.replica.reads, self.replica_loop.wake_if_due
 
         def take(data: bytes) -> Awaitable[None] | None:
             batch = frames.decode_client_frames(client_pb2.Frames.FromString(data).batch)
@@ -265,7 +265,7 @@ class ClientService:
 
     async def _take_long(self, stream: ClientStream, batch: list[frames.ClientFrame]) -> None:
         await stream.take(batch)
-        self.replica_loop.replica.reading.begin()
+        self.replica_loop.replica.reads.begin()
         self.replica_loop.wake()
         await stream.outbox.room()
 

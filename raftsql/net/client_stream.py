@@ -97,7 +97,7 @@ class ClientStream:
         self.replica_loop = service.replica_loop
         self.replica = service.replica_loop.replica
         self.outbox = outbox or ResponseQueue(
-            service.replica_loop.after_lap, service.request_metrics.settle
+            service.replica_loop.after_turn, service.request_metrics.settle
         )
         self.stream_identity = StreamIdentity(service.authenticator, service.replica_loop)
         self.forwarded = False
@@ -156,7 +156,7 @@ class ClientStream:
         if followed is not None:
             self._followed[number] = followed
             if request is not None:
-                request.watcher = followed
+                request.observer = followed
 
     def done(self, request: int, outcome: Outcome) -> None:
         asked = self._open.pop(request, None)
@@ -397,8 +397,8 @@ class ClientStream:
             return limits.schema
         shapes = ask.kind is not StatementKind.WRITE
         if transaction is not None:
-            transaction.shapes = transaction.shapes or ask.kind in SHAPING
-            shapes = shapes or transaction.shapes
+            transaction.changed_schema = transaction.changed_schema or ask.kind in SHAPING
+            shapes = shapes or transaction.changed_schema
         if not shapes:
             return limits.write
         # The disk needs room for what it adds, in the WAL and in the database.
@@ -539,7 +539,7 @@ class ClientStream:
         if not self.stream_identity.is_open:
             immediate = immediate and not self.stream_identity.barred(run)
             settings = self.stream_identity.mark(settings, run)
-        transaction = self.replica.writer.begin(
+        transaction = self.replica.scheduler.begin(
             settings, immediate=immediate, client=self._called(), counters=_counters_of(run)
         )
         self._transactions[run.transaction] = transaction

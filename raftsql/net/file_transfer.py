@@ -27,10 +27,10 @@ from raftsql.net.dialer import Dialer, StreamBroken, stream_breaks
 from raftsql.net.leader_proxy import until
 from raftsql.net.peer_links import HandshakeRefused, NodeInfo, call_peer
 from raftsql.raft.messages import InstallSnapshot, NodeId, Position, SnapshotMeta
-from raftsql.replica.background_jobs import JobCancelled, NoSum, copied
+from raftsql.replica.background_jobs import JobCancelled, NoChecksum, copy_database
 from raftsql.replica.executor import JobThread
 from raftsql.replica.file_store import FileStore, PartialFile, free
-from raftsql.replica.install import FileMissing, Substitute
+from raftsql.replica.install import FetchedSnapshot, FileMissing
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.repair import RepairStatus
 from raftsql.sql.commands import Restore
@@ -100,7 +100,7 @@ class Bandwidth:
         return max(CHUNK_BYTES_MIN, min(CHUNK_BYTES_MAX, self.bytes_per_second // 4))
 
 
-class PeerFileDamaged(NoSum):
+class PeerFileDamaged(NoChecksum):
     """The node has found damage in its database, and stops."""
 
 
@@ -165,13 +165,13 @@ class FileTransfer:
         return {n: m.address for n, m in members.items() if n != self._me.node}
 
     async def checksum(self, node: NodeId, address: str, index: int, seconds: float) -> Checksum:
-        """Return a node's checksum at a VERIFY entry. Raises NoSum or Unreachable."""
+        """Return a node's checksum at a VERIFY entry. Raises NoChecksum or Unreachable."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         reply = await self._call(address, "Checksum", request, seconds)
         if reply.damaged:
             raise PeerFileDamaged(reply.problem)
         if reply.problem:
-            raise NoSum(reply.problem)
+            raise NoChecksum(reply.problem)
         return msgspec.msgpack.decode(reply.checksum, type=Checksum)
 
     async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
@@ -233,7 +233,7 @@ class FileTransfer:
         except grpc.aio.AioRpcError as error:
             raise Unreachable(error.details() or str(error.code())) from error
 
-    async def fetch(self, restore: Restore, index: int) -> Substitute | None:
+    async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
         """Fetch a file from any node that has it, or a snapshot that includes the entry at `index`,
         which names the file. Raises FileMissing."""
         problems = []
@@ -303,7 +303,7 @@ class FileTransfer:
                     raise StreamBroken("a part was damaged on its way")
                 await self._disk.run(upload.write, part.data)
 
-    async def snapshot(self, node: NodeId, index: int, address: str = "") -> Substitute:
+    async def snapshot(self, node: NodeId, index: int, address: str = "") -> FetchedSnapshot:
         """Get a snapshot of a member, or of the node at an address, in which the entry is applied;
         or FileMissing."""
         address = address or self.addresses().get(node, "")
@@ -320,7 +320,7 @@ class FileTransfer:
 
     async def fetch_snapshot(
         self, node: NodeId, address: str, head: wire.SnapshotHead, suffix: str
-    ) -> Substitute:
+    ) -> FetchedSnapshot:
         """Fetch a snapshot to a file beside the database. Raises FileMissing."""
         snapshots = self._replica_loop.installer.snapshots
         file = Restore(head.digest, head.size_bytes)
@@ -330,7 +330,7 @@ class FileTransfer:
             await self._disk.run(snapshots.take, file, target)
         except OSError as error:
             raise FileMissing(f"the snapshot of node {node} is gone: {error}") from error
-        return Substitute(target, Position(head.last_index, head.last_term))
+        return FetchedSnapshot(target, Position(head.last_index, head.last_term))
 
     def close(self) -> None:
         """Stop fetching; the received parts are kept."""
@@ -344,8 +344,8 @@ class FileTransfer:
         try:
             async with asyncio.timeout(context.time_remaining() or CHECKSUM_SECONDS):
                 checksum = await sum_of(self._replica_loop, request.index)
-        except NoSum as none:
-            damage = self._replica_loop.installer.sums.damage
+        except NoChecksum as none:
+            damage = self._replica_loop.installer.checksums.damage
             if damage is not None:
                 self._replica_loop.fail(damage)
             return self._reply(problem=str(none), damaged=damage is not None)
@@ -359,7 +359,7 @@ class FileTransfer:
 
     async def Repair(self, request: wire.RepairRequest, context: Context) -> wire.TaskReply:
         """A majority says that this node's rows are wrong."""
-        begun = self._replica_loop.repair.told(request.index, list(request.sound))
+        begun = self._replica_loop.repair.outvoted(request.index, list(request.sound))
         return wire.TaskReply(agreed=begun)
 
     async def Hold(self, request: wire.HoldRequest, context: Context) -> wire.TaskReply:
@@ -393,7 +393,7 @@ class FileTransfer:
             if made_of is machine and head.last_index >= index and is_held:
                 return head
         path = snapshots.place("copy")
-        meta = copied(replica_loop, path)
+        meta = copy_database(replica_loop, path)
         file = snapshots.adopt(path)
         head = wire.SnapshotHead(
             last_index=meta.last.index,
@@ -548,7 +548,7 @@ async def caught_up(replica_loop: ReplicaLoop, index: int) -> None:
 
 
 async def sum_of(replica_loop: ReplicaLoop, index: int) -> Checksum:
-    """Return this node's checksum at `index`, once that is applied. Raises NoSum."""
-    sums = replica_loop.installer.sums
+    """Return this node's checksum at `index`, once that is applied. Raises NoChecksum."""
+    sums = replica_loop.installer.checksums
     await until(lambda: sums.known(index) or replica_loop.node.log.applied >= index, math.inf)
     return await sums.of(index)

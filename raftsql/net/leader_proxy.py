@@ -129,7 +129,7 @@ async def call_leader(
     while True:
         problem = "no leader is known"
         leader = replica_loop.node.membership.members.get(replica_loop.replica.known_leader)
-        if replica_loop.replica.rules:
+        if replica_loop.replica.is_confirmed_leader:
             try:
                 return await here()
             except RetryLater as not_yet:
@@ -232,7 +232,7 @@ async def catch_up(
 
 def let_through(replica_loop: ReplicaLoop, reason: str) -> None:
     """Roll back the transaction that holds the writer, so that waiting proposals can go on."""
-    replica_loop.replica.writer.abort_open_transaction(reason)
+    replica_loop.replica.scheduler.abort_open_transaction(reason)
     replica_loop.wake()
 
 
@@ -258,15 +258,15 @@ async def transfer_leadership(
     replica = replica_loop.replica
     if not replica_loop.node.membership.is_voter(target):
         raise ProposalRefused(RefusalReason.NOT_A_VOTER, replica_loop.node.id)
-    replica.writer.close()
+    replica.scheduler.close()
     try:
-        await until(lambda: not (replica.leads and replica.writer.is_busy), DRAIN_SECONDS_MAX)
+        await until(lambda: not (replica.leads and replica.scheduler.is_busy), DRAIN_SECONDS_MAX)
         replica_loop.node.transfer_leadership(target)
         replica_loop.wake()
         await until(lambda: _is_settled(replica_loop) or in_vain(), seconds)
         return _has_another_leader(replica_loop)
     finally:
-        replica.writer.reopen()
+        replica.scheduler.reopen()
         replica_loop.wake()
 
 

@@ -38,11 +38,11 @@ class ResponseQueue:
     """Frames for one client."""
 
     def __init__(
-        self, after_lap: Callable[[Callable[[], None]], object], leaving: Callable[[], None]
+        self, after_turn: Callable[[Callable[[], None]], object], leaving: Callable[[], None]
     ) -> None:
-        """`after_lap` calls what it is given after the running lap; `leaving` is called before each
+        """`after_turn` calls its argument after the running turn; `leaving` is called before each
         message."""
-        self._after_lap = after_lap
+        self._after_turn = after_turn
         self._leaving = leaving
         self._frames: list[frames.ServerFrame] = []
         self._sizes: list[int] = []
@@ -70,7 +70,7 @@ class ResponseQueue:
             self._ready.set()
         elif not self._leaves_soon:
             self._leaves_soon = True
-            self._after_lap(self.flush)
+            self._after_turn(self.flush)
         if self.size > WAITING_BYTES_MAX:
             self.is_lost = True
             self.over.set()

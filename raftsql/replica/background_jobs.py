@@ -87,11 +87,11 @@ GENTLE_REST: Final = 9.0
 """The pause of a checksum that no operator waits for, in times of its work: a tenth of a core."""
 
 
-class NoSum(Exception):
+class NoChecksum(Exception):
     """This node has no checksum of that entry; the text says why."""
 
 
-class Sums:
+class Checksums:
     """The checksums of one node, by the index of the entry."""
 
     def __init__(self, jobs: BackgroundJobs) -> None:
@@ -119,7 +119,7 @@ class Sums:
             if self._stopped or under_way >= UNDER_WAY_MAX:
                 refused: Future[Checksum] = Future()
                 crowded = "too many checksums were under way at that moment"
-                refused.set_exception(NoSum("the node stops" if self._stopped else crowded))
+                refused.set_exception(NoChecksum("the node stops" if self._stopped else crowded))
                 self._keep(index, refused)
                 return
             self._keep(index, self._thread.submit(self._sum, path, index, taken, gently))
@@ -144,7 +144,7 @@ class Sums:
             nonlocal began
             self._jobs.check()
             if self._stopped:
-                raise NoSum("the node stops")
+                raise NoChecksum("the node stops")
             if gently:
                 time.sleep(GENTLE_REST * (time.thread_time() - began))
             began = time.thread_time()
@@ -154,9 +154,9 @@ class Sums:
                 return checksum_file(path, begun, between, cluster=True)
         except DatabaseDamaged as error:
             self.damage = error
-            raise NoSum(str(error)) from error
+            raise NoChecksum(str(error)) from error
         except (JobCancelled, MachineStopped, apsw.Error, OSError) as error:
-            raise NoSum(str(error)) from error
+            raise NoChecksum(str(error)) from error
         finally:
             taken.set()
 
@@ -165,10 +165,10 @@ class Sums:
         return index in self._sums
 
     async def of(self, index: int) -> Checksum:
-        """Return the checksum at entry `index`. Raises NoSum."""
+        """Return the checksum at entry `index`. Raises NoChecksum."""
         sum_ = self._sums.get(index)
         if sum_ is None:
-            raise NoSum(
+            raise NoChecksum(
                 "this node has no checksum of that entry: it was started since, or installed a"
                 " snapshot"
             )
@@ -187,7 +187,7 @@ REST = 1.0
 other writes of the disk, and no client waits for the copy."""
 
 
-def copied(
+def copy_database(
     replica_loop: ReplicaLoop, target: Path, tell: Callable[[int], None] | None = None
 ) -> SnapshotMeta:
     """Copy the whole database to `target`, in a thread. Raises JobCancelled when the database is

@@ -92,7 +92,7 @@ class LogCompaction:
         self.start()
         replica = replica_loop.replica
         # The leader too: when it leads no more, what it has is as old as the last answer.
-        replica.reading.keep_level()
+        replica.reads.refresh_commit_index()
         if not replica.leads:
             self._counted_at = 0
         elif replica_loop.loop.time() - self._expired_at > EXPIRE_SECONDS:
@@ -115,9 +115,9 @@ class LogCompaction:
             return
         self._looked_at = now
         installer = replica_loop.installer
-        replica_loop.loop.run_in_executor(None, installer.snapshots.forget_left)
+        replica_loop.loop.run_in_executor(None, installer.snapshots.remove_unused)
         if not replica_loop.replica.leads and raft_log.applied == raft_log.last.index:
-            replica_loop.loop.run_in_executor(None, installer.file_store.forget_left)
+            replica_loop.loop.run_in_executor(None, installer.file_store.remove_unused)
 
     def _log_is_long(self) -> bool:
         raft_log = self._replica_loop.node.log

@@ -38,7 +38,7 @@ SYNC_BYTES: Final = 16 << 20
 """So much of a file that comes in is synced at a time, since one long sync would hold up those of
 the journal; and so often the room on the disk is looked at."""
 
-SNAPSHOT_LEFT_SECONDS: Final = 60.0
+SNAPSHOT_UNUSED_SECONDS: Final = 60.0
 """A snapshot that no node has read or written for so long: its fetch has ended or failed. Another
 one can always be made."""
 
@@ -60,10 +60,10 @@ class StoppedEarly(OSError):
 class FileStore:
     """The folder of these files. One thread at a time per file; the folder's methods are quick."""
 
-    def __init__(self, folder: Path, disk: Disk, *, left_seconds: float = LEFT_SECONDS) -> None:
+    def __init__(self, folder: Path, disk: Disk, *, unused_seconds: float = LEFT_SECONDS) -> None:
         self._folder = folder
         self._disk = disk
-        self._left_seconds = left_seconds
+        self._left_seconds = unused_seconds
         self.stopped = False
         """The node stops: long work on files ends with StoppedEarly."""
         self._seen_whole: dict[Path, int] = {}
@@ -146,7 +146,7 @@ class FileStore:
             for path in self._folder.glob(left):
                 path.unlink(missing_ok=True)
 
-    def forget_left(self) -> None:
+    def remove_unused(self) -> None:
         """Remove the files that have not been used for long. Those of restores only on a node that
         does not lead, and has applied all of its log: an entry there may need them."""
         now = time.monotonic()

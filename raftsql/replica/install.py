@@ -25,8 +25,8 @@ from raftsql.engine.reader_pool import Readers
 from raftsql.engine.restore import install, sibling_path
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Entry, Position
-from raftsql.replica.background_jobs import BackgroundJobs, Sums
-from raftsql.replica.file_store import SNAPSHOT_LEFT_SECONDS, FileStore, StoppedEarly, free
+from raftsql.replica.background_jobs import BackgroundJobs, Checksums
+from raftsql.replica.file_store import SNAPSHOT_UNUSED_SECONDS, FileStore, StoppedEarly, free
 from raftsql.replica.stores import access_of
 from raftsql.sql.commands import GENTLY, Restore, decode_restore
 from raftsql.storage.datadir import DataDir
@@ -57,7 +57,7 @@ class FileMissing(Exception):
     """No node could give the file now; the text says why."""
 
 
-class Substitute(NamedTuple):
+class FetchedSnapshot(NamedTuple):
     """A snapshot of a moment after the restore, from a node that has dropped the file since."""
 
     path: Path
@@ -70,17 +70,17 @@ class DatabaseInstaller:
     def __init__(self, replica_loop: ReplicaLoop) -> None:
         self._replica_loop = replica_loop
         self.jobs = BackgroundJobs()
-        self.sums = Sums(self.jobs)
+        self.checksums = Checksums(self.jobs)
         self.disk = Disk()
         self.file_store = FileStore(replica_loop.stores.datadir.restores, self.disk)
         """The files of restores."""
         self.snapshots = FileStore(
-            replica_loop.stores.datadir.snapshots, self.disk, left_seconds=SNAPSHOT_LEFT_SECONDS
+            replica_loop.stores.datadir.snapshots, self.disk, unused_seconds=SNAPSHOT_UNUSED_SECONDS
         )
         """Copies of the database for other nodes, and those of other nodes on their way here."""
-        self.received: Substitute | None = None
+        self.received: FetchedSnapshot | None = None
         """The last snapshot that a leader has sent."""
-        self.fetch: Callable[[Restore, int], Awaitable[Substitute | None]]
+        self.fetch: Callable[[Restore, int], Awaitable[FetchedSnapshot | None]]
         """Get the file of the restore at an index from another node into `file_store`, or what
         stands in for it; FileMissing if no node has either. The node sets it."""
         self.waits_for = ""
@@ -102,7 +102,7 @@ class DatabaseInstaller:
     def verify(self, entry: Entry) -> None:
         """Take the moment after a VERIFY; called where the log is applied, before more is."""
         gently = entry.payload[HEADER_BYTES:] == GENTLY
-        self.sums.begin(self._replica_loop.stores.database, entry.index, gently=gently)
+        self.checksums.begin(self._replica_loop.stores.database, entry.index, gently=gently)
 
     # RESTORE.
 
@@ -163,7 +163,7 @@ class DatabaseInstaller:
                 log.warning("this node waits for %s", why)
             await asyncio.sleep(FETCH_PAUSE_SECONDS)
 
-    async def _take_instead(self, substitute: Substitute) -> None:
+    async def _take_instead(self, substitute: FetchedSnapshot) -> None:
         """Stand on another node's snapshot, as soon as this node knows all of it committed."""
         replica_loop, last = self._replica_loop, substitute.last
         self._wait_for(f"entry {last.index}, which another node's snapshot holds")
@@ -173,7 +173,7 @@ class DatabaseInstaller:
             await asyncio.sleep(COMMIT_PAUSE_SECONDS)
         await self._replica_loop.run_on_database(lambda: self._instead(substitute))
 
-    def _instead(self, substitute: Substitute) -> None:
+    def _instead(self, substitute: FetchedSnapshot) -> None:
         if self._replica_loop.machine.applied.index < substitute.last.index:
             self.replace_database(substitute.path, substitute.last)
             log.info("a snapshot of entry %d takes the place of a restore", substitute.last.index)
@@ -252,7 +252,7 @@ class DatabaseInstaller:
         self.jobs.cancel()  # The process ends no sooner than their threads.
         if self._task is not None:
             self._task.cancel()
-        self.sums.stop()
+        self.checksums.stop()
 
 
 def missing(datadir: DataDir, wanted: Restore) -> Path | None:

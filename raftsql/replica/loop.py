@@ -213,7 +213,7 @@ class ReplicaLoop:
         os.kill(os.getpid(), signal.SIGKILL)
 
     def read_early(self, read: Read) -> None:
-        self.after_lap(partial(self.read_executor.read_early, read))
+        self.after_turn(partial(self.read_executor.read_early, read))
 
     def now_ms(self) -> int:
         """The monotonic clock that the core lives by. It goes on while the machine sleeps: what was
@@ -232,12 +232,12 @@ class ReplicaLoop:
         if (
             node.has_ready
             or node.tick_at < self._timer_at
-            or replica.proposals.gathered
-            or replica.reading.has_new
+            or replica.writes.gathered
+            or replica.reads.has_new
         ):
             self.wake()
 
-    def after_lap(self, call: Callable[[], None]) -> None:
+    def after_turn(self, call: Callable[[], None]) -> None:
         """Call it after the running lap, or in the next turn of the event loop."""
         if self._at_end is None:
             self.loop.call_soon(call)
@@ -267,8 +267,8 @@ class ReplicaLoop:
                 node.tick(now)
             elif now > node.now:
                 node.now = now
-            self.replica.pump()
-            under_way = self.node_metrics.under_way
+            self.replica.advance()
+            under_way = self.node_metrics.uncommitted
             if under_way and under_way[0][0] <= node.log.committed:
                 self.node_metrics.committed(node.log.committed)
         except Exception as error:

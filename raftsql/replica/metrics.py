@@ -61,7 +61,7 @@ class NodeMetrics:
         self.snapshots_taken = 0
         self.snapshots_shipped = 0
         self.snapshots_failed = 0
-        self.under_way: deque[tuple[int, float]] = deque()
+        self.uncommitted: deque[tuple[int, float]] = deque()
         """The last entry of each batch that no majority has yet, and when it was proposed."""
         self._leads = (NO_NODE, 0)
 
@@ -69,17 +69,17 @@ class NodeMetrics:
         if change.role is RoleName.CANDIDATE:
             self.elections += 1
         if change.role is not RoleName.LEADER:
-            self.under_way.clear()
+            self.uncommitted.clear()
         if change.leader != NO_NODE and self._leads != (change.leader, change.term):
             self._leads = (change.leader, change.term)
             self.leader_changes += 1
 
     def proposed(self, last: int) -> None:
         """The leader writes a batch, up to this entry."""
-        self.under_way.append((last, time.perf_counter()))
+        self.uncommitted.append((last, time.perf_counter()))
 
     def committed(self, index: int) -> None:
         """Everything up to this entry is stored by a majority."""
-        under_way, now = self.under_way, time.perf_counter()
-        while under_way and under_way[0][0] <= index:
-            self.commit.add(now - under_way.popleft()[1])
+        uncommitted, now = self.uncommitted, time.perf_counter()
+        while uncommitted and uncommitted[0][0] <= index:
+            self.commit.add(now - uncommitted.popleft()[1])

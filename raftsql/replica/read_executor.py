@@ -87,8 +87,8 @@ class ReadExecutor:
         multiplies = self._replica_loop.machine.writer.statements.multiplies
         quick: list[Read] = []
         for read in reads:
-            if read.watcher is not None:
-                read.watcher.reached(RequestStage.RUNS)
+            if read.observer is not None:
+                read.observer.reached(RequestStage.RUNS)
             if read.cancelled:  # Its client has gone, perhaps with thousands like it.
                 read.reply.refused(*out_of_time("the read could run", cancelled=True))
             elif multiplies or (
@@ -100,7 +100,7 @@ class ReadExecutor:
                 self._in_thread(read)
             else:
                 quick.append(read)
-        if len(quick) > 1 and not [r for r in quick if r.moment or r.hold or r.page_rows]:
+        if len(quick) > 1 and not [r for r in quick if r.snapshot or r.hold or r.page_rows]:
             self._together(quick)
         else:
             for read in quick:
@@ -173,8 +173,8 @@ class ReadExecutor:
     def _execute(self, read: Read, limits: Limits) -> Page | Failed:
         if read.hold is not None:
             moment = read.hold(self._replica_loop.stores.readers.open_snapshot(read.counters.user))
-            read.hold, read.moment = None, moment
-        source = read.moment or self._replica_loop.stores.readers
+            read.hold, read.snapshot = None, moment
+        source = read.snapshot or self._replica_loop.stores.readers
         return source.read(read.sql, read.parameters, counters=read.counters, limits=limits)
 
     def _in_thread(self, read: Read) -> None:
@@ -229,7 +229,7 @@ class ReadExecutor:
         why, message = Why.SHUTTING_DOWN, "the node stops"
         match error:
             case SnapshotClosed():  # What it belongs to has ended; asking again would not help.
-                why = Why.CURSOR_GONE if read.moment is None else Why.TRANSACTION_GONE
+                why = Why.CURSOR_GONE if read.snapshot is None else Why.TRANSACTION_GONE
                 message = str(error)
             case ReadCancelled():
                 late = 0 < read.deadline_ms <= self._replica_loop.now_ms()
@@ -258,7 +258,7 @@ class ReadExecutor:
         applied = replica_loop.stores.machine.writer.applied
         index, age_ms = max(replica_loop.node.applying_index, applied.index), None
         if len(reads) > 1 or reads[0].consistency is Consistency.STALE:
-            age_ms = replica_loop.replica.reading.age_ms()
+            age_ms = replica_loop.replica.reads.age_ms()
         for read, page in zip(reads, pages, strict=True):
             if isinstance(page, Failed):
                 read.reply.result(encode(page), 0)

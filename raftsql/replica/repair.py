@@ -30,9 +30,9 @@ from raftsql.engine.headers import HEADER_BYTES, kind_of
 from raftsql.raft.log import Log
 from raftsql.raft.membership import decode
 from raftsql.raft.messages import Entry, EntryKind, NodeId
-from raftsql.replica.background_jobs import NoSum
+from raftsql.replica.background_jobs import NoChecksum
 from raftsql.replica.crash_record import EndsProcesses
-from raftsql.replica.install import COMMIT_PAUSE_SECONDS, FileMissing, Substitute
+from raftsql.replica.install import COMMIT_PAUSE_SECONDS, FetchedSnapshot, FileMissing
 from raftsql.sql.commands import CommandKind, decode_number
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class Peers(Protocol):
     async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
         """Return a node's status with its checksum after `index`; None if it does not answer."""
 
-    async def snapshot(self, node: NodeId, index: int) -> Substitute:
+    async def snapshot(self, node: NodeId, index: int) -> FetchedSnapshot:
         """Fetch a snapshot from a node that has applied the entry. Raises FileMissing."""
 
     def report_later(self, node: NodeId, index: int, sound: Sequence[NodeId]) -> None:
@@ -164,7 +164,7 @@ class Repair:
         self._begin(Fault(str(error), wanted, disputed), error)
         return True
 
-    def told(self, index: int, sound: Sequence[NodeId]) -> bool:
+    def outvoted(self, index: int, sound: Sequence[NodeId]) -> bool:
         """A majority says that this node differed from it at `index`; whether it is repaired now.
         What was repaired since is not done again."""
         self.differed_at = max(self.differed_at, index)
@@ -287,7 +287,7 @@ class Repair:
                 f"{names} may have done it and answered its client. Start what is down. Where that"
                 f" can't be, `raftsql skip {index}` lets the write fail"
             )
-        if not replica_loop.replica.rules:
+        if not replica_loop.replica.is_confirmed_leader:
             raise FileMissing("the leader has yet to say that it failed")
         log.error(
             "entry %d crashed all nodes that ran it: it fails, and its client gets an error", index
@@ -316,12 +316,12 @@ class Repair:
 
     async def _own_sum(self, index: int) -> bytes:
         """The sum of this node's rows after an entry, which the others can ask for too."""
-        replica_loop, sums = self._replica_loop, self._replica_loop.installer.sums
+        replica_loop, sums = self._replica_loop, self._replica_loop.installer.checksums
         path = replica_loop.stores.database
         await replica_loop.run_on_database(lambda: sums.begin(path, index))
         try:
             total = (await sums.of(index)).total
-        except NoSum as none:
+        except NoChecksum as none:
             if sums.damage is not None:
                 raise sums.damage from none
             raise FileMissing(f"its rows can't be summed: {none}") from none
@@ -391,7 +391,7 @@ class Repair:
                 raise FileMissing(f"this node does not learn that entry {index} is committed")
             await asyncio.sleep(COMMIT_PAUSE_SECONDS)
 
-    def _stands_on(self, substitute: Substitute) -> bool:
+    def _stands_on(self, substitute: FetchedSnapshot) -> bool:
         """Make the snapshot the database; false: it is too old. The leader may have sent one by
         itself meanwhile, which is as good."""
         machine = self._replica_loop.machine

@@ -111,13 +111,13 @@ class ReplicaIO(Protocol):
 class Replica:
     """One node of the cluster, as its clients and peers meet it."""
 
-    def __init__(self, node: Node, world: ReplicaIO) -> None:
+    def __init__(self, node: Node, io: ReplicaIO) -> None:
         """Join a core and its surroundings; nothing happens before `lap`."""
         self.node = node
-        self.world = world
-        self.proposals = PendingWrites()
-        self.reading = PendingReads(node, world.query, world.now_ms)
-        self.writer = TransactionScheduler(self)
+        self.io = io
+        self.writes = PendingWrites()
+        self.reads = PendingReads(node, io.query, io.now_ms)
+        self.scheduler = TransactionScheduler(self)
         self._saving = False
         self._applying = False
         self._applied_at = 0
@@ -137,7 +137,7 @@ class Replica:
         """Why the database can't be used for now; empty when it can."""
 
     @property
-    def rules(self) -> bool:
+    def is_confirmed_leader(self) -> bool:
         """Whether this node leads, and has committed an entry as the leader: the membership may not
         be changed before."""
         return self.leads and self.node.committed_in_term
@@ -153,14 +153,14 @@ class Replica:
         elif not self.leads:
             write.reply.refused(Why.NOT_LEADER, not_leader(self.known_leader))
         else:
-            self.proposals.gather(write)
+            self.writes.gather(write)
 
     def read(self, read: Read) -> None:
         if self.stopped or self.suspended or self.node.removed:
             reason = "the node stops" if self.stopped else self.suspended or REMOVED
             read.reply.refused(Why.SHUTTING_DOWN, reason)
         else:
-            self.reading.take(read)
+            self.reads.take(read)
 
     def change(self, change: Change, tell: Callable[[NotChanged | None], None]) -> None:
         """Change the membership; `tell` hears None when it is committed, else why it is not."""
@@ -176,43 +176,43 @@ class Replica:
 
     # The loop.
 
-    def pump(self) -> None:
+    def advance(self) -> None:
         """Do what there is to do, until nothing is left that can be done now."""
-        node, proposals, reading = self.node, self.proposals, self.reading
-        while (node.has_ready or proposals.gathered or reading.has_new) and self._lap():
+        node, writes, reads = self.node, self.writes, self.reads
+        while (node.has_ready or writes.gathered or reads.has_new) and self._turn():
             pass
-        if reading.lone is not None and (read := reading.take_lone()) is not None:
-            self.world.read_early(read)  # While the others answer.
+        if reads.lone is not None and (read := reads.take_lone()) is not None:
+            self.io.read_early(read)  # While the others answer.
 
-    def _lap(self) -> bool:
+    def _turn(self) -> bool:
         """Send, save, apply, answer. What is sent waits for no save that is still to come: the core
         has held back what does, and the leader's appends leave while its own disk works."""
-        if self.proposals.gathered:
+        if self.writes.gathered:
             self._propose()
-        if self.reading.has_new:
-            self.reading.begin()
-        puts_off = self.writer.sealed and self.writer.puts_off()
+        if self.reads.has_new:
+            self.reads.begin()
+        puts_off = self.scheduler.sealed and self.scheduler.puts_off()
         applies = not (self._applying or puts_off or (not self.leads and self._gathers_commits()))
         ready = self.node.ready(take_save=not self._saving, take_committed=applies)
         if ready.messages:
-            self.world.send(ready.messages)
-        if self.proposals.watched:
-            self.proposals.committed(self.node.log.committed)
+            self.io.send(ready.messages)
+        if self.writes.watched:
+            self.writes.committed(self.node.log.committed)
         if ready.save is not None:
             self._saving = True
-            self.world.save(ready.save)
+            self.io.save(ready.save)
         if ready.install is not None:
-            self.world.install(ready.install)
+            self.io.install(ready.install)
         for peer in ready.snapshots_needed:
-            self.world.ship(peer)
+            self.io.ship(peer)
         if ready.committed:
             self._applying, self._applied_at = True, self.node.now
-            apply = self.writer.apply if self.writer.transactions else self.world.apply
+            apply = self.scheduler.apply if self.scheduler.transactions else self.io.apply
             apply(ready.committed)
         if ready.reads:
-            self.reading.granted(ready.reads)
+            self.reads.granted(ready.reads)
         if ready.reads_refused:
-            self.reading.refused(ready.reads_refused)
+            self.reads.refused(ready.reads_refused)
         if ready.role_change is not None:
             self._role_changed(ready.role_change)
         disk_is_done = ready.save is not None and not self._saving
@@ -228,7 +228,7 @@ class Replica:
         count = min(node.log.committed, node.log.stored) - node.log.applied
         if not 0 < count < APPLY_TOGETHER_MAX:
             return False
-        if self.reading or self.reading.follows_apply or self.proposals:
+        if self.reads or self.reads.follows_apply or self.writes:
             return False  # A read or write of this node's clients waits for it.
         due = self._applied_at + APPLY_TOGETHER_MS
         if node.now < due:
@@ -238,9 +238,9 @@ class Replica:
     def _propose(self) -> None:
         """What arrives while the own disk works is the next batch, not a batch each: requests that
         come one by one would cost the peers a message each."""
-        if self._saving or (self.writer.transactions and not self.writer.admits_singles()):
+        if self._saving or (self.scheduler.transactions and not self.scheduler.admits_singles()):
             return
-        batch = self.proposals.take(entries_max=BATCH_ENTRIES_MAX, bytes_max=BATCH_BYTES_MAX)
+        batch = self.writes.take(entries_max=BATCH_ENTRIES_MAX, bytes_max=BATCH_BYTES_MAX)
         _, place = self.propose(batch)
         if isinstance(place, ProposalRefused):
             for write in batch:
@@ -248,7 +248,7 @@ class Replica:
 
     def propose(self, batch: list[Write]) -> tuple[list[bytes], Proposed | ProposalRefused]:
         """Put writes into the log; return their commands and place."""
-        clock_ms, seed = self.next_clock(), self.world.seed
+        clock_ms, seed = self.next_clock(), self.io.seed
         payloads = [
             encode_command(
                 write.kind,
@@ -267,7 +267,7 @@ class Replica:
             place = self.node.propose(payloads)
         except ProposalRefused as refused:
             return payloads, refused
-        self.proposals.proposed(batch, place)
+        self.writes.proposed(batch, place)
         return payloads, place
 
     def propose_failed(self, index: int) -> None:
@@ -277,10 +277,10 @@ class Replica:
 
     def next_clock(self) -> int:
         """The clock that the next commands carry, which never goes back while this node leads."""
-        self._clock_ms = max(self._clock_ms, self.world.clock_ms())
+        self._clock_ms = max(self._clock_ms, self.io.clock_ms())
         return self._clock_ms
 
-    def forget_clock(self) -> None:
+    def reset_clock(self) -> None:
         """Let the clock of the next commands go back: it was wrong, or another node leads."""
         self._clock_ms = 0
 
@@ -291,7 +291,7 @@ class Replica:
         self._saving = False
         released = self.node.saved(save.number)
         if released:
-            self.world.send(released)
+            self.io.send(released)
 
     def applied(
         self, entries: Sequence[Entry], answers: Sequence[bytes | None], *, more: bool = False
@@ -306,23 +306,23 @@ class Replica:
             if entry.kind is EntryKind.COMMAND and changes_data(entry.payload):
                 self.last_seen = entry.index
                 break
-        self.proposals.answer(entries, answers)
+        self.writes.answer(entries, answers)
         if self.changes:
             terms = {entry.index: entry.term for entry in entries}
             for change in [change for change in self.changes if change[0] in terms]:
                 self.changes.remove(change)
                 change[2](None if terms[change[0]] == change[1] else LEADERSHIP_LOST)
-        if self.reading.follows_apply:
-            self.reading.applied()
-        if self.writer.transactions:
-            self.writer.applied()
+        if self.reads.follows_apply:
+            self.reads.applied()
+        if self.scheduler.transactions:
+            self.scheduler.applied()
 
     def installed(self, snapshot: SnapshotMeta) -> None:
         self.node.installed(snapshot)
         self.last_seen = snapshot.last.index
-        self.proposals.skipped(snapshot.last.index)
+        self.writes.skipped(snapshot.last.index)
         self._give_up_changes(behind=snapshot.last.index)
-        self.reading.applied()
+        self.reads.applied()
 
     def _role_changed(self, change: RoleChange) -> None:
         led = self.leads
@@ -330,13 +330,13 @@ class Replica:
         self.known_leader, self.leads_term = change.leader, change.term
         self.leads = change.leader == self.node.id
         if led and (again or not self.leads):
-            self.forget_clock()
-            self.writer.leadership_lost()
-            self.proposals.leadership_lost(change.leader)
+            self.reset_clock()
+            self.scheduler.leadership_lost()
+            self.writes.leadership_lost(change.leader)
             self._give_up_changes()
         if self.node.removed:  # What they wait for will not be applied here any more.
-            self.reading.stop(REMOVED)
-        self.world.role_changed(change)
+            self.reads.stop(REMOVED)
+        self.io.role_changed(change)
 
     def _give_up_changes(self, behind: int = 0) -> None:
         """What is committed is told when it is applied: a leader that removes itself loses
@@ -349,18 +349,18 @@ class Replica:
     def expire(self) -> None:
         now = self.node.now
         self.node.bound_memory()
-        self.proposals.expire(now, committed=self.node.log.committed)
-        self.reading.expire(now)
-        self.writer.expire(now)
+        self.writes.expire(now, committed=self.node.log.committed)
+        self.reads.expire(now)
+        self.scheduler.expire(now)
 
     def suspend(self, reason: str) -> None:
         """The database can't be used: apply nothing and answer nothing, but go on voting, saving
         and, until another node does, leading."""
         self.suspended, self._applying = reason, True
         self.node.applies = False
-        self.writer.reset(reason)
-        self.proposals.leadership_lost(NO_NODE)
-        self.reading.stop(reason)
+        self.scheduler.reset(reason)
+        self.writes.leadership_lost(NO_NODE)
+        self.reads.stop(reason)
 
     def resume(self) -> None:
         """There is a sound database, which stands before or behind what was reported as applied:
@@ -372,9 +372,9 @@ class Replica:
     def stop(self) -> None:
         """Refuse all requests, present and future: this node stops."""
         self.stopped = True
-        self.writer.stop()
-        self.proposals.stop()
-        self.reading.stop()
+        self.scheduler.stop()
+        self.writes.stop()
+        self.reads.stop()
         for _, _, tell in self.changes:
             tell(STOPS)
         self.changes.clear()

@@ -93,7 +93,7 @@ class Write(Struct, eq=False):
     """The client does not want it any more."""
     term: int = 0
     """The term in which it was proposed."""
-    watcher: RequestObserver | None = None
+    observer: RequestObserver | None = None
 
 
 class Read(Struct, eq=False):
@@ -110,12 +110,12 @@ class Read(Struct, eq=False):
     deadline_ms: int = 0
     index: int = 0
     """What must be applied before it may run."""
-    moment: ReadSnapshot | None = None
+    snapshot: ReadSnapshot | None = None
     """The moment at which it runs, when that was chosen before."""
     cancelled: bool = False
     hold: Callable[[ReadSnapshot], ReadSnapshot] | None = None
     """Set when the moment at which it runs shall be kept: called with that moment."""
-    watcher: RequestObserver | None = None
+    observer: RequestObserver | None = None
     early: tuple[int, Page | Failed] | None = None
     """The index that was applied when it ran before its own index was known, and its answer."""
 
@@ -194,15 +194,15 @@ class PendingWrites:
                 # Of a time when this node led before; its log was cut since, another's perhaps not.
                 self._unknown(earlier, "the node lost leadership while the write was under way")
             self._by_index[index] = write
-            if write.watcher is not None:
-                write.watcher.reached(RequestStage.PROPOSED, index)
-                self.watched.append((index, write.watcher))
+            if write.observer is not None:
+                write.observer.reached(RequestStage.PROPOSED, index)
+                self.watched.append((index, write.observer))
 
     def committed(self, upto: int) -> None:
         """Tell those who follow a write that a majority has stored it."""
-        for index, watcher in self.watched:
+        for index, observer in self.watched:
             if index <= upto:
-                watcher.reached(RequestStage.COMMITTED)
+                observer.reached(RequestStage.COMMITTED)
         self.watched = [follows for follows in self.watched if follows[0] > upto]
 
     def answer_committed(self, index: int, answer: bytes) -> None:
@@ -316,7 +316,7 @@ class PendingReads:
         self.lone: Read | None = None
         """The read that the core was asked about last, if no other waited."""
         self._request = 0
-        self.level_at_ms: int | None = None
+        self.caught_up_at_ms: int | None = None
         """This node held at that time, by its own clock, all that was committed in the cluster."""
         self._level_later: deque[tuple[int, int]] = deque()
         """Indexes that are not applied yet, and the time at which all that was committed was at or
@@ -350,9 +350,9 @@ class PendingReads:
 
     def age_ms(self) -> int | None:
         """At most so long ago this node held all that was committed; None: not known."""
-        if self.level_at_ms is None:
+        if self.caught_up_at_ms is None:
             return None
-        return max(0, self._now_ms() - self.level_at_ms)
+        return max(0, self._now_ms() - self.caught_up_at_ms)
 
     def _put(self, read: Read) -> None:
         if read.index <= self._node.log.applied:
@@ -360,7 +360,7 @@ class PendingReads:
         else:
             self.waiting.append(read)
             self.follows_apply = True
-            self.keep_level()  # The answer brings a follower the commit index.
+            self.refresh_commit_index()  # The answer brings a follower the commit index.
 
     def begin(self) -> None:
         """Run those that wait for nothing, and put one question to the core for all others: when
@@ -374,7 +374,7 @@ class PendingReads:
                 self._gathered[lease] = []
                 self._ask(reads, lease=lease)
 
-    def keep_level(self) -> None:
+    def refresh_commit_index(self) -> None:
         """Ask for the commit index, although no read needs the answer to run."""
         if not self._asked:
             self._ask([], lease=False)
@@ -398,7 +398,7 @@ class PendingReads:
         if read is None or self._in_flight != 1 or log.applied != log.committed:
             return None
         # The age of a stale read is counted to its answer, and a trace tells when it runs.
-        is_bound = read.hold or read.moment or read.page_rows or read.watcher
+        is_bound = read.hold or read.snapshot or read.page_rows or read.observer
         return None if is_bound or read.consistency is Consistency.STALE else read
 
     def granted(self, grants: Iterable[ReadGranted]) -> None:
@@ -411,11 +411,11 @@ class PendingReads:
     def _grant(self, reads: list[Read], index: int, asked_at: int) -> None:
         for read in reads:
             read.index = max(read.index, index)
-            if read.watcher is not None:
-                read.watcher.reached(RequestStage.GRANTED, index)
+            if read.observer is not None:
+                read.observer.reached(RequestStage.GRANTED, index)
         # All that was committed when the question was asked is at or below `index`.
         if index <= self._node.log.applied:
-            self.level_at_ms = max(self.level_at_ms or asked_at, asked_at)
+            self.caught_up_at_ms = max(self.caught_up_at_ms or asked_at, asked_at)
         else:
             later = self._level_later
             while later and later[-1][0] >= index:
@@ -459,7 +459,7 @@ class PendingReads:
     def applied(self) -> None:
         """More has been applied: run those that waited for it."""
         while self._level_later and self._level_later[0][0] <= self._node.log.applied:
-            self.level_at_ms = max(self.level_at_ms or 0, self._level_later.popleft()[1])
+            self.caught_up_at_ms = max(self.caught_up_at_ms or 0, self._level_later.popleft()[1])
         self.follows_apply = bool(self._level_later)
         if self.waiting:
             waiting, self.waiting = self.waiting, []

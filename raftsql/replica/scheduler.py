@@ -94,7 +94,7 @@ class TransactionScheduler:
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
-        self.world = replica.world
+        self.io = replica.io
         self.hold_ms_max = HOLD_MS_MAX
         self.gather_max = GATHER_MAX
         self.timed_out = 0
@@ -120,7 +120,7 @@ class TransactionScheduler:
     def kept_waiting(self) -> int:
         """Transactions and single writes of clients that wait for the writer. The leader's own
         command, which it writes every minute, can wait."""
-        gathered = self.replica.proposals.gathered
+        gathered = self.replica.writes.gathered
         singles = sum(write.kind is not CommandKind.EXPIRE_SESSIONS for write in gathered)
         return len(self.waiting) + singles
 
@@ -145,7 +145,7 @@ class TransactionScheduler:
         """
         self._closed = True
         for transaction in [waiting for waiting in self.waiting if not waiting.seen]:
-            transaction.send_away("leadership is being handed over")
+            transaction.abort("leadership is being handed over")
 
     def reopen(self) -> None:
         """Leadership stays after all, or another time has begun."""
@@ -184,7 +184,7 @@ class TransactionScheduler:
     def wait(self, transaction: ClientTransaction) -> None:
         """Queue for the writer; ends the transaction when that can't be."""
         if self._closed and not transaction.seen:
-            transaction.send_away("leadership is being handed over")
+            transaction.abort("leadership is being handed over")
         elif len(self.waiting) >= WAITING_MAX:
             reason = "too many transactions wait for the writer; try again later"
             transaction.end(Why.OVERLOADED, reason)
@@ -198,7 +198,7 @@ class TransactionScheduler:
         replica = self.replica
         if self._open is not None or not self.waiting or not replica.leads:
             return
-        if self._singles_turn and replica.proposals.gathered:
+        if self._singles_turn and replica.writes.gathered:
             return
         if not self._may_open(self.waiting[0]):
             replica.node.gather(0)  # The next one waits for what has gathered.
@@ -207,8 +207,8 @@ class TransactionScheduler:
         self._open = transaction
         now_ms = replica.node.now
         self._hold = Hold(self._hold.number + 1, since_ms=now_ms, looked_ms=now_ms)
-        self.world.on_database(
-            partial(self.world.machine.begin, transaction.settings, transaction.counters),
+        self.io.on_database(
+            partial(self.io.machine.begin, transaction.settings, transaction.counters),
             transaction.opened,
         )
 
@@ -245,7 +245,7 @@ class TransactionScheduler:
             self._put_off_at = None
         self.sealed.append(transaction)
         self._may_follow = False
-        self.world.on_database(
+        self.io.on_database(
             partial(transaction.open.proposed, place.first, payload),
             partial(self._was_sealed, transaction),
         )
@@ -272,7 +272,7 @@ class TransactionScheduler:
             self._put_off_at = replica.node.now
         # A long statement, a read or a change of the membership may wait for an apply.
         long = self._open is not None and self._open.long_step is not None
-        if long or replica.reading.waiting or replica.changes:
+        if long or replica.reads.waiting or replica.changes:
             return False
         if replica.node.now - self._put_off_at >= PUT_OFF_MS_MAX:
             return False
@@ -282,7 +282,7 @@ class TransactionScheduler:
 
     def _answer_committed(self, committed: int) -> None:
         """A command that its session has taken is done when it is committed, on every node."""
-        log, proposals = self.replica.node.log, self.replica.proposals
+        log, proposals = self.replica.node.log, self.replica.writes
         for transaction in self.sealed:
             place, open_ = transaction.place, transaction.open
             if place.first <= self._answered:
@@ -294,7 +294,7 @@ class TransactionScheduler:
                 or log.term(place.first) != place.term
             ):
                 return
-            self.world.answers(place.first)
+            self.io.answers(place.first)
             proposals.answer_committed(place.first, DONE)
             self._answered = place.first
 
@@ -304,10 +304,10 @@ class TransactionScheduler:
         if self._open is None and self.sealed and self._commit(entries):
             return
         if self._open is not None or self.sealed:
-            machine = self.world.machine
+            machine = self.io.machine
             unwind = partial(machine.unwind, entries[-1].index)
-            self.world.on_database(unwind, lambda _: None, small=machine.pipeline.is_quick)
-        self.world.apply(entries)
+            self.io.on_database(unwind, lambda _: None, small=machine.pipeline.is_quick)
+        self.io.apply(entries)
 
     def _commit(self, entries: Sequence[Entry]) -> bool:
         """Commit all that was sealed, if SQLite can do that at once. Nothing was built upon it;
@@ -321,13 +321,13 @@ class TransactionScheduler:
         chained, rest = entries[:count], entries[count:]
         assert chained[-1].term == place.term, "only the leader of that term holds it open"
         self._may_follow = False
-        self.world.on_database(
+        self.io.on_database(
             partial(open_.commit, chained),
             partial(self.replica.applied, chained, more=bool(rest)),
             small=all(transaction.is_small for transaction in self.sealed),
         )
         if rest:
-            self.world.apply(rest)
+            self.io.apply(rest)
         return True
 
     def ended(self, transaction: ClientTransaction) -> None:
@@ -347,9 +347,7 @@ class TransactionScheduler:
             self._may_follow = False  # Those that are left have lost what they were built upon.
         else:
             return
-        self.world.on_database(
-            transaction.open.roll_back, lambda _: None, small=transaction.is_small
-        )
+        self.io.on_database(transaction.open.roll_back, lambda _: None, small=transaction.is_small)
         self._try_open()
 
     def applied(self) -> None:
@@ -367,7 +365,7 @@ class TransactionScheduler:
         """Others may write now: roll back. What was proposed comes through the log, or never."""
         self._closed = False
         for transaction in list(self.transactions):
-            transaction.send_away("the node lost leadership")
+            transaction.abort("the node lost leadership")
 
     def abort_open_transaction(self, reason: str, number: int = 0) -> Holder | None:
         """Roll back the transaction that has the writer, unless it is another than `number`; which

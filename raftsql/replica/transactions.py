@@ -132,7 +132,7 @@ class ClientTransaction:
         self._commit_request: Write | None = None
         """The COMMIT that waits for the statements before it."""
         self.began_ms = self._touched_ms = writer.replica.node.now
-        self.shapes = False
+        self.changed_schema = False
         """Whether it has changed the schema, and may take longer from then on."""
         self.is_over = False
         """Its COMMIT was taken: the client will not ask for it again."""
@@ -171,8 +171,8 @@ class ClientTransaction:
         self._snapshot_reads += 1
         read.reply = _SnapshotReply(self, read.reply)
         if self._snapshot is not None:
-            read.moment = self._snapshot
-            self._writer.world.query([read])
+            read.snapshot = self._snapshot
+            self._writer.io.query([read])
         else:
             read.hold = self._hold
             self._writer.replica.read(read)
@@ -220,7 +220,7 @@ class ClientTransaction:
         small = len(snapshot.answers) <= SMALL_STATEMENTS
         look = partial(
             _verdict, self.open, snapshot.answers, entries,
-            clock_ms=replica.next_clock(), seed=replica.world.seed(),
+            clock_ms=replica.next_clock(), seed=replica.io.seed(),
             unwanted=partial(self._is_unwanted, comparing),
         )  # fmt: skip
         run = partial(_run_within, look, INLINE_UNITS if small else None)
@@ -260,8 +260,8 @@ class ClientTransaction:
             step.reply.result(TOO_LARGE, 0)
             return
         self.statement = step.statements[-1].sql
-        if step.watcher is not None:
-            step.watcher.reached(RequestStage.RUNS)
+        if step.observer is not None:
+            step.observer.reached(RequestStage.RUNS)
         replica = self._writer.replica
         # What is begun in place and turns out to be long costs the whole transaction once more, and
         # a long one is sure to have a costly past.
@@ -270,18 +270,18 @@ class ClientTransaction:
         work: Callable[..., Done | Failed]
         if len(step.statements) == 1:
             work = partial(
-                self.open.execute, step.statements[0], clock_ms=clock_ms, seed=replica.world.seed(),
+                self.open.execute, step.statements[0], clock_ms=clock_ms, seed=replica.io.seed(),
                 step_limit=step.step_limit, unwanted=unwanted,
             )  # fmt: skip
         else:
-            seed = replica.world.seed
+            seed = replica.io.seed
             work = _several(self.open, step, seed, clock_ms=clock_ms, unwanted=unwanted)
         self._run(step, partial(_run_within, work, INLINE_UNITS if small else None), small=small)
 
     def _run(self, step: Step, run: Turn, *, small: bool) -> None:
         self._busy, self._running = True, step
         if small:
-            self._writer.world.on_database(run, partial(self._answered, step))
+            self._writer.io.on_database(run, partial(self._answered, step))
         else:
             self._run_long(step, run)
 
@@ -296,7 +296,7 @@ class ClientTransaction:
         """Commits have been applied: what waited for them may have its turn."""
         if self.long_step is not None and not self._writer.sealed:
             (step, run), self.long_step = self.long_step, None
-            self._writer.world.on_database(run, partial(self._answered, step), small=False)
+            self._writer.io.on_database(run, partial(self._answered, step), small=False)
 
     def _is_unwanted(self, step: Step) -> bool:
         """Whether the client has given up a statement that runs. The executor's thread asks."""
@@ -355,7 +355,7 @@ class ClientTransaction:
             return
         assert self.open is not None, "an open transaction has the writer"
         self._busy = True
-        self._writer.world.on_database(self.open.problem, self._checked, small=self.open.is_quick)
+        self._writer.io.on_database(self.open.problem, self._checked, small=self.open.is_quick)
 
     def _checked(self, problem: Failed | None) -> None:
         """Whether it can be committed is known."""
@@ -384,7 +384,7 @@ class ClientTransaction:
             self._finish_reading()
             self.end(Why.TRANSACTION_GONE, "the transaction was rolled back")
 
-    def send_away(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """This node can't go on with it. One that only waits may begin anew with the next leader,
         and its client need not know."""
         if self.state is State.ENDED:
@@ -514,7 +514,7 @@ class Step(Struct, eq=False):
     deadline_ms: int = 0
     step_limit: int = WRITE_STEP_LIMIT
     cancelled: bool = False
-    watcher: RequestObserver | None = None
+    observer: RequestObserver | None = None
 
     @property
     def is_small(self) -> bool:

@@ -229,7 +229,7 @@ def _of_replica(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, Any]
         ),
         "failed_entries": replica_loop.repair.failed_entries,
         "repairs_without_majority": replica_loop.repair.without_majority,
-        "transactions_timed_out": replica_loop.replica.writer.timed_out,
+        "transactions_timed_out": replica_loop.replica.scheduler.timed_out,
         "writer_held_seconds": held.held_seconds if held else 0,
     }
 

@@ -209,7 +209,7 @@ class NodeServer:
             if replica_loop.repair.differed_at > equal_at:
                 again = VERIFY_AGAIN_SECONDS * 2 ** min(tries, VERIFY_DOUBLINGS_MAX)
                 due = min(again, every) if every else again
-            passed = time.monotonic() - replica_loop.installer.sums.newest_at
+            passed = time.monotonic() - replica_loop.installer.checksums.newest_at
             if not (replica_loop.replica.leads and 0 < due < passed):
                 continue
             tries += 1
@@ -248,7 +248,7 @@ class NodeServer:
         replica_loop.log_compaction.bounds = LogBounds(
             settings.log_entries_max, settings.log_tail_entries, settings.log_bytes_max
         )
-        replica_loop.replica.writer.hold_ms_max = settings.transaction_timeout_ms
+        replica_loop.replica.scheduler.hold_ms_max = settings.transaction_timeout_ms
         replica_loop.free_bytes_min = settings.free_bytes_min
 
     def exit_context(self) -> ExitContext:

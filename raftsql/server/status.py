@@ -134,7 +134,7 @@ def status_of(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
     """Return what the replica knows, from memory and the sizes of its files."""
     status, replica, stores = replica_loop.node.status(), replica_loop.replica, replica_loop.stores
     leader = status.membership.members.get(status.leader)
-    held = replica.writer.holder
+    held = replica.scheduler.holder
     return NodeStatus(
         node_id=status.node,
         address=address,
@@ -151,11 +151,11 @@ def status_of(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
         applying_seconds=round(replica_loop.applying_seconds, 1),
         lease=status.lease_valid,
         transferring_to=status.transferring_to or None,
-        age_ms=replica.reading.age_ms(),
-        writes_waiting=len(replica.proposals),
-        reads_waiting=len(replica.reading),
-        transactions_open=len(replica.writer.transactions),
-        transactions_waiting=len(replica.writer.waiting),
+        age_ms=replica.reads.age_ms(),
+        writes_waiting=len(replica.writes),
+        reads_waiting=len(replica.reads),
+        transactions_open=len(replica.scheduler.transactions),
+        transactions_waiting=len(replica.scheduler.waiting),
         writer_held_by=holder_status(replica_loop, held) if held else None,
         database_bytes=_size(stores.database),
         wal_bytes=stores.machine.writer.wal_bytes,
@@ -201,7 +201,7 @@ def holder_status(replica_loop: ReplicaLoop, held: Holder) -> WriterHolder:
         user=user.name if user else None,
         client=transaction.client,
         held_seconds=round(held_ms / 1000, 1),
-        others_waiting=replica_loop.replica.writer.kept_waiting,
+        others_waiting=replica_loop.replica.scheduler.kept_waiting,
         others_waited_seconds=round(hold.waited_ms / 1000, 1),
         statement=on_one_line(shortened(transaction.statement, STATEMENT_MAX)),
     )

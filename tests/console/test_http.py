@@ -158,7 +158,7 @@ async def test_a_login_is_gone_with_its_user_and_with_a_new_password(tmp_path: P
         name = (await ann.post("/api/transactions")).json["transaction"]
         await ann.query("SELECT * FROM t", transaction=name)
         assert node.host.replica_loop is not None
-        assert len(node.host.replica_loop.replica.writer.transactions) == 1
+        assert len(node.host.replica_loop.replica.scheduler.transactions) == 1
         stream = await rea.open("GET", "/api/events")
         told = asyncio.create_task(last_event(stream))
         await node.change("ann", password="another long word")
@@ -168,7 +168,7 @@ async def test_a_login_is_gone_with_its_user_and_with_a_new_password(tmp_path: P
             assert (reply.status, reply.kind) == (401, "expired")
         assert await told == "expired"
         await until(lambda: len(node.console.sessions) == 1)
-        writer = node.host.replica_loop.replica.writer
+        writer = node.host.replica_loop.replica.scheduler
         await until(lambda: not writer.transactions)
         assert await root.rows("SELECT 1") == [[1]]
 

@@ -47,7 +47,7 @@ async def test_a_crowd_that_waits_for_long_is_answered_as_others_are(tmp_path: P
         await holder.execute("CREATE TABLE t(a)")
         await holder.execute("BEGIN IMMEDIATE")
         assert node.host.replica_loop is not None
-        proposals = node.host.replica_loop.replica.proposals
+        proposals = node.host.replica_loop.replica.writes
         waiting = [asyncio.create_task(each.execute("INSERT INTO t VALUES (1)")) for each in others]
         await until(lambda: len(proposals.gathered) == len(others))
         for _ in range(3):  # As after seconds in which the busy event loop carried nothing.

@@ -49,7 +49,7 @@ class Runner:
     def wake(self) -> None:
         pass
 
-    def after_lap(self, call: Callable[[], None]) -> None:
+    def after_turn(self, call: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(call)
 
 

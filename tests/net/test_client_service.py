@@ -193,10 +193,10 @@ async def test_a_client_that_goes_in_a_transaction_frees_the_writer(
     wire.send(frames.Hello(frames.PROTOCOL), run(1, "INSERT INTO t VALUES (1)", **inside))
     await wire.next()
     await wire.next()
-    assert len(node.replica_loop.replica.writer.transactions) == 1
+    assert len(node.replica_loop.replica.scheduler.transactions) == 1
     wire.hang_up()
     await ended(call)
-    assert not node.replica_loop.replica.writer.transactions
+    assert not node.replica_loop.replica.scheduler.transactions
     assert await node.rows("SELECT count(*) FROM t") == [[0]]
 
 
@@ -221,7 +221,7 @@ async def test_what_comes_once_a_stream_has_ended_begins_nothing(
         await asyncio.sleep(0)
     wire.reads.set()
     await ended(call)
-    assert not node.replica_loop.replica.writer.transactions
+    assert not node.replica_loop.replica.scheduler.transactions
 
 
 class Upstream:

@@ -304,7 +304,7 @@ def test_a_client_that_goes_leaves_nothing_open(desk: Desk) -> None:
     assert desk.stage.world.readers.holds == 2
     desk.stream.close()
     assert desk.stage.world.readers.holds == 0
-    assert not desk.stage.replica.writer.transactions
+    assert not desk.stage.replica.scheduler.transactions
     assert desk.stage.rows("SELECT y FROM t") == []
 
 
@@ -318,10 +318,10 @@ def test_a_result_that_comes_after_its_client_has_gone_is_let_go(desk: Desk) -> 
 
 def test_a_read_that_waits_for_a_far_token_ends_with_its_client(desk: Desk) -> None:
     desk.send(desk.run("SELECT 1", consistency=frames.Consistency.SESSION, token=1 << 40))
-    assert len(desk.stage.replica.reading) == 1
+    assert len(desk.stage.replica.reads) == 1
     desk.stream.close()
     desk.stage.advance(1)
-    assert len(desk.stage.replica.reading) == 0
+    assert len(desk.stage.replica.reads) == 0
 
 
 def test_a_cancelled_request_is_answered_so(desk: Desk) -> None:

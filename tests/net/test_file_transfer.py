@@ -25,7 +25,7 @@ from raftsql.net.peer_service import PeerService
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import SnapshotMeta
 from raftsql.replica import file_store as replica_file_store
-from raftsql.replica.background_jobs import NoSum, copied
+from raftsql.replica.background_jobs import NoChecksum, copy_database
 from raftsql.replica.install import FileMissing
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import CommandKind, Restore
@@ -149,7 +149,7 @@ async def test_a_node_of_another_cluster_is_told_nothing(
     stranger = FileTransfer(me(2, cluster=9), two.replica_loop)
     with pytest.raises(FileMissing, match="cluster"):
         await stranger.fetch_from(1, at, restore)
-    with pytest.raises(NoSum, match="cluster"):
+    with pytest.raises(NoChecksum, match="cluster"):
         await stranger.checksum(1, at, 1, 5.0)
     assert "cluster" in await stranger.hold(1, at, restore, 5.0)
 
@@ -175,12 +175,12 @@ async def test_a_sum_comes_over_as_it_was_made(pair: tuple[Solo, Solo, str]) -> 
     await one.sql("CREATE TABLE t(a)")
     index, _ = await one.propose(CommandKind.VERIFY, b"")
     asking = FileTransfer(me(2), two.replica_loop)
-    assert await asking.checksum(1, at, index, 5.0) == await one.replica_loop.installer.sums.of(
-        index
-    )
-    with pytest.raises(NoSum, match="no checksum"):
+    assert await asking.checksum(
+        1, at, index, 5.0
+    ) == await one.replica_loop.installer.checksums.of(index)
+    with pytest.raises(NoChecksum, match="no checksum"):
         await asking.checksum(1, at, index - 1, 5.0)
-    with pytest.raises((NoSum, Unreachable)):
+    with pytest.raises((NoChecksum, Unreachable)):
         await asking.checksum(1, at, index + 1_000, 0.2)
 
 
@@ -206,9 +206,9 @@ async def test_a_snapshot_may_take_longer_to_make_than_a_part_to_come(
 
     def slow(*given: Any) -> SnapshotMeta:
         time.sleep(0.6)
-        return copied(*given)
+        return copy_database(*given)
 
-    monkeypatch.setattr(net_file_transfer, "copied", slow)
+    monkeypatch.setattr(net_file_transfer, "copy_database", slow)
     monkeypatch.setattr(net_file_transfer, "PART_SECONDS", 0.5)
     taken = await FileTransfer(me(2), two.replica_loop).snapshot(1, 1, at)
     assert taken.last.index == one.replica_loop.node.log.applied
@@ -229,9 +229,9 @@ async def test_snapshots_are_made_one_after_another_also_when_an_asker_leaves(
         copying.set()
         go_on.wait(0.5)
         at_work -= 1
-        return copied(*given)
+        return copy_database(*given)
 
-    monkeypatch.setattr(net_file_transfer, "copied", noted)
+    monkeypatch.setattr(net_file_transfer, "copy_database", noted)
     asking = FileTransfer(me(2), two.replica_loop)
     left = asyncio.create_task(asking.snapshot(1, 1, at))
     await asyncio.to_thread(copying.wait)

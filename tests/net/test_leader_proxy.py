@@ -26,7 +26,9 @@ def follower(**leaders: str) -> Any:
     """A node that knows where these are, and believes in the first of them."""
     members = {int(name[1:]): SimpleNamespace(address=place) for name, place in leaders.items()}
     return SimpleNamespace(
-        replica=SimpleNamespace(leads=False, rules=False, known_leader=next(iter(members), 0)),
+        replica=SimpleNamespace(
+            leads=False, is_confirmed_leader=False, known_leader=next(iter(members), 0)
+        ),
         node=SimpleNamespace(membership=SimpleNamespace(members=members)),
     )
 
@@ -67,7 +69,7 @@ async def test_a_leader_is_asked_where_it_is(place: str) -> None:
 
 async def test_one_that_leads_asks_nobody() -> None:
     node = follower()
-    node.replica.leads = node.replica.rules = True
+    node.replica.leads = node.replica.is_confirmed_leader = True
     assert await call_leader(node, PLAIN, here, Leader(), SECONDS) == "done here"
 
 
@@ -80,7 +82,7 @@ async def test_one_that_has_just_been_elected_is_given_the_time_to_commit() -> N
         leads, known_leader, looks = True, 1, 0
 
         @property
-        def rules(self) -> bool:
+        def is_confirmed_leader(self) -> bool:
             self.looks += 1
             return self.looks >= 3
 
@@ -93,7 +95,7 @@ async def test_a_leader_that_leads_no_more_is_asked_again_where_it_is_now(place:
     node = follower(n2=place)
 
     def moved() -> str:
-        node.replica.leads = node.replica.rules = True
+        node.replica.leads = node.replica.is_confirmed_leader = True
         raise ended(MOVED)
 
     assert await call_leader(node, PLAIN, here, Leader(moved), SECONDS) == "done here"
@@ -106,7 +108,7 @@ async def test_a_dead_leader_is_not_waited_for_once_another_is_known(place: str)
     class Elects:
         """Another leader, after some looks at the dead one."""
 
-        leads = rules = False
+        leads = is_confirmed_leader = False
 
         @property
         def known_leader(self) -> int:
@@ -136,7 +138,7 @@ async def test_what_is_the_same_done_twice_is_asked_of_the_next(place: str) -> N
     node = follower(n2=place)
 
     def is_lost() -> str:
-        node.replica.leads = node.replica.rules = True
+        node.replica.leads = node.replica.is_confirmed_leader = True
         raise ended(grpc.StatusCode.UNAVAILABLE)
 
     leader = Leader(is_lost)
@@ -145,10 +147,10 @@ async def test_what_is_the_same_done_twice_is_asked_of_the_next(place: str) -> N
 
 async def test_one_that_loses_the_lead_at_work_asks_the_next(place: str) -> None:
     node = follower(n2=place)
-    node.replica.leads = node.replica.rules = True
+    node.replica.leads = node.replica.is_confirmed_leader = True
 
     async def loses() -> str:
-        node.replica.leads = node.replica.rules = False
+        node.replica.leads = node.replica.is_confirmed_leader = False
         raise RetryLater
 
     leader = Leader(lambda: "by the next")

@@ -126,7 +126,7 @@ async def test_files_of_every_shape_come_in_as_they_are_and_can_be_written(
     expected = checksum_of(path)
     assert (await run(restores(solo), whole(path))).index, "it was refused"
     index, _ = await solo.propose(CommandKind.VERIFY, b"")
-    found = await solo.replica_loop.installer.sums.of(index)
+    found = await solo.replica_loop.installer.checksums.of(index)
     assert found.schema == expected.schema
     assert {name: found.tables[name] for name in expected.tables} == expected.tables
     before = (await solo.rows("SELECT count(*) FROM t"))[0][0]

@@ -115,10 +115,10 @@ async def test_a_copy_serves_several_nodes_and_is_removed_when_none_has_used_it_
     await world.sent()
     assert world.metrics.snapshots_taken == 1
     snapshots = world.leader.replica_loop.installer.snapshots
-    snapshots.forget_left()
+    snapshots.remove_unused()
     assert len(world.kept()) == 1
     snapshots._left_seconds = 0.0
-    snapshots.forget_left()
+    snapshots.remove_unused()
     assert world.kept() == []
 
 

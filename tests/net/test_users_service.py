@@ -252,7 +252,7 @@ async def test_the_first_user_waits_for_no_transaction(
 ) -> None:
     monkeypatch.setattr(users_service, "PATIENCE_SECONDS", 0.05)
     monkeypatch.setattr(users_service, "CHANGE_SECONDS", 2.0)
-    writer, reply = house.solo.replica_loop.replica.writer, Awaited()
+    writer, reply = house.solo.replica_loop.replica.scheduler, Awaited()
     holds = writer.begin(Settings.FOREIGN_KEYS, immediate=True)
     holds.execute(Step([Statement("CREATE TABLE mine(a)")], 30, reply), None)
     await reply.future

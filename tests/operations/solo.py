@@ -13,7 +13,7 @@ from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Envelope
 from raftsql.raft.ready import RoleChange
-from raftsql.replica.install import FileMissing, Substitute
+from raftsql.replica.install import FetchedSnapshot, FileMissing
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.stores import found_cluster, open_stores
@@ -41,7 +41,7 @@ class Solo:
         self.replica_loop.installer.fetch = self.fetch
         if disk is not None:
             self.replica_loop.installer.disk = disk
-        self.gives: Path | Substitute | None = None
+        self.gives: Path | FetchedSnapshot | None = None
         self.asked = 0
 
     def send(self, messages: Sequence[Envelope]) -> None:
@@ -53,7 +53,7 @@ class Solo:
     def membership_changed(self) -> None:
         pass
 
-    async def fetch(self, restore: Restore, index: int) -> Substitute | None:
+    async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
         self.asked += 1
         if isinstance(self.gives, Path):
             self.bring_in(self.gives)

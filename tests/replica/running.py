@@ -99,7 +99,7 @@ class Alone:
         fields.setdefault("consistency", Consistency.STALE)
         read = Read(sql, fields.pop("parameters", None), reply, **fields)
         self.replica_loop.replica.read(read)
-        self.replica_loop.replica.reading.begin()
+        self.replica_loop.replica.reads.begin()
         self.replica_loop.wake()
         return read, reply.future
 

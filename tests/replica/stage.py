@@ -198,13 +198,13 @@ class World:
         while self.queries:
             read = self.queries.pop(0)
             if read.hold is not None:
-                read.moment = read.hold(self.readers.open_snapshot())
-            where = self.readers if read.moment is None else read.moment
+                read.snapshot = read.hold(self.readers.open_snapshot())
+            where = self.readers if read.snapshot is None else read.snapshot
             page = read.early_answer() or where.read(read.sql, read.parameters)
             if isinstance(page, Failed):
                 read.reply.result(encode(page), 0)
             else:
-                age = self.replica.reading.age_ms()
+                age = self.replica.reads.age_ms()
                 read.reply.page(page, self.replica.node.applying_index, -1 if age is None else age)
 
     def now_ms(self) -> int:
@@ -255,7 +255,7 @@ class Stage:
 
     def pump(self) -> None:
         """Let the replica do what there is to do."""
-        self.replica.pump()
+        self.replica.advance()
 
     def advance(self, ms: int) -> None:
         """Time passes; the replica looks at its clock and for late clients."""
@@ -351,7 +351,7 @@ class Stage:
         """A read."""
         heard = Heard()
         self.replica.read(Read(sql, None, heard, level, **fields))
-        self.replica.reading.begin()
+        self.replica.reads.begin()
         return heard
 
     def session(self) -> int:
@@ -366,7 +366,9 @@ class Stage:
 
     def begin(self, *, immediate: bool = False) -> Client:
         """A client begins a transaction."""
-        return Client(self, self.replica.writer.begin(Settings.FOREIGN_KEYS, immediate=immediate))
+        return Client(
+            self, self.replica.scheduler.begin(Settings.FOREIGN_KEYS, immediate=immediate)
+        )
 
     def rows(self, sql: str) -> list[list[Any]]:
         """What the database holds now, whoever leads."""

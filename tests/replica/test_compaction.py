@@ -51,10 +51,10 @@ async def test_a_leader_knows_how_old_its_data_is_for_when_it_leads_no_more(
 ) -> None:
     monkeypatch.setattr(compaction, "CHECK_SECONDS", 0.01)
     async with running(tmp_path / "d") as node:
-        reading = node.replica_loop.replica.reading
-        await until(lambda: reading.level_at_ms is not None)
-        known_at = reading.level_at_ms or 0
-        await until(lambda: (reading.level_at_ms or 0) > known_at)
+        reading = node.replica_loop.replica.reads
+        await until(lambda: reading.caught_up_at_ms is not None)
+        known_at = reading.caught_up_at_ms or 0
+        await until(lambda: (reading.caught_up_at_ms or 0) > known_at)
 
 
 async def test_compaction_goes_on_beside_writes(tmp_path: Path) -> None:
@@ -96,8 +96,12 @@ async def test_only_a_follower_that_has_applied_its_log_removes_files_of_failed_
         log_compaction.stop()
         await node.write("CREATE TABLE t (x)")
         monkeypatch.setattr(replica_loop.loop, "run_in_executor", lambda _, job: job())
-        monkeypatch.setattr(installer.snapshots, "forget_left", lambda: forgets.append("snapshot"))
-        monkeypatch.setattr(installer.file_store, "forget_left", lambda: forgets.append("restore"))
+        monkeypatch.setattr(
+            installer.snapshots, "remove_unused", lambda: forgets.append("snapshot")
+        )
+        monkeypatch.setattr(
+            installer.file_store, "remove_unused", lambda: forgets.append("restore")
+        )
 
         def forgotten() -> list[str]:
             forgets.clear()
@@ -180,7 +184,9 @@ async def test_the_wal_starts_over_while_transactions_leave_no_gap(tmp_path: Pat
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
         await node.write("INSERT INTO t VALUES (?)", MB * 5)
-        transaction = node.replica_loop.replica.writer.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = node.replica_loop.replica.scheduler.begin(
+            Settings.FOREIGN_KEYS, immediate=True
+        )
         reply = Awaited()
         transaction.execute(Step([Statement("INSERT INTO t VALUES (1)", None)], 10, reply), None)
         await reply.future

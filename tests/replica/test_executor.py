@@ -136,7 +136,7 @@ async def test_a_long_command_does_not_keep_the_event_loop_waiting(tmp_path: Pat
 async def test_a_long_statement_of_a_transaction_does_not_either(tmp_path: Path) -> None:
     async with Solo(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
-        writer = solo.replica_loop.replica.writer
+        writer = solo.replica_loop.replica.scheduler
         transaction = writer.begin(Settings.FOREIGN_KEYS, immediate=True)
 
         async def execute(*texts: str) -> tuple[Any, int]:
@@ -161,7 +161,9 @@ async def test_a_batch_in_a_transaction_keeps_nobody_waiting_and_is_run_once(
 ) -> None:
     async with Solo(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
-        transaction = solo.replica_loop.replica.writer.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = solo.replica_loop.replica.scheduler.begin(
+            Settings.FOREIGN_KEYS, immediate=True
+        )
         connection = solo.replica_loop.stores.machine.writer.connection
         many = Many("INSERT INTO t VALUES (?)", [[n] for n in range(ROWS)])
         body = encode(many)
@@ -190,7 +192,9 @@ async def test_a_batch_in_a_transaction_keeps_nobody_waiting_and_is_run_once(
 async def test_a_batch_that_nobody_waits_for_stops_with_its_transaction(tmp_path: Path) -> None:
     async with Solo(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
-        transaction = solo.replica_loop.replica.writer.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = solo.replica_loop.replica.scheduler.begin(
+            Settings.FOREIGN_KEYS, immediate=True
+        )
         endless = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT ? UNION ALL SELECT i + 1 FROM n)"
         many = Many(f"{endless} SELECT max(i) FROM n", [[n] for n in range(100)])
         heard = Heard()
@@ -209,7 +213,9 @@ async def test_a_read_of_a_transaction_that_writes_stops_when_nobody_waits_for_i
 ) -> None:
     """It runs as any statement does, but what its client has given up is the read."""
     async with Solo(tmp_path) as solo:
-        transaction = solo.replica_loop.replica.writer.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = solo.replica_loop.replica.scheduler.begin(
+            Settings.FOREIGN_KEYS, immediate=True
+        )
         endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
         sql = f"{endless} SELECT max(i) FROM n"
         heard = Heard()
@@ -227,7 +233,9 @@ async def test_a_statement_that_fails_after_a_long_one_takes_its_request_back_al
 ) -> None:
     async with Solo(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a CHECK (a IS NOT 'bad'))")
-        transaction = solo.replica_loop.replica.writer.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = solo.replica_loop.replica.scheduler.begin(
+            Settings.FOREIGN_KEYS, immediate=True
+        )
         for texts, fails in (
             (["INSERT INTO t VALUES (-1)"], False),
             (["INSERT INTO t VALUES (-2)", LONG, "INSERT INTO t VALUES ('bad')"], True),

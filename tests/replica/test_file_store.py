@@ -158,18 +158,18 @@ def test_files_of_restores_that_failed_are_removed_when_nobody_asks_for_them_any
 ) -> None:
     now = 1000.0
     monkeypatch.setattr(replica_file_store.time, "monotonic", lambda: now)
-    file_store.forget_left()
+    file_store.remove_unused()
     old, asked_for = bring(file_store, b"old"), bring(file_store, b"asked for")
     broken_off = file_store.resume(named(b"broken off"))
     broken_off.write(b"broken")
     broken_off.pause()
-    file_store.forget_left()
+    file_store.remove_unused()
     now += replica_file_store.LEFT_SECONDS
-    file_store.forget_left()
+    file_store.remove_unused()
     assert file_store.held(old) is not None
     assert file_store.sound(asked_for) is not None
     now += 1
-    file_store.forget_left()
+    file_store.remove_unused()
     assert file_store.held(old) is None
     assert file_store.held(asked_for) is not None
     assert not broken_off.path.exists()

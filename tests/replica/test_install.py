@@ -20,8 +20,8 @@ from raftsql.engine.restore import lay_out
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica import background_jobs, install
-from raftsql.replica.background_jobs import KEPT_MAX, NoSum, copied
-from raftsql.replica.install import Substitute
+from raftsql.replica.background_jobs import KEPT_MAX, NoChecksum, copy_database
+from raftsql.replica.install import FetchedSnapshot
 from raftsql.sql.commands import (
     CommandKind,
     Done,
@@ -65,7 +65,7 @@ async def test_the_sum_is_of_the_markers_moment_however_much_is_written_after(
         first, _ = await solo.propose(CommandKind.VERIFY, b"")
         await solo.sql("INSERT INTO t VALUES ('later')")
         second, _ = await solo.propose(CommandKind.VERIFY, b"")
-        sums = solo.replica_loop.installer.sums
+        sums = solo.replica_loop.installer.checksums
         difference = compare(await sums.of(first), await sums.of(second))
         assert "t" in difference.tables
         assert (await sums.of(first)).tables["t"].rows == 1
@@ -80,7 +80,7 @@ async def test_markers_in_one_batch_each_get_a_sum_of_their_own(tmp_path: Path) 
             solo.propose(CommandKind.VERIFY, b""),
         )
         counts = [
-            (await solo.replica_loop.installer.sums.of(index)).tables["t"].rows
+            (await solo.replica_loop.installer.checksums.of(index)).tables["t"].rows
             for index, _ in (said[0], said[2])
         ]
         assert counts == [1, 2]
@@ -92,11 +92,11 @@ async def test_only_the_last_sums_are_kept(tmp_path: Path) -> None:
         indexes = []
         for _ in range(9):
             index, _answer = await solo.propose(CommandKind.VERIFY, b"")
-            await solo.replica_loop.installer.sums.of(index)
+            await solo.replica_loop.installer.checksums.of(index)
             indexes.append(index)
-        with pytest.raises(NoSum):
-            await solo.replica_loop.installer.sums.of(indexes[0])
-        assert await solo.replica_loop.installer.sums.of(indexes[1])
+        with pytest.raises(NoChecksum):
+            await solo.replica_loop.installer.checksums.of(indexes[0])
+        assert await solo.replica_loop.installer.checksums.of(indexes[1])
 
 
 async def test_a_restore_is_followed_by_what_came_with_it(tmp_path: Path, given: Path) -> None:
@@ -153,7 +153,7 @@ async def test_a_snapshot_from_after_the_restore_stands_in_for_a_file_that_is_go
         await filled(solo)
         taken = tmp_path / "data" / "database.db-substitute"
         copy.replace(taken)
-        solo.gives = Substitute(taken, meta.last)
+        solo.gives = FetchedSnapshot(taken, meta.last)
         gone = Restore(b"\x01" * 32, 8192)
         done = asyncio.gather(
             solo.restore(gone), solo.sql("INSERT INTO t VALUES ('after')"), return_exceptions=True
@@ -306,7 +306,7 @@ async def test_a_moment_that_is_taken_as_the_database_goes_does_not_keep_it(
         await filled(solo)
         replica_loop = solo.replica_loop
         incoming = replica_loop.stores.database.with_name("database.db-incoming")
-        await asyncio.to_thread(copied, replica_loop, incoming)
+        await asyncio.to_thread(copy_database, replica_loop, incoming)
         taking, closed = threading.Event(), threading.Event()
         position, close = Reader.position, Readers.close
 
@@ -344,7 +344,7 @@ async def test_a_snapshot_that_came_too_late_is_removed(tmp_path: Path) -> None:
         path = tmp_path / "data" / "substitute"
         path.touch()
         await solo.replica_loop.installer._take_instead(
-            Substitute(path, solo.replica_loop.machine.applied)
+            FetchedSnapshot(path, solo.replica_loop.machine.applied)
         )
         assert not path.exists()
 

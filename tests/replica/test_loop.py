@@ -16,7 +16,7 @@ from raftsql.engine.snapshot import Disk
 from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica import loop
-from raftsql.replica.install import Substitute
+from raftsql.replica.install import FetchedSnapshot
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import Step
 from raftsql.sql.commands import CommandKind, Consistency, Failed, Settings, Statement, Why
@@ -156,7 +156,7 @@ async def test_the_transport_hears_of_a_membership_that_a_transactions_commit_ap
             "membership_changed",
             lambda: places.append(replica_loop.node.membership.members[1].address),
         )
-        transaction = replica_loop.replica.writer.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, immediate=True)
         inserted, committed = Awaited(), Awaited()
         transaction.execute(Step([Statement("INSERT INTO t VALUES (1)")], 30, inserted), None)
         await inserted.future
@@ -209,11 +209,11 @@ async def test_a_failed_disk_stops_the_node_and_answers_everybody(tmp_path: Path
         assert refused.value.why is Why.SHUTTING_DOWN
 
 
-def received(node: Alone) -> Substitute:
+def received(node: Alone) -> FetchedSnapshot:
     """A snapshot beside the node's database, as if a leader had sent it."""
     database = node.replica_loop.stores.database
     path = database.with_name("received")
-    return Substitute(path, take_snapshot(database, path, Disk()).last)
+    return FetchedSnapshot(path, take_snapshot(database, path, Disk()).last)
 
 
 async def refuses_to_install(node: Alone, meta: SnapshotMeta) -> None:
@@ -231,7 +231,7 @@ async def test_a_snapshot_that_a_repair_has_overtaken_is_asked_for_again(tmp_pat
         replica_loop, let_go = node.replica_loop, threading.Event()
         replica_loop.on_database(let_go.wait, lambda _: None, small=False)
         replica_loop.node.start_install(SnapshotMeta(Position(99, 9), b""))
-        replica_loop.replica.pump()
+        replica_loop.replica.advance()
         restarting = asyncio.create_task(replica_loop.restart_database())
         await asyncio.sleep(0)
         let_go.set()

@@ -225,7 +225,7 @@ def test_a_write_beyond_what_the_new_leader_has_never_happened_either(leader: St
     assert [write.times for write in writes] == [0, 0, 0]
     leader.replicate(noop(index, leader.node.term))
     assert [write.why for write in writes] == [Why.NOT_LEADER] * 3
-    assert len(leader.replica.proposals) == 0
+    assert len(leader.replica.writes) == 0
 
 
 class Noted:
@@ -240,15 +240,15 @@ class Noted:
 
 def test_who_watches_a_write_hears_of_each_stage_once() -> None:
     waiting, first, second = PendingWrites(), a_write(), a_write()
-    first.watcher, second.watcher = Noted(), Noted()
+    first.observer, second.observer = Noted(), Noted()
     in_the_log(waiting, first, second, first=5)
     for upto in (4, 5, 5, 9):
         waiting.committed(upto)
-    assert first.watcher.stages == [
+    assert first.observer.stages == [
         (requests.RequestStage.PROPOSED, 5),
         (requests.RequestStage.COMMITTED, 0),
     ]
-    assert second.watcher.stages == [
+    assert second.observer.stages == [
         (requests.RequestStage.PROPOSED, 6),
         (requests.RequestStage.COMMITTED, 0),
     ]
@@ -257,8 +257,8 @@ def test_who_watches_a_write_hears_of_each_stage_once() -> None:
 
 def test_a_lead_that_was_lost_vouches_for_no_commit() -> None:
     waiting, write = PendingWrites(), a_write(session=1)
-    write.watcher = Noted()
+    write.observer = Noted()
     in_the_log(waiting, write, first=5)
     waiting.leadership_lost(2)
     waiting.committed(5)
-    assert write.watcher.stages == [(requests.RequestStage.PROPOSED, 5)]
+    assert write.observer.stages == [(requests.RequestStage.PROPOSED, 5)]

@@ -90,7 +90,7 @@ def test_what_was_read_early_is_not_sent_if_it_is_too_old(leader: Stage) -> None
     assert stage.world.early == 1
     index = stage.node.log.last.index + 1
     reply_to_reads(stage, index)
-    [waiting] = stage.replica.reading.waiting
+    [waiting] = stage.replica.reads.waiting
     assert waiting.early is None
     stage.replicate(command(index, stage.node.term, "INSERT INTO t DEFAULT VALUES"))
     assert heard.rows == [[1]]
@@ -150,13 +150,13 @@ def test_a_stale_read_waits_for_nobody(leader: Stage) -> None:
 
 def test_an_age_is_unknown_until_the_leader_was_heard(leader: Stage) -> None:
     stage = follower(leader)
-    stage.replica.reading.level_at_ms = None
+    stage.replica.reads.caught_up_at_ms = None
     assert stage.read(COUNT, Consistency.STALE).ages == [-1]
 
 
 def test_the_age_runs_from_the_moment_when_the_leader_was_asked(leader: Stage) -> None:
     stage = follower(leader)
-    stage.replica.reading.keep_level()
+    stage.replica.reads.refresh_commit_index()
     stage.advance(30)
     reply_to_reads(stage, stage.node.log.applied)
     stage.advance(70)
@@ -165,9 +165,9 @@ def test_the_age_runs_from_the_moment_when_the_leader_was_asked(leader: Stage) -
 
 def test_the_age_is_of_what_is_applied_not_of_what_is_promised(leader: Stage) -> None:
     stage = follower(leader)
-    stage.replica.reading.level_at_ms = None
+    stage.replica.reads.caught_up_at_ms = None
     last = stage.node.log.last.index
-    stage.replica.reading.keep_level()
+    stage.replica.reads.refresh_commit_index()
     stage.pump()
     reply_to_reads(stage, last + 1)
     stage.advance(10)
@@ -180,7 +180,7 @@ def test_the_age_is_of_what_is_applied_not_of_what_is_promised(leader: Stage) ->
 def test_a_process_that_stood_still_knows_how_long(leader: Stage) -> None:
     """Its core has not looked at the clock yet when the first read arrives."""
     stage = follower(leader)
-    stage.replica.reading.keep_level()
+    stage.replica.reads.refresh_commit_index()
     stage.pump()
     reply_to_reads(stage, stage.node.log.applied)
     stage.world.now += 5_000
@@ -190,7 +190,7 @@ def test_a_process_that_stood_still_knows_how_long(leader: Stage) -> None:
 
 def test_what_is_fresh_enough_is_served_at_once(leader: Stage) -> None:
     stage = follower(leader)
-    stage.replica.reading.keep_level()
+    stage.replica.reads.refresh_commit_index()
     stage.pump()
     reply_to_reads(stage, stage.node.log.applied)
     stage.advance(100)
@@ -204,7 +204,7 @@ def test_what_is_fresh_enough_is_served_at_once(leader: Stage) -> None:
 
 def test_what_is_too_old_is_refused_where_no_leader_can_be_asked(leader: Stage) -> None:
     stage = follower(leader)
-    stage.replica.reading.keep_level()
+    stage.replica.reads.refresh_commit_index()
     stage.pump()
     reply_to_reads(stage, stage.node.log.applied)
     heard = None
@@ -237,7 +237,7 @@ def test_time_is_up(leader: Stage, level: Consistency) -> None:
     assert heard.why is Why.TIMEOUT
     leader.settle()
     assert heard.times == 1
-    assert len(leader.replica.reading) == 0
+    assert len(leader.replica.reads) == 0
 
 
 def test_waiting_reads_are_bounded(leader: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -246,7 +246,7 @@ def test_waiting_reads_are_bounded(leader: Stage, monkeypatch: pytest.MonkeyPatc
     assert [h.whys for h in heard] == [[], [], [Why.OVERLOADED]]
     leader.settle()
     assert [h.times for h in heard] == [1, 1, 1]
-    assert len(leader.replica.reading) == 0
+    assert len(leader.replica.reads) == 0
 
 
 def test_a_stopping_node_answers_every_read_once(leader: Stage) -> None:

@@ -303,7 +303,7 @@ def test_a_chain_is_committed_at_once_when_nothing_runs_upon_it(
 
 
 def test_commits_travel_together_while_many_others_wait(leader: Stage) -> None:
-    leader.replica.writer.gather_max = 2
+    leader.replica.scheduler.gather_max = 2
     clients = [leader.begin() for _ in range(4)]
     for client in clients:
         client.execute("INSERT INTO t (y) VALUES (1)")
@@ -320,7 +320,7 @@ def test_commits_travel_together_while_many_others_wait(leader: Stage) -> None:
 
 
 def test_the_first_of_the_commits_that_wait_for_others_waits_no_longer(leader: Stage) -> None:
-    leader.replica.writer.gather_max = 3
+    leader.replica.scheduler.gather_max = 3
     clients = [leader.begin() for _ in range(6)]
     for client in clients:
         client.execute(INSERT)
@@ -333,7 +333,7 @@ def test_the_first_of_the_commits_that_wait_for_others_waits_no_longer(leader: S
 
 def test_a_single_write_behind_a_commit_does_not_wait_for_others(leader: Stage) -> None:
     """No transaction begins before it is applied, so there is nothing to travel with."""
-    leader.replica.writer.gather_max = 2
+    leader.replica.scheduler.gather_max = 2
     clients = [leader.begin() for _ in range(4)]
     for client in clients:
         client.execute("INSERT INTO t (y) VALUES (1)")
@@ -346,7 +346,7 @@ def test_a_single_write_behind_a_commit_does_not_wait_for_others(leader: Stage) 
 
 
 def test_what_takes_long_upon_a_commit_does_not_let_it_wait_for_others(leader: Stage) -> None:
-    leader.replica.writer.gather_max = 2
+    leader.replica.scheduler.gather_max = 2
     clients = [leader.begin() for _ in range(4)]
     heard = [
         client.execute(sql)
@@ -583,7 +583,7 @@ def test_silence_that_keeps_no_others_waiting_may_last_longer(alone: Stage) -> N
 
 def test_a_transaction_may_keep_others_waiting_for_so_long_in_all(alone: Stage) -> None:
     """However busy its client is; and the time before others came does not count."""
-    alone.replica.writer.hold_ms_max = 4_000
+    alone.replica.scheduler.hold_ms_max = 4_000
     client = alone.begin()
     for _ in range(9):
         assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
@@ -599,12 +599,12 @@ def test_a_transaction_may_keep_others_waiting_for_so_long_in_all(alone: Stage) 
     assert late.why is Why.TRANSACTION_GONE
     assert "others have waited 4.0 s for it to end. Commit large work in parts" in late.messages[0]
     assert alone.rows("SELECT y FROM t") == [["single"]]
-    assert alone.replica.writer.timed_out == 1
+    assert alone.replica.scheduler.timed_out == 1
 
 
 def test_the_leaders_own_command_counts_as_no_other(alone: Stage) -> None:
     """Else a transaction of a minute would always be ended, also that of the only client."""
-    alone.replica.writer.hold_ms_max = 4_000
+    alone.replica.scheduler.hold_ms_max = 4_000
     client = alone.begin()
     client.execute("INSERT INTO t (y) VALUES ('a')")
     expired = Heard()
@@ -612,31 +612,31 @@ def test_the_leaders_own_command_counts_as_no_other(alone: Stage) -> None:
     for _ in range(9):
         alone.advance(1_000)
         assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
-    assert alone.replica.writer.kept_waiting == 0
+    assert alone.replica.scheduler.kept_waiting == 0
     assert client.commit().times == 1
     assert expired.times == 1
 
 
 def test_the_time_starts_anew_for_each_transaction(alone: Stage) -> None:
-    alone.replica.writer.hold_ms_max = 4_000
+    alone.replica.scheduler.hold_ms_max = 4_000
     clients = [alone.begin() for _ in range(3)]
     for client in clients:
         client.execute("INSERT INTO t (y) VALUES ('a')")
     for client in clients:
         alone.advance(3_000)
         assert client.commit().times == 1
-    assert alone.replica.writer.timed_out == 0
+    assert alone.replica.scheduler.timed_out == 0
 
 
 def test_a_commit_that_waits_for_a_majority_is_not_ended(leader: Stage) -> None:
-    leader.replica.writer.hold_ms_max = 1_000
+    leader.replica.scheduler.hold_ms_max = 1_000
     client = leader.begin()
     client.execute("INSERT INTO t (y) VALUES ('a')")
     single = leader.write("INSERT INTO t (y) VALUES ('single')")
     answer = client.commit()
     for _ in range(3):
         leader.advance(50)  # The leader itself gives up when no majority is heard for long.
-    leader.replica.writer.expire(leader.now + 1_001)
+    leader.replica.scheduler.expire(leader.now + 1_001)
     assert client.state == "committing"
     leader.settle()
     assert (answer.times, single.times) == (1, 1)
@@ -644,7 +644,7 @@ def test_a_commit_that_waits_for_a_majority_is_not_ended(leader: Stage) -> None:
 
 
 def test_operators_are_told_what_holds_the_writer(alone: Stage) -> None:
-    writer = alone.replica.writer
+    writer = alone.replica.scheduler
     assert writer.holder is None
     user = of_user(Settings.FOREIGN_KEYS, 7)
     client = Client(alone, writer.begin(user, immediate=False, client="a program at home"))
@@ -667,11 +667,11 @@ def test_operators_are_told_what_holds_the_writer(alone: Stage) -> None:
 
 
 def test_who_holds_the_writer_can_be_made_to_give_it_back(leader: Stage) -> None:
-    leader.replica.writer.abort_open_transaction("nobody has it, and nothing happens")
+    leader.replica.scheduler.abort_open_transaction("nobody has it, and nothing happens")
     first, second = leader.begin(), leader.begin()
     first.execute("INSERT INTO t (y) VALUES ('a')")
     waiting = second.execute("INSERT INTO t (y) VALUES ('b')")
-    leader.replica.writer.abort_open_transaction("rights are being changed")
+    leader.replica.scheduler.abort_open_transaction("rights are being changed")
     leader.settle()
     refused = first.execute("INSERT INTO t (y) VALUES ('c')")
     assert refused.why is Why.TRANSACTION_GONE
@@ -742,13 +742,13 @@ def test_a_client_that_goes_leaves_nothing_behind(leader: Stage, when: str) -> N
     blocker.rollback()
     kept = when in ("committing", "ended")
     assert leader.rows("SELECT y FROM t") == ([["client"]] if kept else [])
-    assert not leader.replica.writer.transactions
+    assert not leader.replica.scheduler.transactions
     assert leader.world.readers.holds == 0
     assert leader.wrote("INSERT INTO t (y) VALUES ('next')").changes == 1
 
 
 def test_no_transaction_opens_while_the_lead_is_handed_over(leader: Stage) -> None:
-    leader.replica.writer.close()
+    leader.replica.scheduler.close()
     client = leader.begin()
     heard = client.execute("INSERT INTO t (y) VALUES ('a')")
     assert heard.why is Why.NOT_LEADER
@@ -759,15 +759,15 @@ def test_handing_over_waits_for_the_open_transaction_only(leader: Stage) -> None
     client.execute("INSERT INTO t (y) VALUES ('a')")
     reading.select("SELECT 1")
     refused = waiting.execute("INSERT INTO t (y) VALUES ('b')")
-    leader.replica.writer.close()
+    leader.replica.scheduler.close()
     assert refused.why is Why.NOT_LEADER
-    assert leader.replica.writer.is_busy
+    assert leader.replica.scheduler.is_busy
     answer = client.commit()
     leader.settle()
     assert answer.done.changes == -1
-    assert leader.replica.writer.is_busy
+    assert leader.replica.scheduler.is_busy
     assert reading.commit().done.changes == 0
-    assert not leader.replica.writer.is_busy
+    assert not leader.replica.scheduler.is_busy
 
 
 def test_a_reading_transaction_may_still_write_while_the_lead_is_handed_over(
@@ -775,7 +775,7 @@ def test_a_reading_transaction_may_still_write_while_the_lead_is_handed_over(
 ) -> None:
     client = leader.begin()
     client.select("SELECT 1")
-    leader.replica.writer.close()
+    leader.replica.scheduler.close()
     assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
     answer = client.commit()
     leader.settle()
@@ -783,8 +783,8 @@ def test_a_reading_transaction_may_still_write_while_the_lead_is_handed_over(
 
 
 def test_a_lead_that_was_not_handed_over_admits_transactions_again(leader: Stage) -> None:
-    leader.replica.writer.close()
-    leader.replica.writer.reopen()
+    leader.replica.scheduler.close()
+    leader.replica.scheduler.reopen()
     assert leader.begin().execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftsql.engine.apply import StateMachine
-from raftsql.replica.background_jobs import KEPT_MAX, BackgroundJobs, NoSum, Sums
+from raftsql.replica.background_jobs import KEPT_MAX, BackgroundJobs, Checksums, NoChecksum
 from tests.engine.conftest import Log
 
 
@@ -23,20 +23,20 @@ def database(tmp_path: Path) -> Path:
 
 async def test_a_node_that_stops_goes_on_applying_past_a_marker(database: Path) -> None:
     """What was handed out is applied to its end, and the sum is nobody's business any more."""
-    sums = Sums(BackgroundJobs())
+    sums = Checksums(BackgroundJobs())
     sums.stop()
     sums.begin(database, 1)
-    with pytest.raises(NoSum, match="the node stops"):
+    with pytest.raises(NoChecksum, match="the node stops"):
         await sums.of(1)
 
 
 async def test_the_oldest_sums_are_forgotten(database: Path) -> None:
-    sums = Sums(BackgroundJobs())
+    sums = Checksums(BackgroundJobs())
     sums.begin(database, 1)
     assert (await sums.of(1)).tables["t"].rows == 0
     for index in range(2, KEPT_MAX + 2):
         sums.begin(database, index)
     assert not sums.known(1)
-    with pytest.raises(NoSum, match="no checksum of that entry"):
+    with pytest.raises(NoChecksum, match="no checksum of that entry"):
         await sums.of(1)
     sums.stop()

@@ -298,7 +298,7 @@ def test_it_may_end_while_its_reads_are_compared(leader: Stage, ends: str) -> No
     leader.world.finish_jobs()
     assert heard.why is Why.TRANSACTION_GONE
     assert leader.world.readers.holds == 0
-    assert not leader.replica.writer.transactions
+    assert not leader.replica.scheduler.transactions
     assert leader.rows("SELECT y FROM t ORDER BY x") == [["a"], ["new"]]
 
 
@@ -456,7 +456,7 @@ def test_an_empty_one_commits_without_the_log(alone: Stage) -> None:
     assert alone.begin().commit().done.changes == 0
     assert alone.begin(immediate=True).commit().done.changes == 0
     assert alone.node.log.last == last
-    assert not alone.replica.writer.transactions
+    assert not alone.replica.scheduler.transactions
 
 
 def test_what_was_read_with_the_writer_is_confirmed_by_a_majority(leader: Stage) -> None:
@@ -467,7 +467,7 @@ def test_what_was_read_with_the_writer_is_confirmed_by_a_majority(leader: Stage)
     assert answer.times == 0
     leader.settle()
     assert answer.done.changes == -1
-    assert not leader.replica.writer.transactions
+    assert not leader.replica.scheduler.transactions
 
 
 def test_what_would_make_it_too_large_does_not_run_and_the_rest_may_be_committed(

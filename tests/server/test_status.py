@@ -49,7 +49,7 @@ async def test_a_statement_is_told_on_one_line_and_shortened(tmp_path: Path) -> 
     async with running(tmp_path / "d") as node:
         text = "DELETE\n FROM \x1b[2J" + "x" * STATEMENT_MAX
         loop = node.replica_loop
-        transaction = loop.replica.writer.begin(Settings(0), immediate=False, client="a program")
+        transaction = loop.replica.scheduler.begin(Settings(0), immediate=False, client="a program")
         transaction.statement = text
         hold = Hold(3, since_ms=loop.node.now - 1_234, waited_ms=999)
         told = holder_status(loop, (transaction, hold))

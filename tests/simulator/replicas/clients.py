@@ -459,7 +459,7 @@ class OpenOne:
                     asked.refused(Why.NOT_LEADER, "")
                     return
                 self.incarnation = asked.process.incarnation
-                self.transaction = replica.writer.begin(self.settings, immediate=self.immediate)
+                self.transaction = replica.scheduler.begin(self.settings, immediate=self.immediate)
             if self._is_gone(asked):
                 return
             sql, deadline = asking[0].sql, _now(asked) + DEADLINE_MS

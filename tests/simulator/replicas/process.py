@@ -124,7 +124,7 @@ class Process:
         config = self.world.config(self.id)
         self.node = open_node(config, stores, now=self.clock.now(), chance=self.chance.randrange)
         self.replica = Replica(self.node, self)
-        self.replica.writer.gather_max = 2  # There are few clients.
+        self.replica.scheduler.gather_max = 2  # There are few clients.
         self.world.note("start", self.id, self.machine.applied.index)
         self._later(SWEEP_US, self._sweep)
         self.pump()
@@ -185,7 +185,7 @@ class Process:
             return
         try:
             self.node.tick(self.clock.now())
-            self.replica.pump()
+            self.replica.advance()
         except PowerLoss:
             self.world.crashed(self)
             return
@@ -202,7 +202,7 @@ class Process:
         self._later(SWEEP_US, self._sweep)
         self.replica.expire()
         if not self.replica.leads and self.chance.random() < 0.2:
-            self.replica.reading.keep_level()
+            self.replica.reads.refresh_commit_index()
         if self.chance.random() < self.world.compacts:
             self._compact()
 
@@ -372,7 +372,7 @@ class Process:
         self._rounds = 0
         self._later(REPAIR_US, self._repair)
 
-    def told(self, index: int, sound: Sequence[NodeId]) -> None:
+    def outvoted(self, index: int, sound: Sequence[NodeId]) -> None:
         """A majority says that this node differs."""
         if not self.disputed and self._repaired < index:
             self._differs(index, sound)
@@ -411,7 +411,7 @@ class Process:
         for status in statuses:
             if status.applied >= index and status.node not in right:
                 odd = self.world.processes[status.node]
-                odd.post(odd.incarnation, partial(odd.told, index, right))
+                odd.post(odd.incarnation, partial(odd.outvoted, index, right))
 
     def status(self, index: int) -> RepairStatus:
         assert self.node is not None
@@ -444,7 +444,7 @@ class Process:
             statuses = [p.status(index - 1) for p in [self, *others]]
             if may_have_applied(index, self.node.membership.voters, statuses):
                 return
-            if self.replica.rules:
+            if self.replica.is_confirmed_leader:
                 self.replica.propose_failed(index)
 
     def _take_from(self, nodes: Sequence[NodeId], index: int) -> None:
@@ -506,8 +506,8 @@ class Process:
         for read in reads:
             try:
                 if read.hold is not None:
-                    read.moment = read.hold(self.readers.open_snapshot())
-                where = self.readers if read.moment is None else read.moment
+                    read.snapshot = read.hold(self.readers.open_snapshot())
+                where = self.readers if read.snapshot is None else read.snapshot
                 page = read.early_answer() or where.read(read.sql, read.parameters)
             except ReadBusy as error:
                 read.reply.refused(Why.OVERLOADED, str(error))
@@ -517,7 +517,7 @@ class Process:
                 if isinstance(page, Failed):
                     read.reply.result(encode(page), 0)
                 else:
-                    age = self.replica.reading.age_ms()
+                    age = self.replica.reads.age_ms()
                     index = self.node.applying_index if self.node else 0
                     read.reply.page(page, index, -1 if age is None else age)
 

@@ -339,7 +339,7 @@ class ReplicaWorld:
         sound = [node for node, each in totals.items() if each == total]
         for node in totals.keys() - set(sound):
             odd = self.processes[node]
-            odd.post(odd.incarnation, partial(odd.told, odd.machine.applied.index + 1, sound))
+            odd.post(odd.incarnation, partial(odd.outvoted, odd.machine.applied.index + 1, sound))
         self._wait(self._level, "equal logs after the last repair")
         return True
 
@@ -371,9 +371,9 @@ class ReplicaWorld:
             assert self.oracle.made <= marks, "writes: one that happened is not there"
             assert not self.oracle.unmade & marks, "writes: one that did not happen is there"
             assert process.replica is not None
-            assert not process.replica.writer.transactions, "transactions: one is left open"
+            assert not process.replica.scheduler.transactions, "transactions: one is left open"
             assert process.readers.holds == 0, "reads: a moment is left held"
-            assert len(process.replica.proposals) == 0, "proposals: one was never answered"
+            assert len(process.replica.writes) == 0, "proposals: one was never answered"
             sums.append(checksum_file(process.database, cluster=True))
         for other in sums[1:]:
             difference = compare(sums[0], other)
