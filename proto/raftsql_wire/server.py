@@ -241,7 +241,10 @@ class Server:
         for bound, secured in self._sockets:
             more: dict[str, Any] = {}
             if secured is not None:
-                more = {"ssl": renewed(secured), "ssl_handshake_timeout": HANDSHAKE_SECONDS}
+                more = {
+                    "ssl": reloading_context(secured),
+                    "ssl_handshake_timeout": HANDSHAKE_SECONDS,
+                }
             self._listening.append(
                 await loop.create_server(self._connected, sock=bound, backlog=BACKLOG, **more)
             )
@@ -351,7 +354,7 @@ def _bound(family: int, place: Any) -> socket.socket:
     return found
 
 
-def renewed(secured: Secured) -> ssl.SSLContext:
+def reloading_context(secured: Secured) -> ssl.SSLContext:
     """Return a context that each handshake replaces by the current one."""
     context = secured()
 

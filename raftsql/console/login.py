@@ -213,7 +213,7 @@ class Sessions:
         # A session without a user ends when the first user is added, and the other way round.
         is_user = session.caller is not None
         has_caller = self._authenticator.has_role(session.caller, Role.NONE)
-        return has_caller and is_user == self._authenticator.is_closed
+        return has_caller and is_user == self._authenticator.is_required
 
     async def close(self) -> None:
         for session in list(self._sessions.values()):
@@ -307,7 +307,7 @@ def _set_cookie(request: ConsoleRequest, answer: Response, word: str) -> None:
 async def logout(request: ConsoleRequest) -> Response:
     session = request.session
     name = session.caller.name if session.caller is not None else ""
-    request.console.host.audit.note("logout", user=name, peer=request.peer)
+    request.console.host.audit.record("logout", user=name, peer=request.peer)
     await request.console.sessions.end(session)
     answer = JsonResponse({})
     _set_cookie(request, answer, "")
@@ -316,7 +316,7 @@ async def logout(request: ConsoleRequest) -> Response:
 
 async def me(request: ConsoleRequest) -> Response:
     """Return the user. Without users, a session begins with this request."""
-    if request.found is None and not request.console.host.authenticator.is_closed:
+    if request.found is None and not request.console.host.authenticator.is_required:
         return await _answer(request, None)
     return JsonResponse(_describe(request, request.session))
 

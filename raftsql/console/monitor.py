@@ -116,7 +116,7 @@ class StatusPoller:
 
 async def _ask(known: PolledMember, dialer: Dialer) -> None:
     """Ask a node for its state. The latency does not count the time to connect."""
-    status = dialer.to(known.address).stream_stream(
+    status = dialer.channel(known.address).stream_stream(
         "/raftsql.v1.Admin/Status",
         admin_pb2.StatusRequest.SerializeToString,
         admin_pb2.StatusReply.FromString,

@@ -200,7 +200,7 @@ class Api:
 
     def _check_host(self, exchange: Exchange) -> None:
         host = exchange.headers.get(b"host", b"")
-        if host not in self._hosts and not self._host.authenticator.is_closed:
+        if host not in self._hosts and not self._host.authenticator.is_required:
             check_host(self._host, exchange.headers)
             if len(self._hosts) < HOSTS_MAX:
                 self._hosts.add(host)

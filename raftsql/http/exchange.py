@@ -230,10 +230,10 @@ class Gate:
     async def caller_of(self, exchange: Exchange) -> Caller | None:
         """Return the caller; None while the cluster needs no authentication. Raises AuthError."""
         given = exchange.headers.get(b"authorization", b"")
-        if not given and not self._authenticator.is_closed:
+        if not given and not self._authenticator.is_required:
             return None
         shown, peer = _credentials(given.decode("latin-1")), peer_of(exchange.scope)
-        if ":" not in shown or not self._authenticator.is_closed:
+        if ":" not in shown or not self._authenticator.is_required:
             return self._user(await self._authenticator.identify(shown, peer))
         digest = hmac.digest(self._key, shown.encode(), "sha256")
         caller, until = self._known.get(digest, (None, 0.0))

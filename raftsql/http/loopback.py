@@ -94,7 +94,7 @@ class _Inside:
 
 class LoopbackStream(AsyncStream):
     def __init__(self, service: ClientService, caller: Caller | None, client: str) -> None:
-        stream = service.open_inside(caller, client, partial(_Answers, self.dispatch))
+        stream = service.open_in_process(caller, client, partial(_Answers, self.dispatch))
         self._inside = wire = _Inside(service, stream)
         self._checking: asyncio.Task[None] | None = None
         """Takes long requests; those behind them wait."""
@@ -110,11 +110,11 @@ class LoopbackStream(AsyncStream):
             return
         batch, self._waiting = self._waiting, []
         node, service = self._inside.stream, self._inside.service
-        if not service.door.is_ready or any(map(is_long, batch)):
+        if not service.admission.is_ready or any(map(is_long, batch)):
             self._checking = self._loop.create_task(self._check(batch))
             return
         try:
-            node.stream_identity.check()
+            node.identity.check()
             node.receive(batch)
         except Exception as error:
             self._failed(batch, error)
@@ -222,7 +222,7 @@ class AdminCalls:
     async def call(self, name: str, request: Any, caller: Caller | None, peer: str) -> Any:
         """Make a call with one answer; CallRefused has the reason for a refusal."""
         context = self._context(name, request, caller, peer)
-        async with self._authenticator.guard(context):
+        async with self._authenticator.authorize(context):
             return await getattr(self._service, name)(request, context)
 
     async def stream(
@@ -230,7 +230,7 @@ class AdminCalls:
     ) -> AsyncGenerator[Any, None]:
         """Make a call with many answers; CallRefused has the reason for a refusal."""
         context = self._context(name, request, caller, peer)
-        async with self._authenticator.guard(context):
+        async with self._authenticator.authorize(context):
             async for reply in getattr(self._service, name)(request, context):
                 yield reply
 

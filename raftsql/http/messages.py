@@ -63,7 +63,7 @@ def check_host(host: NodeServer, headers: Headers) -> None:
     A site could point a name of its own at this address (DNS rebinding), and the browser would take
     its page for ours.
     """
-    if host.authenticator.is_closed:
+    if host.authenticator.is_required:
         return
     given = headers.get(b"host", b"").decode("latin-1").lower()
     name = given[1:].partition("]")[0] if given.startswith("[") else given.partition(":")[0]

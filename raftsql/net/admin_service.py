@@ -16,7 +16,7 @@ from raftsql.net import backup_service
 from raftsql.net.auth import CALLER, Authenticator, CallRefused
 from raftsql.net.backup_service import Backups
 from raftsql.net.file_transfer import FileTransfer
-from raftsql.net.leader_proxy import LeaderService, RetryLater, proposed, transfer_leadership
+from raftsql.net.leader_proxy import LeaderService, RetryLater, propose, transfer_leadership
 from raftsql.net.restore_service import Restores
 from raftsql.raft.membership import Change, DemoteMember, PromoteMember, RemoveMember
 from raftsql.raft.messages import NO_NODE
@@ -182,7 +182,7 @@ class AdminService(LeaderService):
         now = replica_loop.clock.now_ms()
         if request.set:
             replica_loop.replica.reset_clock()
-            await proposed(replica_loop, CommandKind.SET_CLOCK, encode(now), CHANGE_SECONDS_MAX)
+            await propose(replica_loop, CommandKind.SET_CLOCK, encode(now), CHANGE_SECONDS_MAX)
         return admin_pb2.ClockReply(log_ms=replica_loop.machine.writer.clock_ms, now_ms=now)
 
     async def Compact(self, _: object, context: Context) -> admin_pb2.CompactReply:

@@ -72,7 +72,7 @@ class Admission:
     def __init__(self, plans: StatementCache) -> None:
         self.plans = plans
         self._other_plans: StatementCache | None = None
-        self._thread = JobThread("door")
+        self._thread = JobThread("admission")
         self._loader: Thread | None = None
         self.is_ready = False
         """Whether the parser of writes is loaded, so that the event loop may check requests."""

@@ -123,15 +123,15 @@ class Authenticator:
         audit: Audit,
         secret: ClusterSecret | None = None,
         *,
-        demands: bool = False,
+        always_required: bool = False,
         clock: Callable[[], float] = time.time,
         steady: Callable[[], float] = time.monotonic,
     ) -> None:
-        """With `demands`, every caller needs a name, even before there are users. Without a secret
-        the node trusts no other one."""
+        """With `always_required`, every caller needs a name, even before there are users. Without a
+        secret the node trusts no other one."""
         self.audit = audit
         self.secret = secret or new_secret()
-        self._demands = demands
+        self._demands = always_required
         self._clock = clock
         self._steady = steady
         self.access: Callable[[], Access] = lambda: NO_USERS
@@ -155,7 +155,7 @@ class Authenticator:
         self._catch_up = catch_up
 
     @property
-    def is_closed(self) -> bool:
+    def is_required(self) -> bool:
         return self._demands or bool(self.access().users)
 
     def close(self) -> None:
@@ -166,9 +166,9 @@ class Authenticator:
     async def identify(self, shown: str, peer: str) -> Caller | None:
         """Return the caller with this token or user:password, or None without authentication.
         Raises AuthError."""
-        if shown and not self.is_closed and not self.secret.is_proof(shown):
+        if shown and not self.is_required and not self.secret.is_proof(shown):
             await self._catch_up()  # Only a cluster with users has passwords.
-        if not self.is_closed:
+        if not self.is_required:
             return None
         if not shown:
             raise AuthError(self._who_are_you())
@@ -232,7 +232,7 @@ class Authenticator:
         if user is None:
             return self._unmatched
         try:
-            return decode_verifier(self.secret.open(user.secret))
+            return decode_verifier(self.secret.decrypt(user.secret))
         except AnotherSecret:
             raise AuthError(
                 "this node has another secret than the one with which the passwords were stored:"
@@ -285,15 +285,15 @@ class Authenticator:
         """Note the outcome of a login; without a user it has failed. Raises AuthError."""
         if user is None:
             self._failed(culprit)
-            self.audit.note("login", user=culprit[0], peer=peer, outcome="refused: " + WRONG)
+            self.audit.record("login", user=culprit[0], peer=peer, outcome="refused: " + WRONG)
             raise AuthError(WRONG)
         self._failures.pop(culprit, None)
-        self.audit.note("login", user=user.name, peer=peer)
+        self.audit.record("login", user=user.name, peer=peer)
         return user
 
     async def hashed(self, password: str) -> bytes:
         """Return the hash of a password as the cluster keeps it, encrypted."""
-        return self.secret.seal(await self._thread.run(hash_password, password))
+        return self.secret.encrypt(await self._thread.run(hash_password, password))
 
     def _failed(self, culprit: tuple[str, str]) -> None:
         failures = self._failures.pop(culprit, None) or _Failures()
@@ -309,7 +309,7 @@ class Authenticator:
     # Authorization.
 
     @asynccontextmanager
-    async def guard(self, context: Context) -> AsyncIterator[None]:
+    async def authorize(self, context: Context) -> AsyncIterator[None]:
         """Authorize the caller of a gRPC method before its request is read, since a stranger's may
         not be large. Calls of administrators are noted in the audit log when they end."""
         method = context.method
@@ -340,13 +340,15 @@ class Authenticator:
                 request, user = context.request, "" if caller is None else caller.name
                 asked = MessageToDict(request) if hasattr(request, "DESCRIPTOR") else {}
                 event = method.rpartition("/")[2].lower()
-                self.audit.note(event, user=user, peer=context.peer(), outcome=outcome, asked=asked)
+                self.audit.record(
+                    event, user=user, peer=context.peer(), outcome=outcome, asked=asked
+                )
 
     def user_of(self, caller: Caller | None) -> User | None:
         """Return the caller's user, or None without authentication. Raises AuthError if it was
         removed."""
         if caller is None:
-            if self.is_closed:
+            if self.is_required:
                 raise AuthError(self._who_are_you())
             return None
         user = self.access().users.get(caller.name)
@@ -526,7 +528,9 @@ class Audit:
         self.close()
         self._path, self._file = path, file
 
-    def note(self, event: str, *, user: str, peer: str, outcome: str = "done", **what: Any) -> None:
+    def record(
+        self, event: str, *, user: str, peer: str, outcome: str = "done", **what: Any
+    ) -> None:
         """Write one line, and return when it is in the file."""
         line = {
             "time": datetime.now(UTC).isoformat(timespec="milliseconds"),

@@ -24,7 +24,7 @@ from raftsql.engine.errors import DatabaseDamaged
 from raftsql.engine.snapshot import new_digest
 from raftsql.net.auth import CallRefused
 from raftsql.net.file_transfer import FileTransfer, PeerFileDamaged, Unreachable, sum_of
-from raftsql.net.leader_proxy import NotProposed, catch_up, proposed
+from raftsql.net.leader_proxy import NotProposed, catch_up, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.background_jobs import JobCancelled, NoChecksum, copy_database
 from raftsql.replica.executor import JobThread
@@ -170,7 +170,7 @@ async def verify(
 ) -> dict[str, Any]:
     """Compare all members at one log entry, on the leader. Raises NotProposed."""
     how = GENTLY if gently else b""
-    index, _ = await proposed(replica_loop, CommandKind.VERIFY, how, seconds)
+    index, _ = await propose(replica_loop, CommandKind.VERIFY, how, seconds)
     members = replica_loop.node.membership.members
 
     async def sum_from(node: NodeId, address: str) -> Sum:

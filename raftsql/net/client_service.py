@@ -63,7 +63,7 @@ class ClientService:
         """The service refuses clients until `attach`."""
         self.authenticator = authenticator or Authenticator(Audit())
         self._replica_loop: ReplicaLoop | None = None
-        self.door = Admission(StatementCache(Mode(mode)))
+        self.admission = Admission(StatementCache(Mode(mode)))
         self.step_limits = StepLimits()
         self.request_metrics = RequestMetrics()
         self.tracing: Tracing | None = None
@@ -169,7 +169,7 @@ class ClientService:
                 self._upstream.close()
             node = self.replica_loop.node.id
             self._upstream = Upstream(address, self._upstream_lost, self._dialer, node)
-        self._upstream.forward(client.stream_identity.vouched(frame), client)
+        self._upstream.forward(client.identity.vouched(frame), client)
         return True
 
     def take_back(self, frame: frames.Rollback | frames.Cancel, client: ClientStream) -> None:
@@ -195,7 +195,7 @@ class ClientService:
             self._upstream.doubt()
         frame = frames.Leader(address, self.members())
         for stream in self.streams:
-            stream.outbox.put(frame)
+            stream.responses.put(frame)
 
     def close(self) -> None:
         for timer in (self._sweeper, self._looker):
@@ -203,7 +203,7 @@ class ClientService:
                 timer.cancel()
         if self._upstream is not None:
             self._upstream.close()
-        self.door.close()
+        self.admission.close()
 
     # The gRPC method.
 
@@ -215,7 +215,7 @@ class ClientService:
             await _heard_out(context)
             raise
         stream = ClientStream(self)
-        writing = asyncio.create_task(stream.outbox.drain_to(context.stream))
+        writing = asyncio.create_task(stream.responses.drain_to(context.stream))
         reading = asyncio.create_task(self._read_from(stream, context, peer))
         tasks = [reading, asyncio.create_task(stream.over.wait()), writing]
         try:
@@ -223,7 +223,7 @@ class ClientService:
         finally:
             reading.cancel()  # Nothing would end a request that begins after this.
             self.release(stream)
-            stream.outbox.finish()
+            stream.responses.finish()
             # A status can't follow half a message. This waits only if the client does not read.
             await asyncio.wait([writing], timeout=LAST_WRITE_SECONDS_MAX)
             is_stuck = not writing.done()
@@ -236,7 +236,7 @@ class ClientService:
             raise CallRefused(f"unreadable frames: {problem}", status)
         if problem is not None:
             raise problem
-        if stream.outbox.is_lost:
+        if stream.responses.is_lost:
             raise CallRefused(
                 "the client does not read its answers", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
@@ -251,15 +251,15 @@ class ClientService:
 
         def take(data: bytes) -> Awaitable[None] | None:
             batch = frames.decode_client_frames(client_pb2.Frames.FromString(data).batch)
-            if len(data) > LONG_BYTES or not self.door.is_ready:
+            if len(data) > LONG_BYTES or not self.admission.is_ready:
                 return self._take_long(stream, batch)
-            stream.stream_identity.check()
+            stream.identity.check()
             stream.receive(batch)
             if reading.has_new:
                 reading.begin()
             wake()
-            is_behind = stream.outbox.size > responses.WAITING_BYTES_USUAL
-            return stream.outbox.room() if is_behind else None
+            is_behind = stream.responses.size > responses.WAITING_BYTES_USUAL
+            return stream.responses.room() if is_behind else None
 
         await context.stream.each(take)
 
@@ -267,7 +267,7 @@ class ClientService:
         await stream.take(batch)
         self.replica_loop.replica.reads.begin()
         self.replica_loop.wake()
-        await stream.outbox.room()
+        await stream.responses.room()
 
     async def _greeted(self, stream: ClientStream, context: Context, peer: str) -> None:
         message = await context.read()
@@ -290,7 +290,7 @@ class ClientService:
             )
         caller = await self._identify(batch[0], stream, context, peer)
         is_node = caller is not None and caller.is_node
-        if batch[0].forwarded and self.authenticator.is_closed and not is_node:
+        if batch[0].forwarded and self.authenticator.is_required and not is_node:
             raise AuthError("only nodes pass requests on", grpc.StatusCode.PERMISSION_DENIED)
         self._admit(stream, caller, client_called(batch[0].client, peer))
         context.trust()
@@ -304,11 +304,11 @@ class ClientService:
                 "this user has too many client processes at this node: end some, or try another",
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
             )
-        self.door.prepare()
-        stream.stream_identity.caller = caller
+        self.admission.prepare()
+        stream.identity.caller = caller
         stream.client = client
 
-    def open_inside(
+    def open_in_process(
         self, caller: Caller | None, client: str, answers: Callable[[ClientService], ResponseQueue]
     ) -> ClientStream:
         """Return the stream of an authenticated client in this process, which takes its `answers`
@@ -336,12 +336,12 @@ class ClientService:
         asked = await authenticator.challenge(hello.user, peer)
         if not authenticator.access().on:
             return await authenticator.identify("", peer)
-        stream.outbox.put(asked)
+        stream.responses.put(asked)
         message = await context.read()
         answer = [] if message is grpc.aio.EOF else frames.decode_client_frames(message.batch)
         if not answer or not isinstance(answer[0], frames.Proof):
             raise AuthError("the password was not proved")
-        user, stream.stream_identity.signature = authenticator.prove(
+        user, stream.identity.signature = authenticator.prove(
             hello.user, asked.nonce, hello.nonce, answer[0].proof, peer
         )
         return Caller(user.name, user.number, user.since)
@@ -352,8 +352,7 @@ class ClientService:
         if caller is None or caller.is_node or free > len(self.streams):
             return True
         return free > sum(
-            stream.stream_identity.caller is not None
-            and stream.stream_identity.caller.number == caller.number
+            stream.identity.caller is not None and stream.identity.caller.number == caller.number
             for stream in self.streams
         )
 

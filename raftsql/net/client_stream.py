@@ -92,20 +92,20 @@ _LEVELS = {level.value: level for level in Consistency}
 class ClientStream:
     """The state of one stream, and the handling of each frame."""
 
-    def __init__(self, service: ClientService, outbox: ResponseQueue | None = None) -> None:
+    def __init__(self, service: ClientService, responses: ResponseQueue | None = None) -> None:
         self.service = service
         self.replica_loop = service.replica_loop
         self.replica = service.replica_loop.replica
-        self.outbox = outbox or ResponseQueue(
+        self.responses = responses or ResponseQueue(
             service.replica_loop.after_turn, service.request_metrics.settle
         )
-        self.stream_identity = StreamIdentity(service.authenticator, service.replica_loop)
+        self.identity = StreamIdentity(service.authenticator, service.replica_loop)
         self.forwarded = False
         self.node = NO_NODE
         """The node at the other end, if it forwards requests of its own clients."""
         self.silent_looks = 0
         """The checks in a row at which that node was silent."""
-        self.over = self.outbox.over
+        self.over = self.responses.over
         """Set also when the node at the other end is silent, or this one stops."""
         self._open: dict[int, Asked] = {}
         self.client = Client()
@@ -194,7 +194,7 @@ class ClientStream:
     @property
     def is_idle(self) -> bool:
         """Whether the client has nothing open here, and can move to another node."""
-        if self._open or self._admitting or self.outbox.size:
+        if self._open or self._admitting or self.responses.size:
             return False
         if self._elsewhere or self._cursors or self._polls:
             return False
@@ -215,8 +215,8 @@ class ClientStream:
     async def take(self, batch: list[ClientFrame]) -> None:
         """Handle the frames of a message in order. Long frames, and the first ones of a node, are
         checked in a thread. Between many short ones the event loop does its other work."""
-        self.stream_identity.check()
-        start, length, is_ready = 0, 0, self.service.door.is_ready
+        self.identity.check()
+        start, length, is_ready = 0, 0, self.service.admission.is_ready
         for place, frame in enumerate(batch):
             if is_ready and not is_long(frame):
                 length += _FRAME_BYTES + _length_of(frame)
@@ -239,7 +239,7 @@ class ClientStream:
         self.replica_loop.wake()  # Earlier frames need not wait.
         self._admitting = True
         try:
-            checked = await self.service.door.beside(partial(self._check, frame))
+            checked = await self.service.admission.beside(partial(self._check, frame))
             if not self._closed:
                 self.receive([frame], came, checked)
         except BadValue as error:
@@ -275,13 +275,13 @@ class ClientStream:
     def _refuse_for(self, frame: ClientFrame, error: BadValue | NotNow) -> None:
         why = Why.BAD_REQUEST if isinstance(error, BadValue) else Why.OVERLOADED
         leader = self.service.leader_address()
-        self.outbox.put(frames.Refused(getattr(frame, "id", 0), why, str(error), leader))
+        self.responses.put(frames.Refused(getattr(frame, "id", 0), why, str(error), leader))
 
     def _handle(self, frame: ClientFrame, checked: Any) -> None:
         match frame:
             case frames.Run():
                 self._check_open(frame)
-                self._run(frame, checked or self.service.door.admit(frame))
+                self._run(frame, checked or self.service.admission.admit(frame))
             case frames.Commit():
                 self._commit(frame)
             case frames.Rollback():
@@ -310,8 +310,8 @@ class ClientStream:
     def _greet(self, hello: frames.Hello) -> None:
         self.forwarded = hello.forwarded
         self.node = hello.node if hello.forwarded else NO_NODE
-        identity = self.stream_identity
-        self.outbox.put(self.service.welcome(identity.caller, identity.signature))
+        identity = self.identity
+        self.responses.put(self.service.welcome(identity.caller, identity.signature))
 
     def _check_open(self, frame: _Asking) -> None:
         if frame.id in self._open or frame.id in self._polls:
@@ -321,7 +321,7 @@ class ClientStream:
 
     def _run(self, run: frames.Run, ask: AdmittedRequest | Failed) -> None:
         if isinstance(ask, Failed):
-            self.service.request_metrics.turned_away += 1
+            self.service.request_metrics.rejected += 1
             self._answer(run.id, encode(ask))
         elif run.transaction:
             self._in_transaction(run, ask)
@@ -344,7 +344,7 @@ class ClientStream:
         if lacking := self._lacking_room(ask):
             self._answer(run.id, encode(lacking))
             return
-        settings, identity = settings_of(run), self.stream_identity
+        settings, identity = settings_of(run), self.identity
         if not identity.is_open:
             if not identity.may_use_session(run):
                 self._answer(run.id, UNKNOWN)
@@ -422,7 +422,7 @@ class ClientStream:
                 run.last_insert_rowid,
                 run.changes,
                 run.total_changes,
-                0 if self.stream_identity.is_open else self.stream_identity.user(run),
+                0 if self.identity.is_open else self.identity.user(run),
             ),
             run.token,
             run.max_staleness_ms,
@@ -501,7 +501,7 @@ class ClientStream:
         if ask.kind is StatementKind.SETTING:
             self._setting(run, ask)
             return
-        reads, identity = ask.kind is StatementKind.READ, self.stream_identity
+        reads, identity = ask.kind is StatementKind.READ, self.identity
         is_control = control is not Control.NONE
         if not (reads or is_control) and (lacking := self._lacking_room(ask)):
             self._answer(run.id, encode(lacking))
@@ -536,9 +536,9 @@ class ClientStream:
                 self.refuse(run.id, Why.NOT_LEADER, "transactions run on the leader")
             return None
         immediate, settings = run.begin == Begin.IMMEDIATE, settings_of(run)
-        if not self.stream_identity.is_open:
-            immediate = immediate and not self.stream_identity.barred(run)
-            settings = self.stream_identity.mark(settings, run)
+        if not self.identity.is_open:
+            immediate = immediate and not self.identity.barred(run)
+            settings = self.identity.mark(settings, run)
         transaction = self.replica.scheduler.begin(
             settings, immediate=immediate, client=self._called(), counters=_counters_of(run)
         )
@@ -580,7 +580,7 @@ class ClientStream:
                 self.service.take_back(frames.Rollback(0, number), self)
                 self.refuse(commit.id, Why.NOT_LEADER, "the leader that held it is gone")
             return
-        if not self.stream_identity.may_use_session(commit):
+        if not self.identity.may_use_session(commit):
             self._answer(commit.id, UNKNOWN)
             return
         write = Write(
@@ -661,10 +661,10 @@ class ClientStream:
         self._check_open(frame)
         if not self.replica.leads and self._pass_on(frame):
             return
-        if barred := self.stream_identity.barred(frame):
+        if barred := self.identity.barred(frame):
             self._answer(frame.id, encode(Failed(Refusal.ACCESS, 0, barred)))
             return
-        nonce = owned(frame.nonce, self.stream_identity.user(frame))
+        nonce = owned(frame.nonce, self.identity.user(frame))
         write = Write(
             CommandKind.OPEN_SESSION, encode(OpenSession(nonce, min(frame.keep_ms, KEEP_MS_MAX))),
             Responder(self, frame.id), deadline_ms=self._deadline(frame.timeout_ms),
@@ -674,7 +674,7 @@ class ClientStream:
 
     def _close_session(self, frame: frames.CloseSession) -> None:
         """Forget the session of a program that ends. On another node than the leader it expires."""
-        if self.replica.leads and self.stream_identity.owns(frame.session):
+        if self.replica.leads and self.identity.owns(frame.session):
             write = Write(CommandKind.CLOSE_SESSION, encode(frame.session), Responder(self, 0))
             self.replica.write(write)
 
@@ -685,7 +685,7 @@ class ClientStream:
             raise BadValue(f"{frame.since[:80]!r} is no position: take it from raftsql_position()")
         if len(self._polls) >= POLLS_MAX:
             raise NotNow(f"this client waits for changes {POLLS_MAX} times already")
-        user, watches = self.stream_identity.user(frame), self.replica_loop.watches
+        user, watches = self.identity.user(frame), self.replica_loop.watches
         if not self.replica.leads and watches.needs_leader(frame.since):
             soon = msgspec.structs.replace(frame, timeout_ms=FORWARDED_MS)
             if self._pass_on(soon):
@@ -699,8 +699,8 @@ class ClientStream:
 
     def _check(self, frame: frames.Run | frames.Examine) -> Any:
         if isinstance(frame, frames.Run):
-            return self.service.door.admit(frame)
-        return self.service.door.plan(frame.sql, Mode.STRICT if frame.strict else Mode.PINNED)
+            return self.service.admission.admit(frame)
+        return self.service.admission.plan(frame.sql, Mode.STRICT if frame.strict else Mode.PINNED)
 
     def _say_verdict(self, frame: frames.Examine, plan: StatementInfo) -> None:
         kind = plan.kind.value
@@ -716,7 +716,7 @@ class ClientStream:
             case Rejected(what, position, length, why, instead):
                 detail = f"{what}: {why}. Instead, {instead}"
                 answer = frames.Verdict(frame.id, kind, "refused", detail, position, length)
-        self.outbox.put(answer)
+        self.responses.put(answer)
 
     def _answer(self, request: int, answer: bytes) -> None:
         Responder(self, request).result(answer, 0)
@@ -728,14 +728,14 @@ class ClientStream:
         size = size_of(frame)
         if isinstance(frame, frames.Page):
             rest = FarRest(upstream, frame.cursor) if frame.cursor else None
-            if self.outbox.size + size > responses.WAITING_BYTES_MAX:
+            if self.responses.size + size > responses.WAITING_BYTES_MAX:
                 if rest is not None:
                     rest.close()
                 Responder(self, request).too_much(size, frame.index)
                 return
             frame = msgspec.structs.replace(frame, cursor=0 if rest is None else self.keep(rest))
         self.done(request, outcome_of(frame))
-        self.outbox.put(frame, size)
+        self.responses.put(frame, size)
 
 
 def is_long(frame: ClientFrame) -> bool:
@@ -793,7 +793,7 @@ class StreamIdentity:
         """The authenticated caller; None while the cluster needs no authentication."""
         self.signature = b""
         """After the proof of a password: shows the client that this node knows its user."""
-        self.is_open = not authenticator.is_closed
+        self.is_open = not authenticator.is_required
         """Whether authentication was unnecessary when the last message came."""
         self._access: Access | None = None
         """Users and grants as of the last check."""
@@ -804,7 +804,7 @@ class StreamIdentity:
         access = self._authenticator.access()
         if access is self._access:
             return
-        self.is_open = not self._authenticator.is_closed
+        self.is_open = not self._authenticator.is_required
         if not self.is_open and (self.caller is None or not self.caller.is_node):
             self._authenticator.user_of(self.caller)
         self._access = access

@@ -23,7 +23,7 @@ MESSAGE_BYTES_MAX = 72 << 20
 """The largest message. An entry may have the core's limit for uncommitted entries, 64 MiB. Clients
 have lower limits."""
 
-REACH_SECONDS = 1.0
+CONNECT_SECONDS = 1.0
 """The time for an attempt to connect."""
 
 PORT_MAX = 65_535
@@ -62,18 +62,18 @@ class Dialer:
     secret: ClusterSecret | None = field(default=None, repr=False)
     """Each call shows a proof of it."""
 
-    def place(self, address: str) -> str:
+    def peer_address(self, address: str) -> str:
         """Return the address at which a node listens to its peers."""
         if not self.offset:
             return address
         host, _, port = address.rpartition(":")
         return f"{host}:{int(port) + self.offset}"
 
-    def to(self, address: str) -> Channel:
+    def channel(self, address: str) -> Channel:
         """Open a new connection to another node, so that bulk data does not delay heartbeats."""
-        host, port = host_and_port(self.place(address))
+        host, port = host_and_port(self.peer_address(address))
         # Read now, so that a connection after a rotation uses the new certificate.
-        secured = None if self.certificates is None else self.certificates.to_call()
+        secured = None if self.certificates is None else self.certificates.client_context()
         shown = () if self.secret is None else (("authorization", f"Bearer {self.secret.proof}"),)
         return Channel(host, port, secured, bounds=BOUNDS, keepalive=TO_PEERS, metadata=shown)
 
@@ -90,7 +90,7 @@ PLAIN: Final = Dialer()
 """One port without encryption."""
 
 
-class Reach(Enum):
+class Probe(Enum):
     OPEN = 1
     REFUSED = 2
     """The machine answers that the port is closed: the process is gone."""
@@ -98,34 +98,34 @@ class Reach(Enum):
     """No answer, no route or no such name. The process may still run."""
 
 
-async def reach(address: str) -> Reach:
+async def probe(address: str) -> Probe:
     """Try to connect to every address of a name. It is REFUSED only if all addresses refuse."""
     try:
-        async with asyncio.timeout(REACH_SECONDS):
+        async with asyncio.timeout(CONNECT_SECONDS):
             host, port = host_and_port(address)
             loop = asyncio.get_running_loop()
             places = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, ValueError):
-        return Reach.UNKNOWN
+        return Probe.UNKNOWN
     answers = set(await asyncio.gather(*(_knock(family, place) for family, *_, place in places)))
-    if Reach.OPEN in answers:
-        return Reach.OPEN
+    if Probe.OPEN in answers:
+        return Probe.OPEN
     # A name may have several addresses; the process is gone if none of them has it.
-    return Reach.REFUSED if answers - {None} == {Reach.REFUSED} else Reach.UNKNOWN
+    return Probe.REFUSED if answers - {None} == {Probe.REFUSED} else Probe.UNKNOWN
 
 
-async def _knock(family: int, place: Any) -> Reach | None:
+async def _knock(family: int, place: Any) -> Probe | None:
     """Return the result for one address, or None if this machine can't use such addresses."""
     try:
         with socket.socket(family, socket.SOCK_STREAM) as knocking:
             knocking.setblocking(False)
-            async with asyncio.timeout(REACH_SECONDS):
+            async with asyncio.timeout(CONNECT_SECONDS):
                 await asyncio.get_running_loop().sock_connect(knocking, place)
     except ConnectionRefusedError:
-        return Reach.REFUSED
+        return Probe.REFUSED
     except OSError as error:
-        return None if error.errno in _NO_SUCH_FAMILY else Reach.UNKNOWN
-    return Reach.OPEN
+        return None if error.errno in _NO_SUCH_FAMILY else Probe.UNKNOWN
+    return Probe.OPEN
 
 
 _NO_SUCH_FAMILY = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)

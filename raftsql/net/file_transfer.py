@@ -289,7 +289,7 @@ class FileTransfer:
             size_bytes=restore.size_bytes,
             offset=upload.received_bytes,
         )
-        async with self._me.dialer.to(address) as channel:
+        async with self._me.dialer.channel(address) as channel:
             call = PeersStub(channel).Fetch(request)
             while upload.received_bytes < restore.size_bytes:
                 async with asyncio.timeout(PART_SECONDS):
@@ -365,7 +365,7 @@ class FileTransfer:
     async def Hold(self, request: wire.HoldRequest, context: Context) -> wire.TaskReply:
         """Fetch a file from the calling node, which is about to propose its restore."""
         restore = Restore(request.digest, request.size_bytes)
-        await caught_up(self._replica_loop, request.after)
+        await wait_until_applied(self._replica_loop, request.after)
         await self.fetch_from(request.hello.node, request.hello.address, restore)
         return wire.TaskReply(agreed=True)
 
@@ -486,10 +486,10 @@ class FileTransfer:
         return data
 
     @property
-    def under_way(self) -> int:
+    def snapshots_sending(self) -> int:
         return len(self._sending)
 
-    def want(self, peer: NodeId) -> None:
+    def send_snapshot(self, peer: NodeId) -> None:
         """Bring a snapshot to the peer, unless that is under way."""
         under_way = self._sending.get(peer)
         if under_way is None or under_way.done():
@@ -541,7 +541,7 @@ class FileTransfer:
         self._sending.clear()  # A task cancelled before it began has not done this.
 
 
-async def caught_up(replica_loop: ReplicaLoop, index: int) -> None:
+async def wait_until_applied(replica_loop: ReplicaLoop, index: int) -> None:
     """Wait until this node has applied an entry, so that no earlier restore can use up a file that
     is fetched after it."""
     await until(lambda: replica_loop.node.log.applied >= index, math.inf)

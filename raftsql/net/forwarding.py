@@ -163,7 +163,7 @@ class Upstream:
         client.has_ended(transaction)
 
     async def _converse(self) -> None:
-        async with self._dialer.to(self.address) as channel:
+        async with self._dialer.channel(self.address) as channel:
             call = ClientStub(channel).Connect()
             name = "a node of the cluster"
             hello = frames.Hello(frames.PROTOCOL, name, forwarded=True, node=self._node)

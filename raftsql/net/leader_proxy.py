@@ -13,7 +13,7 @@ import grpc
 
 from raftsql.engine.reader_pool import Page
 from raftsql.net.auth import CallRefused
-from raftsql.net.dialer import PLAIN, REACH_SECONDS, Dialer, Reach, reach
+from raftsql.net.dialer import CONNECT_SECONDS, PLAIN, Dialer, Probe, probe
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NO_NODE, NodeId
 from raftsql.raft.ready import ProposalRefused, RefusalReason
@@ -138,7 +138,7 @@ async def call_leader(
             problem = "this node leads, and no majority has confirmed it yet"
         elif leader is not None:
             problem = f"the leader at {leader.address} does not answer"
-            async with dialer.to(leader.address) as channel:
+            async with dialer.channel(leader.address) as channel:
                 is_reached = await _is_reached(channel)
                 left = give_up_at - loop.time()
                 if is_reached and left > 0:
@@ -157,7 +157,7 @@ async def call_leader(
 
 async def _is_reached(channel: Channel) -> bool:
     try:
-        async with asyncio.timeout(REACH_SECONDS):
+        async with asyncio.timeout(CONNECT_SECONDS):
             await channel.channel_ready()
     except (TimeoutError, grpc.aio.AioRpcError):
         return False
@@ -203,7 +203,7 @@ class Awaited:
             self.future.set_exception(NotProposed(why, message))
 
 
-async def proposed(
+async def propose(
     replica_loop: ReplicaLoop,
     kind: CommandKind,
     body: bytes,
@@ -230,7 +230,7 @@ async def catch_up(
     return (await reply.future)[1]
 
 
-def let_through(replica_loop: ReplicaLoop, reason: str) -> None:
+def abort_transaction(replica_loop: ReplicaLoop, reason: str) -> None:
     """Roll back the transaction that holds the writer, so that waiting proposals can go on."""
     replica_loop.replica.scheduler.abort_open_transaction(reason)
     replica_loop.wake()
@@ -251,9 +251,9 @@ async def transfer_leadership(
     target: NodeId,
     *,
     seconds: float,
-    in_vain: Callable[[], bool] = lambda: False,
+    give_up: Callable[[], bool] = lambda: False,
 ) -> bool:
-    """Transfer leadership; return whether another node leads within `seconds`. `in_vain` ends the
+    """Transfer leadership; return whether another node leads within `seconds`. `give_up` ends the
     wait earlier. Raises ProposalRefused."""
     replica = replica_loop.replica
     if not replica_loop.node.membership.is_voter(target):
@@ -263,20 +263,20 @@ async def transfer_leadership(
         await until(lambda: not (replica.leads and replica.scheduler.is_busy), DRAIN_SECONDS_MAX)
         replica_loop.node.transfer_leadership(target)
         replica_loop.wake()
-        await until(lambda: _is_settled(replica_loop) or in_vain(), seconds)
+        await until(lambda: _is_settled(replica_loop) or give_up(), seconds)
         return _has_another_leader(replica_loop)
     finally:
         replica.scheduler.reopen()
         replica_loop.wake()
 
 
-async def until_last(replica_loop: ReplicaLoop, dialer: Dialer) -> None:
+async def wait_until_no_quorum(replica_loop: ReplicaLoop, dialer: Dialer) -> None:
     """Wait until so many other nodes have stopped that none can lead without this one."""
     while True:
         members = replica_loop.node.membership.members
         others = [m.address for n, m in members.items() if m.voter and n != replica_loop.node.id]
-        found = await asyncio.gather(*(reach(dialer.place(address)) for address in others))
-        if 2 * (len(others) - found.count(Reach.REFUSED)) <= len(
+        found = await asyncio.gather(*(probe(dialer.peer_address(address)) for address in others))
+        if 2 * (len(others) - found.count(Probe.REFUSED)) <= len(
             replica_loop.node.membership.voters
         ):
             return

@@ -83,7 +83,7 @@ _ALIKE: Final = itemgetter(0, 1, 2)
 class RequestMetrics:
     def __init__(self) -> None:
         self.cells = [[Histogram() for _ in Outcome] for _ in Kind]
-        self.turned_away = 0
+        self.rejected = 0
         """Statements that were refused by their text."""
         self.slow = 0
         self.answered: list[Answered] = []
@@ -95,7 +95,7 @@ class RequestMetrics:
         self._window = 0.0
         self._lines = 0
 
-    def slower_than(self, milliseconds: int) -> None:
+    def set_slow_ms(self, milliseconds: int) -> None:
         """Log statements that take longer than this; 0 logs none."""
         self._slow_us = milliseconds * 1000 or math.inf
 

@@ -23,7 +23,7 @@ import grpc.aio
 import msgspec
 from google.protobuf.message import DecodeError
 
-from raftsql.net.dialer import PLAIN, Dialer, Reach, StreamBroken, reach, stream_breaks
+from raftsql.net.dialer import PLAIN, Dialer, Probe, StreamBroken, probe, stream_breaks
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import (
     Append,
@@ -328,13 +328,13 @@ class PeerLink:
     async def _connection(self) -> float:
         """Open one connection; return how long the peer accepted messages."""
         address = self.member.address
-        match await reach(self._me.dialer.place(address)):
-            case Reach.REFUSED:
+        match await probe(self._me.dialer.peer_address(address)):
+            case Probe.REFUSED:
                 self._ended()
                 return 0.0
-            case Reach.UNKNOWN:
+            case Probe.UNKNOWN:
                 return 0.0
-        channel = self._me.dialer.to(address)
+        channel = self._me.dialer.channel(address)
         try:
             return await self._converse(channel)
         finally:
@@ -469,5 +469,5 @@ async def _call(me: NodeInfo, address: str, method: str, request: Any, seconds: 
 
 async def call_peer(dialer: Dialer, address: str, method: str, request: Any, seconds: float) -> Any:
     """Call a node at a connection of its own, and return the answer. Raises AioRpcError."""
-    async with dialer.to(address) as channel:
+    async with dialer.channel(address) as channel:
         return await getattr(PeersStub(channel), method)(request, timeout=seconds)

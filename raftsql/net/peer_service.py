@@ -47,7 +47,7 @@ class PeerEvents(Protocol):
         """Take messages of a peer, in the order of sending; return False if the cluster has removed
         it."""
 
-    def greeted(self, hello: wire.PeerHello) -> None:
+    def peer_connected(self, hello: wire.PeerHello) -> None:
         """Note that a peer is alive, with its address, release and clock."""
 
     def introduce(self) -> wire.Introduction:
@@ -107,7 +107,7 @@ class PeerService:
             self.check(hello)
             context.trust()
             await context.write(wire.PeerVerdict(accepted=True, identity=self.me.identity))
-            self._on.greeted(hello)
+            self._on.peer_connected(hello)
             source = hello.node
             self._heard.add(task)
             await context.stream.each(take)
@@ -121,7 +121,7 @@ class PeerService:
         finally:
             self._heard.discard(task)
 
-    def leave(self) -> None:
+    def close_streams(self) -> None:
         """End all streams of peers: the node stops, and no peer would end its stream by itself."""
         for task in self._heard:
             task.cancel()

@@ -145,19 +145,19 @@ class Responder(msgspec.Struct):
         """Send a packed answer unchanged."""
         holder = self.holder
         holder.done(self.request, FAILED if answer[1] == FAILED_TAG else DONE)
-        holder.outbox.put(frames.Result(self.request, msgspec.Raw(answer), index), len(answer))
+        holder.responses.put(frames.Result(self.request, msgspec.Raw(answer), index), len(answer))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         """Send packed rows unchanged, and keep the rest of the result."""
         holder = self.holder
-        if holder.outbox.size + len(page.rows) > WAITING_BYTES_MAX:
+        if holder.responses.size + len(page.rows) > WAITING_BYTES_MAX:
             if page.more is not None:
                 page.more.close()
             self.too_much(len(page.rows), index)
             return
         holder.done(self.request, DONE)
         cursor = 0 if page.more is None else holder.keep(page.more)
-        holder.outbox.put(
+        holder.responses.put(
             frames.Page(self.request, page.columns, msgspec.Raw(page.rows), cursor, index, age_ms),
             len(page.rows),
         )
@@ -165,12 +165,12 @@ class Responder(msgspec.Struct):
     def changes(self, position: str, commits: bytes) -> None:
         """Send packed changes unchanged."""
         holder = self.holder
-        if holder.outbox.size + len(commits) > WAITING_BYTES_MAX:
+        if holder.responses.size + len(commits) > WAITING_BYTES_MAX:
             self.too_much(0, 0)
             return
         holder.done(self.request, DONE)
         frame = frames.Changes(self.request, position, msgspec.Raw(commits))
-        holder.outbox.put(frame, len(commits))
+        holder.responses.put(frame, len(commits))
 
     def too_much(self, size: int, index: int) -> None:
         """Drop an answer that does not fit, since too many came at once or one row is too large."""
@@ -185,7 +185,7 @@ class Responder(msgspec.Struct):
         holder = self.holder
         holder.done(self.request, REFUSED)
         leader = holder.service.leader_address()
-        holder.outbox.put(frames.Refused(self.request, why, message, leader))
+        holder.responses.put(frames.Refused(self.request, why, message, leader))
 
 
 def outcome_of(frame: frames.ServerFrame) -> Outcome:

@@ -20,8 +20,8 @@ from raftsql.engine import restore
 from raftsql.engine.restore import InspectionTimeout
 from raftsql.engine.snapshot import is_laid_out
 from raftsql.net.auth import CallRefused
-from raftsql.net.file_transfer import FileTransfer, Unreachable, caught_up
-from raftsql.net.leader_proxy import NotProposed, let_through, proposed
+from raftsql.net.file_transfer import FileTransfer, Unreachable, wait_until_applied
+from raftsql.net.leader_proxy import NotProposed, abort_transaction, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.executor import JobThread
 from raftsql.replica.file_store import SYNC_BYTES, FileStore, PartialFile
@@ -87,7 +87,7 @@ class Restores:
                 yield _doing("taking the file in", received_bytes)
             yield _doing("looking through the file", received_bytes)
             last = self._replica_loop.node.log.last.index
-            await self._leading(caught_up(self._replica_loop, last))
+            await self._leading(wait_until_applied(self._replica_loop, last))
             give_up_at = loop.time() + INSPECT_SECONDS
             try:
                 restore = await self._thread.run(upload.believed)
@@ -188,11 +188,11 @@ class Restores:
     async def _propose(self, restore: Restore) -> int:
         # A restore ends every transaction, so an open one must not delay it.
         asyncio.get_running_loop().call_soon(
-            let_through, self._replica_loop, "the database is being replaced"
+            abort_transaction, self._replica_loop, "the database is being replaced"
         )
         try:
             self._deciding = deciding = asyncio.ensure_future(
-                proposed(self._replica_loop, CommandKind.RESTORE, encode(restore), 0)
+                propose(self._replica_loop, CommandKind.RESTORE, encode(restore), 0)
             )
             index, _ = await asyncio.shield(deciding)
         except NotProposed as error:

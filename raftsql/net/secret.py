@@ -61,19 +61,19 @@ class ClusterSecret:
         is_own = hmac.compare_digest(self.signature(body), signature)
         return is_own or any(each.has_signed(body, signature) for each in self._older)
 
-    def seal(self, content: bytes) -> bytes:
+    def encrypt(self, content: bytes) -> bytes:
         """Encrypt a few bytes. The key is used as a stream, by SHAKE-256 with a nonce."""
         nonce = secrets.token_bytes(NONCE_BYTES)
         sealed = nonce + self._mixed(nonce, content)
         return sealed + hmac.digest(self._mac_key, sealed, "sha256")
 
-    def open(self, sealed: bytes) -> bytes:
-        """Decrypt what `seal` has returned. Raises AnotherSecret."""
+    def decrypt(self, sealed: bytes) -> bytes:
+        """Decrypt what `encrypt` has returned. Raises AnotherSecret."""
         body, mac = sealed[:-MAC_BYTES], sealed[-MAC_BYTES:]
         if not hmac.compare_digest(hmac.digest(self._mac_key, body, "sha256"), mac):
             for older in self._older:
                 with suppress(AnotherSecret):
-                    return older.open(sealed)
+                    return older.decrypt(sealed)
             raise AnotherSecret
         return self._mixed(body[:NONCE_BYTES], body[NONCE_BYTES:])
 
@@ -87,7 +87,7 @@ def new_secret() -> ClusterSecret:
     return ClusterSecret(secrets.token_hex(BYTES))
 
 
-def secret_in(file: str, *, is_new: bool) -> ClusterSecret:
+def read_secret(file: str, *, is_new: bool) -> ClusterSecret:
     """Read the secret, and older ones in lines below it, or make one for a new node. Raises
     NoSecret."""
     path = Path(file).expanduser()

@@ -48,13 +48,13 @@ class Certificates:
         self._refused: _Stamp | None = None
         """Files that were tried and could not be used."""
 
-    def to_serve(self) -> ssl.SSLContext:
+    def server_context(self) -> ssl.SSLContext:
         """Return the context for connections of clients, which need a certificate if an authority
         is set."""
         self.refresh()
         return self._serving
 
-    def to_call(self) -> ssl.SSLContext:
+    def client_context(self) -> ssl.SSLContext:
         self.refresh()
         return self._calling
 

@@ -16,7 +16,13 @@ import msgspec
 from raftsql.net import auth
 from raftsql.net.auth import TOKEN_SECONDS, Authenticator, Caller, CallRefused, is_local, shown_in
 from raftsql.net.dialer import Dialer
-from raftsql.net.leader_proxy import LeaderService, catch_up, forwarded_for, let_through, proposed
+from raftsql.net.leader_proxy import (
+    LeaderService,
+    abort_transaction,
+    catch_up,
+    forwarded_for,
+    propose,
+)
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.access import AddUser, Grant, RemoveUser, Revoke, Role, SetSecret, encode, folded
 from raftsql.sql.access import Change as AnyChange
@@ -90,7 +96,7 @@ class UsersService(LeaderService):
             raise
         finally:
             name = "" if caller is None else caller.name
-            self._authenticator.audit.note(
+            self._authenticator.audit.record(
                 "user", user=name, peer=context.peer(), outcome=outcome, **_noted(request)
             )
 
@@ -110,7 +116,7 @@ class UsersService(LeaderService):
     ) -> Caller | None:
         """Return the caller, or None for the first user. Raises AuthError."""
         authenticator, peer = self._authenticator, context.peer()
-        if not authenticator.access().on and (not authenticator.is_closed or is_local(peer)):
+        if not authenticator.access().on and (not authenticator.is_required or is_local(peer)):
             return None  # Before there is a user, this machine is trusted.
         caller = await authenticator.identify(shown_in(context), peer)
         own = request.WhichOneof("what") == "password"
@@ -123,11 +129,11 @@ class UsersService(LeaderService):
         replica_loop, change = self.running, await self._change_of(request)
         await self._check_table(change)
         patience = asyncio.get_running_loop().call_later(
-            PATIENCE_SECONDS, let_through, replica_loop, "rights are being changed"
+            PATIENCE_SECONDS, abort_transaction, replica_loop, "rights are being changed"
         )
         settings = of_user(Settings.FOREIGN_KEYS, by)
         try:
-            index, packed = await proposed(
+            index, packed = await propose(
                 replica_loop, CommandKind.ACCESS, encode(change), CHANGE_SECONDS, settings
             )
         finally:
@@ -179,7 +185,7 @@ class UsersService(LeaderService):
         replica_loop = self.running
         if replica_loop.replica.leads or self._authenticator.access().on:
             return
-        if self._authenticator.is_closed:
+        if self._authenticator.is_required:
             leader = replica_loop.node.membership.members.get(replica_loop.replica.known_leader)
             where = "which is not known now" if leader is None else leader.address
             raise CallRefused(f"the first user is made on the leader's own machine, {where}")

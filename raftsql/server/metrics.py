@@ -190,7 +190,7 @@ def _of_node(host: NodeServer, status: NodeStatus) -> dict[str, Any]:
         "up": status.node_id is not None and status.alive,
         "start_time_seconds": host.started_at,
         "clients_connected": len(host.clients.streams),
-        "snapshots_shipping": host.file_transfer and host.file_transfer.under_way,
+        "snapshots_shipping": host.file_transfer and host.file_transfer.snapshots_sending,
         "archive_age_seconds": archive and archive["age_seconds"],
         "archive_failed": archive and bool(archive["failure"]),
         "certificate_expires_time_seconds": {
@@ -243,6 +243,6 @@ def _of_requests(request_metrics: RequestMetrics) -> dict[str, Any]:
             for outcome in Outcome
             if request_metrics.cells[kind][outcome].count
         },
-        "statements_turned_away": request_metrics.turned_away,
+        "statements_turned_away": request_metrics.rejected,
         "statements_slow": request_metrics.slow,
     }

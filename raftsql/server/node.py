@@ -25,7 +25,12 @@ from raftsql.net.auth import Audit, Authenticator
 from raftsql.net.client_service import ClientService
 from raftsql.net.dialer import PLAIN, Dialer, listen, new_server
 from raftsql.net.file_transfer import FileTransfer
-from raftsql.net.leader_proxy import NotProposed, catch_up, transfer_leadership, until_last
+from raftsql.net.leader_proxy import (
+    NotProposed,
+    catch_up,
+    transfer_leadership,
+    wait_until_no_quorum,
+)
 from raftsql.net.peer_links import PeerLinks, SecretRefused, introduce, join
 from raftsql.net.peer_service import PeerService
 from raftsql.net.secret import ClusterSecret
@@ -111,7 +116,7 @@ class NodeServer:
         )
         self.audit = Audit(settings.audit_log)
         self.authenticator = Authenticator(
-            self.audit, self.tls.dialer.secret, demands=demands_users(settings)
+            self.audit, self.tls.dialer.secret, always_required=demands_users(settings)
         )
         self.admin = AdminService(lambda: describe(self), self.authenticator)
         self.clients = ClientService(settings.mode, self.authenticator)
@@ -167,7 +172,7 @@ class NodeServer:
             ship_bytes_per_second=settings.ship_bytes_per_second,
         )
         replica_loop.repair.peers = self.file_transfer
-        replica_loop.ship = self.file_transfer.want
+        replica_loop.ship = self.file_transfer.send_snapshot
         replica_loop.installer.fetch = self.file_transfer.fetch
         self.admin.attach(replica_loop, self.file_transfer, Mode(settings.mode))
         self.audit.node = me.node
@@ -232,7 +237,7 @@ class NodeServer:
             self.audit.reopen(settings.audit_log)
         except OSError as error:
             log.error("the audit log stays where it is: %s", error)
-        self.clients.request_metrics.slower_than(settings.slow_statement_ms)
+        self.clients.request_metrics.set_slow_ms(settings.slow_statement_ms)
         self.clients.step_limits = StepLimits(
             settings.write_steps_max // STEPS_PER_UNIT, settings.schema_steps_max // STEPS_PER_UNIT
         )
@@ -374,10 +379,10 @@ class NodeServer:
         assert self.replica_loop is not None, "a node that leads is running"
         if target := best_successor(self.replica_loop):
             # The others may be about to stop as well: then none is left to wait for.
-            last = self._task(until_last(self.replica_loop, self.bootstrap.me.dialer))
+            last = self._task(wait_until_no_quorum(self.replica_loop, self.bootstrap.me.dialer))
             with suppress(ProposalRefused):
                 await transfer_leadership(
-                    self.replica_loop, target, seconds=HAND_OVER_SECONDS, in_vain=last.done
+                    self.replica_loop, target, seconds=HAND_OVER_SECONDS, give_up=last.done
                 )
             last.cancel()
 
@@ -390,7 +395,7 @@ class NodeServer:
             else self.replica_loop.node.committed_membership
         )
 
-    def greeted(self, hello: wire.PeerHello) -> None:
+    def peer_connected(self, hello: wire.PeerHello) -> None:
         """Note that a peer is alive. It needs answers even if the log does not contain it yet."""
         if self.links is None or self.replica_loop is None:
             return
@@ -536,7 +541,7 @@ class NodeServer:
     async def drain_clients(self, seconds: float) -> None:
         """Let clients finish open work for so many seconds, and send them to other nodes."""
         await self.clients.drain_clients(seconds)
-        self.peers.leave()
+        self.peers.close_streams()
 
     async def close(self) -> None:
         """Stop everything in an order that keeps the next start short."""
@@ -584,21 +589,21 @@ def servers(host: NodeServer, vitals: health.aio.HealthServicer, tls: Tls) -> li
     """Return the servers, with their ports bound but not yet started."""
     settings = host.settings
     outer = _server(host, vitals)
-    secured = None if tls.clients is None else tls.clients.to_serve
+    secured = None if tls.clients is None else tls.clients.server_context
     listen(outer, settings.listen, secured)
     if tls.dialer.certificates is None:
         add_PeersServicer_to_server(host.peers, outer)
         return [outer]
     inner = _server(host, vitals)
     add_PeersServicer_to_server(host.peers, inner)
-    place = tls.dialer.place(settings.listen)
-    listen(inner, place, tls.dialer.certificates.to_serve)
+    place = tls.dialer.peer_address(settings.listen)
+    listen(inner, place, tls.dialer.certificates.server_context)
     log.info("peers are served on %s", place)
     return [outer, inner]
 
 
 def _server(host: NodeServer, vitals: health.aio.HealthServicer) -> Server:
-    server = new_server(host.authenticator.guard)
+    server = new_server(host.authenticator.authorize)
     add_ClientServicer_to_server(host.clients, server)
     add_AdminServicer_to_server(host.admin, server)
     add_UsersServicer_to_server(host.users, server)

@@ -23,7 +23,7 @@ from grpc_health.v1 import health, health_pb2
 
 from raftsql.engine.errors import MachineStopped
 from raftsql.engine.fingerprint import fingerprint
-from raftsql.net.secret import NoSecret, secret_in
+from raftsql.net.secret import NoSecret, read_secret
 from raftsql.replica.stores import DatabaseBehind
 from raftsql.server import logs, node, tracing
 from raftsql.server.bootstrap import Bootstrap, CannotJoin
@@ -87,7 +87,7 @@ async def _serve(configuration: Configuration, read: Callable[[], Configuration]
     settings, stop = configuration.settings, asyncio.Event()
     files = Files()
     is_new = not is_data_dir(settings.data_dir, files)
-    tls = tls_of(settings, secret_in(settings.secret_file, is_new=is_new))
+    tls = tls_of(settings, read_secret(settings.secret_file, is_new=is_new))
     bootstrap = Bootstrap(settings, files, fingerprint(), tls.dialer)
     host = NodeServer(settings, bootstrap, tls)
     spans = tracing.provider_of(settings.advertise) if settings.tracing else None

@@ -27,7 +27,7 @@ from raftsql.net.tls import HTTP1
 from raftsql.server.metrics import Metrics
 from raftsql.server.node import NodeServer, client_certificates
 from raftsql.server.status import failure, unready_reason
-from raftsql_wire.server import renewed
+from raftsql_wire.server import reloading_context
 
 if TYPE_CHECKING:
     from raftsql.console.app import Console
@@ -124,7 +124,7 @@ class Web:
         )
         if self._services and host.settings.tls_cert:
             config.load()
-            config.ssl = renewed(client_certificates(host.settings, HTTP1).to_serve)
+            config.ssl = reloading_context(client_certificates(host.settings, HTTP1).server_context)
         self._server = _Embedded(config)
         self._task: asyncio.Task[None] | None = None
 

@@ -90,13 +90,13 @@ def dial_through(doors: dict[str, str]) -> None:
     """Reach other nodes by these addresses instead of their own."""
     from raftsql.net.dialer import Dialer
 
-    right = Dialer.place
+    right = Dialer.peer_address
 
     def place(self: Any, address: str) -> str:
         there = right(self, address)
         return doors.get(there, there)
 
-    Dialer.place = place  # type: ignore[method-assign]
+    Dialer.peer_address = place  # type: ignore[method-assign]
 
 
 if __name__ == "__main__":

@@ -32,22 +32,22 @@ HARMLESS: Final = ("malformed inverted", "unable to validate", "CHECK constraint
 """How findings of integrity_check begin that plain SQL brings about in plain SQLite too."""
 
 
-def admitted(door: Admission, sql: str) -> bool:
+def admitted(admission: Admission, sql: str) -> bool:
     """Whether a client's write would get into the log."""
-    ask = door.admit(Run(1, Work.EXECUTE, encode(Statement(sql))))
+    ask = admission.admit(Run(1, Work.EXECUTE, encode(Statement(sql))))
     return isinstance(ask, AdmittedRequest) and ask.kind in LOGGED
 
 
 def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
     """One round; what it came to. An AssertionError is a broken promise."""
-    chance, door = Random(seed), Admission(StatementCache())
+    chance, admission = Random(seed), Admission(StatementCache())
     grammar = Grammar(chance)
     one, other = Bench(folder / "one.db"), Bench(folder / "other.db")
     waiting: list[tuple[Entry, bytes | None, str]] = []
     done = sent = 0
     while sent < STATEMENTS:
         sql = grammar.make("define" if len(grammar.columns) < 4 else "statement")
-        if not admitted(door, sql):
+        if not admitted(admission, sql):
             continue
         note(sql)
         sent += 1

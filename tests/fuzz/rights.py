@@ -52,7 +52,7 @@ QUERIES: Final = (
 
 def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
     """One round; what it came to. An AssertionError is a way to read what is not granted."""
-    chance, door = Random(seed), Admission(StatementCache())
+    chance, admission = Random(seed), Admission(StatementCache())
     grammar = Grammar(chance)
     two = [Bench(folder / "one.db"), Bench(folder / "other.db")]
 
@@ -62,7 +62,7 @@ def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
 
     while len(two[0].log.entries) < STATEMENTS:
         sql = grammar.make("define" if len(grammar.columns) < 6 else "statement")
-        if admitted(door, sql):
+        if admitted(admission, sql):
             write(sql, Settings.FOREIGN_KEYS, two)
             grammar.look(two[0].path)
     mine, secret = _shared_out(two[0].path, chance)
@@ -88,13 +88,13 @@ def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
     for _ in range(ASKED):
         if chance.random() < 0.3:
             sql = grammar.make(chance.choice(["insert", "update", "delete", "search"]))
-            if not admitted(door, sql):
+            if not admitted(admission, sql):
                 continue
             found = [repr(answer) for answer in write(sql, ANN, two)]
             assert _held(two[0], mine) == _held(two[1], mine), f"written by {sql}"
         else:
             sql = grammar.expand(chance.choice(QUERIES))
-            plan = door.plans.get(sql)
+            plan = admission.plans.get(sql)
             if plan.kind is not StatementKind.READ or _LOCAL.search(sql):
                 continue
             note(sql)

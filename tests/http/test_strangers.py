@@ -74,7 +74,7 @@ async def test_a_password_is_checked_once_and_forgotten_when_it_changes(tmp_path
         await node.add("root", role="admin")
         client = Client(node.address, basic("root"))
         noted: list[str] = []
-        node.host.authenticator.audit.note = (  # type: ignore[method-assign]
+        node.host.authenticator.audit.record = (  # type: ignore[method-assign]
             lambda event, **_: noted.append(event)
         )
         select = {"sql": "SELECT 1"}

@@ -58,7 +58,7 @@ class Service:
 
     def __init__(self, stage: Stage) -> None:
         self.replica_loop = Runner(stage)
-        self.door = Admission(StatementCache())
+        self.admission = Admission(StatementCache())
         self.step_limits = StepLimits()
         self.request_metrics = RequestMetrics()
         self.tracing = None
@@ -94,15 +94,15 @@ class Desk:
 
     def send(self, *batch: Any) -> list[Any]:
         """Send frames in one message; what comes back when all has settled."""
-        self.stream.stream_identity.check()
+        self.stream.identity.check()
         self.stream.receive(frames.decode_client_frames(encode(list(batch))))
         self.stage.settle()
         return self.received()
 
     def received(self) -> list[Any]:
         """Everything that left for the client since this was last asked, as it reads it."""
-        outbox = self.stream.outbox
-        waiting, outbox._frames, outbox._sizes, outbox.size = outbox._frames, [], [], 0
+        responses = self.stream.responses
+        waiting, responses._frames, responses._sizes, responses.size = responses._frames, [], [], 0
         return frames.decode_server_frames(encode(waiting))
 
     def ask(self, frame: Any) -> Any:

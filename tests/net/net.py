@@ -58,7 +58,7 @@ class Node:
         self._note("delivered", len(messages))
         return True
 
-    def greeted(self, hello: wire.PeerHello) -> None:
+    def peer_connected(self, hello: wire.PeerHello) -> None:
         self._note("greeted", hello.node, hello.version)
 
     def unreachable(self, node: int) -> None:

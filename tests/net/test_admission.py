@@ -14,7 +14,7 @@ from raftsql_proto.tokens import Control
 
 
 @pytest.fixture
-def door() -> Admission:
+def checks() -> Admission:
     return Admission(StatementCache())
 
 
@@ -26,110 +26,110 @@ def script(*texts: str) -> Run:
     return Run(1, Work.SCRIPT, encode([Statement(text) for text in texts]))
 
 
-def admitted(door: Admission, run: Run) -> AdmittedRequest:
-    ask = door.admit(run)
+def admitted(checks: Admission, run: Run) -> AdmittedRequest:
+    ask = checks.admit(run)
     assert isinstance(ask, AdmittedRequest), f"refused: {ask}"
     return ask
 
 
-def refused(door: Admission, run: Run) -> Failed:
-    failed = door.admit(run)
+def refused(checks: Admission, run: Run) -> Failed:
+    failed = checks.admit(run)
     assert isinstance(failed, Failed), f"admitted: {failed}"
     return failed
 
 
-def test_a_write_keeps_the_bytes_that_the_client_packed(door: Admission) -> None:
+def test_a_write_keeps_the_bytes_that_the_client_packed(checks: Admission) -> None:
     run = one("INSERT INTO t VALUES (?)", 1)
-    ask = admitted(door, run)
+    ask = admitted(checks, run)
     assert (ask.kind, ask.command, ask.body) == (StatementKind.WRITE, CommandKind.EXECUTE, run.body)
 
 
-def test_what_could_differ_between_nodes_is_refused_with_its_place(door: Admission) -> None:
-    failed = refused(door, one("ATTACH 'x' AS y"))
+def test_what_could_differ_between_nodes_is_refused_with_its_place(checks: Admission) -> None:
+    failed = refused(checks, one("ATTACH 'x' AS y"))
     assert failed.refusal is Refusal.DETERMINISM
     assert failed.position == 0
 
 
 @pytest.mark.parametrize("work", [0, 4, 99])
-def test_work_of_an_unknown_kind_is_refused(door: Admission, work: int) -> None:
+def test_work_of_an_unknown_kind_is_refused(checks: Admission, work: int) -> None:
     with pytest.raises(BadValue, match="not known to this server; it may be older"):
-        door.admit(Run(1, work, b""))
+        checks.admit(Run(1, work, b""))
 
 
 @pytest.mark.parametrize("body", [b"", b"\x01", b"\xc1", encode([1, 2]), encode(["x", 5])])
 @pytest.mark.parametrize("work", [Work.EXECUTE, Work.MANY, Work.SCRIPT])
-def test_a_body_that_can_not_be_read_is_refused(door: Admission, work: Work, body: bytes) -> None:
+def test_a_body_that_can_not_be_read_is_refused(checks: Admission, work: Work, body: bytes) -> None:
     with pytest.raises(BadValue):
-        door.admit(Run(1, work, body))
+        checks.admit(Run(1, work, body))
 
 
-def test_a_million_parameters_are_refused(door: Admission) -> None:
+def test_a_million_parameters_are_refused(checks: Admission) -> None:
     with pytest.raises(BadValue, match="32766"):
-        door.admit(one("INSERT INTO t VALUES (?)", *[1] * 1_000_000))
+        checks.admit(one("INSERT INTO t VALUES (?)", *[1] * 1_000_000))
 
 
 def test_too_large_a_body_is_refused_unread(
-    door: Admission, monkeypatch: pytest.MonkeyPatch
+    checks: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "BODY_BYTES_MAX", 100)
     with pytest.raises(BadValue, match="at most 100"):
-        door.admit(Run(1, Work.EXECUTE, b"\xc1" * 101))
+        checks.admit(Run(1, Work.EXECUTE, b"\xc1" * 101))
 
 
 def test_too_long_a_text_is_refused_before_anybody_looks_at_it(
-    door: Admission, monkeypatch: pytest.MonkeyPatch
+    checks: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftsql.sql.admission.TEXT_CHARACTERS_MAX", 20)
     long = "SELECT " + "1" * 20
     many = Run(1, Work.MANY, encode(Many(long, [])))
     for run in (one(long), many, script("SELECT 1", long)):
         with pytest.raises(BadValue, match="pass large values as parameters"):
-            door.admit(run)
+            checks.admit(run)
     with pytest.raises(BadValue, match="at most 20"):
-        door.plan(long, Mode.PINNED)
+        checks.plan(long, Mode.PINNED)
 
 
-def test_a_script_is_bounded_as_a_whole(door: Admission, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_script_is_bounded_as_a_whole(checks: Admission, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "SCRIPT_CHARACTERS_MAX", 20)
     with pytest.raises(BadValue, match="script"):
-        door.admit(script("SELECT 1234", "SELECT 5678"))
+        checks.admit(script("SELECT 1234", "SELECT 5678"))
 
 
-def test_reading_many_times_makes_no_sense(door: Admission) -> None:
-    failed = refused(door, Run(1, Work.MANY, encode(Many("SELECT ?", [[1]]))))
+def test_reading_many_times_makes_no_sense(checks: Admission) -> None:
+    failed = refused(checks, Run(1, Work.MANY, encode(Many("SELECT ?", [[1]]))))
     assert "execute" in failed.message
 
 
 def test_a_script_has_a_bounded_number_of_statements(
-    door: Admission, monkeypatch: pytest.MonkeyPatch
+    checks: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each node has to read its entry in the log, by the same bound."""
     monkeypatch.setattr(admission, "STATEMENTS_MAX", 3)
-    admitted(door, script("SELECT 1; SELECT 2;", "SELECT 3"))
+    admitted(checks, script("SELECT 1; SELECT 2;", "SELECT 3"))
     with pytest.raises(BadValue, match="at most 3 statements: run it in parts"):
-        door.admit(script("SELECT 1; SELECT 2; SELECT 3;", "SELECT 4"))
+        checks.admit(script("SELECT 1; SELECT 2; SELECT 3;", "SELECT 4"))
 
 
-def test_a_script_is_cut_into_its_statements(door: Admission) -> None:
-    ask = admitted(door, script("INSERT INTO t VALUES (1); ; INSERT INTO t VALUES (2) -- end"))
+def test_a_script_is_cut_into_its_statements(checks: Admission) -> None:
+    ask = admitted(checks, script("INSERT INTO t VALUES (1); ; INSERT INTO t VALUES (2) -- end"))
     assert ask.command is CommandKind.SCRIPT
     assert [s.sql for s in decode_script(ask.body)] == [s.sql for s in ask.statements]
     assert len(ask.statements) == 2
 
 
-def test_a_script_is_a_transaction_already(door: Admission) -> None:
-    ask = admitted(door, script("BEGIN; INSERT INTO t VALUES (1); COMMIT"))
+def test_a_script_is_a_transaction_already(checks: Admission) -> None:
+    ask = admitted(checks, script("BEGIN; INSERT INTO t VALUES (1); COMMIT"))
     assert [s.sql for s in ask.statements] == ["INSERT INTO t VALUES (1)"]
     assert ask.plan.control is Control.NONE, "nothing of it may end a transaction around it"
 
 
 @pytest.mark.parametrize("text", ["ROLLBACK", "SAVEPOINT s", "RELEASE s"])
-def test_a_script_can_not_be_half_undone(door: Admission, text: str) -> None:
-    assert "script" in refused(door, script("INSERT INTO t VALUES (1)", text)).message
+def test_a_script_can_not_be_half_undone(checks: Admission, text: str) -> None:
+    assert "script" in refused(checks, script("INSERT INTO t VALUES (1)", text)).message
 
 
-def test_one_refused_statement_refuses_the_script(door: Admission) -> None:
-    failed = refused(door, script("INSERT INTO t VALUES (1); DETACH y"))
+def test_one_refused_statement_refuses_the_script(checks: Admission) -> None:
+    failed = refused(checks, script("INSERT INTO t VALUES (1); DETACH y"))
     assert failed.refusal is Refusal.DETERMINISM
 
 
@@ -138,16 +138,16 @@ def test_only_known_settings_count() -> None:
     assert settings_of(Run(1, 1, b"", settings=-8)) == Settings(0)
 
 
-def test_the_other_mode_can_be_asked_too(door: Admission) -> None:
+def test_the_other_mode_can_be_asked_too(checks: Admission) -> None:
     text = "INSERT INTO t VALUES (random())"
-    assert door.plan(text, Mode.PINNED).kind is StatementKind.WRITE
-    assert door.plan(text, Mode.STRICT).kind is StatementKind.REFUSED
-    assert admitted(door, one(text)).kind is StatementKind.WRITE
+    assert checks.plan(text, Mode.PINNED).kind is StatementKind.WRITE
+    assert checks.plan(text, Mode.STRICT).kind is StatementKind.REFUSED
+    assert admitted(checks, one(text)).kind is StatementKind.WRITE
 
 
-async def test_what_takes_long_is_done_one_at_a_time(door: Admission) -> None:
-    assert await door.beside(lambda: 5) == 5
-    door.close()
+async def test_what_takes_long_is_done_one_at_a_time(checks: Admission) -> None:
+    assert await checks.beside(lambda: 5) == 5
+    checks.close()
 
 
 @pytest.mark.parametrize(
@@ -159,8 +159,8 @@ async def test_what_takes_long_is_done_one_at_a_time(door: Admission) -> None:
     ],
 )
 def test_what_is_no_sql_is_an_error_in_the_words_of_sqlite(
-    door: Admission, sql: str, words: str
+    checks: Admission, sql: str, words: str
 ) -> None:
-    answer = refused(door, one(sql))
+    answer = refused(checks, one(sql))
     assert (answer.refusal, answer.code) == (Refusal.SQL, 1)
     assert answer.message.startswith(words)

@@ -66,12 +66,15 @@ def all_closed() -> Iterator[None]:
 class World:
     """A state that changes, and clocks that stand still until they are moved."""
 
-    def __init__(self, folder: Path, *, demands: bool = False) -> None:
+    def __init__(self, folder: Path, *, always_required: bool = False) -> None:
         self.access = Access()
         self.now = 1_000.0
         self.log = folder / "audit.log"
         self.authenticator = Authenticator(
-            Audit(str(self.log)), demands=demands, clock=lambda: self.now, steady=lambda: self.now
+            Audit(str(self.log)),
+            always_required=always_required,
+            clock=lambda: self.now,
+            steady=lambda: self.now,
         )
         self.authenticator.attach(lambda: self.access)
         self._index = 0
@@ -85,7 +88,7 @@ class World:
 
     def people(self) -> World:
         """One admin and one who may nothing, both with the same word, and a key."""
-        secret = self.authenticator.secret.seal(auth.hash_password(WORD))
+        secret = self.authenticator.secret.encrypt(auth.hash_password(WORD))
         root = AddUser("root", secret, Role.ADMIN)
         return self.change(root, AddUser("ann", secret))
 
@@ -119,7 +122,7 @@ async def test_without_users_nobody_has_to_say_who_they_are(tmp_path: Path) -> N
 async def test_a_node_that_demands_users_lets_nobody_in_before_there_are_any(
     tmp_path: Path,
 ) -> None:
-    world = World(tmp_path, demands=True)
+    world = World(tmp_path, always_required=True)
     assert await code_of(world, "") is grpc.StatusCode.UNAUTHENTICATED
     with pytest.raises(AuthError):
         world.authenticator.check_role(None, Role.NONE)
@@ -143,7 +146,7 @@ async def test_a_user_of_whom_this_node_has_not_heard_yet_is_let_in(
         world.people()
 
     async def catch_up() -> None:
-        secret = world.authenticator.secret.seal(auth.hash_password(WORD))
+        secret = world.authenticator.secret.encrypt(auth.hash_password(WORD))
         world.change(AddUser("new", secret, Role.ADMIN))
 
     world.authenticator.attach(lambda: world.access, catch_up)
@@ -257,11 +260,11 @@ async def test_logins_are_noted_without_what_was_shown(world: World) -> None:
 def test_the_audit_log_is_opened_again_when_it_was_moved_away(tmp_path: Path) -> None:
     path = tmp_path / "logs" / "audit.log"
     audit = Audit(str(path))
-    audit.note("login", user="a\nb", peer=HERE)
+    audit.record("login", user="a\nb", peer=HERE)
     moved = path.rename(tmp_path / "old.log")
-    audit.note("login", user="b", peer=HERE)
+    audit.record("login", user="b", peer=HERE)
     audit.reopen(str(path))
-    audit.note("login", user="c", peer=HERE)
+    audit.record("login", user="c", peer=HERE)
     audit.close()
     assert [json.loads(line)["user"] for line in moved.read_text().splitlines()] == ["a\nb", "b"]
     assert [json.loads(line)["user"] for line in path.read_text().splitlines()] == ["c"]
@@ -277,7 +280,7 @@ async def test_a_call_that_nobody_has_thought_about_takes_an_admin(
     token = world.authenticator.token_of(world.access.users["ann"])
     context: Any = Context(HERE, token, request=b"", method=f"/{method}")
     with pytest.raises(CallRefused, match="it needs the role admin"):
-        async with world.authenticator.guard(context):
+        async with world.authenticator.authorize(context):
             raise AssertionError("ann is no admin")
 
 
@@ -320,42 +323,42 @@ def run(**fields: Any) -> frames.Run:
 
 
 async def test_a_session_is_one_users_alone(world: World) -> None:
-    stream_identity = StreamIdentity(world.authenticator, Runner)  # type: ignore[arg-type]
-    stream_identity.caller = await world.authenticator.identify(f"ann:{WORD}", HERE)
-    stream_identity.check()
-    may_use = [stream_identity.may_use_session(run(session=session)) for session in (3, 99, 1, 2)]
+    identity = StreamIdentity(world.authenticator, Runner)  # type: ignore[arg-type]
+    identity.caller = await world.authenticator.identify(f"ann:{WORD}", HERE)
+    identity.check()
+    may_use = [identity.may_use_session(run(session=session)) for session in (3, 99, 1, 2)]
     assert may_use == [True, True, False, False]
 
 
 async def test_a_client_can_not_claim_to_be_another_user(world: World) -> None:
-    stream_identity = StreamIdentity(world.authenticator, Runner)  # type: ignore[arg-type]
-    stream_identity.caller = await world.authenticator.identify(f"ann:{WORD}", HERE)
-    stream_identity.check()
-    assert stream_identity.user(run(user=1)) == world.access.users["ann"].number
-    passed_on = stream_identity.vouched(run(user=1))
+    identity = StreamIdentity(world.authenticator, Runner)  # type: ignore[arg-type]
+    identity.caller = await world.authenticator.identify(f"ann:{WORD}", HERE)
+    identity.check()
+    assert identity.user(run(user=1)) == world.access.users["ann"].number
+    passed_on = identity.vouched(run(user=1))
     assert isinstance(passed_on, frames.Run)
     assert passed_on.user == world.access.users["ann"].number
 
 
 def test_a_node_speaks_for_users_that_there_are(world: World) -> None:
-    stream_identity = StreamIdentity(world.authenticator, Runner)  # type: ignore[arg-type]
-    stream_identity.caller = Caller("a node", is_node=True)
-    stream_identity.check()
-    assert stream_identity.user(run(user=2)) == 2
-    assert int(stream_identity.mark(Settings.FOREIGN_KEYS, run(user=2))) == 0x21
+    identity = StreamIdentity(world.authenticator, Runner)  # type: ignore[arg-type]
+    identity.caller = Caller("a node", is_node=True)
+    identity.check()
+    assert identity.user(run(user=2)) == 2
+    assert int(identity.mark(Settings.FOREIGN_KEYS, run(user=2))) == 0x21
     for nobody in (0, 77):
         with pytest.raises(BadValue):
-            stream_identity.user(run(user=nobody))
+            identity.user(run(user=nobody))
 
 
 def test_who_greeted_before_there_were_users_has_to_greet_again(tmp_path: Path) -> None:
     world = World(tmp_path)
-    stream_identity = StreamIdentity(world.authenticator, Runner)  # type: ignore[arg-type]
-    stream_identity.check()
-    assert stream_identity.user(run()) == 0
+    identity = StreamIdentity(world.authenticator, Runner)  # type: ignore[arg-type]
+    identity.check()
+    assert identity.user(run()) == 0
     world.people()
     with pytest.raises(AuthError):
-        stream_identity.check()
+        identity.check()
 
 
 def test_a_nonce_finds_the_sessions_of_its_user_only() -> None:
@@ -374,7 +377,7 @@ async def refused_call(world: World, request: bytes, read: Any) -> None:
     context.stream = SimpleNamespace(read=arrived)
     context.handler = SimpleNamespace(request_streaming=False, request_deserializer=read)
     with pytest.raises(CallRefused) as refused:
-        async with world.authenticator.guard(context):
+        async with world.authenticator.authorize(context):
             raise AssertionError("the caller is unknown")
     assert refused.value.status is grpc.StatusCode.UNAUTHENTICATED
     assert world.lines()[-1]["event"] == "removemember"
@@ -397,9 +400,9 @@ async def test_what_a_stranger_says_may_be_unreadable(world: World) -> None:
 def test_the_audit_log_goes_on_in_another_file_when_the_disk_was_full(tmp_path: Path) -> None:
     audit = Audit()
     audit._file = open("/dev/full", "a")  # noqa: SIM115
-    audit.note("login", user="a", peer=HERE)
+    audit.record("login", user="a", peer=HERE)
     audit.reopen(str(tmp_path / "audit.log"))
-    audit.note("login", user="b", peer=HERE)
+    audit.record("login", user="b", peer=HERE)
     audit.close()
     assert json.loads((tmp_path / "audit.log").read_text())["user"] == "b"
 

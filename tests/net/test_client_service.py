@@ -404,7 +404,7 @@ class Connected:
     """The stream of a user's process."""
 
     def __init__(self, caller: Caller) -> None:
-        self.stream_identity = SimpleNamespace(caller=caller)
+        self.identity = SimpleNamespace(caller=caller)
 
 
 def test_a_user_leaves_as_many_streams_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:

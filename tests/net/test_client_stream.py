@@ -486,7 +486,7 @@ def test_rows_of_the_leader_that_a_client_has_no_room_for_are_refused_not_its_st
     rows = msgspec.Raw(encode([["x" * 600]]))
     for number in (1, 2):
         follower.stream.pass_back(number, frames.Page(number, None, rows, number), upstream)
-    assert not follower.stream.outbox.is_lost
+    assert not follower.stream.responses.is_lost
     page, refused = follower.received()
     assert page.cursor
     assert refused.why == Why.OVERLOADED
@@ -544,8 +544,8 @@ def desk_of(user: User, stage: Stage) -> Desk:
     desk = Desk(stage)
     access = Access({each.name: each for each in (ANN, EVE, REA)})
     desk.service.authenticator.attach(lambda: access)
-    desk.stream.stream_identity.caller = Caller(user.name, user.number, user.since)
-    desk.stream.stream_identity.check()
+    desk.stream.identity.caller = Caller(user.name, user.number, user.since)
+    desk.stream.identity.check()
     return desk
 
 
@@ -634,18 +634,18 @@ def test_who_may_write_to_nothing_has_no_query_run_where_all_write(tmp_path: Pat
 
 def test_a_new_leader_bars_nobody_whose_grant_it_may_not_have_applied(tmp_path: Path) -> None:
     stage = staged_alone(tmp_path)
-    stream_identity = desk_of(REA, stage).stream.stream_identity
+    identity = desk_of(REA, stage).stream.identity
     log = Log(base=Position(4, 1), runs=[Position(5, 1), Position(6, 2)], last_index=7, applied=5)
     replica = SimpleNamespace(leads=True)
-    stream_identity._replica_loop = SimpleNamespace(  # type: ignore[assignment]
+    identity._replica_loop = SimpleNamespace(  # type: ignore[assignment]
         node=SimpleNamespace(log=log, term=2), replica=replica
     )
     run = Run(1, 1, b"")
-    assert not stream_identity.barred(run)
+    assert not identity.barred(run)
     log.applied = 6
-    assert stream_identity.barred(run) == "user rea may not write to any table"
+    assert identity.barred(run) == "user rea may not write to any table"
     replica.leads = False
-    assert not stream_identity.barred(run), "the leader is to say so"
+    assert not identity.barred(run), "the leader is to say so"
     stage.world.close()
 
 
@@ -658,12 +658,12 @@ def test_a_new_leader_knows_that_the_last_one_may_have_opened_sessions(tmp_path:
         replica=SimpleNamespace(leads=True),
         machine=SimpleNamespace(owner=lambda _: None),
     )
-    stream_identity = StreamIdentity(authenticator, replica_loop)
+    identity = StreamIdentity(authenticator, replica_loop)
     for session in (4, 5):
-        assert stream_identity.may_use_session(Run(1, 1, b"", session=session))
+        assert identity.may_use_session(Run(1, 1, b"", session=session))
     for session in (6, 7, 8):
         with pytest.raises(NotNow, match="not open yet"):
-            stream_identity.may_use_session(Run(1, 1, b"", session=session))
+            identity.may_use_session(Run(1, 1, b"", session=session))
     stage.world.close()
 
 

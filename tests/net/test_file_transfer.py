@@ -55,14 +55,14 @@ async def served(
 ) -> AsyncIterator[tuple[FileTransfer, str]]:
     """A node that answers the others; its service and its address."""
     (port,) = free_ports(1)
-    door = PeerService(me(node), Events())
-    door.file_transfer = FileTransfer(me(node), replica_loop)
+    service = PeerService(me(node), Events())
+    service.file_transfer = FileTransfer(me(node), replica_loop)
     server = dialer.new_server()
-    add_PeersServicer_to_server(door, server)
+    add_PeersServicer_to_server(service, server)
     dialer.listen(server, f"127.0.0.1:{port}")
     await server.start()
     try:
-        yield door.file_transfer, f"127.0.0.1:{port}"
+        yield service.file_transfer, f"127.0.0.1:{port}"
     finally:
         await server.stop(0)
 

@@ -157,7 +157,7 @@ async def test_a_fingerprint_that_is_allowed_is_let_in() -> None:
 
 async def exchange(two: Node, *sent: bytes) -> list[Any]:
     """What node 2 answers to these messages on one stream."""
-    channel = dialer.PLAIN.to(two.me.address)
+    channel = dialer.PLAIN.channel(two.me.address)
     stub: Any = channel.stream_stream(DELIVER, response_deserializer=wire.PeerVerdict.FromString)
     call = stub()
     for data in sent:
@@ -246,11 +246,11 @@ def test_what_is_no_address_is_named(address: str) -> None:
 async def test_an_open_port_and_a_closed_one_are_told_apart(nodes: tuple[Node, Node]) -> None:
     _, two = nodes
     answers = await asyncio.gather(
-        dialer.reach(two.me.address),
-        dialer.reach(f"127.0.0.1:{free_port()}"),
-        dialer.reach(f"localhost:{free_port()}"),
-        dialer.reach("no-such-name.invalid:1"),
-        dialer.reach("no address"),
+        dialer.probe(two.me.address),
+        dialer.probe(f"127.0.0.1:{free_port()}"),
+        dialer.probe(f"localhost:{free_port()}"),
+        dialer.probe("no-such-name.invalid:1"),
+        dialer.probe("no address"),
     )
-    open_, refused, unknown = dialer.Reach.OPEN, dialer.Reach.REFUSED, dialer.Reach.UNKNOWN
+    open_, refused, unknown = dialer.Probe.OPEN, dialer.Probe.REFUSED, dialer.Probe.UNKNOWN
     assert answers == [open_, refused, refused, unknown, unknown]

@@ -16,7 +16,7 @@ from benchmarks.ports import free_port
 from raftsql.net import leader_proxy
 from raftsql.net.auth import CallRefused
 from raftsql.net.dialer import PLAIN
-from raftsql.net.leader_proxy import MOVED, RetryLater, call_leader, until_last
+from raftsql.net.leader_proxy import MOVED, RetryLater, call_leader, wait_until_no_quorum
 from raftsql.raft.membership import Member, Membership
 
 SECONDS = 30.0
@@ -185,7 +185,7 @@ async def test_the_last_of_a_cluster_that_is_shut_down_waits_for_nobody() -> Non
         replica_loop: Any = SimpleNamespace(
             node=SimpleNamespace(id=1, membership=Membership(members))
         )
-        alone = asyncio.create_task(until_last(replica_loop, PLAIN))
+        alone = asyncio.create_task(wait_until_no_quorum(replica_loop, PLAIN))
         done, _ = await asyncio.wait([alone], timeout=0.2)
         assert not done, "two of three can choose a leader"
         two.close()

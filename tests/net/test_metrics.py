@@ -57,7 +57,7 @@ def test_requests_are_counted_by_kind_and_outcome(desk: Desk) -> None:
 
 def test_what_is_refused_for_what_it_is_is_counted_apart(desk: Desk) -> None:
     desk.execute("ATTACH 'x' AS y")
-    assert desk.service.request_metrics.turned_away == 1
+    assert desk.service.request_metrics.rejected == 1
     assert counts(desk.service.request_metrics) == {}
 
 
@@ -76,7 +76,7 @@ def test_what_the_leader_answers_is_counted_as_passed_on(tmp_path: Path) -> None
 
 def slow(request: Any, kind: Kind = Kind.WRITE) -> RequestMetrics:
     request_metrics = RequestMetrics()
-    request_metrics.slower_than(1)
+    request_metrics.set_slow_ms(1)
     request_metrics.answered.append((kind, -1000.0, Outcome.DONE, request, 5, CLIENT, ""))
     request_metrics.settle()
     return request_metrics
@@ -100,7 +100,7 @@ def test_a_slow_statement_is_named_without_its_values(caplog: pytest.LogCaptureF
 def test_what_is_quick_is_not_named(caplog: pytest.LogCaptureFixture) -> None:
     request_metrics = RequestMetrics()
     for threshold, came in ((0, -1000.0), (10_000_000, metrics.perf_counter())):
-        request_metrics.slower_than(threshold)
+        request_metrics.set_slow_ms(threshold)
         request_metrics.answered.append((Kind.READ, came, Outcome.DONE, QUERY, 5, CLIENT, ""))
         request_metrics.settle()
     assert (request_metrics.slow, caplog.records) == (0, [])
@@ -112,7 +112,7 @@ def test_when_everything_is_slow_a_few_are_named(
     now = 100.0
     monkeypatch.setattr(metrics, "perf_counter", lambda: now)
     request_metrics = RequestMetrics()
-    request_metrics.slower_than(1)
+    request_metrics.set_slow_ms(1)
     for _ in range(25):
         request_metrics.answered.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
     request_metrics.settle()

@@ -42,9 +42,9 @@ def result(number: int, size: int = 10) -> frames.Result:
     return frames.Result(number, msgspec.Raw(encode(Done(0, 0, None, [["x" * size]]))))
 
 
-async def drained(outbox: ResponseQueue, wire: Wire) -> None:
+async def drained(pending: ResponseQueue, wire: Wire) -> None:
     """Let the outbox work until it has nothing more to do."""
-    task = asyncio.create_task(outbox.drain_to(wire))
+    task = asyncio.create_task(pending.drain_to(wire))
     for _ in range(20):
         await asyncio.sleep(0)
     task.cancel()
@@ -52,16 +52,16 @@ async def drained(outbox: ResponseQueue, wire: Wire) -> None:
 
 
 async def test_answers_that_wait_together_travel_together() -> None:
-    outbox, wire = queue(), Wire()
+    pending, wire = queue(), Wire()
     for number in range(3):
-        outbox.put(result(number))
-    await drained(outbox, wire)
+        pending.put(result(number))
+    await drained(pending, wire)
     assert [[f.id for f in message] for message in wire.messages] == [[0, 1, 2]]
 
 
 async def test_nothing_is_sent_when_nothing_waits() -> None:
-    outbox, wire = queue(), Wire()
-    await drained(outbox, wire)
+    pending, wire = queue(), Wire()
+    await drained(pending, wire)
     assert wire.messages == []
 
 
@@ -70,13 +70,13 @@ async def test_a_message_stays_of_a_size_that_the_client_takes(
     monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.setattr(responses, "MESSAGE_BYTES_MAX", 250)
-    outbox, wire = queue(), Wire()
+    pending, wire = queue(), Wire()
     rows = msgspec.Raw(encode([["x" * 80]]))
     for number in range(5):
         frame = result(number, 80) if kind == "result" else frames.Page(number, None, rows)
-        outbox.put(frame, 100)
-    outbox.put(result(5, 400), 420)
-    await drained(outbox, wire)
+        pending.put(frame, 100)
+    pending.put(result(5, 400), 420)
+    await drained(pending, wire)
     assert [[f.id for f in message] for message in wire.messages] == [[0, 1], [2, 3], [4], [5]]
 
 
@@ -84,11 +84,11 @@ async def test_a_client_that_does_not_read_is_asked_nothing_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(responses, "WAITING_BYTES_USUAL", 100)
-    outbox, wire = queue(), Wire()
+    pending, wire = queue(), Wire()
     wire.reads.clear()
-    outbox.put(result(1), 150)
-    room = asyncio.create_task(outbox.room())
-    sending = asyncio.create_task(outbox.drain_to(wire))
+    pending.put(result(1), 150)
+    room = asyncio.create_task(pending.room())
+    sending = asyncio.create_task(pending.drain_to(wire))
     for _ in range(20):
         await asyncio.sleep(0)
     assert not room.done()
@@ -102,11 +102,11 @@ async def test_a_client_that_lets_too_much_wait_is_cut_off_and_costs_nothing_mor
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(responses, "WAITING_BYTES_MAX", 100)
-    outbox, wire = queue(), Wire()
+    pending, wire = queue(), Wire()
     for number in range(5):
-        outbox.put(result(number), 60)
-    assert outbox.is_lost
-    await drained(outbox, wire)
+        pending.put(result(number), 60)
+    assert pending.is_lost
+    await drained(pending, wire)
     assert wire.messages == []
 
 
@@ -114,7 +114,7 @@ class Holder:
     """Keeps nothing."""
 
     def __init__(self) -> None:
-        self.outbox = queue()
+        self.responses = queue()
         self.closed: list[int] = []
         self.service = self
 
@@ -132,7 +132,7 @@ async def test_a_refusal_says_where_the_leader_is() -> None:
     holder = Holder()
     Responder(holder, 5).refused(Why.NOT_LEADER, "not here")
     wire = Wire()
-    await drained(holder.outbox, wire)
+    await drained(holder.responses, wire)
     ((frame,),) = wire.messages
     assert frame == frames.Refused(5, Why.NOT_LEADER, "not here", "n3:1")
     assert holder.closed == [5]
@@ -147,8 +147,8 @@ async def test_rows_that_can_not_wait_are_refused_and_the_stream_lives(
     for number in range(3):
         Responder(holder, number).page(Page([], encode([["x" * 600]]), 1, None), 0, 0)
     Responder(holder, 3).page(Page([], encode([["x" * 2_000]]), 1, None), 0, 0)
-    assert not holder.outbox.is_lost
-    await drained(holder.outbox, wire)
+    assert not holder.responses.is_lost
+    await drained(holder.responses, wire)
     ((first, second, third, large),) = wire.messages
     assert isinstance(first, frames.Page)
     assert [second.why, third.why] == [Why.OVERLOADED, Why.OVERLOADED]

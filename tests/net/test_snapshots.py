@@ -59,7 +59,7 @@ class World:
         await until(lambda: self.late.node_metrics.snapshots_installed > 0)
 
     async def sent(self) -> None:
-        await until(lambda: self.gives.under_way == 0)
+        await until(lambda: self.gives.snapshots_sending == 0)
 
     async def install(self, head: wire.SnapshotHead, *, term: int = 0) -> str:
         return await self.gives.install(2, self.address, head, term=term or self.term)
@@ -98,7 +98,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 async def test_a_node_goes_on_from_the_snapshot_that_it_is_offered(world: World) -> None:
     applied = world.leader.replica_loop.node.log.applied
-    world.gives.want(2)
+    world.gives.send_snapshot(2)
     await world.installed()
     assert world.late.machine.applied.index == applied
     assert rows(world.late.stores.database, "SELECT v FROM t") == [(41,)]
@@ -110,7 +110,7 @@ async def test_a_copy_serves_several_nodes_and_is_removed_when_none_has_used_it_
     world: World,
 ) -> None:
     assert await world.gives.copy() == await world.gives.copy()
-    world.gives.want(2)
+    world.gives.send_snapshot(2)
     await world.installed()
     await world.sent()
     assert world.metrics.snapshots_taken == 1
@@ -133,8 +133,8 @@ async def test_a_copy_from_before_a_repair_is_not_given_away(world: World) -> No
 
 
 async def test_a_node_that_needs_one_twice_gets_it_once(world: World) -> None:
-    world.gives.want(2)
-    world.gives.want(2)
+    world.gives.send_snapshot(2)
+    world.gives.send_snapshot(2)
     await world.installed()
     await world.sent()
     assert world.metrics.snapshots_shipped == 1
@@ -212,7 +212,7 @@ async def test_a_newer_leader_takes_the_place_of_an_older_one(
 async def test_a_node_that_is_no_member_gets_nothing(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    world.gives.want(7)
+    world.gives.send_snapshot(7)
     await world.sent()
     assert "the peer or the leadership is gone" in caplog.text
 
@@ -225,10 +225,10 @@ async def test_what_failed_is_not_tried_again_at_once(
     told: list[int] = []
     monkeypatch.setattr(world.leader.replica_loop.node, "report_snapshot", told.append)
     monkeypatch.setattr(file_store, "SPARE_BYTES", 1 << 60)
-    world.gives.want(2)
+    world.gives.send_snapshot(2)
     await until(lambda: world.metrics.snapshots_failed > 0)
-    world.gives.want(2)
-    assert (told, world.gives.under_way) == ([], 1)
+    world.gives.send_snapshot(2)
+    assert (told, world.gives.snapshots_sending) == ([], 1)
 
 
 async def test_what_fails_again_and_again_is_tried_less_often(
@@ -237,7 +237,7 @@ async def test_what_fails_again_and_again_is_tried_less_often(
     """The leader would copy its database all the time, for as long as the other disk is full."""
     monkeypatch.setattr(file_transfer, "AGAIN_SECONDS", 1.0)
     assert [world.gives._pause(2) for _ in range(8)] == [1, 2, 4, 8, 15, 15, 15, 15]
-    world.gives.want(2)
+    world.gives.send_snapshot(2)
     await world.installed()
     await world.sent()
     assert world.gives._pause(2) == 1
@@ -247,7 +247,7 @@ async def test_the_log_stays_that_a_node_goes_on_from_with_its_snapshot(world: W
     """Else it would need another snapshot, and so on for as long as others write."""
     replica_loop = world.leader.replica_loop
     replica_loop.log_compaction.bounds = LogBounds(entries_max=5, tail_entries=2)
-    world.gives.want(2)
+    world.gives.send_snapshot(2)
     await world.installed()
     await world.sent()
     received = world.late.machine.applied.index
@@ -275,10 +275,10 @@ async def test_a_copy_that_can_not_be_made_has_failed_and_may_be_asked_for_again
             patched.setattr(file_store, "SPARE_BYTES", 1 << 60)
         else:
             patched.setattr(snapshot, "_sum_from_the_start", full)
-        world.gives.want(2)
+        world.gives.send_snapshot(2)
         await world.sent()
         assert world.metrics.snapshots_failed == 1
-    world.gives.want(2)
+    world.gives.send_snapshot(2)
     await world.installed()
 
 

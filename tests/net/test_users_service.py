@@ -47,9 +47,9 @@ class Context:
 class House:
     """A cluster of one with its gate and its users' service."""
 
-    def __init__(self, folder: Path, *, demands: bool = False) -> None:
+    def __init__(self, folder: Path, *, always_required: bool = False) -> None:
         self.solo = Solo(folder)
-        self.authenticator = Authenticator(Audit(), demands=demands)
+        self.authenticator = Authenticator(Audit(), always_required=always_required)
         self.authenticator.attach(lambda: self.solo.replica_loop.machine.writer.access)
         self.users = UsersService(self.authenticator)
 
@@ -87,16 +87,16 @@ async def with_people(house: House) -> None:
 
 
 async def test_the_first_user_closes_the_gate(house: House) -> None:
-    assert not house.authenticator.is_closed
+    assert not house.authenticator.is_required
     await house.change(user="root", add=AddUser(password=WORD, role="admin"))
-    assert house.authenticator.is_closed
+    assert house.authenticator.is_required
     with pytest.raises(CallRefused) as refused:
         await house.change(Context(), user="eve", add=AddUser(password=WORD, role="admin"))
     assert refused.value.status is grpc.StatusCode.UNAUTHENTICATED
 
 
 async def test_before_there_are_users_only_this_machine_is_trusted(tmp_path: Path) -> None:
-    house = House(tmp_path / "data", demands=True)
+    house = House(tmp_path / "data", always_required=True)
     async with house.solo:
         house.users.attach(house.solo.replica_loop, PLAIN)
         add = AddUser(password=WORD, role="admin")
@@ -176,14 +176,14 @@ async def test_the_files_of_a_node_do_not_help_to_guess_a_password(
     """Neither the database nor the log has anything that a guess could be compared with."""
     await with_people(house)
     user = house.authenticator.access().users["root"]
-    verifier = decode_verifier(house.authenticator.secret.open(user.secret))
+    verifier = decode_verifier(house.authenticator.secret.decrypt(user.secret))
     assert verifier.matches(WORD)
     files = contents(tmp_path)
     assert any(user.secret in content for content in files)
     for part in (verifier.salt, verifier.stored_key, verifier.server_key):
         assert not any(part in content for content in files)
     with pytest.raises(AnotherSecret):
-        new_secret().open(user.secret)
+        new_secret().decrypt(user.secret)
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ async def test_the_first_user_waits_for_no_transaction(
     holds.execute(Step([Statement("CREATE TABLE mine(a)")], 30, reply), None)
     await reply.future
     await house.change(user="root", add=AddUser(password=WORD, role="admin"))
-    assert house.authenticator.is_closed
+    assert house.authenticator.is_required
 
 
 @pytest.mark.parametrize(

@@ -145,11 +145,11 @@ def test_a_server_is_told_of_a_file_that_somebody_else_saw_first(tmp_path: Path)
     nodes = Authority(tmp_path, "nodes")
     certificate, key = nodes.sign("node")
     held = Certificates(certificate, key, nodes.certificate)
-    before = held.to_serve()
-    assert held.to_serve() is before
+    before = held.server_context()
+    assert held.server_context() is before
     nodes.sign("node")
     assert held.refresh()
-    assert held.to_serve() is not before, "a handshake after it is with the new one"
+    assert held.server_context() is not before, "a handshake after it is with the new one"
 
 
 def test_beyond_loopback_a_node_wants_certificates_and_users(tmp_path: Path) -> None:

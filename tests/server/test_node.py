@@ -132,7 +132,7 @@ async def test_a_peer_that_is_back_where_it_was_is_called_there(tmp_path: Path) 
         await host.join(asked())
         assert host.links is not None
         for address in ("127.0.0.1:10", "127.0.0.1:9"):
-            host.greeted(wire.PeerHello(node=2, address=address, identity="new"))
+            host.peer_connected(wire.PeerHello(node=2, address=address, identity="new"))
             assert host.links._links[2].member.address == address
 
 

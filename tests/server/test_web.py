@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.ports import free_port
 from raftsql.http.loopback import Context
-from raftsql.net.leader_proxy import proposed
+from raftsql.net.leader_proxy import propose
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
 from raftsql.server.metrics import METRICS, Metrics
@@ -138,7 +138,7 @@ async def test_a_difference_is_an_alarm_until_somebody_verifies_again(tmp_path: 
         await host.admin.Verify(admin_pb2.VerifyRequest(), context)
         assert "raftsql_verify_equal 1.0" in Metrics(host).text()
         assert host.replica_loop is not None
-        await proposed(host.replica_loop, CommandKind.VERIFY, b"", 10)
+        await propose(host.replica_loop, CommandKind.VERIFY, b"", 10)
         assert "raftsql_verify_equal " not in Metrics(host).text()
 
 

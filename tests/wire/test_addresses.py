@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftsql.net import dialer
-from raftsql.net.dialer import Reach, reach
+from raftsql.net.dialer import Probe, probe
 from raftsql_wire import dial
 from tests.wire.talking import Talk, channel_to, ours
 
@@ -36,7 +36,7 @@ def test_one_that_is_deaf_does_not_hide_the_next(
     deaf: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dial, "CONNECT_SECONDS", 1.0)
-    monkeypatch.setattr(dialer, "REACH_SECONDS", 0.5)
+    monkeypatch.setattr(dialer, "CONNECT_SECONDS", 0.5)
     silent, _, port = deaf.rpartition(":")
 
     async def both(name: str, number: int, **_: Any) -> list[Any]:
@@ -48,7 +48,7 @@ def test_one_that_is_deaf_does_not_hide_the_next(
         async with ours(Talk()) as number, channel_to(number) as talking:
             talking.place = ("name", number)
             assert await talking.unary_unary("/Talk/same")(b"x") == b"x"
-            assert await reach(f"name:{number}") is Reach.OPEN
+            assert await probe(f"name:{number}") is Probe.OPEN
 
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         runner.run(call())
