@@ -23,7 +23,8 @@ from raftsql.engine.checksum import Checksum, compare
 from raftsql.engine.errors import DatabaseDamaged
 from raftsql.engine.snapshot import new_digest
 from raftsql.net.auth import CallRefused
-from raftsql.net.file_transfer import FileTransfer, PeerFileDamaged, Unreachable, sum_of
+from raftsql.net.dialer import Unreachable
+from raftsql.net.file_transfer import FileTransfer, PeerFileDamaged, sum_of
 from raftsql.net.leader_proxy import NotProposed, catch_up, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.background_jobs import JobCancelled, NoChecksum, copy_database

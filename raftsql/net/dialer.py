@@ -15,6 +15,7 @@ import grpc.aio
 
 from raftsql.net.secret import ClusterSecret
 from raftsql.net.tls import Certificates
+from raftsql_proto.peers_pb2_grpc import PeersStub
 from raftsql_wire.client import Channel
 from raftsql_wire.connection import ConnectionLimits, Keepalive
 from raftsql_wire.server import Guard, Secured, Server
@@ -77,6 +78,20 @@ class Dialer:
         shown = () if self.secret is None else (("authorization", f"Bearer {self.secret.proof}"),)
         return Channel(host, port, secured, bounds=BOUNDS, keepalive=TO_PEERS, metadata=shown)
 
+    async def call(self, address: str, method: str, request: Any, seconds: float) -> Any:
+        """Return the answer of a method of the service `Peers`. Raises Unreachable."""
+        with as_unreachable():
+            try:
+                async with self.channel(address) as channel:
+                    return await getattr(PeersStub(channel), method)(request, timeout=seconds)
+            except grpc.aio.AioRpcError as error:
+                if error.code() is not grpc.StatusCode.UNAUTHENTICATED:
+                    raise
+                raise SecretRefused(
+                    f"the node at {address} has another secret: copy the file of one of its"
+                    " cluster's nodes, and name it with --secret-file"
+                ) from error
+
 
 def host_and_port(address: str) -> tuple[str, int]:
     """Split host:port; the host may be an IPv6 address in brackets."""
@@ -131,18 +146,22 @@ async def _knock(family: int, place: Any) -> Probe | None:
 _NO_SUCH_FAMILY = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
-class StreamBroken(Exception):
-    """The stream has ended, but not because of this side."""
+class Unreachable(Exception):
+    """A call or stream to another node has failed, or could not begin."""
+
+
+class SecretRefused(Unreachable):
+    """The node at an address has another secret, so it belongs to another cluster."""
 
 
 @contextmanager
-def stream_breaks() -> Iterator[None]:
-    """Raise StreamBroken for every error that ends a stream, except for a cancelled task."""
+def as_unreachable() -> Iterator[None]:
+    """Raise Unreachable for every error that ends a call, except for a cancelled task."""
     try:
         yield
     except grpc.aio.AioRpcError as error:
-        raise StreamBroken(f"{error.code().name}: {error.details()}") from error
+        raise Unreachable(error.details() or error.code().name) from error
     except TimeoutError as error:
-        raise StreamBroken("the other side does not answer") from error
+        raise Unreachable("the other side does not answer") from error
     except asyncio.InvalidStateError as error:
-        raise StreamBroken("the stream had ended already") from error
+        raise Unreachable("the stream had ended already") from error

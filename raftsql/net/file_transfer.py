@@ -16,16 +16,15 @@ from itertools import product
 from typing import Any, Final, TypeVar
 
 import apsw
-import grpc.aio
 import msgspec
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.checksum import Checksum
 from raftsql.engine.errors import DatabaseDamaged, MachineStopped
 from raftsql.engine.restore import sibling_path
-from raftsql.net.dialer import Dialer, StreamBroken, stream_breaks
+from raftsql.net.dialer import Dialer, Unreachable, as_unreachable
+from raftsql.net.handshake import HandshakeRefused, NodeInfo
 from raftsql.net.leader_proxy import until
-from raftsql.net.peer_links import HandshakeRefused, NodeInfo, call_peer
 from raftsql.raft.messages import InstallSnapshot, NodeId, Position, SnapshotMeta
 from raftsql.replica.background_jobs import JobCancelled, NoChecksum, copy_database
 from raftsql.replica.executor import JobThread
@@ -68,10 +67,6 @@ FAILURES_MAX: Final = 3
 
 
 log = logging.getLogger("raftsql.net")
-
-
-class Unreachable(Exception):
-    """The node did not answer, with the reason."""
 
 
 class Bandwidth:
@@ -167,7 +162,7 @@ class FileTransfer:
     async def checksum(self, node: NodeId, address: str, index: int, seconds: float) -> Checksum:
         """Return a node's checksum at a VERIFY entry. Raises NoChecksum or Unreachable."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
-        reply = await self._call(address, "Checksum", request, seconds)
+        reply = await self.dialer.call(address, "Checksum", request, seconds)
         if reply.damaged:
             raise PeerFileDamaged(reply.problem)
         if reply.problem:
@@ -179,7 +174,7 @@ class FileTransfer:
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         address = self.addresses().get(node, "")
         try:
-            reply = await self._call(address, "Checksum", request, STATUS_SECONDS)
+            reply = await self.dialer.call(address, "Checksum", request, STATUS_SECONDS)
         except Unreachable:
             return None
         total = b""
@@ -198,7 +193,7 @@ class FileTransfer:
         for _ in range(REPORTS_MAX):
             try:
                 address = self.addresses().get(node, "")
-                await self._call(address, "Repair", request, PART_SECONDS)
+                await self.dialer.call(address, "Repair", request, PART_SECONDS)
                 return
             except Unreachable:
                 await asyncio.sleep(REPORT_PAUSE_SECONDS)
@@ -215,7 +210,7 @@ class FileTransfer:
             size_bytes=restore.size_bytes,
             after=self._replica_loop.node.log.last.index,
         )
-        reply = await self._call(address, "Hold", request, seconds)
+        reply = await self.dialer.call(address, "Hold", request, seconds)
         return "" if reply.agreed else reply.problem or "it gave no reason"
 
     async def install(
@@ -224,14 +219,8 @@ class FileTransfer:
         """Ask a node to fetch a snapshot from here and install it; return why it does not, or an
         empty string. Raises Unreachable."""
         request = wire.InstallRequest(hello=self._me.hello(node), term=term, snapshot=snapshot)
-        reply = await self._call(address, "Install", request, INSTALL_SECONDS)
+        reply = await self.dialer.call(address, "Install", request, INSTALL_SECONDS)
         return "" if reply.agreed else reply.problem or "it gave no reason"
-
-    async def _call(self, address: str, method: str, request: Any, seconds: float) -> Any:
-        try:
-            return await call_peer(self._me.dialer, address, method, request, seconds)
-        except grpc.aio.AioRpcError as error:
-            raise Unreachable(error.details() or str(error.code())) from error
 
     async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
         """Fetch a file from any node that has it, or a snapshot that includes the entry at `index`,
@@ -273,9 +262,9 @@ class FileTransfer:
         while upload.received_bytes < restore.size_bytes:
             before = upload.received_bytes
             try:
-                with stream_breaks():
+                with as_unreachable():
                     await self._stream(node, address, restore, upload)
-            except StreamBroken as broken:
+            except Unreachable as broken:
                 failures = 0 if upload.received_bytes > before else failures + 1
                 if failures >= FAILURES_MAX:
                     raise FileMissing(f"node {node} can't be reached: {broken}") from broken
@@ -300,7 +289,7 @@ class FileTransfer:
                     raise FileMissing(f"node {node}: {part.problem}")
                 if crc32c(part.data) != part.crc32c:
                     log.warning("a part of a file from node %d was damaged on its way", node)
-                    raise StreamBroken("a part was damaged on its way")
+                    raise Unreachable("a part was damaged on its way")
                 await self._disk.run(upload.write, part.data)
 
     async def snapshot(self, node: NodeId, index: int, address: str = "") -> FetchedSnapshot:
@@ -311,7 +300,7 @@ class FileTransfer:
             raise FileMissing(f"node {node} is no member")
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         try:
-            reply = await self._call(address, "Snapshot", request, COPY_SECONDS)
+            reply = await self.dialer.call(address, "Snapshot", request, COPY_SECONDS)
         except Unreachable as error:
             raise FileMissing(f"node {node} can't be reached: {error}") from error
         if reply.problem:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from raftsql.net.dialer import PLAIN, Dialer, StreamBroken, stream_breaks
+from raftsql.net.dialer import PLAIN, Dialer, Unreachable, as_unreachable
 from raftsql.net.metrics import Outcome
 from raftsql.net.responses import outcome_of
 from raftsql.raft.leader import Leader
@@ -121,9 +121,9 @@ class Upstream:
 
     async def _run(self) -> None:
         try:
-            with stream_breaks():
+            with as_unreachable():
                 await self._converse()
-        except (StreamBroken, asyncio.CancelledError, msgspec.MsgspecError) as error:
+        except (Unreachable, asyncio.CancelledError, msgspec.MsgspecError) as error:
             log.debug("the stream to the leader at %s ended: %r", self.address, error)
         finally:
             self._lost(self)

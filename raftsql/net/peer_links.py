@@ -12,18 +12,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from struct import Struct
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol
 
-import grpc.aio
 import msgspec
 from google.protobuf.message import DecodeError
 
-from raftsql.net.dialer import PLAIN, Dialer, Probe, StreamBroken, probe, stream_breaks
+from raftsql.net.dialer import Probe, Unreachable, as_unreachable, probe
+from raftsql.net.handshake import HandshakeRefused, NodeInfo, another_directory
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import (
     Append,
@@ -36,59 +34,7 @@ from raftsql.raft.messages import (
 )
 from raftsql.storage.files import crc32c
 from raftsql_proto import peers_pb2 as wire
-from raftsql_proto.peers_pb2_grpc import PeersStub
 from raftsql_wire.client import Call, Channel
-
-PROTOCOL = 1
-"""The version of the protocol between peers. Nodes of different versions refuse each other."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeInfo:
-    """A node's identity. `cluster` and `node` are 0 before it belongs to a cluster."""
-
-    cluster: int
-    node: NodeId
-    identity: str
-    """The name of the data directory."""
-    fingerprint: str
-    """The versions and options that can change the meaning of SQL."""
-    address: str
-    version: str = ""
-    """The release, for messages."""
-    dialer: Dialer = field(default=PLAIN, repr=False, compare=False)
-    """Opens connections to the other nodes."""
-
-    def hello(self, target: NodeId) -> wire.PeerHello:
-        """Return the greeting for a peer; 0 if its number is unknown."""
-        return wire.PeerHello(
-            protocol=PROTOCOL,
-            cluster=self.cluster,
-            node=self.node,
-            identity=self.identity,
-            fingerprint=self.fingerprint,
-            address=self.address,
-            target=target,
-            version=self.version,
-            clock_ms=time.time_ns() // 1_000_000,
-        )
-
-
-class HandshakeRefused(Exception):
-    def __init__(self, reason: str, *, removed: bool = False) -> None:
-        """`removed`: the node was removed from the cluster."""
-        super().__init__(reason)
-        self.removed = removed
-
-
-def another_directory(node: NodeId) -> str:
-    """Return the message for a node that has its old number, but not its old data."""
-    return (
-        f"node {node} is known with another data directory. If its disk was lost, remove the node"
-        " and let it join with an empty data directory and a new id; else start it with the"
-        " directory it had"
-    )
-
 
 RETIRE_SECONDS = 1.0
 """The time that the link to a removed member stays open for its last messages."""
@@ -244,7 +190,7 @@ class PeerLink:
 
     async def _go_on(self, call: Call) -> None:
         """Wait until a slow peer has taken a message, then send what has gathered meanwhile."""
-        with contextlib.suppress(StreamBroken), stream_breaks():
+        with contextlib.suppress(Unreachable), as_unreachable():
             await call.drained()
             if call is self._call:  # Else it has ended, and a new one may be open already.
                 self._slow = None
@@ -358,7 +304,7 @@ class PeerLink:
         self._end_is_told, self._refusal = False, ""
         self._call = call
         self.flush()
-        with contextlib.suppress(StreamBroken), stream_breaks():
+        with contextlib.suppress(Unreachable), as_unreachable():
             last = await call.read()
             if isinstance(last, wire.PeerVerdict):
                 self._refused(last.reason, removed=last.removed)
@@ -369,11 +315,11 @@ class PeerLink:
     async def _greet(self, call: Call) -> bool:
         hello = wire.PeerBatch(hello=self._me.hello(self._node))
         try:
-            with stream_breaks():
+            with as_unreachable():
                 async with asyncio.timeout(GREETING_SECONDS):
                     await call.write(hello.SerializeToString())
                     verdict = await call.read()
-        except StreamBroken:
+        except Unreachable:
             return False
         if not isinstance(verdict, wire.PeerVerdict):
             return False
@@ -428,46 +374,3 @@ def decode(data: bytes) -> list[PeerMessage]:
         raise Undecodable(
             f"a message that this release does not know has come ({error}): upgrade this node"
         ) from error
-
-
-class SecretRefused(Exception):
-    """The node at an address has another secret, so it belongs to another cluster."""
-
-
-INTRODUCE_SECONDS = 2.0
-"""The time for a node's answer to an introduction."""
-
-
-async def introduce(address: str, me: NodeInfo) -> wire.Introduction | None:
-    """Ask the node at an address for its identity; return None if it does not answer. Raises
-    SecretRefused."""
-    found = await _call(me, address, "Introduce", me.hello(0), INTRODUCE_SECONDS)
-    return cast("wire.Introduction | None", found)
-
-
-async def join(
-    address: str, me: NodeInfo, *, seconds: float, learner: bool = False, priority: int = 0
-) -> wire.JoinReply | None:
-    """Ask the node at an address for a place in its cluster; return None if it does not answer.
-    Raises SecretRefused."""
-    request = wire.JoinRequest(hello=me.hello(0), learner=learner, priority=priority)
-    found = await _call(me, address, "Join", request, seconds)
-    return cast("wire.JoinReply | None", found)
-
-
-async def _call(me: NodeInfo, address: str, method: str, request: Any, seconds: float) -> Any:
-    try:
-        return await call_peer(me.dialer, address, method, request, seconds)
-    except grpc.aio.AioRpcError as error:
-        if error.code() is grpc.StatusCode.UNAUTHENTICATED:
-            raise SecretRefused(
-                f"the node at {address} has another secret: copy the file of one of its"
-                " cluster's nodes, and name it with --secret-file"
-            ) from error
-        return None
-
-
-async def call_peer(dialer: Dialer, address: str, method: str, request: Any, seconds: float) -> Any:
-    """Call a node at a connection of its own, and return the answer. Raises AioRpcError."""
-    async with dialer.channel(address) as channel:
-        return await getattr(PeersStub(channel), method)(request, timeout=seconds)

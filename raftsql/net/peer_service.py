@@ -1,8 +1,4 @@
-"""The streams and calls of peers that arrive at this node.
-
-A node checks a peer's greeting before it reads anything else. It refuses nodes of another cluster,
-SQLite build or protocol, and nodes whose disk was emptied, and says what to do about it.
-"""
+"""The streams and calls of peers that arrive at this node, each behind its handshake."""
 
 from __future__ import annotations
 
@@ -17,13 +13,14 @@ from typing import Any, Final, Protocol
 from google.protobuf.message import DecodeError
 
 from raftsql.net.file_transfer import PROBLEMS, FileTransfer
-from raftsql.net.peer_links import (
-    PROTOCOL,
+from raftsql.net.handshake import (
     HandshakeRefused,
     NodeInfo,
-    another_directory,
-    decode,
+    check_joiner,
+    check_member,
+    removed_for_good,
 )
+from raftsql.net.peer_links import decode
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import Message, NodeId
 from raftsql_proto import peers_pb2 as wire
@@ -127,9 +124,7 @@ class PeerService:
             task.cancel()
 
     def check(self, hello: wire.PeerHello) -> None:
-        """Raise HandshakeRefused unless a peer of this node has sent the greeting. An unknown
-        number is accepted: a node that lags, or is new itself, needs the messages of members that
-        it does not know yet."""
+        """Raise HandshakeRefused unless the caller is a peer; note a call from another cluster."""
         if self.me.cluster and hello.cluster not in (0, self.me.cluster):
             now = time.monotonic()
             self._is_logged = self._is_logged and now - self._claimed_at < CALLED_SECONDS
@@ -144,43 +139,7 @@ class PeerService:
             if self.claim and not self._is_logged:
                 self._is_logged = True
                 log.error("clients may find the wrong data at this node: %s", self.claim)
-        self._check_protocol(hello)
-        me, membership = self.me, self._on.membership()
-        if me.cluster == 0:
-            raise HandshakeRefused(f"the node at {me.address} belongs to no cluster yet")
-        if hello.cluster != me.cluster:
-            raise HandshakeRefused(
-                f"node {hello.node} belongs to cluster {hello.cluster:x}, node {me.node} to cluster"
-                f" {me.cluster:x}: one of them was started with the wrong address or data directory"
-            )
-        if hello.target != me.node:
-            raise HandshakeRefused(
-                f"node {hello.target} was expected at this address, here is node {me.node}:"
-                " correct the member's address"
-            )
-        if hello.node in membership.removed:
-            raise HandshakeRefused(removed_for_good(hello.node), removed=True)
-        member = membership.members.get(hello.node)
-        if member is not None and member.identity != hello.identity:
-            raise HandshakeRefused(another_directory(hello.node))
-        self._check_fingerprint(hello)
-
-    def _check_protocol(self, hello: wire.PeerHello) -> None:
-        if hello.protocol != PROTOCOL:
-            raise HandshakeRefused(
-                f"node {hello.node} speaks protocol {hello.protocol}, node {self.me.node} speaks"
-                f" {PROTOCOL}: run releases on both that speak the same"
-            )
-
-    def _check_fingerprint(self, hello: wire.PeerHello) -> None:
-        me = self.me
-        if hello.fingerprint not in (me.fingerprint, self.allow_fingerprint):
-            release = f" ({hello.version})" if hello.version else ""
-            raise HandshakeRefused(
-                f"node {hello.node}{release} runs SQL with {hello.fingerprint!r}, node {me.node}"
-                f" with {me.fingerprint!r}: their data could come to differ. Install the same"
-                " versions, or, for the time of an upgrade, allow it by allow_fingerprint on both"
-            )
+        check_member(self.me, hello, self._on.membership(), self.allow_fingerprint)
 
     @property
     def claim(self) -> str:
@@ -219,18 +178,10 @@ class PeerService:
 
     async def Join(self, request: wire.JoinRequest, context: Context) -> wire.JoinReply:
         try:
-            self._check_protocol(request.hello)
-            self._check_fingerprint(request.hello)
+            check_joiner(self.me, request.hello, self.allow_fingerprint)
         except HandshakeRefused as refused:
             return wire.JoinReply(accepted=False, reason=str(refused))
         return await self._on.join(request)
-
-
-def removed_for_good(node: NodeId) -> str:
-    return (
-        f"node {node} was removed from the cluster, and its id can't be used again: join with an"
-        " empty data directory and a new id"
-    )
 
 
 def _hello(data: bytes | None) -> wire.PeerHello:

@@ -20,7 +20,8 @@ from raftsql.engine import restore
 from raftsql.engine.restore import InspectionTimeout
 from raftsql.engine.snapshot import is_laid_out
 from raftsql.net.auth import CallRefused
-from raftsql.net.file_transfer import FileTransfer, Unreachable, wait_until_applied
+from raftsql.net.dialer import Unreachable
+from raftsql.net.file_transfer import FileTransfer, wait_until_applied
 from raftsql.net.leader_proxy import NotProposed, abort_transaction, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.executor import JobThread

@@ -18,8 +18,8 @@ import msgspec
 from msgspec.structs import asdict
 
 import raftsql
-from raftsql.net.dialer import PLAIN, Dialer
-from raftsql.net.peer_links import NodeInfo, SecretRefused, introduce, join
+from raftsql.net.dialer import PLAIN, Dialer, SecretRefused
+from raftsql.net.handshake import NodeInfo, introduce, join
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import NodeId
 from raftsql.server.settings import ServeSettings

@@ -23,15 +23,16 @@ from grpc_health.v1 import health, health_pb2_grpc
 from raftsql.net.admin_service import AdminService, best_successor, change_membership
 from raftsql.net.auth import Audit, Authenticator
 from raftsql.net.client_service import ClientService
-from raftsql.net.dialer import PLAIN, Dialer, listen, new_server
+from raftsql.net.dialer import PLAIN, Dialer, SecretRefused, listen, new_server
 from raftsql.net.file_transfer import FileTransfer
+from raftsql.net.handshake import introduce, join
 from raftsql.net.leader_proxy import (
     NotProposed,
     catch_up,
     transfer_leadership,
     wait_until_no_quorum,
 )
-from raftsql.net.peer_links import PeerLinks, SecretRefused, introduce, join
+from raftsql.net.peer_links import PeerLinks
 from raftsql.net.peer_service import PeerService
 from raftsql.net.secret import ClusterSecret
 from raftsql.net.tls import HTTP2, BadCertificates, Certificates

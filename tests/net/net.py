@@ -13,7 +13,8 @@ import grpc.aio
 
 from benchmarks.ports import free_port
 from raftsql.net import dialer
-from raftsql.net.peer_links import NodeInfo, PeerLinks
+from raftsql.net.handshake import NodeInfo
+from raftsql.net.peer_links import PeerLinks
 from raftsql.net.peer_service import PeerService
 from raftsql.raft import messages as m
 from raftsql.raft.membership import Member, Membership

@@ -16,11 +16,9 @@ import pytest
 from benchmarks.ports import free_ports
 from raftsql.net import dialer
 from raftsql.net import file_transfer as net_file_transfer
-from raftsql.net.file_transfer import (
-    FileTransfer,
-    Unreachable,
-)
-from raftsql.net.peer_links import NodeInfo
+from raftsql.net.dialer import Unreachable
+from raftsql.net.file_transfer import FileTransfer
+from raftsql.net.handshake import NodeInfo
 from raftsql.net.peer_service import PeerService
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import SnapshotMeta

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from benchmarks.ports import free_port
-from raftsql.net import dialer, peer_links
-from raftsql.net.peer_links import DELIVER, HandshakeRefused
+from raftsql.net import dialer, handshake
+from raftsql.net.handshake import HandshakeRefused
+from raftsql.net.peer_links import DELIVER
 from raftsql.net.peer_service import PeerService
 from raftsql.raft import messages as m
 from raftsql.raft.membership import Membership
@@ -188,21 +189,21 @@ async def test_a_stream_that_turns_to_garbage_is_closed_in_words(nodes: tuple[No
 
 async def test_a_node_says_who_it_is(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
-    found = await peer_links.introduce(two.me.address, one.me)
+    found = await handshake.introduce(two.me.address, one.me)
     assert found == two.introduce()
 
 
 async def test_nobody_says_nothing() -> None:
     one, _ = pair()
     nowhere = f"127.0.0.1:{free_port()}"
-    assert await peer_links.introduce(nowhere, one.me) is None
-    assert await peer_links.join(nowhere, one.me, seconds=1.0) is None
+    assert await handshake.introduce(nowhere, one.me) is None
+    assert await handshake.join(nowhere, one.me, seconds=1.0) is None
 
 
 async def test_a_node_that_asks_for_a_place_is_told_which(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
     pose(one, cluster=0, node=0)
-    answer = await peer_links.join(two.me.address, one.me, seconds=5.0, learner=True, priority=-3)
+    answer = await handshake.join(two.me.address, one.me, seconds=5.0, learner=True, priority=-3)
     assert answer is not None
     assert (answer.accepted, answer.cluster, answer.node) == (True, CLUSTER, 9)
     asked = wire.JoinRequest(hello=one.me.hello(0), learner=True, priority=-3)
@@ -213,7 +214,7 @@ async def test_a_node_that_asks_for_a_place_is_told_which(nodes: tuple[Node, Nod
 async def test_a_node_with_another_sqlite_gets_no_place(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
     pose(one, cluster=0, node=0, fingerprint="sqlite-2")
-    answer = await peer_links.join(two.me.address, one.me, seconds=5.0)
+    answer = await handshake.join(two.me.address, one.me, seconds=5.0)
     assert answer is not None
     assert not answer.accepted
     assert "'sqlite-2'" in answer.reason

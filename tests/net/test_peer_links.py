@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from benchmarks.ports import free_port
 from raftsql.net import dialer, peer_links
-from raftsql.net.dialer import StreamBroken, stream_breaks
+from raftsql.net.dialer import Unreachable, as_unreachable
 from raftsql.net.peer_links import PeerLinks, Undecodable, decode, encode, joined
 from raftsql.raft import messages as m
 from raftsql.raft.membership import Member, Membership
@@ -194,18 +194,18 @@ GONE = grpc.aio.AioRpcError(
 @pytest.mark.parametrize(
     ("error", "said"),
     [
-        (GONE, "UNAVAILABLE: gone"),
+        (GONE, "gone"),
         (TimeoutError(), "does not answer"),
         (asyncio.InvalidStateError(), "had ended already"),
     ],
 )
 async def test_a_break_is_said_in_words(error: BaseException, said: str) -> None:
-    with pytest.raises(StreamBroken, match=said), stream_breaks():
+    with pytest.raises(Unreachable, match=said), as_unreachable():
         raise error
 
 
 async def test_other_errors_pass() -> None:
-    with pytest.raises(KeyError), stream_breaks():
+    with pytest.raises(KeyError), as_unreachable():
         raise KeyError
 
 
@@ -214,7 +214,7 @@ async def test_the_end_of_ones_own_task_stays_that() -> None:
 
     async def work() -> None:
         try:
-            with stream_breaks():
+            with as_unreachable():
                 await asyncio.get_running_loop().create_future()
         except BaseException as error:
             ends.append(error)
@@ -230,7 +230,7 @@ async def test_the_end_of_ones_own_task_stays_that() -> None:
 
 
 async def test_a_time_limit_inside_counts_as_silence() -> None:
-    with pytest.raises(StreamBroken, match="does not answer"), stream_breaks():
+    with pytest.raises(Unreachable, match="does not answer"), as_unreachable():
         async with asyncio.timeout(0):
             await asyncio.get_running_loop().create_future()
 

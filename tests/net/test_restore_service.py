@@ -19,7 +19,7 @@ from raftsql.engine.restore import InspectionTimeout, lay_out
 from raftsql.engine.snapshot import Disk, is_laid_out
 from raftsql.net import restore_service
 from raftsql.net.file_transfer import FileTransfer
-from raftsql.net.peer_links import NodeInfo
+from raftsql.net.handshake import NodeInfo
 from raftsql.net.restore_service import NotRestored, Restores, RestoreUpload, UploadRefused
 from raftsql.replica.file_store import FileStore
 from raftsql.sql.classify import Mode

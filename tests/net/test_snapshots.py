@@ -17,11 +17,8 @@ from crc32c import crc32c
 from raftsql.engine import snapshot
 from raftsql.net import file_transfer
 from raftsql.net.admin_service import change_membership
-from raftsql.net.file_transfer import (
-    Bandwidth,
-    FileTransfer,
-    Unreachable,
-)
+from raftsql.net.dialer import Unreachable
+from raftsql.net.file_transfer import Bandwidth, FileTransfer
 from raftsql.raft.config import Config
 from raftsql.raft.membership import AddMember
 from raftsql.replica import file_store

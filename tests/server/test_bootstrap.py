@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftsql.net.peer_links import HandshakeRefused
+from raftsql.net.handshake import HandshakeRefused
 from raftsql.net.peer_service import PeerService
 from raftsql.raft.membership import Member, Membership
 from raftsql.server.bootstrap import (

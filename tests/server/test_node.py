@@ -13,7 +13,7 @@ import pytest
 from benchmarks.ports import free_port
 from raftsql.net import admin_service
 from raftsql.net.auth import CallRefused
-from raftsql.net.peer_links import PROTOCOL
+from raftsql.net.handshake import PROTOCOL
 from raftsql.raft.membership import Member, Membership, RemoveMember
 from raftsql.replica.replica import NotChanged
 from raftsql.server.bootstrap import Bootstrap
