@@ -6,8 +6,7 @@ import msgspec
 
 from raftsql.raft.messages import NodeId
 
-KIB = 1024
-MIB = 1024 * KIB
+MIB = 1 << 20
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,7 +23,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The time for which a voter that heard a leader refuses to elect another one. A leader's
     lease is shorter by `drift_ms`. Lease reads and the rule for restarts stand on this alone."""
     drift_ms: int = 30
-    """How much faster a voter's clock may run than the leader's, over one lease."""
+    """The time by which a voter's clock may outrun the leader's during one lease."""
     disk_ms_max: int = 3_000
     """A save under way for longer says that the disk hangs. Such a node neither leads nor
     campaigns, however well it is heard: it would keep others from leading and answer no request."""
@@ -63,7 +62,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     read_rounds_max: int = 4
     """Read rounds in flight; reads that arrive meanwhile wait and share the next one."""
     read_quorum_ms: int = 3
-    """For so long a round asks a quorum only, and no other round is opened beside it."""
+    """For so long a round asks a quorum only, and no second round is opened."""
     reads_waiting_max: int = 100_000
     """Reads that wait for a round. More are refused."""
 

@@ -43,14 +43,14 @@ class LogLost(AssertionError):
 
 
 class NonLeader:
-    """What a node does alike as a follower and as a candidate."""
+    """The behaviour that followers and candidates share."""
 
     __slots__ = ("node", "deadline")
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.deadline = 0
-        """When to campaign, or to campaign again."""
+        """The time of the next campaign."""
 
     def reset_timeouts(self) -> None:
         """After a pause of this process, wait: the missing messages may still be in the socket."""
@@ -60,7 +60,7 @@ class NonLeader:
         raise ProposalRefused(RefusalReason.NOT_LEADER, self.node.leader)
 
     def stored(self) -> None:
-        """Count what has become durable on this node."""
+        """React to a save that has become durable."""
 
     def flush(self) -> None:
         """Make the messages that gather between two Readys."""
@@ -100,8 +100,8 @@ class Follower(NonLeader):
 
     @property
     def _campaigns_at(self) -> int:
-        """A node that should rather not lead leaves others time, but only as long as it is behind:
-        under load all have much to apply when the leader dies, and little a moment later."""
+        """The deadline, delayed while this node is behind, and no longer: under load all nodes have
+        much to apply when the leader dies, and little a moment later."""
         delay = self.node.config.election_ms if self.node.is_behind else 0
         return self.deadline + delay
 
@@ -196,7 +196,7 @@ class Follower(NonLeader):
                 assert_never(message)
 
     def _note_leader(self, source: NodeId) -> None:
-        """A leader of this term spoke: defend it for a while."""
+        """Record a message from this term's leader: votes for others are refused for a while."""
         node = self.node
         if node.leader != source:
             assert node.leader == NO_NODE, (

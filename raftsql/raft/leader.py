@@ -79,25 +79,25 @@ class Leader:
         """The first entry of this term: before it commits, no read and no change is served."""
         self.heartbeat_at = node.now
         self.check_at = node.now + node.config.heartbeat_ms
-        """When peers are next checked. Not with heartbeats: reads send those too, and put off the
-        next one each time."""
+        """The time of the next check of peers. It is apart from `heartbeat_at`, which every read
+        round may postpone."""
         self.notice_at: int | None = None
-        """When idle followers are to hear of a new commit index."""
+        """The time at which idle followers are sent a new commit index."""
         self.proved_at = node.now
-        """Since when silence of the quorum counts against this leader."""
+        """The start of the timeout for a silent quorum."""
         self.transfer: Transfer | None = None
         self.lease_void = False
         """TimeoutNow has left in this term, and may arrive at any time: there is no lease."""
         self.priority_at = node.now + 2 * node.config.election_ms
-        """From when on leadership may go to a voter of higher priority: not at once, nor soon after
-        a transfer that failed."""
+        """The earliest time of a transfer to a voter of higher priority: not at once, nor soon
+        after a transfer that failed."""
         self.uncommitted: deque[tuple[int, int]] = deque()
         """The last index and the bytes of each proposal that is not committed yet."""
         self.uncommitted_bytes = 0
         self.leaving: dict[NodeId, int] = {}
         """Nodes removed by entries that are not committed yet, with the index of the entry."""
         self.ask_all_at: int | None = None
-        """When a round that asked only a quorum has taken so long that all peers are asked."""
+        """The time at which a round that asked only a quorum asks all peers."""
         self._opened = False
         """Whether a round was opened whose probe has not left yet."""
         self._append_made: tuple[int, Append, int] | None = None
@@ -105,7 +105,7 @@ class Leader:
         get the same one."""
 
     def begin(self) -> None:
-        """Append an entry of this term, so that all before it may commit, and tell all peers."""
+        """Append an entry of this term, so that all before it may commit, and send heartbeats."""
         self._track(self.node.membership)
         self._append(EntryKind.NOOP, [b""])
         self._heartbeat()
@@ -173,7 +173,7 @@ class Leader:
 
     @property
     def disks_are_full(self) -> bool:
-        """Whether a voter's disk is almost full, and too few of the others answer and have room."""
+        """Whether a voter is low on disk space, and too few others answer and have enough."""
         voters = self.node.membership.voters
         peers = [self.progress[v] for v in voters if v != self.node.id]
         if not (self.node.low_on_disk or any(peer.low_on_disk for peer in peers)):
@@ -226,15 +226,14 @@ class Leader:
             self._notify_removed()
 
     def _notify_removed(self) -> None:
-        """Tell removed nodes that they are, and step down if this node is no voter any more."""
+        """Notify removed nodes, and step down if this node is no voter any more."""
         node = self.node
         for gone in [n for n, index in self.leaving.items() if index <= node.log.committed]:
             del self.leaving[gone]
             if gone != node.id:
                 node.send(gone, Removed(node.term))
-        if node.history.index <= node.log.committed and not node.committed_membership.is_voter(
-            node.id
-        ):
+        is_committed = node.history.index <= node.log.committed
+        if is_committed and not node.committed_membership.is_voter(node.id):
             self._step_down()
 
     def _step_down(self) -> None:
@@ -348,7 +347,7 @@ class Leader:
         return NO_NODE if self.transfer is None else self.transfer.target
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Stop taking proposals, let the target catch up, and tell it to campaign."""
+        """Stop taking proposals, let the target catch up, and ask it to campaign."""
         node = self.node
         if target == node.id:
             self.transfer = None
@@ -382,9 +381,6 @@ class Leader:
             self.node.has_ready = True
         return None
 
-    def voted(self) -> None:
-        raise AssertionError("a leader has voted for itself")
-
     def open_reads(self) -> list[int]:
         return self.reads.open(self.node.id)
 
@@ -399,7 +395,7 @@ class Leader:
         )
 
     def _open_round(self) -> None:
-        """One probe for all reads that wait. Not before this term's first commit: until then
+        """Open one round for all waiting reads, but not before this term's first commit: until then
         this leader may not know what its predecessor committed (Raft 8)."""
         under_way, config = len(self.reads.rounds), self.node.config
         late = self.ask_all_at is None and under_way < config.read_rounds_max
@@ -458,7 +454,7 @@ class Leader:
 
     def flush(self) -> None:
         """Open a read round, and send every peer the entries that it lacks. An append carries the
-        round's probe, so that reads beside writes cost no messages of their own."""
+        round's probe, so that reads among writes cost no messages of their own."""
         if self.reads.waiting:
             self._open_round()
         if self.node.now >= self.node.gather_until:
@@ -569,7 +565,7 @@ class Leader:
             self.node.has_ready = True
 
     def _on_heartbeat_reply(self, source: NodeId, progress: Progress) -> None:
-        """A sign of life; where an append or its answer may be lost, ask again."""
+        """Probe the peer again if an append or its answer may be lost."""
         match progress.state:
             case StateProbe():
                 progress.state.asked = False
@@ -584,7 +580,7 @@ class Leader:
                 pass
 
     def _on_rejected(self, source: NodeId, progress: Progress, message: AppendRejected) -> None:
-        """The logs part before `prev_index`: go back by whole terms, or send a snapshot."""
+        """Go back by whole terms from the conflict at `prev_index`, or send a snapshot."""
         log = self.node.log
         match progress.state:
             case StateSnapshot():

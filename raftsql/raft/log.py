@@ -57,7 +57,7 @@ class Log:
         assert base.index <= self.applied <= last_index, "the log must hold the applied entries"
 
     def term(self, index: int) -> int | None:
-        """The term of the entry at `index`; None where this log knows nothing."""
+        """Return the term of the entry at `index`, or None outside the log."""
         if index == self.base.index:
             return self.base.term
         if not self.base.index < index <= self.last.index:
@@ -72,15 +72,15 @@ class Log:
         return Position(index, term)
 
     def holds(self, position: Position) -> bool:
-        """Whether the entry at this place is of this term (Raft 5.3, log matching)."""
+        """Return whether the entry at this index is of this term (Raft 5.3, log matching)."""
         return self.term(position.index) == position.term
 
     def up_to_date(self, other: Position) -> bool:
-        """Whether a log that ends at `other` is at least as new as this one (Raft 5.4.1)."""
+        """Return whether a log that ends at `other` is at least as new as this one (Raft 5.4.1)."""
         return (other.term, other.index) >= (self.last.term, self.last.index)
 
     def newest_at_most(self, limit: Position) -> Position:
-        """The last place at or below `limit.index` whose term is at most `limit.term`.
+        """Return the last position at or below `limit.index` whose term is at most `limit.term`.
 
         Both sides of a conflict use it, so that each skips whole terms the other can't have.
         """
@@ -132,7 +132,7 @@ class Log:
         self.stored = min(self.stored, first - 1)
 
     def slice(self, first: int, last: int, *, bytes_max: int, entries_max: int) -> Sequence[Entry]:
-        """Entries from `first` to at most `last`: at least one, then as many as fit."""
+        """Return entries from `first` to at most `last`: at least one, then as many as fit."""
         assert self.base.index < first <= last <= self.last.index, f"no entries {first}..{last}"
         last = min(last, first + entries_max - 1)
         if first < self._tail_first:
@@ -167,7 +167,7 @@ class Log:
         self._release(upto)
 
     def exceeds(self, *, bytes_max: int, entries_max: int) -> bool:
-        """Whether more than this is in memory: entries stay there until they are applied."""
+        """Return whether more than this is in memory: entries stay there until they are applied."""
         return self._tail_bytes > bytes_max or len(self._tail) > entries_max
 
     def release_stored(self) -> None:
@@ -197,7 +197,7 @@ class Log:
             self._tail_first = self.last.index + 1
 
     def reset(self, base: Position) -> None:
-        """Start anew after a snapshot: the log is empty and follows `base`."""
+        """Empty the log after a snapshot that ends at `base`."""
         assert base.index > self.committed, "a snapshot may only move the log forward"
         self.base = self.last = base
         self.stored = self.committed = self.applied = base.index

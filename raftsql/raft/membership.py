@@ -62,12 +62,11 @@ class Membership(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
     @cached_property
     def voters(self) -> list[NodeId]:
-        """Return the members whose votes and acknowledgements count, in order of id."""
+        """The members whose votes and acknowledgements count, in order of id."""
         return sorted(node for node, member in self.members.items() if member.voter)
 
     @cached_property
     def learners(self) -> list[NodeId]:
-        """Return the members without a vote, in order of id."""
         return sorted(node for node, member in self.members.items() if not member.voter)
 
     def is_voter(self, node: NodeId) -> bool:
@@ -228,6 +227,3 @@ class History:
         """Forget memberships that were replaced at or before `index`, which is applied."""
         while len(self._steps) > 1 and self._steps[1][0] <= index:
             del self._steps[0]
-
-    def reset(self, index: int, membership: Membership) -> None:
-        self._steps = [(index, membership)]

@@ -48,7 +48,7 @@ class HardState(Struct, frozen=True, gc=False):
 
 
 class Position(Struct, frozen=True, array_like=True, gc=False):
-    """A place in the log and the term of the entry there; (0, 0) is before the first entry."""
+    """An index of the log and the term of the entry there; (0, 0) is before the first entry."""
 
     index: int
     term: int
@@ -105,11 +105,10 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=5, gc=False):
     term: int
     probe: int
     applied: int = 0
-    """Up to where the follower has applied the log."""
+    """The follower's applied index."""
     is_behind: bool = False
     """The follower is a poor leader now: it has much to apply, or its process is about to end."""
     low_on_disk: bool = False
-    """Its disk is almost full."""
 
 
 class VoteRequest(Struct, frozen=True, array_like=True, tag=6):
@@ -134,7 +133,7 @@ class VoteReply(Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class InstallSnapshot(Struct, frozen=True):
-    """A whole snapshot, received and verified beside the live state, may take its place."""
+    """A snapshot has been received and verified, and may replace the state machine."""
 
     term: int
     snapshot: SnapshotMeta
@@ -184,7 +183,7 @@ PeerMessage = (
     | TimeoutNow
     | Removed
 )
-"""What nodes send each other."""
+"""The messages that travel on the streams between nodes."""
 
 Message = PeerMessage | InstallSnapshot
 

@@ -108,8 +108,8 @@ class Node:
         """The newest membership that is committed."""
         self.removed = config.node in membership.removed
         self.heard_at = now
-        """When a leader was last heard. A start counts as one: a lease that this node confirmed
-        before it crashed may still run."""
+        """The time of the last message from a leader. A start counts as one: a lease that this node
+        confirmed before it crashed may still run."""
         self.down_leader = NO_NODE
         """A leader whose process is known to have ended."""
         self.installing: SnapshotMeta | None = None
@@ -121,7 +121,7 @@ class Node:
         self.reads: list[ReadGranted] = []
         self.reads_refused: list[int] = []
         self.snapshots_needed: list[NodeId] = []
-        """Peers whose place the log no longer reaches, since the last Ready."""
+        """Peers found since the last Ready to need entries that the log no longer has."""
         self._find_memberships()
         self.applying_index = log.applied
         """Entries up to here were handed out to be applied, and may have been."""
@@ -148,7 +148,7 @@ class Node:
 
     @property
     def disks_are_full(self) -> bool:
-        """Whether this node leads a cluster that has no room to store more."""
+        """Whether this node leads a cluster that lacks the disk space to store more."""
         return isinstance(self.role, Leader) and self.role.disks_are_full
 
     @property
@@ -259,15 +259,15 @@ class Node:
         return self.role
 
     def read(self, request: int, now: int, *, lease: bool = False) -> int | None:
-        """Return the index from which on the read may be served, if this leader's lease tells it
-        now; else a Ready grants or refuses the read."""
+        """Return the index from which on the read may be served, if this leader's lease is
+        valid; else a Ready grants or refuses the read."""
         if now > self.now:
             self.now = now
         return self.role.read(request, lease=lease)
 
     def saved(self, number: int) -> list[Envelope]:
-        """The save of this number is durable, and so are all before it. Return the messages that
-        waited for it, and may leave now."""
+        """Record that this save and all before it are durable, and return the messages that waited
+        for them."""
         stored = self.saves.finish(number)
         if stored > self.log.stored:
             self.log.stored = stored
@@ -280,7 +280,7 @@ class Node:
         return released
 
     def applied(self, index: int) -> None:
-        """The state machine has applied everything up to `index`."""
+        """Record that the state machine has applied everything up to `index`."""
         assert index <= self.applying_index, f"entry {index} was not handed out to be applied"
         log, config = self.log, self.config
         if index <= log.applied:
@@ -296,14 +296,14 @@ class Node:
         self.has_ready = True
 
     def installed(self, snapshot: SnapshotMeta) -> None:
-        """The state machine now stands, durably, on the snapshot of the last Ready.install."""
+        """Record that the snapshot of the last Ready.install is installed, durably."""
         assert snapshot == self.installing, "this snapshot was not handed out to be installed"
         self.installing = None
         self.has_ready = True
         if snapshot.last.index <= self.log.committed:
             return
         self.log.reset(snapshot.last)
-        self.history.reset(snapshot.last.index, decode(snapshot.membership))
+        self.history = History(snapshot.last.index, decode(snapshot.membership))
         self.applying_index = snapshot.last.index
         self.saves.reset_log(snapshot.last)
         self.queue.drop_acknowledgements()
@@ -314,7 +314,7 @@ class Node:
             self.send_when_stored(self.leader, accepted)
 
     def install_failed(self) -> None:
-        """The snapshot of the last Ready.install could not be used; the leader will try again."""
+        """Record that the snapshot of the last Ready.install failed; the leader will try again."""
         self.installing = None
         self.has_ready = True
 
@@ -340,29 +340,29 @@ class Node:
         return self.role.progress.get(peer) if isinstance(self.role, Leader) else None
 
     def report_snapshot_progress(self, peer: NodeId, now: int) -> None:
-        """A part of the snapshot for the peer has arrived there."""
+        """Record that a part of the snapshot has reached the peer."""
         self.now = max(self.now, now)
         progress = self._progress(peer)
         if progress is not None and isinstance(progress.state, StateSnapshot):
             progress.state.heard_at = self.now
 
     def report_snapshot(self, peer: NodeId) -> None:
-        """The transfer of a snapshot to the peer has ended, successfully or not. Ask the peer for
-        its position when it is heard: only the peer knows whether the snapshot is installed."""
+        """Record that a snapshot's transfer has ended, successfully or not. The peer is probed when
+        it answers next: only the peer knows whether the snapshot is installed."""
         progress = self._progress(peer)
         if progress is not None and isinstance(progress.state, StateSnapshot):
             progress.probe_from(self.log.base.index + 1)
             progress.state = StateProbe(asked=True)
 
     def report_unreachable(self, peer: NodeId) -> None:
-        """The last messages to the peer may be lost: probe from the last acknowledged one."""
+        """Probe the peer from its last acknowledged entry: later messages may be lost."""
         progress = self._progress(peer)
         if progress is not None and isinstance(progress.state, StateReplicate):
             progress.probe_from(progress.match + 1)
             self.has_ready = True
 
     def report_process_exit(self, peer: NodeId, now: int) -> None:
-        """The peer's address refuses connections: its process has ended."""
+        """Record that the peer's process has ended: its address refuses connections."""
         self.now = max(self.now, now)
         if isinstance(self.role, Follower) and peer == self.leader:
             self.down_leader = peer
@@ -603,7 +603,7 @@ class Node:
         self.has_ready = self.role_is_new = True
 
     def start_install(self, snapshot: SnapshotMeta) -> None:
-        """Ask the caller to put the state machine on a received snapshot."""
+        """Ask the caller to replace the state machine by a received snapshot."""
         self.installing = self.to_install = snapshot
         self.has_ready = True
 

@@ -64,7 +64,7 @@ class Progress(Struct):
     commit_sent: int = 0
     """The newest commit index that was sent to it."""
     moved_at: int = 0
-    """When an append last left for it with none under way, or one was acknowledged."""
+    """The last time that an append left with none under way, or one was acknowledged."""
     state: StateProbe | StateReplicate | StateSnapshot = field(default_factory=StateProbe)
     is_behind: bool = False
     low_on_disk: bool = False
@@ -132,15 +132,14 @@ class Progress(Struct):
         return False
 
     def replicate(self) -> None:
-        """The logs agree up to match: stream from there."""
+        """Stream entries from `match` on, up to which the logs agree."""
         self.state = StateReplicate()
         self.next_index = self.match + 1
 
     def probe_from(self, next_index: int) -> None:
-        """The logs disagree or an append was lost: ask again, never below match."""
+        """Probe again after a conflict or a lost append, never below `match`."""
         self.state = StateProbe()
         self.next_index = max(next_index, self.match + 1)
 
     def send_snapshot(self, now: int) -> None:
-        """The log does not reach back: a snapshot has to go first."""
         self.state = StateSnapshot(heard_at=now)

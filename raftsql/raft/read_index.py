@@ -33,7 +33,7 @@ class Probes:
         self.newest = 0
         self.confirmed = 0
         self.confirmed_at: int | None = None
-        """When the newest confirmed probe was sent."""
+        """The send time of the newest confirmed probe."""
         self._sent: deque[tuple[int, int]] = deque()
 
     def send(self, now: int) -> int:

@@ -7,7 +7,7 @@ this order,
 2. hands `save` to the disk, and calls `saved(number)` when it is durable. Saves are done in the
    order they were given. Messages that must wait for one (acknowledgements, votes) are returned by
    `saved`: the core holds them back, and drops them if the term has moved on;
-3. does `install`, and calls `installed(snapshot)` when the state machine stands on it, durably;
+3. does `install`, and calls `installed(snapshot)` when the snapshot is installed, durably;
 4. applies `committed` in order, and calls `applied(index)`;
 5. answers `reads` as soon as their index is applied.
 
@@ -22,7 +22,6 @@ from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
-import msgspec
 from msgspec import Struct
 
 from raftsql.raft.membership import Membership
@@ -32,8 +31,8 @@ from raftsql.raft.messages import Entry, Envelope, HardState, NodeId, Position, 
 class Save(Struct, frozen=True):
     """State and entries that must become durable together, with one sync at the end.
 
-    With `reset` the journal starts anew after that position first. Entries replace any that the
-    journal holds at or after the index of the first of them.
+    With `reset` the journal is first emptied, and continues after that position. Entries replace
+    any that the journal holds at or after the index of the first of them.
     """
 
     number: int
@@ -93,8 +92,6 @@ class Proposed(Struct, frozen=True, gc=False):
 
 
 class RefusalReason(StrEnum):
-    """The reason for which a call was refused."""
-
     NOT_LEADER = "not the leader"
     TRANSFERRING = "leadership is being transferred"
     OVERLOADED = "too much is waiting to be committed"
@@ -124,8 +121,8 @@ class PeerStatus(NamedTuple):
     is_behind: bool
 
 
-class Status(msgspec.Struct, frozen=True):
-    """A node's state, for people and for tests."""
+class Status(Struct, frozen=True):
+    """A copy of the core's state, for reports and tests."""
 
     node: NodeId
     role: RoleName

@@ -1,4 +1,4 @@
-"""What waits for this node's disk: the saves under way, and the messages that may not leave before.
+"""The saves under way, and the messages that wait for them.
 
 A message that reports something not yet durable is held until the save is done that stores it.
 """
@@ -41,9 +41,9 @@ class PendingSaves:
         self._unsaved_first = unsaved_first
         """The first entry of the log that is in no save."""
         self._reset: Position | None = None
-        """The position after which the journal begins anew with the next save."""
+        """The position to which the next save resets the journal."""
         self._reset_in = 0
-        """The save by which it began anew last."""
+        """The newest save that resets the journal."""
         self._begun: deque[tuple[int, int]] = deque()
         """Saves under way, each with the time at which it was given out."""
 
@@ -51,7 +51,7 @@ class PendingSaves:
         self.state_in = self.holding_all = self.given + 1
 
     def truncated(self, first: int) -> None:
-        """Entries from `first` on were taken back.
+        """Record that the entries from `first` on were truncated.
 
         A save under way that holds some of them proves nothing when it is done, not even if the
         same entries come back: the save that takes them away is still to come.
@@ -60,7 +60,7 @@ class PendingSaves:
         self.ends = deque(save for save in self.ends if save[1] < first)
 
     def reset_log(self, base: Position) -> None:
-        """The log is empty and follows `base`, after a snapshot."""
+        """Record that a snapshot has emptied the log, which now follows `base`."""
         self._reset, self._reset_in = base, self.given + 1
         self.holding_all = self.given + 1
         self._unsaved_first = base.index + 1
@@ -97,7 +97,7 @@ class PendingSaves:
 
     @property
     def reset_is_durable(self) -> bool:
-        """Whether the journal has begun anew after the newest snapshot that was installed."""
+        """Whether the journal was reset to the newest installed snapshot."""
         return self._reset_in <= self.done
 
     @property
@@ -125,7 +125,7 @@ class MessageQueue:
         self.held.insert(place, (number, envelope))
 
     def _supersedes_last(self, number: int, envelope: Envelope) -> bool:
-        """Of acknowledgements that wait for the same save, the newest says it all."""
+        """Return whether an acknowledgement implies the last one that waits for the same save."""
         if not isinstance(envelope.message, AppendAccepted):
             return False
         held_number, held = self.held[-1]
@@ -148,7 +148,7 @@ class MessageQueue:
         return released
 
     def drop_acknowledgements(self) -> None:
-        """The entries that wait to be acknowledged have left the log."""
+        """Drop the held acknowledgements: their entries have left the log."""
         self.held = deque(
             held for held in self.held if not isinstance(held[1].message, AppendAccepted)
         )

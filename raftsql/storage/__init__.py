@@ -1,4 +1,4 @@
-"""The disk: the Raft journal, the snapshot folder and the data directory that holds both.
+"""The disk: the Raft journal, and the data directory that holds it.
 
 Writes are durable when the call returns, and everything that is read is checked.
 The operating system is reached through one seam, `files.Files`.

@@ -4,16 +4,16 @@ A node's id is bound to its directory for ever (a node that lost its disk must c
 new id), so the first thing written is an identity file, and a directory without one is never
 adopted. It is made under another name and renamed when it is whole and durable.
 
-    beginning       before all else: who the node will be, while it looks for its place
+    beginning       the node's future identity, until it has founded or joined a cluster
     identity        cluster, node, a random identity, the format's version
-    address         where the node was last reached
-    lock            held while a process uses the directory; says which one
+    address         the node's last address
+    lock            held by the process that uses the directory; contains its id
     journal/        the Raft journal
-    applying        what the node is applying, for the next process if this one dies of it
+    applying        the entries being applied, for the next process if they crash this one
     restores/       files that a restore may make the database
     snapshots/      copies of the database for other nodes, and theirs on the way here
-    installing      while a snapshot takes the database's place: what it brings the database to
-    database.db     the SQLite database, beside its own WAL files
+    installing      the position of a snapshot, while it replaces the database
+    database.db     the SQLite database, with its WAL files
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ FORMAT = 1
 """The version of the directory's layout and of the files in it."""
 
 _PID_BYTES_MAX = 32
+
+_IGNORED = ("lock", "identity.new", "beginning", "beginning.new", "lost+found")
+"""Names in a directory that still counts as empty: leftovers of a start, and of mkfs."""
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -72,13 +75,13 @@ class DataDir:
 
     @classmethod
     def open(cls, folder: Path, files: Files, *, node: NodeId | None = None) -> DataDir:
-        """Open an existing data directory; `node` says whose it must be, if that is known."""
+        """Open an existing data directory; with `node`, it must be that node's."""
         check_folder(folder)
         if not is_data_dir(folder, files):
             raise DataDirError(
                 f"{folder} is not a raftsql data directory: there is no file"
                 f" {_identity_path(folder)}. Name another folder with --data-dir; if this one was a"
-                " node's and lost that file, remove the node and let it join anew, with an empty"
+                " node's and lost that file, remove the node and let it join again, with an empty"
                 " folder"
             )
         with _locked(folder, files) as lock:
@@ -94,13 +97,13 @@ class DataDir:
     def note_install(self, position: Position) -> None:
         """Note, durably, that the database is about to be replaced by one at this position.
 
-        The journal hears of it later. In between, this is how a start tells a database that is
+        The journal is reset later. In between, the note lets a start distinguish a database that is
         rightly ahead of the journal from a journal that was lost.
         """
         write_note(self._files, self._installing, asdict(position))
 
     def noted_install(self) -> Position | None:
-        """The position of the last note, until it is forgotten."""
+        """Return the position that `note_install` wrote, if the note is still there."""
         if not self._files.exists(self._installing):
             return None
         try:
@@ -112,12 +115,12 @@ class DataDir:
             ) from error
 
     def forget_install(self, position: Position) -> None:
-        """The journal is at this position too; a note of a later one stays."""
+        """Remove the note once the journal is at its position; a note of a later one stays."""
         if self.noted_install() == position:
             self._files.unlink(self._installing)
 
     def noted_address(self) -> str:
-        """Return where the node was last reached, or an empty string."""
+        """Return the node's last address, or an empty string."""
         path = self._address
         try:
             return str(read_note(self._files, path)["at"]) if self._files.exists(path) else ""
@@ -139,23 +142,18 @@ def check_folder(folder: Path) -> None:
 
 
 def is_data_dir(folder: Path, files: Files) -> bool:
-    """Whether `folder` was made a data directory, completely."""
+    """Return whether `folder` was made a data directory, completely."""
     return files.exists(_identity_path(folder))
 
 
 def check_free(folder: Path, files: Files) -> None:
     """Raise DataDirError if `folder` holds anything that a new data directory must not."""
-    others = [name for name in files.names(folder) if name not in _UNFINISHED]
+    others = [name for name in files.names(folder) if name not in _IGNORED]
     if others:
         raise DataDirError(
             f"{folder} can't become a data directory: it is not empty (it holds"
             f" {', '.join(others[:3])}). Name another folder with --data-dir"
         )
-
-
-_UNFINISHED = ("lock", "identity.new", "beginning", "beginning.new", "lost+found")
-"""Names that a directory may hold and count as empty: our own leftovers, and those of a fresh file
-system."""
 
 
 def _identity_path(folder: Path) -> Path:
@@ -186,7 +184,7 @@ def _read_identity(folder: Path, files: Files) -> Identity:
         found = read_note(files, _identity_path(folder))
     except NoteDamaged as error:
         raise DataDirError(
-            f"{error}, so whose data directory it is can't be told. {REPLACE_THE_NODE}"
+            f"{error}, so the node that owns this directory is unknown. {REPLACE_THE_NODE}"
         ) from error
     if found["format"] > FORMAT:
         raise DataDirError(

@@ -8,8 +8,8 @@ unsynced writes and fail at any call. The package relies on these promises, and 
 - a file's name survives a crash once `sync_folder` returned;
 - `rename` replaces the target in one step.
 
-A note is a small file of named values that is replaced as a whole: one line of JSON, for people to
-read, and a line with its CRC-32C. The old note stands until the new one does.
+A note is a small file of named values that is replaced as a whole: one readable line of JSON, and a
+line with its CRC-32C. The old note is valid until the new one is durable.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class File:
         self._descriptor = descriptor
 
     def read(self, offset: int, size: int) -> bytes:
-        """The bytes at `offset`: fewer than `size` only where the file ends."""
+        """Return the bytes at `offset`: fewer than `size` only where the file ends."""
         data = os.pread(self._descriptor, size, offset)
         if len(data) == size or not data:
             return data
@@ -73,7 +73,7 @@ class File:
             written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
 
     def preallocate(self, size: int) -> None:
-        """Grow the file to `size` with zeros whose room on the disk is reserved."""
+        """Grow the file to `size` with zeros whose disk space is reserved."""
         os.posix_fallocate(self._descriptor, 0, size)
 
     def truncate(self, size: int) -> None:
@@ -87,7 +87,6 @@ class File:
         return os.fstat(self._descriptor).st_size
 
     def close(self) -> None:
-        """Give the file back; a second time does nothing."""
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
@@ -110,7 +109,6 @@ class Files:
         return path.exists()
 
     def names(self, folder: Path) -> list[str]:
-        """The names in a folder, sorted."""
         return sorted(os.listdir(folder))
 
     def make_folder(self, path: Path) -> None:
@@ -126,7 +124,6 @@ class Files:
         self.sync_folder(path.parent)
 
     def rename(self, source: Path, target: Path) -> None:
-        """Give a file another name, replacing what had that name."""
         os.rename(source, target)
 
     def unlink(self, path: Path) -> None:
@@ -168,7 +165,7 @@ class NoteDamaged(ValueError):
 
 
 def write_note(files: Files, path: Path, values: Mapping[str, Any]) -> None:
-    """Put a note in the place of the one at `path`, in one step, durable on return."""
+    """Replace the note at `path` atomically and durably."""
     body = json.dumps(values).encode()
     fresh = path.with_name(path.name + ".new")
     file = files.create(fresh)
@@ -179,7 +176,7 @@ def write_note(files: Files, path: Path, values: Mapping[str, Any]) -> None:
 
 
 def read_note(files: Files, path: Path) -> dict[str, Any]:
-    """The values of the note at `path`; NoteDamaged if a bit of it changed."""
+    """Return the values of the note at `path`. Raises NoteDamaged."""
     body, _, crc = files.open(path).read(0, NOTE_BYTES_MAX).partition(b"\n")
     if crc != b"%08x\n" % crc32c(body):
         raise NoteDamaged(f"{path} is damaged: its checksum is another")

@@ -1,6 +1,6 @@
 """The Raft journal: term, vote and entries on disk, durable when `save` returns.
 
-A `save` is one batch, one write and one sync (see `batch`). Files are segments of a fixed size,
+A `save` is one batch, one write and one sync (see `segment.py`). Files are segments of a fixed size,
 reserved when they are made; a batch that does not fit opens the next one. Nothing is ever
 overwritten in place while the journal runs: a conflicting suffix is truncated by the batch whose
 entries stand in its place, and a prefix is forgotten by a batch that moves the base, after which
@@ -8,7 +8,7 @@ segments that hold only forgotten entries are removed.
 
 A failed write or sync poisons the journal: what the disk holds is then unknown, a second sync may
 say "done" about pages the kernel has dropped, and so nothing is ever tried again. The process has
-to stop; opening the journal anew finds out what is there.
+to stop; opening the journal again finds out what is there.
 
 One thread saves. Others may read at the same time, but only entries below those being saved.
 """
@@ -52,12 +52,12 @@ class Journal:
         self._files = files
         self._segment_bytes = segment_bytes
         self._segments: list[Segment] = []
-        self._capacity = 0  # How many bytes the last segment may have.
+        self._capacity = 0  # The size of the last segment's file.
         self._failure: BaseException | None = None
         self.clock: Callable[[], float] = float
         """Times the syncs. The journal knows no clock of its own."""
         self.sync_seconds = 0.0
-        """How long the last sync took."""
+        """The duration of the last sync."""
         self.state = HardState(0, NO_NODE)
         # base.index <= last.index; entries base.index + 1 to last.index can be read.
         self.base = ORIGIN
@@ -74,7 +74,7 @@ class Journal:
     ) -> Journal:
         """Open the journal in `folder`, making it if there is none; CorruptJournal if damaged.
 
-        Where one `must_exist`, none is made, and JournalLost says so.
+        With `must_exist`, a missing journal raises JournalLost.
         """
         journal = cls(folder, files, segment_bytes)
         try:
@@ -131,7 +131,7 @@ class Journal:
         return sum(segment.end for segment in self._segments)
 
     def first_within(self, bytes_max: int) -> int:
-        """The first entry of the newest segments that together take no more (or of the newest)."""
+        """Return the first index of the newest segments that fit `bytes_max`, one at least."""
         size, first = 0, self.last.index + 1
         for segment in reversed(self._segments):
             size += segment.end
@@ -150,7 +150,7 @@ class Journal:
         self._remove_compacted()
 
     def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Entries from `first` up to `last`: at least one, then as many as fit `bytes_max`."""
+        """Return entries from `first` to `last`: at least one, then as many as fit `bytes_max`."""
         self._check()
         extents = self._extents()  # Before the check: another thread may be compacting.
         if first <= self.base.index:
@@ -171,7 +171,7 @@ class Journal:
         return entries
 
     def term(self, index: int) -> int:
-        """The term of the entry at `index`, which the log holds, or is the base."""
+        """Return the term of an entry of the log, or of the base."""
         assert self.base.index <= index <= self.last.index, f"{index} is not in the log"
         if index == self.last.index:
             return self.last.term
@@ -180,7 +180,7 @@ class Journal:
         return next(run.term for run in reversed(self.runs()) if run.index <= index)
 
     def runs(self) -> list[Position]:
-        """The first position of each run of entries of one term."""
+        """Return the first position of each run of entries of one term."""
         runs: list[Position] = []
         start = self.base.index + 1
         for run in [run for segment in self._segments for run in segment.runs]:
@@ -278,7 +278,7 @@ class Journal:
         self._segments = [*self._segments, Segment(path, number, file)]
 
     def _extents(self) -> list[tuple[Segment, int, int]]:
-        """Each segment that holds entries of the log, with its first and its last index."""
+        """Return each segment that holds entries of the log, with its first and last index."""
         starts = [(segment, segment.first) for segment in self._segments]
         held = [(segment, first) for segment, first in starts if first is not None]
         ends = [first - 1 for _, first in held[1:]] + [self.last.index]

@@ -3,7 +3,7 @@
 A batch is written only after the one before it is durable. So at most one
 batch was not acknowledged: the last one. From this follows the whole of recovery:
 
-- all bytes before a later sound batch were acknowledged; damage there is an error;
+- all bytes before a later valid batch were acknowledged; damage there is an error;
 - the last batch, if it is not whole, is cut when it looks as a torn write looks (a sector of
   zeros, or an end that never came), and is an error when it does not.
 
@@ -45,7 +45,7 @@ _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 
 
 class Scan(msgspec.Struct):
-    """A segment read through: what is sound in it, and where that ends."""
+    """A segment that was read through, up to its last valid batch."""
 
     segment: Segment
     size: int
@@ -84,12 +84,12 @@ def recover(files: Files, folder: Path) -> Recovered:
         if leftovers and not before:
             raise CorruptJournal(
                 active.segment.path, 0,
-                f"it holds no sound batch and does not follow {leftovers[-1].name}. If it was put"
+                f"it holds no valid batch and does not follow {leftovers[-1].name}. If it was put"
                 " there by mistake, take it away and start again",
             )  # fmt: skip
         _check_tail(active, before[-1].last_batch + 1 if before else 1)
         if not before and active.segment.number != 1:
-            raise CorruptJournal(active.segment.path, 0, "the only segment holds no sound batch")
+            raise CorruptJournal(active.segment.path, 0, "the only segment holds no valid batch")
         leftovers.append(active.segment.path)
         if not before:
             return Recovered([], None, leftovers)
@@ -105,11 +105,11 @@ def recover(files: Files, folder: Path) -> Recovered:
 
 
 def scan(files: Files, path: Path, number: int) -> Scan:
-    """Read a whole segment, taking in batches until one is not sound or not the next."""
+    """Read a whole segment, taking in batches until one is not valid or not the next."""
     file = files.open(path)
     size, data = file.size(), _written(file)
     segment, offset, last = Segment(path, number), PREAMBLE_BYTES, 0
-    while (batch := decode_header(data, offset, number, offset)) is not None:
+    while (batch := decode_header(data, number, offset)) is not None:
         if last and batch.number != segment.last_batch + 1:
             break
         if not body_is_valid(batch, data[offset : batch.end]):
@@ -134,7 +134,7 @@ def _written(file: File) -> bytes:
 
 
 def _full_segment(files: Files, path: Path, number: int) -> Segment:
-    """A segment that is not the last: from its index if that is sound, else by reading it."""
+    """Load a segment that is not the last: from its index if that is valid, else by reading it."""
     index = index_path(path)
     if files.exists(index):
         file = files.open(index)
@@ -148,12 +148,12 @@ def _full_segment(files: Files, path: Path, number: int) -> Segment:
             return segment
     scanned = scan(files, path, number)
     if scanned.last_batch_offset == 0:
-        raise CorruptJournal(path, PREAMBLE_BYTES, "no sound batch in a segment that was full")
+        raise CorruptJournal(path, PREAMBLE_BYTES, "no valid batch in a segment that was full")
     return scanned.segment
 
 
 def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position]]:
-    """The offsets of the records of a sound batch, and the runs of its terms."""
+    """Return the offsets of the records of a valid batch, and the runs of its terms."""
     offsets: list[int] = []
     runs: list[Position] = []
     offset = batch.body_offset
@@ -167,15 +167,15 @@ def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position
 
 
 def _check_tail(scanned: Scan, expected: int) -> None:
-    """Raise unless what follows the sound batches of the last segment is what a crash may leave."""
+    """Raise unless what follows the valid batches of the last segment is what a crash may leave."""
     segment, data = scanned.segment, scanned.data
     offset = aligned(segment.end)
     rest = data[offset:]
     if not rest.strip(b"\0"):
         return
-    if _later_batch(scanned, offset, expected) is not None:
+    if _has_later_batch(scanned, offset, expected):
         raise CorruptJournal(segment.path, offset, f"batch {expected} is damaged, later ones exist")
-    batch = decode_header(data, offset, segment.number, offset)
+    batch = decode_header(data, segment.number, offset)
     if batch is None:
         # The header's sector never came, or only its beginning did.
         header = rest[: HEADER.size]
@@ -188,20 +188,20 @@ def _check_tail(scanned: Scan, expected: int) -> None:
         )
 
 
-def _later_batch(scanned: Scan, offset: int, expected: int) -> Batch | None:
-    """A sound header after `offset`, which was written when batch `expected` was durable."""
+def _has_later_batch(scanned: Scan, offset: int, expected: int) -> bool:
+    """Return whether a valid header after `offset` proves that batch `expected` was durable."""
     number, data = scanned.segment.number, scanned.data
     at = data.find(_MAGIC_BYTES, offset + 1)
     while at >= 0:
-        batch = decode_header(data, at, number, at)
+        batch = decode_header(data, number, at)
         if batch is not None and batch.number > expected:
-            return batch
+            return True
         at = data.find(_MAGIC_BYTES, at + 1)
-    return None
+    return False
 
 
 def _body_is_torn(data: bytes, batch: Batch) -> bool:
-    """Whether some sector of the batch never came, or the write stopped before its end."""
+    """Return whether a sector of the batch never came, or the write stopped before its end."""
     if len(data) < batch.end or data[batch.end - 1] == 0:
         return True
     start = batch.offset
@@ -215,15 +215,13 @@ def _body_is_torn(data: bytes, batch: Batch) -> bool:
 
 def _check_continuity(segments: list[Segment]) -> None:
     """Raise unless the segments make one log, without a hole between its base and its end."""
-    for earlier, later in pairwise(segments):
+    for count, (earlier, later) in enumerate(pairwise(segments), 1):
         if later.first_batch != earlier.last_batch + 1:
             raise CorruptJournal(
                 earlier.path, aligned(earlier.end), f"batch {earlier.last_batch + 1} is damaged"
             )
-        assert later.cut is not None, "a segment of the chain holds a batch"
-        for segment in segments:
-            if segment is later:
-                break
+        assert later.cut is not None, "a recovered segment holds a batch"
+        for segment in segments[:count]:
             segment.truncate(later.cut)
     base, last = segments[-1].base, segments[-1].last
     firsts = [segment.first for segment in segments if segment.first is not None]

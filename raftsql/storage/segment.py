@@ -85,7 +85,6 @@ class Batch(Struct):
 
     @property
     def body_offset(self) -> int:
-        """The offset of the first record."""
         return self.offset + HEADER.size
 
     @property
@@ -102,12 +101,12 @@ class Batch(Struct):
 
 
 def aligned(offset: int) -> int:
-    """The first place for a header at or after `offset`."""
+    """Return the first offset for a header at or after `offset`."""
     return -(-offset // ALIGNMENT) * ALIGNMENT
 
 
 def encode_body(entries: Sequence[Entry], first_index: int) -> bytes:
-    """The records of `entries`, whose first must be `first_index`, and the end mark."""
+    """Return the records of `entries`, whose first must be `first_index`, and the end mark."""
     pieces: list[bytes] = []
     checked_pack, lead_pack, append = _CHECKED.pack, _LEAD.pack, pieces.append
     index = first_index
@@ -123,7 +122,7 @@ def encode_body(entries: Sequence[Entry], first_index: int) -> bytes:
 
 
 def encode_header(batch: Batch, segment: int) -> bytes:
-    """The header's bytes, sealed for its place in `segment`."""
+    """Return the header's bytes, with a checksum that covers its segment and offset."""
     data = HEADER.pack(
         MAGIC,
         0,
@@ -144,30 +143,24 @@ def encode_header(batch: Batch, segment: int) -> bytes:
     return _LEAD.pack(MAGIC, _header_crc(data, segment, batch.offset)) + data[_LEAD.size :]
 
 
-def decode_header(data: bytes, at: int, segment: int, offset: int) -> Batch | None:
-    """The header at `data[at]`, which is at `offset` of `segment`; None if none is sound there."""
-    raw = data[at : at + HEADER.size]
+def decode_header(data: bytes, segment: int, offset: int) -> Batch | None:
+    """Return the header at `offset` of a segment's content, or None if no valid one is there."""
+    raw = data[offset : offset + HEADER.size]
     if len(raw) < HEADER.size:
         return None
-    fields = HEADER.unpack(raw)
-    if fields[0] != MAGIC or fields[1] != _header_crc(raw, segment, offset):
+    magic, crc, number, body_bytes, body_crc, count, _, *log = HEADER.unpack(raw)
+    if magic != MAGIC or crc != _header_crc(raw, segment, offset):
         return None
+    term, vote, base_index, base_term, prev_index, prev_term, first_term, last_term = log
+    state = HardState(term, vote)
+    base, prev = Position(base_index, base_term), Position(prev_index, prev_term)
     return Batch(
-        number=fields[2],
-        state=HardState(fields[7], fields[8]),
-        base=Position(fields[9], fields[10]),
-        prev=Position(fields[11], fields[12]),
-        count=fields[5],
-        first_term=fields[13],
-        last_term=fields[14],
-        body_bytes=fields[3],
-        body_crc=fields[4],
-        offset=offset,
+        number, state, base, prev, count, first_term, last_term, body_bytes, body_crc, offset
     )
 
 
 def body_is_valid(batch: Batch, data: bytes) -> bool:
-    """Whether the body that follows the header in `data` (from the header on) is as written."""
+    """Return whether the batch's body in `data`, which begins with its header, is as written."""
     body = data[HEADER.size : HEADER.size + batch.body_bytes]
     return (
         len(body) == batch.body_bytes and body.endswith(END_MARK) and crc32c(body) == batch.body_crc
@@ -194,12 +187,12 @@ _decode_index: Callable[[bytes], Any] = msgspec.msgpack.Decoder(_Index).decode
 
 
 def segment_name(number: int) -> str:
-    """The file of segment `number`; names sort as the numbers do."""
+    """Return the file name of segment `number`; names sort as the numbers do."""
     return f"{number:016d}.segment"
 
 
 def segment_number(name: str) -> int | None:
-    """The number in a segment's file name; None for another file."""
+    """Return the number in a segment's file name, or None for another file."""
     stem, dot, suffix = name.partition(".")
     return int(stem) if dot and suffix == "segment" and stem.isdigit() else None
 
@@ -209,7 +202,6 @@ def index_path(segment_path: Path) -> Path:
 
 
 def encode_preamble(number: int) -> bytes:
-    """The first bytes of segment `number`."""
     data = _PREAMBLE.pack(_PREAMBLE_NAME, VERSION, number)
     data += b"\xff" * (PREAMBLE_BYTES - 4 - len(data))
     return data + struct.pack("<I", crc32c(data))
@@ -225,7 +217,7 @@ class Segment(Struct, eq=False):
     first_batch: int = 0
     last_batch: int = 0
     end: int = PREAMBLE_BYTES
-    """Where the last batch ends; PREAMBLE_BYTES while there is none."""
+    """The end of the last batch; PREAMBLE_BYTES while there is none."""
     cut: int | None = None
     """The lowest `prev` of its batches: entries above it in earlier segments are replaced."""
     state: HardState = HardState(0, NO_NODE)
@@ -251,7 +243,7 @@ class Segment(Struct, eq=False):
         self.runs = [run for run in self.runs if run.index <= last_index]
 
     def admit(self, batch: Batch, offsets: Iterable[int], runs: Sequence[Position]) -> None:
-        """Take in a batch that is durable: the places of its records, and the runs of its terms."""
+        """Add a durable batch, with the offsets of its records and the runs of its terms."""
         if self.cut is None:
             self.first_batch, self.cut = batch.number, batch.prev.index
         self.cut = min(self.cut, batch.prev.index)
@@ -270,13 +262,13 @@ class Segment(Struct, eq=False):
 
 
 def offsets_of(entries: Sequence[Entry], offset: int) -> Iterable[int]:
-    """The offset of each record, of which the first is at `offset`."""
+    """Return the offset of each record, of which the first is at `offset`."""
     sizes = [RECORD.size + len(entry.payload) for entry in entries]
     return accumulate(sizes[:-1], initial=offset) if entries else ()
 
 
 def runs_of(entries: Sequence[Entry]) -> list[Position]:
-    """The first position of each run of equal term."""
+    """Return the first position of each run of equal term."""
     if not entries:
         return []
     runs = [Position(entries[0].index, entries[0].term)]
@@ -290,7 +282,7 @@ def runs_of(entries: Sequence[Entry]) -> list[Position]:
 
 
 def encode_index(segment: Segment) -> bytes:
-    """The segment's memory as bytes, to spare the next start a scan of the file."""
+    """Return the segment's memory as bytes, to spare the next start a scan of the file."""
     assert segment.cut is not None, "an empty segment has no index"
     start, offsets = segment.records
     found: _Index = (
@@ -311,7 +303,7 @@ def encode_index(segment: Segment) -> bytes:
 
 
 def decode_index(data: bytes, path: Path, number: int) -> Segment | None:
-    """The segment an index describes; None when it is damaged, for then the file is scanned."""
+    """Return the segment that an index describes, or None if the index is damaged."""
     body = data[len(_INDEX_NAME) + 4 :]
     if data != _INDEX_NAME + crc32c(body).to_bytes(4) + body:
         return None
@@ -327,7 +319,7 @@ def decode_index(data: bytes, path: Path, number: int) -> Segment | None:
 def read_records(
     file: File, segment: Segment, *, first: int, last: int, bytes_max: int
 ) -> list[Entry]:
-    """Entries `first` to `last`, which the segment holds: one at least, then up to `bytes_max`."""
+    """Return the segment's entries `first` to `last`: one at least, then up to `bytes_max`."""
     start, offsets = segment.records
     assert start <= first, f"entry {first} is not in {segment.path}"
     begin = offsets[first - start]

@@ -181,11 +181,3 @@ def test_releasing_keeps_what_is_in_force_there_and_after() -> None:
     history.release(4)
     assert history.at(4).voters == [1, 2]
     assert history.current.voters == [1, 2, 3]
-
-
-def test_a_snapshot_starts_the_history_anew() -> None:
-    history = History(0, Membership())
-    history.append([step(1, 1), step(3, 1, 2)])
-    history.reset(9, decode(step(9, 5).payload))
-    assert history.current.voters == [5]
-    assert history.index == 9

@@ -34,17 +34,21 @@ BATCH = Batch(
 )
 
 
+def decoded(header: bytes, segment: int = 6, offset: int = BATCH.offset) -> Batch | None:
+    return decode_header(bytes(offset) + header, segment, offset)
+
+
 def test_a_header_is_read_back_as_it_was_written() -> None:
     data = encode_header(BATCH, 6)
     assert len(data) == HEADER.size <= ALIGNMENT
-    assert decode_header(data, 0, 6, BATCH.offset) == BATCH
+    assert decoded(data) == BATCH
     assert BATCH.last == Position(9, 4)
     assert BATCH.end - BATCH.body_offset == len(BODY)
 
 
 @pytest.mark.parametrize(("segment", "offset"), [(7, 3 * ALIGNMENT), (6, 4 * ALIGNMENT)])
 def test_a_header_of_another_place_is_none(segment: int, offset: int) -> None:
-    assert decode_header(encode_header(BATCH, 6), 0, segment, offset) is None
+    assert decoded(encode_header(BATCH, 6), segment, offset) is None
 
 
 def test_a_header_with_any_bit_flipped_is_none() -> None:
@@ -52,8 +56,8 @@ def test_a_header_with_any_bit_flipped_is_none() -> None:
     for place in range(8 * len(data)):
         flipped = bytearray(data)
         flipped[place // 8] ^= 1 << place % 8
-        assert decode_header(bytes(flipped), 0, 6, BATCH.offset) is None
-    assert decode_header(data[:-1], 0, 6, BATCH.offset) is None
+        assert decoded(bytes(flipped)) is None
+    assert decoded(data[:-1]) is None
 
 
 def test_a_body_with_any_bit_flipped_or_cut_is_not_sound() -> None:

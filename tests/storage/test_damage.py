@@ -246,7 +246,7 @@ def test_the_only_segment_of_a_compacted_log_is_not_begun_anew() -> None:
     [name] = files.names(FOLDER)
     size = len(files.content(FOLDER / name))
     files.create(FOLDER / name).preallocate(size)
-    with pytest.raises(CorruptJournal, match="no sound batch"):
+    with pytest.raises(CorruptJournal, match="no valid batch"):
         opened(files)
 
 
