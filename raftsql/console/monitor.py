@@ -294,15 +294,15 @@ class Monitor:
         """The members at the start are known."""
 
     def start(self) -> None:
-        self._host.observers.append(self)
+        self._host.peers.observers.append(self)
         self._tasks = [
             asyncio.create_task(self._gather()),
             asyncio.create_task(self._count()),
         ]
 
     async def close(self) -> None:
-        if self in self._host.observers:
-            self._host.observers.remove(self)
+        if self in self._host.peers.observers:
+            self._host.peers.observers.remove(self)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,8 +1,8 @@
 """How a node with an empty data directory founds a cluster or joins one.
 
 Of several nodes that start together, the one with the lowest number founds the cluster once it has
-seen all of them, and the others join. Notes in the data directory make every step safe against a
-crash. A node that founded a cluster by mistake notices when members of another one still call it.
+seen all of them, and the others join. A crash may come at any step: the
+note `beginning` keeps the node's identity until its journal exists.
 """
 
 from __future__ import annotations
@@ -12,16 +12,14 @@ import logging
 import secrets
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
-
-import msgspec
-from msgspec.structs import asdict
+from typing import Any
 
 import raftsql
 from raftsql.net.dialer import PLAIN, Dialer, SecretRefused
 from raftsql.net.handshake import NodeInfo, introduce, join
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import NodeId
+from raftsql.replica.stores import Stores, found_cluster
 from raftsql.server.settings import ServeSettings
 from raftsql.storage.datadir import DataDir, Identity, check_free, is_data_dir
 from raftsql.storage.errors import DataDirError
@@ -36,7 +34,7 @@ ASK_SECONDS = 0.1
 JOIN_SECONDS = 15.0
 
 NUMBERLESS = 1 << 62
-"""The place of nodes without a number in the order of founders."""
+"""The rank of nodes without a number in the order of founders."""
 
 
 class CannotJoin(Exception):
@@ -44,25 +42,19 @@ class CannotJoin(Exception):
 
 
 class Bootstrap:
-    """Finds the node's place in a cluster, while other nodes can ask for its identity."""
+    """Makes the node a member of a cluster: `data_dir` first, then `finish`."""
 
     def __init__(
-        self,
-        settings: ServeSettings,
-        files: Files,
-        fingerprint: str,
-        dialer: Dialer = PLAIN,
+        self, settings: ServeSettings, files: Files, fingerprint: str, dialer: Dialer = PLAIN
     ) -> None:
         self._settings = settings
         self._files = files
         self.waits_for = "starting"
-        self.founding: Membership | None = None
-        """The first membership, if the node founds a cluster."""
-        noted = unfinished_bootstrap(settings.data_dir, files)
+        self._note = settings.data_dir / "beginning"
         self.me = NodeInfo(
             cluster=0,
             node=settings.node_id or 0,
-            identity=noted.identity if noted is not None else secrets.token_hex(16),
+            identity=self._read_note().get("identity") or secrets.token_hex(16),
             fingerprint=fingerprint,
             address=settings.advertise,
             version=raftsql.__version__,
@@ -71,19 +63,19 @@ class Bootstrap:
 
     @property
     def expects(self) -> int:
-        """The number of nodes that it waits for to form a cluster; 0 if it has its place."""
+        """The number of nodes that it waits for to form a cluster; 0 if it belongs to one."""
         if is_data_dir(self._settings.data_dir, self._files):
             return 0
         return self._settings.bootstrap_expect or 0
 
-    def _say(self, text: str) -> None:
+    def _wait_for(self, text: str) -> None:
         """Log the reason for a wait, once."""
         if self.waits_for != text:
             self.waits_for = text
             log.info("this node %s", text)
 
-    async def place(self) -> DataDir:
-        """Return a data directory that belongs to a cluster."""
+    async def data_dir(self) -> DataDir:
+        """Return the data directory, after founding or joining a cluster if it is new."""
         settings = self._settings
         if is_data_dir(settings.data_dir, self._files):
             datadir = DataDir.open(settings.data_dir, self._files, node=settings.node_id)
@@ -94,16 +86,21 @@ class Bootstrap:
                 identity=datadir.identity.unique,
             )
             await self._check_is_no_copy(datadir)
-            noted = unfinished_bootstrap(settings.data_dir, self._files)
-            if noted is not None and noted.founds:
-                self._set_founding()
             return datadir
         self._make_folder()
         check_free(settings.data_dir, self._files)
-        others = [address for address in settings.join if address != settings.advertise]
-        if not others and self.expects <= 1:
+        if not settings.join_others and self.expects <= 1:
             return self._found()
-        return await self._meet(others)
+        return await self._join_or_found(settings.join_others)
+
+    def finish(self, stores: Stores) -> None:
+        """Write the first membership if this node founds the cluster, and remove the note."""
+        note, me = self._read_note(), self.me
+        if note.get("founds") and stores.journal.last.index == 0:
+            founder = Member(me.address, me.identity, priority=self._settings.priority)
+            found_cluster(stores, Membership({me.node: founder}))
+        if note:
+            self._files.unlink(self._note)
 
     async def _check_is_no_copy(self, datadir: DataDir) -> None:
         """Refuse a directory whose node runs at its last address. Two nodes with one identity would
@@ -136,32 +133,33 @@ class Bootstrap:
             ) from error
 
     def _found(self) -> DataDir:
-        self._begin(founds=True)
-        datadir = self._settle(secrets.randbits(63) | 1, self._settings.node_id or 1)
-        self._set_founding()
-        return datadir
+        self._write_note(founds=True)
+        return self._create_data_dir(secrets.randbits(63) | 1, self._settings.node_id or 1)
 
-    def _set_founding(self) -> None:
-        settings = self._settings
-        founder = Member(settings.advertise, self.me.identity, priority=settings.priority)
-        self.founding = Membership({self.me.node: founder})
+    def _read_note(self) -> dict[str, Any]:
+        """Return the values of an unfinished bootstrap's note, or none."""
+        try:
+            return read_note(self._files, self._note) if self._files.exists(self._note) else {}
+        except NoteDamaged as error:
+            raise DataDirError(f"{error}. Empty {self._note.parent}, and start again") from error
 
-    def _begin(self, *, founds: bool) -> None:
-        begin_bootstrap(
-            self._settings.data_dir, self._files, UnfinishedBootstrap(self.me.identity, founds)
-        )
+    def _write_note(self, *, founds: bool) -> None:
+        """Note this node's identity durably, and whether it founds a cluster or joins one."""
+        values = {"identity": self.me.identity, "founds": founds}
+        if self._read_note() != values:
+            write_note(self._files, self._note, values)
 
-    def _settle(self, cluster: int, node: NodeId) -> DataDir:
+    def _create_data_dir(self, cluster: int, node: NodeId) -> DataDir:
         self.me = replace(self.me, cluster=cluster, node=node)
         identity = Identity(cluster, node, self.me.identity)
         datadir = DataDir.create(self._settings.data_dir, self._files, identity)
         datadir.note_address(self.me.address)
         return datadir
 
-    async def _meet(self, others: list[str]) -> DataDir:
+    async def _join_or_found(self, others: list[str]) -> DataDir:
         """Ask the others until one of them is in a cluster and accepts this node, or this node may
         found one."""
-        self._say(f"waits for an answer from {', '.join(others)}")
+        self._wait_for(f"waits for an answer from {', '.join(others)}")
         while True:
             try:
                 met = await asyncio.gather(*(introduce(address, self.me) for address in others))
@@ -170,22 +168,22 @@ class Bootstrap:
             found = [one for one in met if one is not None]
             for one in found:
                 if one.cluster:
-                    node = await self._ask(one)
+                    node = await self._ask_to_join(one)
                     if node:
-                        return self._settle(one.cluster, node)
+                        return self._create_data_dir(one.cluster, node)
             if self.expects and self._may_found(found):
                 return self._found()
             await asyncio.sleep(ASK_SECONDS)
 
     def _may_found(self, met: list[wire.Introduction]) -> bool:
-        """Whether this node may found the cluster: all named nodes answer, enough of them wait, and
-        this one is the first.
+        """Return whether this node may found the cluster: all named nodes answer, enough of them
+        wait, and this one is the first.
 
         All named nodes are needed even if fewer are expected: of five nodes, three could found a
         cluster without knowledge of the one that three others have founded.
         """
         if any(one.cluster for one in met):
-            return False  # The cluster exists, and will soon have a place for this node.
+            return False  # The cluster exists, and will soon accept this node.
         settings, me, answers = self._settings, self.me, len(met)
         # A host may have several names: a node with this identity is this node itself.
         met = [one for one in met if one.identity != me.identity]
@@ -193,13 +191,13 @@ class Bootstrap:
         waiting = [one for one in met if one.expects == self.expects]
         here = len({one.identity for one in waiting}) + 1
         if here < self.expects:
-            self._say(f"waits for {self.expects} nodes to form a cluster; {here} are here")
+            self._wait_for(f"waits for {self.expects} nodes to form a cluster; {here} are here")
             return False
         named = len({*settings.join}) + (not is_named)
         if not is_named and named > self.expects:
             return False  # The others don't search for this node.
         if len({one.identity for one in met}) + 1 < named:
-            self._say(f"waits for all {named} nodes that --join names, to form one cluster")
+            self._wait_for(f"waits for all {named} nodes that --join names, to form one cluster")
             return False
         numbers = [one.node for one in waiting if one.node]
         if me.node and me.node in numbers:
@@ -207,52 +205,17 @@ class Bootstrap:
         mine = (me.node or NUMBERLESS, me.identity)
         return all(mine < (one.node or NUMBERLESS, one.identity) for one in waiting)
 
-    async def _ask(self, member: wire.Introduction) -> NodeId:
-        """Ask the leader for a place; return 0 if there is none yet."""
-        self._begin(founds=False)
+    async def _ask_to_join(self, member: wire.Introduction) -> NodeId:
+        """Ask the leader to add this node; return its number, or 0 if it has to ask again."""
+        self._write_note(founds=False)
         answer = await join(
             member.leader or member.address, self.me, seconds=JOIN_SECONDS,
             learner=self._settings.learner, priority=self._settings.priority,
         )  # fmt: skip
-        if answer is None or (answer.leader and not answer.accepted):
-            return 0
-        if not answer.accepted:
-            if answer.retry:
-                self._say(f"is asked to wait: {answer.reason}")
-                return 0
-            raise CannotJoin(answer.reason)
-        return answer.node
-
-
-class UnfinishedBootstrap(msgspec.Struct, frozen=True):
-    """The identity of a node that has no data directory yet."""
-
-    identity: str
-    founds: bool
-    """Whether it founds a cluster; otherwise it joins one."""
-
-
-def unfinished_bootstrap(folder: Path, files: Files) -> UnfinishedBootstrap | None:
-    """Return the note of an unfinished start, if there is one."""
-    if not files.exists(_path(folder)):
-        return None
-    try:
-        found = read_note(files, _path(folder))
-    except NoteDamaged as error:
-        raise DataDirError(f"{error}. Empty {folder}, and start again") from error
-    return UnfinishedBootstrap(found["identity"], found["founds"])
-
-
-def begin_bootstrap(folder: Path, files: Files, beginning: UnfinishedBootstrap) -> None:
-    """Write the note durably, unless it is there already."""
-    if unfinished_bootstrap(folder, files) != beginning:
-        write_note(files, _path(folder), asdict(beginning))
-
-
-def end_bootstrap(folder: Path, files: Files) -> None:
-    if files.exists(_path(folder)):
-        files.unlink(_path(folder))
-
-
-def _path(folder: Path) -> Path:
-    return folder / "beginning"
+        if answer is not None and answer.accepted:
+            return answer.node
+        if answer is not None and not answer.leader:
+            if not answer.retry:
+                raise CannotJoin(answer.reason)
+            self._wait_for(f"is asked to wait: {answer.reason}")
+        return 0

@@ -6,11 +6,10 @@ such as the age of a backup where there is none, is absent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import structs
-from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -19,20 +18,23 @@ from prometheus_client.core import (
     Metric,
 )
 from prometheus_client.exposition import generate_latest
+from prometheus_client.registry import Collector
 
 from raftsql.net.metrics import Kind, Outcome, RequestMetrics
 from raftsql.raft.ready import RoleName
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.metrics import Histogram
-from raftsql.server.node import NodeServer
 from raftsql.server.status import NodeStatus, describe
+
+if TYPE_CHECKING:
+    from raftsql.server.node import NodeServer
 
 COUNTER: Final = CounterMetricFamily
 GAUGE: Final = GaugeMetricFamily
 HISTOGRAM: Final = HistogramMetricFamily
 
 
-class Named(NamedTuple):
+class Spec(NamedTuple):
     """A metric: its name without the prefix, its kind, its help and its labels."""
 
     name: str
@@ -42,103 +44,96 @@ class Named(NamedTuple):
 
 
 METRICS: Final = (
-    Named("up", GAUGE, "1 while the node has a place in a cluster and has not failed"),
-    Named("ready", GAUGE, "1 while /readyz says that the node is ready"),
-    Named("start_time_seconds", GAUGE, "when the node's process began to serve, as Unix time"),
-    Named("raft_term", GAUGE, "the term that the node is in"),
-    Named("raft_role", GAUGE, "1 for the role that the node has now, 0 for the others", ("role",)),
-    Named("raft_is_leader", GAUGE, "1 on the node that leads"),
-    Named("raft_leader", GAUGE, "the number of the leader; 0: none is known"),
-    Named("raft_lease_valid", GAUGE, "1 while the leader may answer reads from its lease"),
-    Named("raft_members", GAUGE, "members of the cluster", ("kind",)),
-    Named("raft_first_index", GAUGE, "the first entry in the log"),
-    Named("raft_last_index", GAUGE, "the log's last entry"),
-    Named("raft_stored_index", GAUGE, "the last entry that is durable on this node"),
-    Named("raft_commit_index", GAUGE, "the last entry known to be stored by a majority"),
-    Named("raft_applied_index", GAUGE, "the last entry in the database"),
-    Named("raft_peer_lag_entries", GAUGE, "on the leader: entries that a member lacks", ("peer",)),
-    Named(
+    Spec("up", GAUGE, "1 while the node has a place in a cluster and has not failed"),
+    Spec("ready", GAUGE, "1 while /readyz says that the node is ready"),
+    Spec("start_time_seconds", GAUGE, "when the node's process began to serve, as Unix time"),
+    Spec("raft_term", GAUGE, "the term that the node is in"),
+    Spec("raft_role", GAUGE, "1 for the role that the node has now, 0 for the others", ("role",)),
+    Spec("raft_is_leader", GAUGE, "1 on the node that leads"),
+    Spec("raft_leader", GAUGE, "the number of the leader; 0: none is known"),
+    Spec("raft_lease_valid", GAUGE, "1 while the leader may answer reads from its lease"),
+    Spec("raft_members", GAUGE, "members of the cluster", ("kind",)),
+    Spec("raft_first_index", GAUGE, "the first entry in the log"),
+    Spec("raft_last_index", GAUGE, "the log's last entry"),
+    Spec("raft_stored_index", GAUGE, "the last entry that is durable on this node"),
+    Spec("raft_commit_index", GAUGE, "the last entry known to be stored by a majority"),
+    Spec("raft_applied_index", GAUGE, "the last entry in the database"),
+    Spec("raft_peer_lag_entries", GAUGE, "on the leader: entries that a member lacks", ("peer",)),
+    Spec(
         "raft_peer_heard_seconds",
         GAUGE,
         "on the leader: time since a member's last message",
         ("peer",),
     ),
-    Named("raft_elections_total", COUNTER, "times that this node campaigned"),
-    Named("raft_leader_changes_total", COUNTER, "times that this node learnt of a new leader"),
-    Named("raft_commit_seconds", HISTOGRAM, "on the leader: a batch, until a majority has it"),
-    Named("journal_sync_seconds", HISTOGRAM, "one sync of the journal"),
-    Named("journal_save_seconds", HISTOGRAM, "one batch written to the journal and synced"),
-    Named("journal_bytes", GAUGE, "size of the journal's files"),
-    Named("database_apply_seconds", HISTOGRAM, "one batch of entries applied to the database"),
-    Named("database_bytes", GAUGE, "size of the database's file"),
-    Named("database_wal_bytes", GAUGE, "size of SQLite's WAL"),
-    Named("compactions_total", COUNTER, "times that the log was shortened"),
-    Named("snapshots_taken_total", COUNTER, "snapshots taken for other nodes"),
-    Named("snapshots_shipped_total", COUNTER, "snapshots that reached another node"),
-    Named("snapshots_failed_total", COUNTER, "snapshots that failed to reach another node"),
-    Named("snapshots_installed_total", COUNTER, "snapshots that this node installed"),
-    Named("snapshots_shipping", GAUGE, "snapshots that are being sent"),
-    Named("repairing", GAUGE, "1 while the node repairs its database, and answers nothing"),
-    Named("repairs_total", COUNTER, "times that the node has begun to repair its database"),
-    Named(
+    Spec("raft_elections_total", COUNTER, "times that this node campaigned"),
+    Spec("raft_leader_changes_total", COUNTER, "times that this node learnt of a new leader"),
+    Spec("raft_commit_seconds", HISTOGRAM, "on the leader: a batch, until a majority has it"),
+    Spec("journal_sync_seconds", HISTOGRAM, "one sync of the journal"),
+    Spec("journal_save_seconds", HISTOGRAM, "one batch written to the journal and synced"),
+    Spec("journal_bytes", GAUGE, "size of the journal's files"),
+    Spec("database_apply_seconds", HISTOGRAM, "one batch of entries applied to the database"),
+    Spec("database_bytes", GAUGE, "size of the database's file"),
+    Spec("database_wal_bytes", GAUGE, "size of SQLite's WAL"),
+    Spec("compactions_total", COUNTER, "times that the log was shortened"),
+    Spec("snapshots_taken_total", COUNTER, "snapshots taken for other nodes"),
+    Spec("snapshots_shipped_total", COUNTER, "snapshots that reached another node"),
+    Spec("snapshots_failed_total", COUNTER, "snapshots that failed to reach another node"),
+    Spec("snapshots_installed_total", COUNTER, "snapshots that this node installed"),
+    Spec("snapshots_shipping", GAUGE, "snapshots that are being sent"),
+    Spec("repairing", GAUGE, "1 while the node repairs its database, and answers nothing"),
+    Spec("repairs_total", COUNTER, "times that the node has begun to repair its database"),
+    Spec(
         "repairs_without_majority_total",
         COUNTER,
         "those of them that took the leader's rows, since no majority held the same",
     ),
-    Named(
+    Spec(
         "failed_entries_total",
         COUNTER,
         "writes that were made to fail, since they crashed the nodes that ran them",
     ),
-    Named("clock_off_seconds", GAUGE, "how far this machine's clock is ahead of the other nodes'"),
-    Named(
+    Spec("clock_off_seconds", GAUGE, "how far this machine's clock is ahead of the other nodes'"),
+    Spec(
         "log_clock_ahead_seconds",
         GAUGE,
         "how long CURRENT_TIMESTAMP will stand still, since a clock was ahead",
     ),
-    Named("statement_seconds", HISTOGRAM, "from a request to its answer", ("kind", "outcome")),
-    Named("statements_turned_away_total", COUNTER, "statements refused by their text"),
-    Named("statements_slow_total", COUNTER, "statements over slow_statement_ms"),
-    Named("writes_waiting", GAUGE, "writes without an answer yet"),
-    Named("reads_waiting", GAUGE, "reads that wait until they may run"),
-    Named("transactions_open", GAUGE, "open interactive transactions"),
-    Named("transactions_waiting", GAUGE, "open transactions that wait for the writer"),
-    Named(
+    Spec("statement_seconds", HISTOGRAM, "from a request to its answer", ("kind", "outcome")),
+    Spec("statements_turned_away_total", COUNTER, "statements refused by their text"),
+    Spec("statements_slow_total", COUNTER, "statements over slow_statement_ms"),
+    Spec("writes_waiting", GAUGE, "writes without an answer yet"),
+    Spec("reads_waiting", GAUGE, "reads that wait until they may run"),
+    Spec("transactions_open", GAUGE, "open interactive transactions"),
+    Spec("transactions_waiting", GAUGE, "open transactions that wait for the writer"),
+    Spec(
         "transactions_timed_out_total",
         COUNTER,
         "transactions rolled back because others waited for the writer",
     ),
-    Named("writer_held_seconds", GAUGE, "how long one transaction has had the writer; 0: none has"),
-    Named("clients_connected", GAUGE, "client processes with a stream to this node"),
-    Named("sessions", GAUGE, "clients whose answers are kept for a retry, in the whole cluster"),
-    Named("archive_age_seconds", GAUGE, "on the leader: age of the newest moment in the archive"),
-    Named("archive_failed", GAUGE, "on the leader: 1 if the archive did not get the log or a copy"),
-    Named(
+    Spec("writer_held_seconds", GAUGE, "how long one transaction has had the writer; 0: none has"),
+    Spec("clients_connected", GAUGE, "client processes with a stream to this node"),
+    Spec("sessions", GAUGE, "clients whose answers are kept for a retry, in the whole cluster"),
+    Spec("archive_age_seconds", GAUGE, "on the leader: age of the newest moment in the archive"),
+    Spec("archive_failed", GAUGE, "on the leader: 1 if the archive did not get the log or a copy"),
+    Spec(
         "certificate_expires_time_seconds",
         GAUGE,
         "expiry of the certificate for this side, as Unix time",
         ("side",),
     ),
-    Named("verify_equal", GAUGE, "0 when the last `verify` that this node led found a difference"),
+    Spec("verify_equal", GAUGE, "0 when the last `verify` that this node led found a difference"),
 )
-"""The metrics of a node beside those of its process; each name begins with `raftsql_`."""
+"""The metrics of a node, apart from those of its process; each name begins with `raftsql_`."""
 
 
-class Metrics:
+def render(host: NodeServer) -> str:
+    """Return the metrics of a node, and those that Prometheus' library has of the process."""
+    return (generate_latest(_NodeCollector(host)) + generate_latest()).decode()
+
+
+class _NodeCollector(Collector):
     def __init__(self, host: NodeServer) -> None:
         self._host = host
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
-        ProcessCollector(registry=self._registry)
-        PlatformCollector(registry=self._registry)
-        GCCollector(registry=self._registry)
-
-    def text(self) -> str:
-        return generate_latest(self._registry).decode()
-
-    def describe(self) -> Iterable[Metric]:
-        """Return nothing: the registry asks for names beforehand, and values differ by node."""
-        return ()
 
     def collect(self) -> Iterator[Metric]:
         host, status = self._host, describe(self._host)
@@ -149,29 +144,27 @@ class Metrics:
         values |= _of_requests(host.clients.request_metrics)
         if host.replica_loop is not None:
             values |= vars(host.replica_loop.node_metrics) | _of_replica(host.replica_loop, status)
-        for named in METRICS:
-            value = values.get(named.name.removesuffix("_total"))
+        for spec in METRICS:
+            value = values.get(spec.name.removesuffix("_total"))
             samples = value if isinstance(value, dict) else {(): value}
             if samples and value is not None:
-                yield _family(named, samples)
+                yield _family(spec, samples)
 
 
 def table() -> str:
     """Return the metrics as a Markdown table for docs/monitoring.md."""
     kinds: dict[Any, str] = {COUNTER: "counter", GAUGE: "gauge", HISTOGRAM: "histogram"}
     rows = ["| metric | kind | what it is |", "|---|---|---|"]
-    for named in METRICS:
-        labels = (
-            f" by {' and '.join(f'`{label}`' for label in named.labels)}" if named.labels else ""
-        )
-        rows.append(f"| `raftsql_{named.name}` | {kinds[named.kind]}{labels} | {named.help} |")
+    for spec in METRICS:
+        labels = f" by {' and '.join(f'`{label}`' for label in spec.labels)}" if spec.labels else ""
+        rows.append(f"| `raftsql_{spec.name}` | {kinds[spec.kind]}{labels} | {spec.help} |")
     return "\n".join(rows)
 
 
-def _family(named: Named, samples: dict[Any, Any]) -> Metric:
+def _family(spec: Spec, samples: dict[Any, Any]) -> Metric:
     """Make a metric of its values by label, or by a tuple of labels."""
-    name = "raftsql_" + named.name.removesuffix("_total")
-    family: Any = named.kind(name, named.help, labels=named.labels)
+    name = "raftsql_" + spec.name.removesuffix("_total")
+    family: Any = spec.kind(name, spec.help, labels=spec.labels)
     for label, value in samples.items():
         labels = label if isinstance(label, tuple) else (str(label),)
         if isinstance(value, Histogram):

@@ -15,9 +15,8 @@ import resource
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping
-from functools import cache
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from grpc_health.v1 import health, health_pb2
 
@@ -25,20 +24,21 @@ from raftsql.engine.errors import MachineStopped
 from raftsql.engine.fingerprint import fingerprint
 from raftsql.net.secret import NoSecret, read_secret
 from raftsql.replica.stores import DatabaseBehind
-from raftsql.server import logs, node, tracing
+from raftsql.server import logs, tracing
 from raftsql.server.bootstrap import Bootstrap, CannotJoin
 from raftsql.server.logs import ExitContext, exit_code, exit_message
-from raftsql.server.node import NodeServer, tls_of
+from raftsql.server.node import SERVICES, NodeServer, tls_of
 from raftsql.server.settings import BadSettings, Configuration, ServeSettings, taken_up
 from raftsql.storage.datadir import is_data_dir
 from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files
 
 if TYPE_CHECKING:
-    from raftsql.server.metrics import Metrics
     from raftsql.server.web import Web
 
 log = logging.getLogger("raftsql.server")
+
+T = TypeVar("T")
 
 GRACE_SECONDS = 2.0
 """The time for clients to finish open work, and then for operators' calls."""
@@ -57,7 +57,8 @@ def run(configuration: Configuration, read: Callable[[], Configuration]) -> int:
         log.warning("%s", doubt)
     _allow_files()
     try:
-        return _run_loop(configuration, read)
+        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+            return runner.run(_serve(settings, read))
     except (BadSettings, NoSecret) as error:
         print(f"raftsql serve: {error}", file=sys.stderr)
         return 2
@@ -74,18 +75,16 @@ def _allow_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def _run_loop(configuration: Configuration, read: Callable[[], Configuration]) -> int:
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
     except ImportError:
-        return asyncio.run(_serve(configuration, read))
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as replica_loop:
-        return replica_loop.run(_serve(configuration, read))
+        return None
+    return uvloop.new_event_loop
 
 
-async def _serve(configuration: Configuration, read: Callable[[], Configuration]) -> int:
-    settings, stop = configuration.settings, asyncio.Event()
-    files = Files()
+async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> int:
+    files, stop = Files(), asyncio.Event()
     is_new = not is_data_dir(settings.data_dir, files)
     tls = tls_of(settings, read_secret(settings.secret_file, is_new=is_new))
     bootstrap = Bootstrap(settings, files, fingerprint(), tls.dialer)
@@ -95,34 +94,26 @@ async def _serve(configuration: Configuration, read: Callable[[], Configuration]
         host.clients.tracing = tracing.tracing_of(spans, lambda: bootstrap.me.node)
 
     def apply(changed: ServeSettings) -> None:
-        logs.configure(changed.log_level, changed.log_format, host.where)
+        logs.configure(changed.log_level, changed.log_format, host.log_context)
         host.reconfigure(changed)
         tls.refresh()
 
-    @cache
-    def metrics() -> Metrics:
-        # Imported when first needed, with Prometheus' library.
-        from raftsql.server.metrics import Metrics
-
-        return Metrics(host)
-
-    host.admin.metrics = lambda: metrics().text()
-    supervisor = Supervisor(os.environ)
     apply(settings)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    loop.add_signal_handler(signal.SIGHUP, Reloading(settings, read, apply).reload)
-    vitals = health.aio.HealthServicer()
-    await vitals.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
-    servers = node.servers(host, vitals, tls)
-    web = _web(host, metrics, settings.http)
+    loop.add_signal_handler(signal.SIGHUP, lambda: reload(host.settings, read, apply))
+    health_service = health.aio.HealthServicer()
+    await health_service.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
+    servers = host.listen(health_service)
+    web = _start_web(host) if settings.http else None
     for server in servers:
         await server.start()
-    supervisor.tell("READY=1", f"MAINPID={os.getpid()}")
-    supervisor.keep_telling()
+    systemd = Systemd(os.environ)
+    systemd.notify("READY=1", f"MAINPID={os.getpid()}")
+    systemd.feed_watchdog()
     try:
-        datadir = await _first_of(bootstrap.place(), stop)
+        datadir = await _unless_stopped(bootstrap.data_dir(), stop)
         if datadir is None:
             return 0
         try:
@@ -133,17 +124,17 @@ async def _serve(configuration: Configuration, read: Callable[[], Configuration]
         log.info(
             "node %d serves on %s, in %s", bootstrap.me.node, settings.listen, settings.data_dir
         )
-        for service in ("", *node.SERVICES):
-            await vitals.set(service, health_pb2.HealthCheckResponse.SERVING)
-        await _first_of(replica_loop.stopped.wait(), stop)
-        supervisor.tell("STOPPING=1")
-        await vitals.enter_graceful_shutdown()
+        for service in ("", *SERVICES):
+            await health_service.set(service, health_pb2.HealthCheckResponse.SERVING)
+        await _unless_stopped(replica_loop.stopped.wait(), stop)
+        systemd.notify("STOPPING=1")
+        await health_service.enter_graceful_shutdown()
         await host.transfer_leadership()
         if replica_loop.failure is None:
             return 0
         return _ended(replica_loop.failure, host.exit_context())
     finally:
-        supervisor.close()
+        systemd.close()
         await host.drain_clients(GRACE_SECONDS)
         await asyncio.gather(*(server.stop(GRACE_SECONDS) for server in servers))
         if web is not None:
@@ -153,73 +144,59 @@ async def _serve(configuration: Configuration, read: Callable[[], Configuration]
             tracing.close(spans)
 
 
-def _ended(failure: BaseException, place: ExitContext) -> int:
+def _ended(failure: BaseException, context: ExitContext) -> int:
     """Print the reason and what to do about it; return the exit code."""
-    print(f"raftsql serve: {exit_message(failure, place)}", file=sys.stderr)
+    print(f"raftsql serve: {exit_message(failure, context)}", file=sys.stderr)
     return exit_code(failure)
 
 
-def _web(host: NodeServer, metrics: Callable[[], Metrics], address: str) -> Web | None:
-    """Start the HTTP pages, if there are any; their library is only imported then."""
-    if not address:
-        return None
-    from raftsql.server.web import Web
+def _start_web(host: NodeServer) -> Web:
+    from raftsql.server.web import Web  # Its libraries are only imported if there are pages.
 
-    web = Web(host, metrics(), address)
+    web = Web(host, host.settings.http)
     web.start()
-    log.info("metrics and health are served on http://%s", address)
+    log.info("metrics and health are served on http://%s", host.settings.http)
     return web
 
 
-async def _first_of(work, stop: asyncio.Event):  # type: ignore[no-untyped-def]
-    """Return the result of the work, or None if the node is told to stop before."""
-    task = asyncio.ensure_future(work)
-    told = asyncio.ensure_future(stop.wait())
+async def _unless_stopped(work: Awaitable[T], stop: asyncio.Event) -> T | None:
+    """Return the result of the work, or None if the node is asked to stop before."""
+    task, stopped = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     try:
-        await asyncio.wait({task, told}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({task, stopped}, return_when=asyncio.FIRST_COMPLETED)
         return task.result() if task.done() else None
     finally:
-        for one in (task, told):
+        for one in (task, stopped):
             one.cancel()
             with contextlib.suppress(asyncio.CancelledError, *CANNOT_START):
                 await one
 
 
-class Reloading:
-    """The settings of a running node, which can be read again."""
-
-    def __init__(
-        self,
-        settings: ServeSettings,
-        read: Callable[[], Configuration],
-        apply: Callable[[ServeSettings], None],
-    ) -> None:
-        """`read` decides the settings again, from the same flags and file; `apply` changes the
-        node."""
-        self.settings = settings
-        self._read = read
-        self._apply = apply
-
-    def reload(self) -> None:
-        try:
-            found = self._read()
-        except BadSettings as error:
-            log.error("the settings stay as they are: %s", error)
-            return
-        for doubt in found.doubts:
-            log.warning("%s", doubt)
-        self.settings, changed, later = taken_up(self.settings, found.settings)
-        self._apply(self.settings)
-        log.info("the settings were read again; changed: %s", ", ".join(changed) or "nothing")
-        if later:
-            log.warning("changed too, but in force only after a restart: %s", ", ".join(later))
+def reload(
+    running: ServeSettings,
+    read: Callable[[], Configuration],
+    apply: Callable[[ServeSettings], None],
+) -> None:
+    """Read the settings again, apply those that can change now, and log the others."""
+    try:
+        found = read()
+    except BadSettings as error:
+        log.error("the settings stay as they are: %s", error)
+        return
+    for doubt in found.doubts:
+        log.warning("%s", doubt)
+    settings, changed, later = taken_up(running, found.settings)
+    apply(settings)
+    log.info("the settings were read again; changed: %s", ", ".join(changed) or "nothing")
+    if later:
+        log.warning("changed too, but in force only after a restart: %s", ", ".join(later))
 
 
-HEAR_SECONDS: Final = 0.05
+NOTIFY_SECONDS: Final = 0.05
 """The time for a message to systemd. If systemd is blocked, the event loop goes on."""
 
 
-class Supervisor:
+class Systemd:
     """The connection to systemd, if it has started the process."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
@@ -227,24 +204,24 @@ class Supervisor:
         self._alive_seconds = int(environment.get("WATCHDOG_USEC", "0") or 0) / 2e6
         self._timer: asyncio.TimerHandle | None = None
 
-    def tell(self, *news: str) -> None:
+    def notify(self, *lines: str) -> None:
         """Send a message; it may be lost."""
         if not self._address:
             return
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as speaking:
-                speaking.settimeout(HEAR_SECONDS)
-                speaking.connect(self._address)
-                speaking.send("\n".join(news).encode())
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
+                connection.settimeout(NOTIFY_SECONDS)
+                connection.connect(self._address)
+                connection.send("\n".join(lines).encode())
         except OSError as error:
             log.warning("systemd can't be notified: %s", error)
 
-    def keep_telling(self) -> None:
+    def feed_watchdog(self) -> None:
         """Report that the event loop runs, twice in each period of the watchdog."""
         if self._alive_seconds:
-            self.tell("WATCHDOG=1")
+            self.notify("WATCHDOG=1")
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(self._alive_seconds, self.keep_telling)
+            self._timer = loop.call_later(self._alive_seconds, self.feed_watchdog)
 
     def close(self) -> None:
         if self._timer is not None:

@@ -256,6 +256,11 @@ class ServeSettings:
         1_000, whole("milliseconds", least=0), "log statements that take longer; 0: none"
     )
 
+    @property
+    def join_others(self) -> list[str]:
+        """The addresses of `join` without this node's own."""
+        return [address for address in self.join if address != self.advertise]
+
 
 SETTINGS: Final = tuple(
     Setting(one.name, default=one.default, **one.metadata) for one in fields(ServeSettings)
@@ -292,8 +297,7 @@ def _check_http(settings: ServeSettings) -> None:
     flag = "--console" if settings.console else "--http-sql"
     if not settings.http:
         raise BadSettings(f"{flag} needs --http: at which address is it to be served?")
-    host = settings.http.rpartition(":")[0]
-    if not (settings.insecure or settings.tls_cert or is_loopback(host)):
+    if not (settings.insecure or settings.tls_cert or is_loopback(settings.http)):
         raise BadSettings(
             f"{flag} on {settings.http} would take passwords in the clear: name a certificate "
             "with --tls-cert, --tls-key and --tls-ca (see docs/security.md), serve it on "
@@ -316,14 +320,14 @@ def _check_tls(settings: ServeSettings) -> None:
 
 
 def _check_reach(settings: ServeSettings) -> None:
-    host = settings.listen.rpartition(":")[0]
-    if not (settings.insecure or settings.tls_cert or is_loopback(host)):
+    if not (settings.insecure or settings.tls_cert or is_loopback(settings.listen)):
+        host = host_of(settings.listen)
         raise BadSettings(
             f"{host} can be reached from other machines, and this node has neither TLS nor users: "
             "name a certificate with --tls-cert, --tls-key and --tls-ca (see docs/security.md), "
             "listen on 127.0.0.1, or pass --insecure where the network itself is trusted"
         )
-    if settings.advertise.rpartition(":")[0] in ("0.0.0.0", "[::]", "::"):
+    if host_of(settings.advertise) in ALL_INTERFACES:
         raise BadSettings(
             f"others can't reach {settings.advertise}: name this machine's own address with "
             "--advertise"
@@ -331,15 +335,23 @@ def _check_reach(settings: ServeSettings) -> None:
 
 
 def demands_users(settings: ServeSettings) -> bool:
-    """Whether every caller needs a name, even before there are users."""
-    local = is_loopback(settings.listen.rpartition(":")[0])
+    """Return whether every caller must log in, even before there are users."""
+    local = is_loopback(settings.listen)
     if settings.console or settings.http_sql:
-        local = local and is_loopback(settings.http.rpartition(":")[0])
+        local = local and is_loopback(settings.http)
     return settings.auth == "on" or not (local or settings.insecure)
 
 
-def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach the address."""
+ALL_INTERFACES: Final = ("0.0.0.0", "[::]", "::")
+
+
+def host_of(address: str) -> str:
+    return address.rpartition(":")[0]
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether only this machine can reach a host:port."""
+    host = host_of(address)
     if host == "localhost":
         return True
     try:

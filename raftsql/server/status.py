@@ -1,9 +1,9 @@
 """A node's state, described once.
 
-`NodeStatus` is what `raftsql status --json` prints. The metrics, /readyz and the console read the
-same object. A node is alive unless its replica has failed. It is ready when it belongs to a cluster
-with a known leader, its database is nearly up to date and waits for no file, and it is not about to
-stop.
+`raftsql status --json` prints a `NodeStatus`, the console shows it, and the metrics add counters to
+it. /livez and /readyz ask the functions that fill its fields `alive` and `ready`. A node is alive
+unless its replica has failed. It is ready when it belongs to a cluster with a known leader, its
+database is nearly up to date and waits for no file, and it is not about to stop.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleName, Status
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.scheduler import Holder
+from raftsql.server.settings import ALL_INTERFACES, host_of
 from raftsql.sql.commands import USER_SHIFT
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ def describe(host: NodeServer) -> NodeStatus:
 
 
 def status_of(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
-    """Return what the replica knows, from memory and the sizes of its files."""
+    """Return the replica's part of the status, from memory and the sizes of its files."""
     status, replica, stores = replica_loop.node.status(), replica_loop.replica, replica_loop.stores
     leader = status.membership.members.get(status.leader)
     held = replica.scheduler.holder
@@ -240,8 +241,8 @@ def unready_reason(host: NodeServer) -> str:
         return "the node was removed from the cluster"
     if replica_loop.repair.reason:
         return replica_loop.repair.reason
-    if host.peers.claim:
-        return host.peers.claim
+    if host.peer_service.claim:
+        return host.peer_service.claim
     if node.leader == NO_NODE:
         return "no leader is known"
     lag = node.log.committed - node.log.applied
@@ -260,10 +261,10 @@ def console_url(host: NodeServer) -> str:
     settings = host.settings
     if not settings.console:
         return ""
-    place, _, port = settings.http.rpartition(":")
-    if place in ("0.0.0.0", "[::]", "::"):
-        place = settings.advertise.rpartition(":")[0]
-    return f"{'https' if settings.tls_cert else 'http'}://{place}:{port}/console/"
+    name, _, port = settings.http.rpartition(":")
+    if name in ALL_INTERFACES:
+        name = host_of(settings.advertise)
+    return f"{'https' if settings.tls_cert else 'http'}://{name}:{port}/console/"
 
 
 def _resident_bytes() -> int | None:

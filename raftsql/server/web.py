@@ -24,7 +24,6 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from raftsql.net.tls import HTTP1
-from raftsql.server.metrics import Metrics
 from raftsql.server.node import NodeServer, client_certificates
 from raftsql.server.status import failure, unready_reason
 from raftsql_wire.server import reloading_context
@@ -48,24 +47,21 @@ PAGES_MAX = 1_000
 """With a console or SQL, each page or client has a connection, and must not exclude a probe."""
 
 
-def application(
-    host: NodeServer, metrics: Metrics, console: Console | None = None, sql: Api | None = None
-) -> ASGIApp:
-
+def application(host: NodeServer, console: Console | None, sql: Api | None) -> ASGIApp:
     async def livez(_: Request) -> Response:
         return _verdict(failure(host), "alive")
 
     async def readyz(_: Request) -> Response:
         return _verdict(unready_reason(host), "ready")
 
-    async def numbers(_: Request) -> Response:
-        return PlainTextResponse(metrics.text(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+    async def metrics(_: Request) -> Response:
+        return PlainTextResponse(host.metrics(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
     pages = Starlette(
         routes=[
             Route("/livez", livez),
             Route("/readyz", readyz),
-            Route("/metrics", numbers),
+            Route("/metrics", metrics),
             *([console.mount()] if console is not None else []),
             *(sql.routes() if sql is not None else []),
         ]
@@ -81,8 +77,8 @@ def application(
     return serve
 
 
-def _verdict(problem: str, well: str) -> Response:
-    return PlainTextResponse(f"{problem or well}\n", 503 if problem else 200)
+def _verdict(problem: str, healthy: str) -> Response:
+    return PlainTextResponse(f"{problem or healthy}\n", 503 if problem else 200)
 
 
 class _Embedded(uvicorn.Server):
@@ -96,24 +92,24 @@ class _Embedded(uvicorn.Server):
 class Web:
     """The HTTP server of a node, from `start` to `close`."""
 
-    def __init__(self, host: NodeServer, metrics: Metrics, address: str) -> None:
+    def __init__(self, host: NodeServer, address: str) -> None:
         """Bind the port. Raises OSError if that is not possible."""
-        place, _, port = address.rpartition(":")
+        name, _, port = address.rpartition(":")
         try:
             self._socket = socket.create_server(
-                (place.strip("[]"), int(port)),
-                family=socket.AF_INET6 if ":" in place else socket.AF_INET,
+                (name.strip("[]"), int(port)),
+                family=socket.AF_INET6 if ":" in name else socket.AF_INET,
             )
         except OSError as error:
             raise OSError(error.errno, f"--http {address} can't be had: {error.strerror}") from None
         self.console, self.sql = _services(host)
         self._services = [each for each in (self.console, self.sql) if each is not None]
         config = uvicorn.Config(
-            application(host, metrics, self.console, self.sql),
+            application(host, self.console, self.sql),
             http=PromptHeads if self.sql is None else self.sql.protocol,  # type: ignore[arg-type]
             ws="none",
             log_config=None,
-            log_level="error",  # Strangers could cause any number of warnings.
+            log_level="error",  # Any client could cause any number of warnings.
             access_log=False,
             lifespan="off",
             server_header=False,

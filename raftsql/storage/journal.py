@@ -1,6 +1,6 @@
 """The Raft journal: term, vote and entries on disk, durable when `save` returns.
 
-A `save` is one batch, one write and one sync (see `segment.py`). Files are segments of a fixed size,
+A `save` is one batch, one write and one sync (see `segment`). Files are segments of a fixed size,
 reserved when they are made; a batch that does not fit opens the next one. Nothing is ever
 overwritten in place while the journal runs: a conflicting suffix is truncated by the batch whose
 entries stand in its place, and a prefix is forgotten by a batch that moves the base, after which

@@ -16,7 +16,6 @@ from benchmarks.ports import free_port
 from raftsql.console.app import Console
 from raftsql.http.api import Api
 from raftsql.http.loopback import Context
-from raftsql.server.metrics import Metrics
 from raftsql.server.node import NodeServer
 from raftsql.server.web import Web
 from raftsql.storage.files import Files
@@ -199,12 +198,12 @@ async def served(folder: Path, *flags: str) -> AsyncIterator[Served]:
     """A node of its own that leads, and serves its console."""
     address = f"127.0.0.1:{free_port()}"
     host = made(folder, "--http", address, "--console", *flags)
-    web = Web(host, Metrics(host), address)
+    web = Web(host, address)
     web.start()
     cost = patch.object(scram, "COST", 4)
     cost.start()  # Passwords take long to hash on purpose, and these tests are not about that.
     try:
-        host.start(await host.bootstrap.place(), Files())
+        host.start(await host.bootstrap.data_dir(), Files())
         await led(host)
         assert web.console is not None
         yield Served(host, web.console, address, web.sql)

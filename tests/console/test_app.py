@@ -14,7 +14,6 @@ import pytest
 from benchmarks.ports import free_port
 from raftsql.console.sql import HELD_MAX
 from raftsql.net.auth import Caller
-from raftsql.server.metrics import Metrics
 from raftsql.server.web import Web
 from raftsql.sql import classify
 from raftsql_proto import tokens as sql_tokens
@@ -159,7 +158,7 @@ async def test_what_is_not_there_is_said_as_json_with_safe_headers(
 async def test_who_does_not_ask_for_a_console_has_none(tmp_path: Path) -> None:
     host = made(tmp_path)
     address = f"127.0.0.1:{free_port()}"
-    web = Web(host, Metrics(host), address)
+    web = Web(host, address)
     web.start()
     try:
         assert web.console is None

@@ -77,7 +77,7 @@ async def test_nobody_gets_nowhere(tmp_path: Path) -> None:
 
 async def test_who_is_no_admin_may_not_act(tmp_path: Path) -> None:
     async with closed(tmp_path) as node:
-        before = node.host.membership()
+        before = node.host.peers.membership()
         for name in ("ann", "rea", "eva"):
             browser = await node.browser(name)
             for point in ROUTES:
@@ -85,7 +85,7 @@ async def test_who_is_no_admin_may_not_act(tmp_path: Path) -> None:
                     body = BODIES.get(point.path)
                     reply = await browser.ask(point.method, path_of(point.path), body)
                     assert (reply.status, reply.kind) == (403, "forbidden"), point.path
-        assert node.host.membership() == before
+        assert node.host.peers.membership() == before
         root = await node.browser("root")
         assert (await root.post("/api/actions/snapshot")).status == 200
         assert (await root.get("/api/backup")).status == 200

@@ -21,7 +21,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from benchmarks.ports import free_port
 from raftsql.net.dialer import Dialer
 from raftsql.net.secret import new_secret
-from raftsql.server import node, tracing
+from raftsql.server import tracing
 from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.node import NodeServer, Tls
 from raftsql.server.settings import ServeSettings
@@ -80,11 +80,11 @@ async def _node(
     host = NodeServer(settings, bootstrap, tls)
     if spans is not None:
         host.clients.tracing = tracing.tracing_of(provider(spans), lambda: host.bootstrap.me.node)
-    servers = node.servers(host, health.aio.HealthServicer(), tls)
+    servers = host.listen(health.aio.HealthServicer())
     for server in servers:
         await server.start()
     try:
-        host.start(await host.bootstrap.place(), Files())
+        host.start(await host.bootstrap.data_dir(), Files())
         yield host
     finally:
         for server in servers:

@@ -14,14 +14,7 @@ import pytest
 from raftsql.net.handshake import HandshakeRefused
 from raftsql.net.peer_service import PeerService
 from raftsql.raft.membership import Member, Membership
-from raftsql.server.bootstrap import (
-    Bootstrap,
-    CannotJoin,
-    UnfinishedBootstrap,
-    begin_bootstrap,
-    end_bootstrap,
-    unfinished_bootstrap,
-)
+from raftsql.server.bootstrap import Bootstrap, CannotJoin
 from raftsql.server.node import NodeServer
 from raftsql.server.settings import ServeSettings
 from raftsql.storage.datadir import DataDir, Identity, check_free
@@ -29,6 +22,7 @@ from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql_proto.peers_pb2 import Introduction
 from tests.net.net import Node, me
+from tests.server.test_node import running
 from tests.server.test_settings import decided
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
 
@@ -126,12 +120,12 @@ async def test_nobody_founds_anew_with_members_that_only_start(tmp_path: Path) -
         forming(tmp_path, number)._found().close()
     members = [NodeServer(node._settings, node) for node in (forming(tmp_path, n) for n in (2, 3))]
     lost = forming(tmp_path, 1, "--node-id", "1")
-    assert not lost._may_found([host.introduce() for host in members])
+    assert not lost._may_found([host.peers.introduce() for host in members])
     for host in members:
-        datadir = await host.bootstrap.place()
-        assert host.introduce().cluster == datadir.identity.cluster
+        datadir = await host.bootstrap.data_dir()
+        assert host.peers.introduce().cluster == datadir.identity.cluster
         datadir.close()
-    assert not lost._may_found([host.introduce() for host in members])
+    assert not lost._may_found([host.peers.introduce() for host in members])
 
 
 def test_two_nodes_with_one_number_are_told(tmp_path: Path) -> None:
@@ -143,7 +137,7 @@ def test_two_nodes_with_one_number_are_told(tmp_path: Path) -> None:
 def test_a_node_that_was_killed_on_its_way_is_the_same_node_again(tmp_path: Path) -> None:
     first = forming(tmp_path, 1)
     (tmp_path / "1").mkdir()
-    first._begin(founds=False)
+    first._write_note(founds=False)
     assert forming(tmp_path, 1).me.identity == first.me.identity
     assert forming(tmp_path, 2).me.identity != first.me.identity
 
@@ -151,11 +145,15 @@ def test_a_node_that_was_killed_on_its_way_is_the_same_node_again(tmp_path: Path
 async def test_a_data_directory_that_can_not_be_made_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(DataDirError, match=r"file/1 can't be made: .*--data-dir"):
-        await forming(tmp_path / "file", 1).place()
+        await forming(tmp_path / "file", 1).data_dir()
 
 
 FOLDER = Path("/d")
-FIRST = UnfinishedBootstrap("identity", founds=True)
+
+
+def noting(files: MemoryFiles) -> Bootstrap:
+    """A start of the node whose directory is in these files."""
+    return Bootstrap(decided("--data-dir", str(FOLDER)), files, "same")
 
 
 @pytest.fixture
@@ -165,49 +163,52 @@ def files() -> MemoryFiles:
     return made
 
 
-def test_what_was_noted_is_remembered_until_it_ends(files: MemoryFiles) -> None:
-    assert unfinished_bootstrap(FOLDER, files) is None
-    begin_bootstrap(FOLDER, files, FIRST)
-    assert unfinished_bootstrap(FOLDER, files) == FIRST
-    end_bootstrap(FOLDER, files)
-    end_bootstrap(FOLDER, files)
-    assert unfinished_bootstrap(FOLDER, files) is None
+async def test_a_founder_that_was_killed_before_its_journal_founds_once(tmp_path: Path) -> None:
+    settings = decided("--data-dir", str(tmp_path / "node"))
+    (await Bootstrap(settings, Files(), "same").data_dir()).close()
+    assert (tmp_path / "node" / "beginning").exists()
+    for _ in range(2):
+        async with running(tmp_path) as host:
+            assert host.peers.membership().voters == [1]
+        assert not (tmp_path / "node" / "beginning").exists()
 
 
-def test_it_survives_a_crash_once_it_was_noted(files: MemoryFiles) -> None:
-    begin_bootstrap(FOLDER, files, FIRST)
+def test_the_identity_survives_a_crash_once_it_was_noted(files: MemoryFiles) -> None:
+    first = noting(files)
+    first._write_note(founds=True)
     files.crash(Random(1))
-    assert unfinished_bootstrap(FOLDER, files) == FIRST
+    assert noting(files)._read_note() == {"identity": first.me.identity, "founds": True}
 
 
 @pytest.mark.parametrize("call", range(1, 8))
 @pytest.mark.parametrize("seed", range(5))
-def test_a_crash_while_it_is_noted_leaves_it_whole_or_away(call: int, seed: int) -> None:
-    files = MemoryFiles()
-    files.make_folder(FOLDER)
+def test_a_crash_while_it_is_noted_leaves_it_whole_or_away(
+    files: MemoryFiles, call: int, seed: int
+) -> None:
+    first = noting(files)
     files.fail_at(call, Fault.POWER)
     try:
-        begin_bootstrap(FOLDER, files, FIRST)
+        first._write_note(founds=True)
     except PowerLoss:
         files.crash(Random(seed))
     files.forget_faults()
-    assert unfinished_bootstrap(FOLDER, files) in (None, FIRST)
+    assert noting(files)._read_note() in ({}, {"identity": first.me.identity, "founds": True})
 
 
 def test_a_damaged_note_is_no_guess(files: MemoryFiles) -> None:
-    begin_bootstrap(FOLDER, files, FIRST)
+    noting(files)._write_note(founds=True)
     files.flip(FOLDER / "beginning", 5, 0)
     with pytest.raises(DataDirError, match="Empty"):
-        unfinished_bootstrap(FOLDER, files)
+        noting(files)
 
 
 def test_a_folder_that_only_holds_a_beginning_is_free(files: MemoryFiles) -> None:
-    begin_bootstrap(FOLDER, files, FIRST)
+    noting(files)._write_note(founds=True)
     check_free(FOLDER, files)
     DataDir.create(FOLDER, files, Identity(1, 1, "identity")).close()
 
 
-def door(members: int) -> PeerService:
+def peer_service(members: int) -> PeerService:
     """That of node 1, in a cluster of so many."""
     known = {n: Member(f"127.0.0.1:{n}", f"id{n}") for n in range(1, members + 1)}
     node = Node(me(1, 5001), Membership(known))
@@ -224,7 +225,7 @@ def called(asked: PeerService, cluster: int) -> str:
 def test_a_node_alone_that_another_cluster_calls_says_how_to_mend_it(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    alone = door(1)
+    alone = peer_service(1)
     assert called(alone, alone.me.cluster) == ""
     for _ in range(3):
         claim = called(alone, 0xBAD)
@@ -236,5 +237,5 @@ def test_a_node_alone_that_another_cluster_calls_says_how_to_mend_it(
 def test_a_cluster_of_several_is_not_put_out_of_work_by_a_stranger(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert called(door(3), 0xBAD) == ""
+    assert called(peer_service(3), 0xBAD) == ""
     assert not caplog.records

@@ -107,8 +107,8 @@ def test_only_what_is_reloadable_is_taken_up() -> None:
 
 def test_http_needs_a_port_of_its_own() -> None:
     assert "a port each" in problem("--http", "127.0.0.1:4001")
-    assert is_loopback("::1")
-    assert not is_loopback("10.0.0.1")
+    assert is_loopback("[::1]:1")
+    assert not is_loopback("10.0.0.1:1")
 
 
 def test_the_documents_table_is_the_definitions() -> None:

@@ -18,7 +18,8 @@ from raftsql.raft.membership import Member, Membership, RemoveMember
 from raftsql.replica.replica import NotChanged
 from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.logs import LogContext
-from raftsql.server.node import NodeServer, membership_changes
+from raftsql.server.node import NodeServer
+from raftsql.server.peers import membership_changes
 from raftsql.storage.files import Files
 from raftsql_proto import admin_pb2
 from raftsql_proto import peers_pb2 as wire
@@ -36,7 +37,7 @@ def made(folder: Path, *flags: str) -> NodeServer:
 @asynccontextmanager
 async def running(folder: Path, *flags: str) -> AsyncIterator[NodeServer]:
     host = made(folder, *flags)
-    host.start(await host.bootstrap.place(), Files())
+    host.start(await host.bootstrap.data_dir(), Files())
     try:
         assert host.replica_loop is not None
         await host.replica_loop.log_compaction.compact()
@@ -60,11 +61,11 @@ async def led(host: NodeServer) -> None:
 
 async def test_before_it_has_a_place_it_says_who_it_is_and_takes_nobody(tmp_path: Path) -> None:
     host = made(tmp_path, "--node-id", "3")
-    said = host.introduce()
+    said = host.peers.introduce()
     assert (said.cluster, said.node, said.leader) == (0, 3, "")
-    assert not (await host.join(asked())).accepted
-    assert host.membership().members == {}
-    assert host.where() == LogContext(3, 0)
+    assert not (await host.peers.join(asked())).accepted
+    assert host.peers.membership().members == {}
+    assert host.log_context() == LogContext(3, 0)
     await host.transfer_leadership()
     await host.close()
 
@@ -72,32 +73,32 @@ async def test_before_it_has_a_place_it_says_who_it_is_and_takes_nobody(tmp_path
 async def test_a_node_gets_a_number_and_the_same_one_when_it_asks_again(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         await led(host)
-        answer = await host.join(asked())
+        answer = await host.peers.join(asked())
         assert (answer.accepted, answer.node) == (True, 2)
         assert answer.cluster == host.bootstrap.me.cluster
-        again = await host.join(asked())
+        again = await host.peers.join(asked())
         assert (again.accepted, again.node) == (True, 2)
-        assert host.membership().members[2].address == "127.0.0.1:9"
-        assert not host.membership().members[2].voter
+        assert host.peers.membership().members[2].address == "127.0.0.1:9"
+        assert not host.peers.membership().members[2].voter
 
 
 async def test_a_place_that_may_be_taken_back_is_promised_to_nobody(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         await led(host)
-        first, again = await asyncio.gather(host.join(asked()), host.join(asked()))
+        first, again = await asyncio.gather(host.peers.join(asked()), host.peers.join(asked()))
         assert (first.accepted, first.node) == (True, 2)
         assert not again.accepted
         assert again.retry
         assert again.reason == "another membership change is not committed yet"
-        assert (await host.join(asked())).node == 2
+        assert (await host.peers.join(asked())).node == 2
 
 
 async def test_a_member_that_moved_is_known_where_it_is_now(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         await led(host)
-        await host.join(asked())
-        assert (await host.join(asked(address="127.0.0.1:10"))).accepted
-        assert host.membership().members[2].address == "127.0.0.1:10"
+        await host.peers.join(asked())
+        assert (await host.peers.join(asked(address="127.0.0.1:10"))).accepted
+        assert host.peers.membership().members[2].address == "127.0.0.1:10"
 
 
 async def test_a_new_node_does_not_join_beside_the_lost_one_whose_address_it_has(
@@ -106,60 +107,58 @@ async def test_a_new_node_does_not_join_beside_the_lost_one_whose_address_it_has
     """Two members at one address would need a larger majority, of which one never answers."""
     async with running(tmp_path) as host:
         await led(host)
-        await host.join(asked())
-        answer = await host.join(asked(identity="newer"))
+        await host.peers.join(asked())
+        answer = await host.peers.join(asked(identity="newer"))
         assert (answer.accepted, answer.retry) == (False, False)
         assert "type `raftsql remove 2`" in answer.reason
-        assert list(host.membership().members) == [1, 2]
+        assert list(host.peers.membership().members) == [1, 2]
 
 
 async def test_a_member_has_the_priority_it_was_started_with_last(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         await led(host)
-        await host.join(asked())
-        assert (await host.join(asked(priority=3))).accepted
-        assert host.membership().members[2].priority == 3
+        await host.peers.join(asked())
+        assert (await host.peers.join(asked(priority=3))).accepted
+        assert host.peers.membership().members[2].priority == 3
         address = host.settings.listen
     async with running(tmp_path, "--advertise", address, "--priority", "5") as host:
         async with asyncio.timeout(20):
-            while host.membership().members[1].priority != 5:  # noqa: ASYNC110
+            while host.peers.membership().members[1].priority != 5:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
 
 
 async def test_a_peer_that_is_back_where_it_was_is_called_there(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         await led(host)
-        await host.join(asked())
-        assert host.links is not None
+        await host.peers.join(asked())
         for address in ("127.0.0.1:10", "127.0.0.1:9"):
-            host.peer_connected(wire.PeerHello(node=2, address=address, identity="new"))
-            assert host.links._links[2].member.address == address
+            host.peers.peer_connected(wire.PeerHello(node=2, address=address, identity="new"))
+            assert host.peers.links._links[2].member.address == address
 
 
 async def test_a_removed_node_can_be_told_so(tmp_path: Path) -> None:
     """The leader says it once the removal is committed; a learner would not learn it otherwise."""
     async with running(tmp_path) as host:
         await led(host)
-        await host.join(asked())
+        await host.peers.join(asked())
         assert host.replica_loop is not None
-        assert host.links is not None
         host.replica_loop.node.change(RemoveMember(2))
-        host.membership_changed()
-        assert 2 in host.links._links
+        host.peers.membership_changed()
+        assert 2 in host.peers.links._links
         host.replica_loop.wake()
         async with asyncio.timeout(20):
-            while 2 in host.links._links:  # noqa: ASYNC110
+            while 2 in host.peers.links._links:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
 
 
 async def test_a_learner_that_shall_stay_one_gets_no_vote_by_itself(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         await led(host)
-        await host.join(asked(learner=False))
-        assert host.membership().members[2].promote
+        await host.peers.join(asked(learner=False))
+        assert host.peers.membership().members[2].promote
         request = admin_pb2.AddMemberRequest(node=2, learner=True)
         await host.admin.AddMember(request, Context())  # type: ignore[arg-type]
-        assert not host.membership().members[2].promote
+        assert not host.peers.membership().members[2].promote
 
 
 async def test_a_change_that_has_to_wait_is_answered_before_its_caller_gives_up(
@@ -192,17 +191,17 @@ async def test_who_does_not_fit_is_refused_with_the_reason(
 ) -> None:
     async with running(tmp_path) as host:
         await led(host)
-        answer = await host.peers.Join(asked(**changes), None)  # type: ignore[arg-type]
+        answer = await host.peer_service.Join(asked(**changes), None)  # type: ignore[arg-type]
         assert not answer.accepted
         assert why in answer.reason
-        assert list(host.membership().members) == [1]
+        assert list(host.peers.membership().members) == [1]
 
 
 async def test_an_allowed_fingerprint_is_let_in(tmp_path: Path) -> None:
     async with running(tmp_path, "--allow-fingerprint", "other") as host:
         await led(host)
         request = asked(fingerprint="other")
-        assert (await host.peers.Join(request, None)).accepted  # type: ignore[arg-type]
+        assert (await host.peer_service.Join(request, None)).accepted  # type: ignore[arg-type]
 
 
 async def test_a_node_that_stops_says_that_others_should_lead(tmp_path: Path) -> None:
@@ -228,12 +227,12 @@ async def test_new_settings_reach_what_can_take_them_up(tmp_path: Path) -> None:
 async def test_a_node_opens_its_own_directory_again(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         await led(host)
-        await host.join(asked())
+        await host.peers.join(asked())
         address = host.settings.listen
     async with running(tmp_path, "--advertise", address) as host:
-        member = host.membership().members[2]
+        member = host.peers.membership().members[2]
         assert (member.address, member.identity) == ("127.0.0.1:9", "new")
-        assert host.introduce().cluster == host.bootstrap.me.cluster
+        assert host.peers.introduce().cluster == host.bootstrap.me.cluster
 
 
 def test_each_member_that_came_went_or_changed_is_a_sentence() -> None:

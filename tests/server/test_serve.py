@@ -19,7 +19,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import raftsql
 from raftsql.server.node import SERVICES
-from raftsql.server.serve import Reloading, Supervisor
+from raftsql.server.serve import Systemd, reload
 from raftsql.server.settings import BadSettings, Configuration, ServeSettings
 from tests.nodes import Node, until
 from tests.server.test_settings import configured, decided
@@ -124,10 +124,9 @@ def test_systemd_hears_when_it_serves_and_when_it_stops(
 def test_what_can_be_taken_up_is_and_the_rest_is_named(caplog: pytest.LogCaptureFixture) -> None:
     applied: list[ServeSettings] = []
     found = configured("--log-level", "debug", "--election-ms", "900", RAFTSQL_LISTNE="h:1")
-    reloading = Reloading(decided(), lambda: found, applied.append)
     with caplog.at_level(logging.INFO):
-        reloading.reload()
-        reloading.reload()
+        reload(decided(), lambda: found, applied.append)
+        reload(applied[0], lambda: found, applied.append)
     assert [one.log_level for one in applied] == ["debug", "debug"]
     assert all(one.election_ms == 750 for one in applied)
     assert "changed: log_level" in caplog.text
@@ -143,7 +142,7 @@ def test_a_configuration_that_cant_be_used_changes_nothing(
         raise BadSettings("node.toml is not TOML")
 
     applied: list[ServeSettings] = []
-    Reloading(decided(), broken, applied.append).reload()
+    reload(decided(), broken, applied.append)
     assert applied == []
     assert "the settings stay as they are: node.toml is not TOML" in caplog.text
 
@@ -178,17 +177,17 @@ def listening() -> tuple[socket.socket, str]:
 def test_news_are_lines_of_one_message() -> None:
     heard, address = listening()
     with heard:
-        Supervisor({"NOTIFY_SOCKET": address}).tell("READY=1", "MAINPID=7")
+        Systemd({"NOTIFY_SOCKET": address}).notify("READY=1", "MAINPID=7")
         assert heard.recv(100) == b"READY=1\nMAINPID=7"
 
 
 def test_without_systemd_nothing_happens(caplog: pytest.LogCaptureFixture) -> None:
-    Supervisor({}).tell("READY=1")
+    Systemd({}).notify("READY=1")
     assert caplog.records == []
 
 
 def test_a_socket_that_is_gone_is_logged_and_no_more(caplog: pytest.LogCaptureFixture) -> None:
-    Supervisor({"NOTIFY_SOCKET": "/nowhere/at/all"}).tell("READY=1")
+    Systemd({"NOTIFY_SOCKET": "/nowhere/at/all"}).notify("READY=1")
     assert "can't be notified" in caplog.text
 
 
@@ -196,19 +195,19 @@ async def test_the_watchdog_hears_that_the_loop_turns() -> None:
     heard, address = listening()
     heard.setblocking(False)
     loop = asyncio.get_running_loop()
-    supervisor = Supervisor({"NOTIFY_SOCKET": address, "WATCHDOG_USEC": "20000"})
+    systemd = Systemd({"NOTIFY_SOCKET": address, "WATCHDOG_USEC": "20000"})
     with heard:
-        supervisor.keep_telling()
+        systemd.feed_watchdog()
         for _ in range(3):
             assert await asyncio.wait_for(loop.sock_recv(heard, 100), 20) == b"WATCHDOG=1"
-        supervisor.close()
+        systemd.close()
 
 
 async def test_without_a_watchdog_nothing_is_repeated() -> None:
-    supervisor = Supervisor({"NOTIFY_SOCKET": "/nowhere"})
-    supervisor.keep_telling()
-    assert supervisor._timer is None
-    supervisor.close()
+    systemd = Systemd({"NOTIFY_SOCKET": "/nowhere"})
+    systemd.feed_watchdog()
+    assert systemd._timer is None
+    systemd.close()
 
 
 def test_a_systemd_that_is_held_up_does_not_hold_up_the_node(
@@ -223,7 +222,7 @@ def test_a_systemd_that_is_held_up_does_not_hold_up_the_node(
             filling.connect("\0" + address[1:])
             while True:
                 filling.send(b"WATCHDOG=1")
-        telling = Thread(target=Supervisor({"NOTIFY_SOCKET": address}).tell, args=["WATCHDOG=1"])
+        telling = Thread(target=Systemd({"NOTIFY_SOCKET": address}).notify, args=["WATCHDOG=1"])
         telling.start()
         telling.join(5)
         was_held_up = telling.is_alive()

@@ -19,7 +19,7 @@ from raftsql.http.loopback import Context
 from raftsql.net.leader_proxy import propose
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
-from raftsql.server.metrics import METRICS, Metrics
+from raftsql.server.metrics import METRICS
 from raftsql.server.node import NodeServer
 from raftsql.server.settings import taken_up
 from raftsql.server.status import failure, unready_reason
@@ -46,7 +46,7 @@ async def fetched(address: str, path: str) -> tuple[int, str]:
 @asynccontextmanager
 async def served(host: NodeServer) -> AsyncIterator[str]:
     address = f"127.0.0.1:{free_port()}"
-    web = Web(host, Metrics(host), address)
+    web = Web(host, address)
     web.start()
     try:
         yield address
@@ -136,10 +136,10 @@ async def test_a_difference_is_an_alarm_until_somebody_verifies_again(tmp_path: 
         await led(host)
         context: Any = Context("unix:test", "")
         await host.admin.Verify(admin_pb2.VerifyRequest(), context)
-        assert "raftsql_verify_equal 1.0" in Metrics(host).text()
+        assert "raftsql_verify_equal 1.0" in host.metrics()
         assert host.replica_loop is not None
         await propose(host.replica_loop, CommandKind.VERIFY, b"", 10)
-        assert "raftsql_verify_equal " not in Metrics(host).text()
+        assert "raftsql_verify_equal " not in host.metrics()
 
 
 async def test_a_members_lag_is_told_by_the_leader(tmp_path: Path) -> None:
@@ -147,8 +147,8 @@ async def test_a_members_lag_is_told_by_the_leader(tmp_path: Path) -> None:
 
     async with running(tmp_path) as host:
         await led(host)
-        await host.join(asked())
-        text = Metrics(host).text()
+        await host.peers.join(asked())
+        text = host.metrics()
         (line,) = [x for x in text.splitlines() if x.startswith("raftsql_raft_peer_lag_entries{")]
         assert 'peer="2"' in line
         assert float(line.split()[-1]) > 0
@@ -167,7 +167,7 @@ async def test_elections_are_counted(tmp_path: Path) -> None:
         before = host.replica_loop.node_metrics.elections
         assert before >= 1
         host.replica_loop.node_metrics.role_changed(RoleChange(RoleName.CANDIDATE, 99, 0))
-        assert f"raftsql_raft_elections_total {before + 1}.0" in Metrics(host).text()
+        assert f"raftsql_raft_elections_total {before + 1}.0" in host.metrics()
 
 
 def test_a_port_that_is_taken_is_said_at_once(tmp_path: Path) -> None:
@@ -177,7 +177,7 @@ def test_a_port_that_is_taken_is_said_at_once(tmp_path: Path) -> None:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         host = made(tmp_path)
         with pytest.raises(OSError, match=f"--http {address} can't be had"):
-            Web(host, Metrics(host), address)
+            Web(host, address)
 
 
 HALF = b"GET /livez HTTP/1.1\r\nHost: x\r\n"
