@@ -1,9 +1,8 @@
 """`raftsql backup`, `restore`, `verify`, `history` and `branch`.
 
-A backup is written beside its target and takes the target's name once it is complete, checked and
-durable. Compression and conversion to SQL happen here, so they cost no node anything. So does all
-that is done with an archive: it is read, and its entries are applied again, by this program. The
-nodes have no part in it, and may all be gone.
+A backup is written in its target's folder, and takes the target's name once it is complete, checked
+and durable. Compression and conversion to SQL happen here, so they cost no node anything. This
+program also reads an archive and applies its entries by itself: the nodes may all be gone.
 """
 
 from __future__ import annotations
@@ -32,8 +31,18 @@ from raftsql.engine.snapshot import FILE_HEADER_BYTES, open_closed
 from raftsql.net.metrics import shortened
 from raftsql.replica.stores import found_branch
 from raftsql.server import backup_files as files
-from raftsql.server.archive import Archive, Base, Moment, NoMoment, Piece, found_in, shown
-from raftsql.server.history import FOREVER, Written, extent, newest
+from raftsql.server.archive import (
+    FOREVER,
+    Archive,
+    ArchiveError,
+    Base,
+    LoggedWrite,
+    Piece,
+    PointInTime,
+    archive_files,
+    format_time,
+    newest_writes,
+)
 from raftsql.server.status import on_one_line
 from raftsql.storage.datadir import check_folder, check_free
 from raftsql.storage.errors import DataDirError
@@ -59,10 +68,10 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
 def _explained(
     do: Callable[[AdminClient, argparse.Namespace], int], options: argparse.Namespace
 ) -> int:
-    """Run a command; errors of files, stores and archives are the operator's to read."""
+    """Run a command; errors of files, stores and archives become a CommandError."""
     try:
         return do(AdminClient(parse(options.url)), options)
-    except (files.NoDestination, NoMoment, files.CannotPack, apsw.Error) as error:
+    except (files.BackupFileError, ArchiveError, apsw.Error) as error:
         raise CommandError(str(error)) from error
     except BrokenPipeError:
         raise  # The reader of standard output is gone, which is no error.
@@ -93,17 +102,13 @@ def _backup_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
-    remote = files.one_file(options.file) if "://" in options.file else None
-    here = remote is None and options.file != "-"
-    target = Path(options.file).resolve()  # The file behind a link is replaced, not the link.
-    folder = target.parent if here else Path(gettempdir())
-    if here:
+    folder, store = Path(gettempdir()), None
+    if "://" in options.file:
+        store = _at_url(options.file, force=options.force)
+    elif options.file != "-":
+        target = Path(options.file).resolve()  # The file behind a link is replaced, not the link.
         check_target(target, force=options.force)
-    elif remote is not None:  # It is asked first, so that an unusable store is reported early.
-        if remote[1] in [each.name for each in remote[0].stored()] and not options.force:
-            raise CommandError(f"{options.file} exists; --force replaces it")
-        if isinstance(remote[0], files.Folder):
-            check_name(remote[0].path / remote[1])
+        folder, store = target.parent, lambda path: files.publish(path, target)
     node = "" if options.node is None else admin.address_of(options.node)
     started = time.monotonic()
     with files.unfinished(folder) as copy:
@@ -111,20 +116,17 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
             received = receive(admin.backup(node), file)
         if not options.unchecked:
             _check(copy, node)
-        if options.file == "-":
+        if store is None:
             _convert(copy, sys.stdout.buffer, options)
             sys.stdout.buffer.flush()
             return 0
-        with (
-            files.unfinished(folder) if options.sql or options.pack else nullcontext(copy) as final
-        ):
-            if final is not copy:
-                with final.open("wb") as out:
+        if options.sql or options.pack:
+            with files.unfinished(folder) as converted:
+                with converted.open("wb") as out:
                     _convert(copy, out, options)
-            if remote is not None:
-                remote[0].put(final, remote[1])
-            else:
-                files.settle(final, target)
+                store(converted)
+        else:
+            store(copy)
     seconds = time.monotonic() - started
     index, size, digest = received.index, received.size_bytes, received.digest.hex()
     if options.json:
@@ -139,8 +141,19 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     return 0
 
 
+def _at_url(url: str, *, force: bool) -> Callable[[Path], None]:
+    """Return the function that stores a file at a URL. The store is asked now, so that an unusable
+    one is reported before the copy is made."""
+    destination, name = files.split_url(url)
+    if name in [each.name for each in destination.stored()] and not force:
+        raise CommandError(f"{url} exists; --force replaces it")
+    if isinstance(destination, files.Folder):
+        check_name(destination.path / name)
+    return lambda path: destination.put(path, name)
+
+
 def _check(path: Path, node: str) -> None:
-    if finding := files.damage(path):
+    if finding := files.find_damage(path):
         source = f"the node at {node}" if node else "the leader"
         raise CommandError(
             f"the database of {source} is damaged, and so is its copy: {finding}. "
@@ -182,11 +195,11 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
             return _restore_file(admin, path, options)
     if "://" not in options.file:
         return _restore_file(admin, Path(options.file), options)
-    place, name = files.one_file(options.file)
-    if isinstance(place, files.Folder):  # Used in place: a copy would lack the WAL beside the file.
-        return _restore_file(admin, place.path / name, options)
+    destination, name = files.split_url(options.file)
+    if isinstance(destination, files.Folder):  # Not copied: a copy would lack the file's WAL.
+        return _restore_file(admin, destination.path / name, options)
     with files.unfinished(Path(gettempdir())) as fetched:
-        place.get(name, fetched)
+        destination.get(name, fetched)
         return _restore_file(admin, fetched, options)
 
 
@@ -197,8 +210,8 @@ def _restore_file(admin: AdminClient, path: Path, options: argparse.Namespace) -
         _confirm(options.file)
     started = time.monotonic()
     with (
-        files.rewritten(path) if options.changed else nullcontext(path) as source,
-        files.plain(source) as (file, size),
+        files.without_checksums(path) if options.changed else nullcontext(path) as source,
+        files.open_decompressed(source) as (file, size),
     ):
         done = send(admin, file, size or 0)
     if done.problems:
@@ -224,7 +237,7 @@ def _restore_file(admin: AdminClient, path: Path, options: argparse.Namespace) -
 def _check_head(path: Path, name: str) -> None:
     """Refuse a file that is no database. A node checks that too, but only after the whole
     transfer."""
-    with files.plain(path) as (file, size):
+    with files.open_decompressed(path) as (file, size):
         start = file.read(FILE_HEADER_BYTES)
     if problem := header_problem(start, size):
         raise CommandError(
@@ -233,7 +246,7 @@ def _check_head(path: Path, name: str) -> None:
 
 
 def _advice(start: bytes, name: str) -> str:
-    """Return what the file may be instead, and what to do with it."""
+    """Return a guess at the file's format, with the next step."""
     for magic, what in _OTHERS.items():
         if start.startswith(magic):
             return f". It looks like {what}: unpack it first"
@@ -300,7 +313,7 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
     except CommandError as error:  # The exit code 1 says that nodes differ.
         raise Unreachable(str(error)) from error
     if options.file is not None:
-        report["file"] = _file_against(options.file, report)
+        report["file"] = _compare_file(options.file, report)
     if options.json:
         print(json.dumps(report, indent=2))
     else:
@@ -310,9 +323,9 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
     return 0 if report["complete"] else INCOMPLETE
 
 
-def _file_against(path: Path, report: dict[str, Any]) -> dict[str, Any]:
+def _compare_file(path: Path, report: dict[str, Any]) -> dict[str, Any]:
     """Compare the rows of a backup with those of most nodes."""
-    with files.unpacked(path) as plain:
+    with files.decompressed_path(path) as plain:
         try:
             found = checksum_of(plain)
         except apsw.Error as error:
@@ -331,8 +344,8 @@ def _file_against(path: Path, report: dict[str, Any]) -> dict[str, Any]:
 def _print_verify(report: dict[str, Any]) -> None:
     print(f"at entry {report['index']}:")
     for node in report["nodes"]:
-        told = node["sum"] or f"not known: {node['problem']}"
-        print(f"  node {node['node_id']:<4} {node['address']:24} {told}")
+        checksum = node["sum"] or f"not known: {node['problem']}"
+        print(f"  node {node['node_id']:<4} {node['address']:24} {checksum}")
     for difference in differences(report):
         print(f"  {difference}")
     if found := report.get("file"):
@@ -410,33 +423,33 @@ def _archive(admin: AdminClient, options: argparse.Namespace) -> Archive:
                 "the cluster has no archive (the setting archive_to); name another with --from"
             )
         source, cluster = leader["archive"]["to"], cluster or leader["cluster"]
-    place = files.destination(source)
+    destination = files.destination(source)
     found: dict[str, list[Base | Piece]] = {}
-    for file in found_in(place.stored()):
+    for file in archive_files(destination.stored()):
         found.setdefault(file.cluster, []).append(file)
     if cluster is None and len(found) == 1:
         (cluster,) = found
     if cluster in found:
-        return Archive(place, found[cluster])
+        return Archive(destination, found[cluster])
     if not found:
         raise CommandError(f"there is no archive at {source}")
-    told = "".join(f"\n  {each}  {_extent(files)}" for each, files in sorted(found.items()))
+    listing = "".join(f"\n  {each}  {_extent(files)}" for each, files in sorted(found.items()))
     why = f"nothing of cluster {cluster}" if cluster else "several clusters"
-    raise CommandError(f"{source} has {why}; name one of these with --cluster:{told}")
+    raise CommandError(f"{source} has {why}; name one of these with --cluster:{listing}")
 
 
 def _extent(files: list[Base | Piece]) -> str:
     clocks = [file.clock_ms for file in files]
-    return f"{shown(min(clocks))} to {shown(max(clocks))}"
+    return f"{format_time(min(clocks))} to {format_time(max(clocks))}"
 
 
-def _moment(admin: AdminClient, options: argparse.Namespace) -> tuple[Archive, Moment]:
+def _moment(admin: AdminClient, options: argparse.Namespace) -> tuple[Archive, PointInTime]:
     archive, entry = _archive(admin, options), options.entry
     return archive, archive.of_time(options.at) if entry is None else archive.of_entry(entry)
 
 
 @contextmanager
-def _backup_of(archive: Archive, moment: Moment, folder: Path) -> Iterator[Path]:
+def _backup_of(archive: Archive, moment: PointInTime, folder: Path) -> Iterator[Path]:
     """Yield a backup of a moment, which is made in `folder`."""
     with TemporaryDirectory(prefix=files.UNFINISHED, dir=folder) as scratch:
         path = Path(scratch) / "database.db"
@@ -468,7 +481,7 @@ def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
     with _backup_of(archive, moment, scratch) as path:
         found_branch(folder, path, Files())
     if options.json:
-        found = {"entry": moment.entry, "time": shown(moment.clock_ms)}
+        found = {"entry": moment.entry, "time": format_time(moment.clock_ms)}
         print(json.dumps({"folder": str(folder), **found}))
     else:
         print(f"{folder} is a cluster of one node, as of {moment}. Start it:")
@@ -476,7 +489,7 @@ def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
     return 0
 
 
-def add_history_flags(parser: argparse.ArgumentParser) -> None:
+def _history_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("table", nargs="?", help="only writes that name this table")
     parser.add_argument("--last", type=int, default=20, metavar="N", help="lines (default: 20)")
     parser.add_argument(
@@ -485,22 +498,22 @@ def add_history_flags(parser: argparse.ArgumentParser) -> None:
     _archive_flags(parser)
 
 
-def run_history(admin: AdminClient, options: argparse.Namespace) -> int:
+def _history(admin: AdminClient, options: argparse.Namespace) -> int:
     archive = _archive(admin, options)
-    moments, found = extent(archive), list[Written]()
+    moments, found = archive.extent(), list[LoggedWrite]()
     table, until_ms = options.table or "", options.until or FOREVER
     with Progress() as progress:
-        for since_ms, so_far in newest(archive, table, last=options.last, until_ms=until_ms):
-            progress.show(f"reading what was written before {shown(since_ms)}")
+        for since_ms, so_far in newest_writes(archive, table, last=options.last, until_ms=until_ms):
+            progress.show(f"reading what was written before {format_time(since_ms)}")
             found = so_far[::-1]
     if options.json:
-        print(json.dumps([each._asdict() | {"time": shown(each.clock_ms)} for each in found]))
+        print(json.dumps([each._asdict() | {"time": format_time(each.clock_ms)} for each in found]))
         return 0
     print(moments)
     print(f"{'entry':>10}  {'time (UTC)':23}  {'user':10}  {'times':>6}  statement")
     for each in found:
         text = on_one_line(shortened(each.text, STATEMENT_MAX))
-        at = shown(each.clock_ms).removesuffix(" UTC")
+        at = format_time(each.clock_ms).removesuffix(" UTC")
         print(f"{each.entry:>10}  {at}  {each.user:10}  {each.times:>6}  {text}")
     return 0
 
@@ -509,6 +522,6 @@ _COMMANDS: Final = {
     "backup": (_backup_flags, _backup),
     "restore": (_restore_flags, _restore),
     "verify": (_verify_flags, _verify),
-    "history": (add_history_flags, run_history),
+    "history": (_history_flags, _history),
     "branch": (_branch_flags, _branch),
 }

@@ -7,7 +7,6 @@ import json
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
@@ -28,9 +27,8 @@ from raftsql.http.messages import (
 )
 from raftsql.net.auth import CallRefused
 from raftsql.net.metrics import shortened
-from raftsql.server.archive import NoMoment, shown
-from raftsql.server.archiver import beside
-from raftsql.server.history import Written, extent, newest
+from raftsql.server.archive import ArchiveError, LoggedWrite, format_time, newest_writes
+from raftsql.server.archiver import run_in_daemon
 from raftsql.server.status import on_one_line
 from raftsql_proto import admin_pb2
 
@@ -188,27 +186,31 @@ async def _history(console: Console, table: str) -> dict[str, Any]:
     if console.host.archiver is None:
         raise Problem(409, "conflict", "the cluster has no archive (the setting archive_to)")
     until, is_whole = monotonic() + HISTORY_SECONDS, True
-    since_ms, found = 0, list[Written]()
+    since_ms, found = 0, list[LoggedWrite]()
     try:
-        there = await console.host.archiver.there()
-        moments = await beside(partial(extent, there))
-        pieces = newest(there, table, last=WRITES_MAX)
-        while is_whole and (read := await beside(partial(next, pieces, None))):
+        there = await console.host.archiver.list_archive()
+        moments = await run_in_daemon(there.extent)
+        pieces = newest_writes(there, table, last=WRITES_MAX)
+        while is_whole and (read := await run_in_daemon(next, pieces, None)):
             since_ms, found = read
             is_whole = monotonic() < until
-    except (NoMoment, OSError) as error:
+    except (ArchiveError, OSError) as error:
         raise Problem(503, "unavailable", f"the archive can't be read: {error}") from error
     writes = [
         {
             "entry": each.entry,
-            "time": shown(each.clock_ms),
+            "time": format_time(each.clock_ms),
             "user": each.user,
             "times": each.times,
             "text": on_one_line(shortened(each.text, STATEMENT_MAX)),
         }
         for each in found
     ]
-    return {"moments": moments, "since": None if is_whole else shown(since_ms), "writes": writes}
+    return {
+        "moments": moments,
+        "since": None if is_whole else format_time(since_ms),
+        "writes": writes,
+    }
 
 
 async def _call(request: ConsoleRequest, name: str, message: Any) -> Any:

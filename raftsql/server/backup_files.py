@@ -19,7 +19,6 @@ import time
 import zlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
@@ -33,18 +32,29 @@ from raftsql.storage.files import Files
 
 GET_BYTES: Final = 8 << 20
 
-LEFT_SECONDS: Final = 86_400.0
+PART_BYTES: Final = 512 << 10
+
+UNFINISHED: Final = ".raftsql-backup-"
+
+ABANDONED_SECONDS: Final = 86_400.0
 """An unfinished file without a write for so long belongs to a process that was killed."""
 
 
-class NoDestination(Exception):
-    """The destination can't be used, for this reason."""
+METHODS: Final = ("gzip", "zstd")
+GZIP: Final = b"\x1f\x8b"
+ZSTD: Final = b"\x28\xb5\x2f\xfd"
+_ZSTD_MODULE: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+
+File = AbstractContextManager[Any]
+
+
+class BackupFileError(Exception):
+    """A destination or a compression can't be used, for this reason."""
 
 
 class Stored(NamedTuple):
     name: str
     size_bytes: int
-    at: datetime
 
 
 class Folder:
@@ -57,11 +67,11 @@ class Folder:
     def put(self, file: Path, name: str) -> None:
         self.path.mkdir(parents=True, exist_ok=True)
         for left in self.path.glob(f"{UNFINISHED}*"):
-            if time.time() - left.stat().st_mtime > LEFT_SECONDS:
+            if time.time() - left.stat().st_mtime > ABANDONED_SECONDS:
                 left.unlink(missing_ok=True)
-        with unfinished(self.path) as beside:
-            shutil.copyfile(file, beside)
-            settle(beside, self.path / name)
+        with unfinished(self.path) as copy:
+            shutil.copyfile(file, copy)
+            publish(copy, self.path / name)
 
     def get(self, name: str, file: Path) -> None:
         shutil.copyfile(self.path / name, file)
@@ -69,33 +79,30 @@ class Folder:
     def stored(self) -> list[Stored]:
         if not self.path.exists():
             return []
-        return [
-            Stored(path.name, found.st_size, datetime.fromtimestamp(found.st_mtime, UTC))
-            for path in sorted(self.path.iterdir())
-            if path.is_file() and (found := path.stat())
-        ]
+        paths = sorted(self.path.iterdir())
+        return [Stored(path.name, path.stat().st_size) for path in paths if path.is_file()]
 
     def delete(self, name: str) -> None:
         (self.path / name).unlink(missing_ok=True)
 
 
-class Objects:
+class ObjectStore:
     """A path in an object store."""
 
     def __init__(self, url: str) -> None:
-        """Raises NoDestination if the URL is wrong or the extra is missing."""
+        """Raises BackupFileError if the URL is wrong or the extra is missing."""
         try:
             import obstore
             import obstore.store
         except ImportError as error:
-            raise NoDestination(
+            raise BackupFileError(
                 f"{url} is an object store: install raftsql[objectstore] to use it"
             ) from error
         self._api: Any = obstore
         try:
             self._store: Any = obstore.store.from_url(url)
         except Exception as error:
-            raise NoDestination(f"{url} can't be used: {_first_line(error)}") from error
+            raise BackupFileError(f"{url} can't be used: {_first_line(error)}") from error
         self._url = url
 
     def __str__(self) -> str:
@@ -113,7 +120,7 @@ class Objects:
     def stored(self) -> list[Stored]:
         """Return the stored files, without those in folders below."""
         found = self._do(self._api.list_with_delimiter)["objects"]
-        return [Stored(Path(m["path"]).name, m["size"], m["last_modified"]) for m in found]
+        return [Stored(Path(m["path"]).name, m["size"]) for m in found]
 
     def delete(self, name: str) -> None:
         self._do(self._api.delete, name)
@@ -128,7 +135,7 @@ class Objects:
             raise OSError(f"the object store: {_first_line(error)}") from error
 
 
-Destination = Folder | Objects
+Destination = Folder | ObjectStore
 """A place for backups, whose text is its URL or path. Each call blocks; a failure is an OSError."""
 
 
@@ -138,31 +145,26 @@ def _first_line(error: Exception) -> str:
 
 
 def destination(url: str) -> Destination:
-    """Return the destination that a URL or path names. Raises NoDestination."""
+    """Return the destination that a URL or path names. Raises BackupFileError."""
     if "://" not in url:
         return Folder(Path(url))
     parts = urlsplit(url)
     if parts.scheme == "file":
         if parts.netloc not in ("", "localhost"):
-            raise NoDestination(
+            raise BackupFileError(
                 f"file://{parts.hostname}{parts.path} names a machine, {parts.hostname}, where a"
                 " path has to begin: write file:///, or the path alone"
             )
         return Folder(Path(unquote(parts.path) or "/"))
-    return Objects(url)
+    return ObjectStore(url)
 
 
-def one_file(url: str) -> tuple[Destination, str]:
+def split_url(url: str) -> tuple[Destination, str]:
     """Return the destination and the name in the URL of one file."""
     parent, _, name = url.rpartition("/")
     if not name or parent.endswith(":/"):
-        raise NoDestination(f"{url} names no file")
+        raise BackupFileError(f"{url} names no file")
     return destination(parent), name
-
-
-PART_BYTES: Final = 512 << 10
-
-UNFINISHED: Final = ".raftsql-backup-"
 
 
 @contextmanager
@@ -178,7 +180,7 @@ def unfinished(folder: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def plain(path: Path) -> Iterator[tuple[Any, int | None]]:
+def open_decompressed(path: Path) -> Iterator[tuple[Any, int | None]]:
     """Open a file for reading, decompressed if necessary. The size is None if it is not known."""
     with path.open("rb") as file:
         packed = decompressed(file)
@@ -187,8 +189,9 @@ def plain(path: Path) -> Iterator[tuple[Any, int | None]]:
 
 
 @contextmanager
-def unpacked(path: Path) -> Iterator[Path]:
-    with plain(path) as (source, size):
+def decompressed_path(path: Path) -> Iterator[Path]:
+    """Yield the path of a file, or of a decompressed copy of it."""
+    with open_decompressed(path) as (source, size):
         if size is not None:
             yield path
             return
@@ -198,9 +201,9 @@ def unpacked(path: Path) -> Iterator[Path]:
             yield target_path
 
 
-def damage(path: Path) -> str:
-    """Return what is wrong with a closed database file, or an empty string. A copy of a damaged
-    page is damaged too, and should not be found when it is needed."""
+def find_damage(path: Path) -> str:
+    """Return the first damage in a closed database file, or an empty string. A copy of a damaged
+    page is damaged too, which must be known before the copy is needed."""
     with closing(open_closed(path)) as connection:
         try:
             found = [str(each) for (each,) in connection.execute("PRAGMA quick_check")]
@@ -210,11 +213,11 @@ def damage(path: Path) -> str:
 
 
 @contextmanager
-def rewritten(path: Path) -> Iterator[Path]:
+def without_checksums(path: Path) -> Iterator[Path]:
     """Yield a new copy of a file that another program has changed, without the checksums that it
     broke."""
     folder = Path(tempfile.gettempdir())
-    with unpacked(path) as source, unfinished(folder) as target:
+    with decompressed_path(path) as source, unfinished(folder) as target:
         uri = f"{source.absolute().as_uri()}?immutable=1&vfs=unix"
         flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
         with closing(add_functions(apsw.Connection(uri, flags=flags))) as connection:
@@ -223,7 +226,7 @@ def rewritten(path: Path) -> Iterator[Path]:
         yield target
 
 
-def settle(file: Path, target: Path) -> None:
+def publish(file: Path, target: Path) -> None:
     """Give a finished file its name, durably."""
     mask = os.umask(0)
     os.umask(mask)
@@ -232,18 +235,6 @@ def settle(file: Path, target: Path) -> None:
         os.fsync(written.fileno())
     file.replace(target)
     Files().sync_folder(target.absolute().parent)
-
-
-GZIP: Final = b"\x1f\x8b"
-ZSTD: Final = b"\x28\xb5\x2f\xfd"
-
-METHODS: Final = ("gzip", "zstd")
-
-File = AbstractContextManager[Any]
-
-
-class CannotPack(Exception):
-    """The compression is not installed, or the file can't be decompressed, for this reason."""
 
 
 def compressed(method: str, out: IO[bytes]) -> File:
@@ -271,13 +262,10 @@ def decompression_errors() -> tuple[type[Exception], ...]:
     return (EOFError, zlib.error) if module is None else (EOFError, zlib.error, module.ZstdError)
 
 
-_ZSTD_MODULE: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
-
-
 def _zstd() -> Any:
     try:
         return importlib.import_module(_ZSTD_MODULE)
     except ImportError as error:
-        raise CannotPack(
+        raise BackupFileError(
             "zstd needs a package: pip install 'raftsql[zstd]', or use --gzip"
         ) from error

@@ -278,11 +278,11 @@ def check(settings: ServeSettings) -> None:
     if settings.bootstrap_expect and settings.bootstrap_expect > 1 and not settings.join:
         raise BadSettings("--bootstrap-expect needs --join: where are the others to be found?")
     if settings.archive_to:
-        from raftsql.server.backup_files import NoDestination, destination
+        from raftsql.server.backup_files import BackupFileError, destination
 
         try:
             destination(settings.archive_to)
-        except NoDestination as error:
+        except BackupFileError as error:
             raise BadSettings(f"archive_to: {error}") from error
     if settings.http == settings.listen:
         raise BadSettings("--http and --listen need a port each")

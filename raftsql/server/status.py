@@ -126,7 +126,7 @@ def describe(host: NodeServer) -> NodeStatus:
     status.memory_bytes = _resident_bytes()
     status.statements = _statements(host.clients.request_metrics)
     status.certificates_valid_until = host.tls.valid_until()
-    status.archive = host.archiver.picture() if host.archiver is not None else None
+    status.archive = host.archiver.status() if host.archiver is not None else None
     status.verified = host.admin.verified
     return status
 

@@ -203,7 +203,7 @@ async def test_an_alarm_that_nobody_looked_at_is_told_with_its_time(
             ({"failure": "no room"}, "archiving failed: no room"),
             ({}, "over: archiving failed: no room"),
         ):
-            archiver: Any = SimpleNamespace(picture=lambda picture=picture: picture)
+            archiver: Any = SimpleNamespace(status=lambda picture=picture: picture)
             node.host.archiver = archiver
             await until(lambda text=text: text in [one["text"] for one in watch.events])
         browser = await node.browser()

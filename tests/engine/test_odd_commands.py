@@ -16,7 +16,7 @@ from raftsql.engine.snapshot import Disk
 from raftsql.engine.statements import PLANS_CHARACTERS_MAX, Statements
 from raftsql.engine.transaction import ABORTED
 from raftsql.raft.messages import EntryKind
-from raftsql.server.backup_files import damage
+from raftsql.server.backup_files import find_damage
 from raftsql.sql.access import AddUser, Grant, Role
 from raftsql.sql.commands import Batch, CommandKind, Done, Failed, Many, Settings, encode, of_user
 from tests.copies import take_snapshot
@@ -298,7 +298,7 @@ def test_a_full_text_table_that_has_lost_its_content_can_be_backed_up(
     bench.script("CREATE TABLE s(a)", "CREATE VIRTUAL TABLE f USING fts4(a, content=s)")
     bench.sql("DROP TABLE s")
     take_snapshot(bench.path, tmp_path / "copy", Disk())
-    assert damage(tmp_path / "copy") == ""
+    assert find_damage(tmp_path / "copy") == ""
 
 
 def test_a_file_whose_own_tables_have_another_form_is_refused(tmp_path: Path) -> None:

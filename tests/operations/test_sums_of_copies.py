@@ -13,7 +13,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
 from raftsql.engine.restore import lay_out
 from raftsql.engine.snapshot import Disk
-from raftsql.server.backup_files import damage
+from raftsql.server.backup_files import find_damage
 from tests.copies import page_checksum, take_backup, take_snapshot
 from tests.marks import sample
 
@@ -52,7 +52,7 @@ def test_a_copy_out_of_the_wal_has_a_checksum_in_every_page(tmp_path: Path, page
         take(path, target, Disk())
         assert target.read_bytes()[20] == CHECKSUM_BYTES
         assert unsummed(target) == []
-        assert damage(target) == ""
+        assert find_damage(target) == ""
         assert backup.checksum_of(target).tables["t"].rows == ROWS
     machine.close()
 
@@ -67,7 +67,7 @@ def test_a_copy_of_a_database_without_checksums_has_none_over_its_rows(tmp_path:
     take_backup(path, target, Disk())
     connection.close()
     assert target.read_bytes()[20] == 0
-    assert damage(target) == ""
+    assert find_damage(target) == ""
     assert backup.checksum_of(target).tables["t"].rows == ROWS
 
 
@@ -91,7 +91,7 @@ def test_a_strangers_file_is_laid_out_with_a_checksum_in_every_page(
     lay_out(path, target)
     assert snapshot.is_laid_out(target.read_bytes())
     assert unsummed(target) == []
-    assert damage(target) == ""
+    assert find_damage(target) == ""
     assert backup.checksum_of(target) == backup.checksum_of(path)
     for pragma in ("page_size", "encoding", "auto_vacuum", "user_version"):
         ask = f"PRAGMA {pragma}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import errno
 import os
@@ -15,10 +14,11 @@ from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
-from raftsql.cli.backup import add_history_flags, run_history
+from raftsql.cli.main import main
 from raftsql.engine import apply, checksum
 from raftsql.engine.backup import remove_internals
 from raftsql.engine.checksum import Checksum
@@ -28,10 +28,9 @@ from raftsql.raft.messages import EntryKind, Position
 from raftsql.replica.compaction import LogBounds
 from raftsql.replica.stores import found_branch, open_stores
 from raftsql.server import archive, archiver
-from raftsql.server.archive import Archive, NoMoment, found_in
+from raftsql.server.archive import Archive, ArchiveError, archive_files, newest_writes
 from raftsql.server.archiver import Archiver
 from raftsql.server.backup_files import Folder, Stored
-from raftsql.server.history import newest
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
     CommandKind,
@@ -44,8 +43,6 @@ from raftsql.sql.commands import (
 )
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
-from raftsql_driver.conninfo import parse
-from raftsql_shell.admin import AdminClient
 from tests.marks import sample
 from tests.operations.solo import Solo
 
@@ -97,7 +94,7 @@ class Archived:
 
     def archive(self) -> Archive:
         place = Folder(self.there)
-        return Archive(place, found_in(place.stored()))
+        return Archive(place, archive_files(place.stored()))
 
     def rebuilt(self, entry: int) -> Checksum:
         """The sum of the database that the archive makes of an entry."""
@@ -193,7 +190,7 @@ async def test_a_time_is_the_last_entry_up_to_it(archived: Archived) -> None:
         assert found.of_time(moment.clock_ms).entry >= entry
         assert found.of_time(moment.clock_ms - 1).entry < entry
     assert found.of_time(1 << 45).entry == entries[-1]
-    with pytest.raises(NoMoment, match=r"begins with entry 3 .* later than 1970"):
+    with pytest.raises(ArchiveError, match=r"begins with entry 3 .* later than 1970"):
         found.of_time(0)
 
 
@@ -205,9 +202,9 @@ async def test_a_missing_piece_is_named_and_its_moments_are_refused(archived: Ar
     for entry in entries[:3]:
         assert archived.rebuilt(entry) == archived.sums[entry]
     for entry in entries[3:]:
-        with pytest.raises(NoMoment, match=missing):
+        with pytest.raises(ArchiveError, match=missing):
             archived.rebuilt(entry)
-    with pytest.raises(NoMoment, match=f"{missing}.*--entry {entries[2]}$"):
+    with pytest.raises(ArchiveError, match=f"{missing}.*--entry {entries[2]}$"):
         archived.archive().of_time(times[entries[4]])
 
 
@@ -217,10 +214,10 @@ async def test_a_damaged_piece_is_named(archived: Archived) -> None:
     sound = path.read_bytes()
     for place in range(0, len(sound), 31):
         path.write_bytes(sound[:place] + bytes([sound[place] ^ 1]) + sound[place + 1 :])
-        with pytest.raises(NoMoment, match=path.name):
+        with pytest.raises(ArchiveError, match=path.name):
             archived.rebuilt(entries[-1])
         path.write_bytes(sound[:place])
-        with pytest.raises(NoMoment, match=path.name):
+        with pytest.raises(ArchiveError, match=path.name):
             archived.rebuilt(entries[-1])
     assert archived.rebuilt(entries[0]) == archived.sums[entries[0]]
 
@@ -234,7 +231,7 @@ async def test_a_damaged_copy_is_named_and_an_older_one_takes_its_place(archived
     new.write_bytes(content)
     assert archived.rebuilt(entries[-1]) == archived.sums[entries[-1]]
     old.write_bytes(old.read_bytes()[:8192])
-    with pytest.raises(NoMoment, match=rf"{new.name} is damaged.*{old.name} is damaged"):
+    with pytest.raises(ArchiveError, match=rf"{new.name} is damaged.*{old.name} is damaged"):
         archived.rebuilt(entries[-1])
 
 
@@ -244,7 +241,7 @@ async def test_a_renamed_file_is_found_out(archived: Archived) -> None:
     first, second, _ = archived.files("*.log")
     first_content = first.read_bytes()
     first.write_bytes(second.read_bytes())
-    with pytest.raises(NoMoment, match=f"{first.name} was renamed: it has the entries"):
+    with pytest.raises(ArchiveError, match=f"{first.name} was renamed: it has the entries"):
         archived.rebuilt(entries[0])
     first.write_bytes(first_content)
     await archived.send(copy=True)
@@ -264,7 +261,7 @@ async def test_pieces_of_another_history_are_no_part_of_this_one(archived: Archi
         content.kinds, [b"never to be applied"] * 3, [], {},
     )  # fmt: skip
     name = second.name.replace("-2-2-", "-7-7-")
-    (archived.there / name).write_bytes(archive.packed(other))
+    (archived.there / name).write_bytes(archive.encode_piece(other))
     assert archived.rebuilt(entries[-1]) == archived.sums[entries[-1]]
 
 
@@ -342,7 +339,7 @@ async def test_a_gap_in_the_log_is_closed_by_a_new_copy(archived: Archived) -> N
     assert archived.rebuilt(last) == archived.sums[last]
     assert archived.rebuilt(lost[-1]) == archived.sums[lost[-1]]
     assert archived.rebuilt(entries[-1]) == archived.sums[entries[-1]]
-    with pytest.raises(NoMoment, match=f"entries {lost[0]} to {lost[1]} are missing"):
+    with pytest.raises(ArchiveError, match=f"entries {lost[0]} to {lost[1]} are missing"):
         archived.rebuilt(lost[0])
 
 
@@ -364,7 +361,9 @@ async def test_only_the_release_that_applied_the_log_applies_it_again(
     entries = await filled(archived)
     monkeypatch.setattr(archive, "fingerprint", lambda: "another SQLite")
     copied = archived.archive().bases[0].last
-    with pytest.raises(NoMoment, match=f"another SQLite.* Install that release.*--entry {copied}"):
+    with pytest.raises(
+        ArchiveError, match=f"another SQLite.* Install that release.*--entry {copied}"
+    ):
         archived.rebuilt(entries[0])
     assert archived.rebuilt(copied) == archived.sums[copied]
 
@@ -380,11 +379,8 @@ async def test_the_history_says_who_wrote_what(
         await archived.sql("CREATE TABLE IF NOT EXISTS other(x)")
         await archived.solo.sql(sql, *parameters, settings=anna)
     await archived.send()
-    parser = argparse.ArgumentParser()
-    add_history_flags(parser)
-    options = parser.parse_args(["T", "--from", str(archived.there), "--last", "3"])
-    options.json = False
-    assert run_history(AdminClient(parse("127.0.0.1:1")), options) == 0
+    with patch("signal.signal"):  # The command would keep this process' handlers.
+        assert main(["history", "T", "--from", str(archived.there), "--last", "3"]) == 0
     *_, inserted, deleted, again = capsys.readouterr().out.splitlines()
     assert re.search(r" anna +2  INSERT INTO t\(b\) VALUES \(\?\)$", inserted)
     for each in deleted, again:  # Typed by hand: each may be the mistake.
@@ -395,7 +391,7 @@ async def test_the_history_names_what_is_missing_or_damaged(archived: Archived) 
     entries = await filled(archived)
 
     def lines() -> list[tuple[int, int, int]]:
-        *_, (_, found) = newest(archived.archive(), "t", last=5)
+        *_, (_, found) = newest_writes(archived.archive(), "t", last=5)
         return [(each.entry, each.last, each.times) for each in found]
 
     assert lines() == [(entries[0], entries[8], 9)]
@@ -421,7 +417,7 @@ async def test_after_a_restore_a_new_copy_follows(archived: Archived, tmp_path: 
     for entry in (entries[-1], later, last):
         assert archived.rebuilt(entry) == archived.sums[entry]
     for entry in (restored, between):
-        with pytest.raises(NoMoment, match=f"entry {restored} replaced the whole database"):
+        with pytest.raises(ArchiveError, match=f"entry {restored} replaced the whole database"):
             archived.rebuilt(entry)
 
 
@@ -463,7 +459,7 @@ async def test_a_copy_within_a_piece_restores_with_another_release(
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
     monkeypatch.setattr(archive, "fingerprint", lambda: "another")
-    with pytest.raises(NoMoment, match=f"take the moment before them: --entry {copied}$"):
+    with pytest.raises(ArchiveError, match=f"take the moment before them: --entry {copied}$"):
         archived.rebuilt(last)
     assert archived.rebuilt(copied) == archived.sums[copied]
 
@@ -517,7 +513,7 @@ async def test_after_recover_the_newest_moment_is_of_the_new_history(archived: A
         content.cluster, content.fingerprint, content.before, [1_000_000], content.kinds[:1],
         [payload], [], {},
     )  # fmt: skip
-    (archived.there / archive.piece_name(other, 0)).write_bytes(archive.packed(other))
+    (archived.there / archive.piece_name(other, 0)).write_bytes(archive.encode_piece(other))
     found, path = archived.archive(), archived.folder / "rebuilt.db"
     moment = found.of_time(clock_ms)
     assert moment.entry == other.last.index
@@ -533,7 +529,7 @@ async def test_a_failed_copy_is_not_tried_again_at_once(
     archived: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It costs a copy of the whole database."""
-    monkeypatch.setattr(archiver, "AGAIN_SECONDS", 0)
+    monkeypatch.setattr(archiver, "RETRY_SECONDS", 0)
     monkeypatch.setattr(archived.archiver, "_every_seconds", 0)
     tries: list[tuple[float, float]] = []
 
@@ -546,9 +542,9 @@ async def test_a_failed_copy_is_not_tried_again_at_once(
         raise OSError("the destination is full")
 
     with pytest.raises(Killed):
-        await archived.archiver._repeat("copy", fail, rest=archiver.REST)
+        await archived.archiver._repeat("copy", fail, factor=archiver.BACKOFF_FACTOR)
     (began, ended), (again, _) = tries
-    assert again - ended >= archiver.REST * (ended - began) * 0.9
+    assert again - ended >= archiver.BACKOFF_FACTOR * (ended - began) * 0.9
 
 
 class Gone(Folder):
@@ -609,7 +605,7 @@ async def test_a_time_is_before_what_a_faster_clock_wrote_after_it(archived: Arc
             "0000000000000001", archive.fingerprint(), before, [term] * len(clocks),
             bytes([EntryKind.COMMAND] * len(clocks)), payloads, [], {},
         )  # fmt: skip
-        (archived.there / archive.piece_name(piece, 0)).write_bytes(archive.packed(piece))
+        (archived.there / archive.piece_name(piece, 0)).write_bytes(archive.encode_piece(piece))
         before = piece.last
     found, first = archived.archive(), entries[-1] + 1
     expected = {4999: -1, 5000: 0, 5120: 0, 5199: 0, 5200: 1, 5299: 1, 5300: 5, 9000: 6}

@@ -17,17 +17,17 @@ from backports import zstd
 
 from raftsql.server import backup_files
 from raftsql.server.backup_files import (
+    BackupFileError,
     Destination,
     Folder,
-    NoDestination,
-    Objects,
-    damage,
+    ObjectStore,
+    decompressed_path,
     destination,
-    one_file,
-    plain,
-    settle,
+    find_damage,
+    open_decompressed,
+    publish,
+    split_url,
     unfinished,
-    unpacked,
 )
 from tests.operations.nodes import Nodes, damage_table
 from tests.operations.objects import object_store
@@ -86,7 +86,7 @@ def test_a_large_file_goes_in_parts(store: dict[str, bytes], tmp_path: Path) -> 
 def test_a_path_and_a_file_url_are_the_same_folder(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"content")
-    place, name = one_file(f"file://{tmp_path}/with%20space/x.db")
+    place, name = split_url(f"file://{tmp_path}/with%20space/x.db")
     place.put(file, name)
     assert isinstance(place, Folder)
     assert (tmp_path / "with space" / "x.db").read_bytes() == b"content"
@@ -94,14 +94,14 @@ def test_a_path_and_a_file_url_are_the_same_folder(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("url", ["s3://bucket", "s3://", "s3://bucket/"])
 def test_a_url_without_a_files_name_names_no_file(url: str) -> None:
-    with pytest.raises(NoDestination):
-        one_file(url)
+    with pytest.raises(BackupFileError):
+        split_url(url)
 
 
 def test_a_store_that_nobody_knows_is_refused() -> None:
     pytest.importorskip("obstore")
-    with pytest.raises(NoDestination, match="can't be used") as refused:
-        Objects("gopher://hole/path")
+    with pytest.raises(BackupFileError, match="can't be used") as refused:
+        ObjectStore("gopher://hole/path")
     assert "\n" not in str(refused.value)
 
 
@@ -157,9 +157,9 @@ def test_what_a_killed_process_was_storing_does_not_stay_for_ever(tmp_path: Path
 
 def test_a_file_url_leads_nowhere_else_than_it_says() -> None:
     for url in ("file://var/backups", "file://backups"):
-        with pytest.raises(NoDestination, match="names a machine"):
+        with pytest.raises(BackupFileError, match="names a machine"):
             destination(url)
-    place, name = one_file("file:///x.db")
+    place, name = split_url("file:///x.db")
     assert isinstance(place, Folder)
     assert place.path / name == Path("/x.db")
 
@@ -180,7 +180,7 @@ def test_what_is_settled_has_its_name_and_an_ordinary_files_rights(tmp_path: Pat
     ordinary.write_bytes(b"")
     with unfinished(tmp_path) as path:
         path.write_bytes(b"whole")
-        settle(path, tmp_path / "target")
+        publish(path, tmp_path / "target")
     assert (tmp_path / "target").read_bytes() == b"whole"
     assert (tmp_path / "target").stat().st_mode == ordinary.stat().st_mode
     assert sorted(p.name for p in tmp_path.iterdir()) == ["ordinary", "target"]
@@ -190,9 +190,9 @@ def test_what_is_settled_has_its_name_and_an_ordinary_files_rights(tmp_path: Pat
 def test_a_file_reads_alike_packed_or_not(tmp_path: Path, pack: type[bytes]) -> None:
     path = tmp_path / "file"
     path.write_bytes(pack(b"content"))
-    with plain(path) as (file, _):
+    with open_decompressed(path) as (file, _):
         assert file.read() == b"content"
-    with unpacked(path) as found:
+    with decompressed_path(path) as found:
         assert found.read_bytes() == b"content"
     assert path.exists()
 
@@ -203,13 +203,13 @@ def test_damage_is_found_in_a_page_and_in_a_header(tmp_path: Path) -> None:
         connection.execute("CREATE TABLE t(a)")
         connection.executemany("INSERT INTO t VALUES (?)", [("x" * 900,) for _ in range(100)])
         connection.commit()
-    assert damage(path) == ""
+    assert find_damage(path) == ""
     content = bytearray(path.read_bytes())
     content[3 * 4096 : 4 * 4096] = b"\xaa" * 4096
     path.write_bytes(content)
-    assert damage(path)
+    assert find_damage(path)
     path.write_bytes(b"no database")
-    assert damage(path)
+    assert find_damage(path)
 
 
 @pytest.mark.parametrize("method", backup_files.METHODS)
@@ -253,4 +253,4 @@ def test_without_the_package_zstd_says_what_to_install() -> None:
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
     )
-    assert "CannotPack: zstd needs a package: pip install 'raftsql[zstd]'" in done.stderr
+    assert "BackupFileError: zstd needs a package: pip install 'raftsql[zstd]'" in done.stderr

@@ -107,7 +107,7 @@ async def test_every_number_of_the_table_is_told_by_a_leader_that_has_worked(
         await led(host)
         context: Any = Context("unix:test", "")
         await host.admin.Verify(admin_pb2.VerifyRequest(), context)
-        monkeypatch.setattr(host.archiver, "picture", lambda: {"age_seconds": 3, "failure": None})
+        monkeypatch.setattr(host.archiver, "status", lambda: {"age_seconds": 3, "failure": None})
         ends = {"clients": datetime(2026, 11, 21, tzinfo=UTC)}
         host.tls = SimpleNamespace(valid_until=lambda: ends)  # type: ignore[assignment]
         host.clients.request_metrics.cells[0][0].add(250e-6)
