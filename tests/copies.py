@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftsql.engine.backup import remove_internals
 from raftsql.engine.connection import CHECKSUM_BYTES
-from raftsql.engine.snapshot import Disk, copy, meta_of, open_closed
+from raftsql.engine.snapshot import Disk, copy, meta_of, open_immutable
 from raftsql.raft.messages import Position, SnapshotMeta
 
 
@@ -30,7 +30,7 @@ def digest(path: Path) -> bytes:
 
 def checked(path: Path) -> SnapshotMeta:
     """Return what an undamaged snapshot stands for."""
-    connection = open_closed(path)
+    connection = open_immutable(path)
     try:
         assert connection.execute("PRAGMA quick_check(1)").fetchall() == [("ok",)]
         return meta_of(connection)

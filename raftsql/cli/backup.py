@@ -26,8 +26,8 @@ from raftsql.cli import JSON, URL, add_arguments, switch
 from raftsql.cli.cluster import reported
 from raftsql.engine.authorizer import INTERNAL_PREFIX
 from raftsql.engine.backup import checksum_of, dump, remove_internals
-from raftsql.engine.restore import damage_of, header_problem
-from raftsql.engine.snapshot import FILE_HEADER_BYTES, open_closed
+from raftsql.engine.restore import describe_damage, header_problem
+from raftsql.engine.snapshot import FILE_HEADER_BYTES, open_immutable
 from raftsql.net.metrics import shortened
 from raftsql.replica.stores import found_branch
 from raftsql.server import backup_files as files
@@ -167,7 +167,7 @@ def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
             with copy.open("rb") as source:
                 shutil.copyfileobj(source, packed, files.PART_BYTES)
             return
-        with closing(open_closed(copy)) as connection:
+        with closing(open_immutable(copy)) as connection:
             connection.execute("BEGIN")
             for statement in dump(connection):
                 packed.write(statement.encode())
@@ -329,7 +329,7 @@ def _compare_file(path: Path, report: dict[str, Any]) -> dict[str, Any]:
         try:
             found = checksum_of(plain)
         except apsw.Error as error:
-            raise CommandError(f"{plain}: {damage_of(error)}") from error
+            raise CommandError(f"{plain}: {describe_damage(error)}") from error
     there = {n: each for n, each in report["tables"].items() if not n.startswith(INTERNAL_PREFIX)}
     here = {n: {"rows": t.rows, "digest": t.digest.hex()} for n, t in found.tables.items()}
     names = sorted(there.keys() | here.keys())

@@ -87,7 +87,7 @@ def _unapplied(stores: Stores) -> Iterator[Entry]:
 
 def newest_membership(stores: Stores) -> Membership:
     """Return the last membership in this node's log, committed or not."""
-    membership = stores.machine.writer.membership
+    membership = stores.machine.membership
     found = decode(membership) if membership else Membership()
     for entry in _unapplied(stores):
         if entry.kind is EntryKind.MEMBERSHIP:
@@ -160,9 +160,7 @@ def _rewrite(stores: Stores, known: Membership, wanted: dict[int, str]) -> None:
         term, journal.last.index + 1, EntryKind.MEMBERSHIP, Membership(members, gone).encode()
     )
     commands = [each.payload for each in _unapplied(stores) if each.kind is EntryKind.COMMAND]
-    clock_ms = max(
-        [stores.machine.writer.clock_ms, *(header_of(each).clock_ms for each in commands)]
-    )
+    clock_ms = max([stores.machine.clock_ms, *(header_of(each).clock_ms for each in commands)])
     told = encode_command(CommandKind.RECOVERED, encode(None), clock_ms=clock_ms, seed=randbits(64))
     second = Entry(term, entry.index + 1, EntryKind.COMMAND, told)
     journal.save(HardState(term, 0), [entry, second])

@@ -33,8 +33,15 @@ from raftsql.http.messages import (
     parameters,
     while_connected,
 )
-from raftsql.sql.admission import StatementInfo, plan
-from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind, sentence
+from raftsql.sql.admission import StatementInfo, statement_info
+from raftsql.sql.classify import (
+    Deterministic,
+    Mode,
+    Pinned,
+    Rejected,
+    StatementKind,
+    refusal_message,
+)
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.errors import Error, TimedOut, Unavailable
 from raftsql_driver.statements import numbered_parameters, traits_of
@@ -341,7 +348,7 @@ async def check(request: ConsoleRequest) -> Response:
 def verdicts(sql: str, mode: Mode) -> list[dict[str, Any]]:
     found = []
     for piece in islice(split(sql), STATEMENTS_MAX):
-        decided = plan(piece.text, mode)
+        decided = statement_info(piece.text, mode)
         found.append(
             {
                 "start": piece.start,
@@ -399,10 +406,10 @@ async def explain(request: ConsoleRequest) -> Response:
             error.position -= len(prefix)
         problem = problem_in(piece, error)
         mode = Mode(console.host.settings.mode)
-        decided = await console.run_if_long(piece.text, lambda text: plan(text, mode))
+        decided = await console.run_if_long(piece.text, lambda text: statement_info(text, mode))
         if problem.status == 400 and isinstance(decided.verdict, Rejected):
             # The node's message has a position in the text with the prefix.
-            problem.args = (sentence(piece.text, decided.verdict),)
+            problem.args = (refusal_message(piece.text, decided.verdict),)
         raise problem from error
     return JsonResponse(
         {"nodes": [{"id": row[0], "parent": row[1], "detail": row[3]} for row in rows]}
@@ -540,7 +547,7 @@ def _only_writes(sql: str) -> bool:
     """Whether a statement returns no rows for a file."""
     tokens = tokenize(sql)
     returns = any(token.kind is WORD and token.key == "RETURNING" for token in tokens)
-    kind = plan(sql).kind
+    kind = statement_info(sql).kind
     return kind in _WITHOUT_ROWS or (kind is StatementKind.WRITE and not returns)
 
 

@@ -200,7 +200,7 @@ def changed_answer(
             if (
                 not answer.is_kept
                 or answer.running in answers.half_read
-                or plan.counts  # It asked for its client's own changes(), and not for the writer's.
+                or plan.uses_counters  # The writer's changes() is not its client's.
                 or rows > COMPARED_ROWS_MAX
                 or size > COMPARED_BYTES_MAX
             ):

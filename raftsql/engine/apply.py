@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import apsw
 import msgspec
@@ -50,7 +50,7 @@ from raftsql.engine.snapshot import check_all_pages, check_last_page
 from raftsql.engine.statements import COMMAND_ERRORS, leading_word
 from raftsql.engine.transaction import DONE, OpenTransaction, Pipeline, replay
 from raftsql.engine.writer import Writer
-from raftsql.raft.messages import Entry, Position
+from raftsql.raft.messages import Entry
 from raftsql.sql.access import ChangeRefused, decode_change
 from raftsql.sql.commands import (
     HEADER,
@@ -81,76 +81,40 @@ WRITTEN_MAX: Final = 16 * 1024 * 1024
 """After so many bytes a transaction takes no more commands."""
 
 
-class _Guard:
-    """Surrounds all work on the writer: invalid UTF-8 is read as U+FFFD, and any error that is not
-    an answer stops the machine."""
-
-    __slots__ = ("_machine", "_tokens")
-
-    def __init__(self, machine: StateMachine) -> None:
-        self._machine = machine
-        self._tokens: list[Any] = []
-        """How text was read outside."""
-
-    def __enter__(self) -> None:
-        if self._machine.is_stopped:
-            raise MachineStopped("the machine has stopped")
-        self._tokens.append(connection.begin_replacing())
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, _: object
-    ) -> None:
-        connection.end_replacing(self._tokens.pop())
-        if error is None or isinstance(error, BudgetExceeded):
-            return
-        self._machine.close()
-        own = error.__cause__ if isinstance(error, MachineStopped) else error
-        if isinstance(own, apsw.Error):
-            raise stop_for(self._machine.writer.path, own) from error
-
-
-class StateMachine:
+class StateMachine(Writer):
     """One database, and the position up to which the log is applied to it."""
 
-    def __init__(self, writer: Writer) -> None:
-        self.writer = writer
-        self.is_stopped = False
-        """Whether it is closed, by its owner or by an error."""
-        self._guarded = _Guard(self)
-        self.pipeline = Pipeline(writer, self.apply, self._guarded)
+    def __init__(self, path: Path, vfs: str) -> None:
+        super().__init__(path, vfs)
+        self.pipeline = Pipeline(self, self.apply)
 
     @classmethod
     def open(cls, path: Path, *, vfs: str = "") -> StateMachine:
         """Open or create the database. `vfs` names the VFS beneath, for faulty disks in tests."""
         check_last_page(path)
         try:
-            machine = cls(Writer(path, vfs))
+            machine = cls(path, vfs)
         except apsw.Error as error:
             raise stop_for(path, error) from error
         except system_tables.FormatUnknown as error:
             raise MachineStopped(f"the database {path} can't be opened: {error}") from error
         try:
-            check_all_pages(machine.writer.connection, path)
+            check_all_pages(machine.connection, path)
         except DatabaseDamaged:
             machine.close()
             raise
         return machine
 
-    @property
-    def applied(self) -> Position:
-        """The log position that the rows stand for, committed in the same transaction."""
-        return self.writer.applied
-
     def owner(self, session: int) -> int | None:
         """Return the number of a session's user (0: no user), or None for an unknown session."""
-        client = self.writer.sessions.clients.get(session)
+        client = self.sessions.clients.get(session)
         return None if client is None else client.owner
 
     @property
     def running(self) -> tuple[int, int, int]:
         """The entry whose command runs, the seed of its statement, and the units of steps that it
         has taken; -1 without a limit. Any thread may ask."""
-        pinned, steps = self.writer.pinned, self.writer.steps
+        pinned, steps = self.pinned, self.steps
         return pinned.index, pinned.seed, steps.used if steps.limit < connection.ENDLESS else -1
 
     @property
@@ -161,14 +125,12 @@ class StateMachine:
     @property
     def newest_change(self) -> int:
         """The index of the newest entry whose changes are kept; 0 while none are recorded."""
-        recorder = self.writer.recorder
-        return 0 if recorder is None else recorder.newest
+        return 0 if self.recorder is None else self.recorder.newest
 
     def close(self) -> None:
         """Close the database without a checkpoint; the open transaction is rolled back."""
-        self.is_stopped = True
         self.pipeline.clear()
-        self.writer.close()
+        super().close()
 
     def apply(
         self,
@@ -187,14 +149,14 @@ class StateMachine:
         """
         assert not self.in_transaction, "entries can't be applied beside an open transaction"
         answers: list[bytes | None] = []
-        steps = self.writer.steps
-        with self._guarded:
+        steps = self.steps
+        with self.guard:
             steps.budget = connection.NO_LIMIT if budget is None else budget
             try:
                 self._apply(entries, answers, verify)
             except BudgetExceeded:
-                self.writer.drop()
-                applied = self.writer.applied.index + 1 - entries[0].index
+                self.rollback_batch()
+                applied = self.applied.index + 1 - entries[0].index
                 raise BudgetExceeded(answers[:applied]) from None
             finally:
                 steps.budget = connection.NO_LIMIT
@@ -205,7 +167,7 @@ class StateMachine:
 
         The rest is applied after the next start.
         """
-        self.writer.steps.interrupted = True
+        self.steps.interrupted = True
 
     def _apply(
         self,
@@ -214,7 +176,7 @@ class StateMachine:
         verify: Callable[[Entry], None],
     ) -> None:
         for entry in entries:
-            if entry.index > self.writer.applied.index:
+            if entry.index > self.applied.index:
                 break
             answers.append(None)
         while len(answers) < len(entries):
@@ -227,57 +189,57 @@ class StateMachine:
             if kind is CommandKind.RESTORE:
                 break
             if kind is CommandKind.VERIFY:
-                self.writer.steps.hurry()
+                self.steps.hurry()
             self._follows(entry)
-            answers.append(apply_alone(self.writer, entry))
+            answers.append(apply_alone(self, entry))
             if kind is CommandKind.VERIFY:
                 verify(entry)
 
     def _follows(self, entry: Entry) -> None:
-        last = self.writer.applied.index
+        last = self.applied.index
         assert entry.index == last + 1, f"entry {entry.index} can't follow {last}"
 
     def _batch(self, entries: Sequence[Entry], stop: int, answers: list[bytes | None]) -> bool:
         """Apply entries from the first unanswered one in one transaction, as far as they share.
         Return False if not even the first one does: it is a VACUUM."""
-        writer, start = self.writer, len(answers)
+        start = len(answers)
         # Those of the first command hold for the whole batch.
         first = next((e.payload for e in entries[start:stop] if e.kind == COMMAND), None)
-        settings = writer.settings if first is None else settings_of(first)
-        writer.begin(settings)
+        settings = self.settings if first is None else settings_of(first)
+        self.begin(settings)
         try:
             self._run(entries, stop, settings, answers)
         except NeedsOwnTransaction as news:
             culprit = len(answers)
-            writer.drop()
+            self.rollback_batch()
             del answers[start:]
             if culprit > start:
                 self._batch(entries, culprit, answers)
             # Else one of them came near its step limit this time, and `_apply` goes on after it.
             if len(answers) == culprit:
-                answers.append(apply_alone(writer, entries[culprit], exact=news.recount))
+                answers.append(apply_alone(self, entries[culprit], exact=news.recount))
             return True
         if len(answers) == start:
-            writer.drop()
+            self.rollback_batch()
             return False
-        writer.commit(entries[len(answers) - 1])
+        self.commit(entries[len(answers) - 1])
         return True
 
     def _run(
         self, entries: Sequence[Entry], stop: int, settings: int, answers: list[bytes | None]
     ) -> None:
         """The hot loop: one turn a command, nothing in it that a batch could do once."""
-        writer, pinned, steps = self.writer, self.writer.pinned, self.writer.steps
-        statements, unpack = writer.statements, HEADER.unpack_from
+        pinned, steps = self.pinned, self.steps
+        statements, unpack = self.statements, HEADER.unpack_from
         clients, known, note = (
-            writer.sessions.clients,
-            writer.sessions.lookup,
-            writer.sessions.record,
+            self.sessions.clients,
+            self.sessions.lookup,
+            self.sessions.record,
         )
-        recorder = writer.recorder
+        recorder = self.recorder
         steps.bytes_max = connection.SHARED_BYTES
         answered = answers.append
-        clock_ms, index = writer.clock_ms, writer.applied.index
+        clock_ms, index = self.clock_ms, self.applied.index
         budget = -1
         while (place := len(answers)) < stop:
             entry = entries[place]
@@ -285,7 +247,7 @@ class StateMachine:
             assert entry.index == index, f"entry {entry.index} can't follow {index - 1}"
             if entry.kind != COMMAND:
                 if entry.kind == MEMBERSHIP:
-                    writer.take_membership(entry.payload)
+                    self.take_membership(entry.payload)
                 answered(None)
                 continue
             payload = entry.payload
@@ -295,13 +257,13 @@ class StateMachine:
             if kind > WITH_COUNTERS or flags != settings or version != VERSION:
                 break
             if clock > clock_ms:
-                clock_ms = writer.clock_ms = clock
+                clock_ms = self.clock_ms = clock
             if session and (
                 (client := clients.get(session)) is None
                 or sequence <= client.acknowledged
                 or sequence in client.answers
                 or len(client.answers) >= OUTSTANDING_MAX
-                or writer.sessions.kept_bytes >= CROWDED_BYTES
+                or self.sessions.kept_bytes >= CROWDED_BYTES
             ):
                 answer = known(session, sequence, acknowledged)
                 if answer is not None:
@@ -315,7 +277,7 @@ class StateMachine:
                 budget = limit
                 steps.limit = connection.approximate_limit(limit)
             steps.used = 0
-            answer = perform(writer, kind, payload)
+            answer = perform(self, kind, payload)
             if answer is None:
                 break
             if steps.exhausted:  # A virtual table has ignored it.
@@ -323,7 +285,7 @@ class StateMachine:
             if session:
                 note(index, session, sequence, acknowledged, answer)
             answered(answer)
-            if statements.stale or writer.sessions.fresh_bytes > FRESH_BYTES_MAX:
+            if statements.stale or self.sessions.fresh_bytes > FRESH_BYTES_MAX:
                 break
             if steps.written > WRITTEN_MAX:
                 break
@@ -338,26 +300,28 @@ class StateMachine:
         """
         assert not self.in_transaction, "entries can't be applied beside an open transaction"
         self._follows(entry)
-        writer, header = self.writer, header_of(entry.payload)
-        with self._guarded:
-            writer.advance_clock(header.clock_ms)
-            writer.begin(header.settings)
+        header = header_of(entry.payload)
+        with self.guard:
+            self.advance_clock(header.clock_ms)
+            self.begin(header.settings)
             if header.kind != CommandKind.RESTORE:
                 assert header.kind <= _ANSWERED, "only a restore or a client's write is passed over"
-                writer.authorizer.internal = True
+                self.authorizer.internal = True
                 client, sequence, acknowledged = (
                     header.session,
                     header.sequence,
                     header.acknowledged,
                 )
-                if client and writer.sessions.lookup(client, sequence, acknowledged) is None:
-                    writer.sessions.record(
+                if client and self.sessions.lookup(client, sequence, acknowledged) is None:
+                    self.sessions.record(
                         entry.index, client, sequence, acknowledged, ENDED_PROCESSES
                     )
-                writer.note_failed(entry.index)
-            writer.commit(entry)
+                self.note_failed(entry.index)
+            self.commit(entry)
 
-    def begin(self, settings: Settings, counters: Counters = ZERO_COUNTERS) -> OpenTransaction:
+    def begin_transaction(
+        self, settings: Settings, counters: Counters = ZERO_COUNTERS
+    ) -> OpenTransaction:
         """Open an interactive transaction on top of the sealed ones.
 
         No entry can be applied until all of them have ended or `unwind` was called.
@@ -369,7 +333,7 @@ class StateMachine:
 
         They contain the sealed transactions; the others are replayed when they continue.
         """
-        with self._guarded:
+        with self.guard:
             self.pipeline.unwind(upto)
 
 

@@ -16,9 +16,9 @@ from raftsql.sql import classify
 from raftsql.sql.access import CATALOGUES, READS, SHAPES, WRITES, Use, folded
 from raftsql.sql.allowlist import (
     ALLOWED_FUNCTIONS,
-    PURE_MODULES,
     REFUSED_FUNCTIONS,
     REFUSED_MODULES,
+    REPLICATED_MODULES,
     SCHEMA_PRAGMAS,
     WRITE_PRAGMAS,
 )
@@ -123,7 +123,7 @@ class Authorizer:
         """Whether it changes the schema or the planner's statistics."""
         self.restructures = False
         """Whether it is an ALTER or a DROP, in which SQLite itself reads and writes the schema."""
-        self.counts = False
+        self.uses_counters = False
         """Whether it calls last_insert_rowid(), changes() or total_changes()."""
         self.moves_savepoints = False
         """Whether it is a SAVEPOINT, a RELEASE or a ROLLBACK TO."""
@@ -169,7 +169,7 @@ class Authorizer:
         if action in _SCHEMA or _touches_statistics(action, first):
             self.changes_schema = self.has_news = True
         elif action == apsw.SQLITE_FUNCTION and (second or "").lower() in COUNTERS:
-            self.counts = True
+            self.uses_counters = True
         elif action == apsw.SQLITE_SAVEPOINT:
             self.moves_savepoints = True
 
@@ -300,7 +300,10 @@ def _refusal_in_write(
         return "no other database can be attached"
     if action in _TEMPORARY:
         return "temporary tables, views and triggers are not replicated"
-    if action == apsw.SQLITE_CREATE_VTABLE and ascii_capitals(second or "") not in PURE_MODULES:
+    if (
+        action == apsw.SQLITE_CREATE_VTABLE
+        and ascii_capitals(second or "") not in REPLICATED_MODULES
+    ):
         return f"the virtual table module {second} is not among those that are replicated"
     return None
 

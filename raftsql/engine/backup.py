@@ -27,10 +27,10 @@ CHUNK_BYTES: Final = 512 * 1024
 
 def checksum_of(path: Path) -> Checksum:
     """Return the checksum of a backup, for comparison with the cluster's at that position."""
-    connection = snapshot.open_closed(path)
+    connection = snapshot.open_immutable(path)
     connection.execute("BEGIN")
     try:
-        return checksum.take(connection)
+        return checksum.compute(connection)
     finally:
         connection.close(True)
 

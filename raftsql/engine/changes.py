@@ -116,7 +116,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[tuple[str, str, msgspec.Raw, msgsp
 _decode_row: Final = msgspec.msgpack.Decoder(dict[str, Any] | None).decode
 
 
-class Wanted(NamedTuple):
+class ChangeFilter(NamedTuple):
     """The changes that a client asks for."""
 
     tables: tuple[str, ...] = ()
@@ -124,7 +124,7 @@ class Wanted(NamedTuple):
     columns: tuple[str, ...] = ()
 
 
-class Found(NamedTuple):
+class ChangePage(NamedTuple):
     """The changes after a position."""
 
     upto: int
@@ -133,7 +133,7 @@ class Found(NamedTuple):
     """Index, clock and changes of each entry with wanted ones."""
 
 
-def parsed(position: str) -> tuple[str, int] | None:
+def parse_position(position: str) -> tuple[str, int] | None:
     """Return history and index of a position; None if it is not one."""
     if not position:
         return "", 0
@@ -141,24 +141,24 @@ def parsed(position: str) -> tuple[str, int] | None:
     return None if found is None else (found[1], int(found[2]))
 
 
-def lost(why: str) -> Failed:
+def changes_lost(why: str) -> Failed:
     """Return the answer to a client that can't be told all changes."""
     return Failed(Refusal.CHANGES_LOST, 0, why + READ_AGAIN)
 
 
-def following(
-    connection: apsw.Connection, since: int, wanted: Wanted, rights: Rights | None
-) -> Found | Failed:
+def changes_since(
+    connection: apsw.Connection, since: int, wanted: ChangeFilter, rights: Rights | None
+) -> ChangePage | Failed:
     """Return the changes of the entries after `since`, of about PAGE_BYTES."""
     ((oldest,),) = connection.execute(system_tables.OLDEST_CHANGE, can_cache=False)
     if oldest is None or since < oldest:
-        return lost(
+        return changes_lost(
             "the next changes are gone: they are kept while clients watch, for up to"
             f" {WATCHED_MS // 60_000} minutes and {KEPT_BYTES_MAX >> 20} MiB"
         )
     tables = frozenset(map(folded, wanted.tables))
     heard: dict[str, bool] = {}
-    found = Found(since, [])
+    found = ChangePage(since, [])
     size = 0
     for index, clock_ms, packed in connection.execute(
         system_tables.NEWER_CHANGES, (since,), can_cache=False
@@ -173,7 +173,7 @@ def following(
             if kind == "lost":
                 if found.commits:
                     return found
-                return lost(f"{table}, entry {index}: {msgspec.msgpack.decode(old)}")
+                return changes_lost(f"{table}, entry {index}: {msgspec.msgpack.decode(old)}")
             told = _narrowed(change, wanted.columns) if wanted.columns else change
             if told is not None:
                 selected.append(told)
@@ -205,7 +205,9 @@ def _narrowed(change: Any, columns: tuple[str, ...]) -> Any:
     return None if old == new else (kind, table, old, new)
 
 
-def problem(connection: apsw.Connection, wanted: Wanted, rights: Rights | None) -> Failed | None:
+def filter_error(
+    connection: apsw.Connection, wanted: ChangeFilter, rights: Rights | None
+) -> Failed | None:
     """Return why there will be no changes of a wanted table or column."""
     for table in wanted.tables:
         name = folded(table)

@@ -113,7 +113,7 @@ def checksum_file(
         connection.close(True)
 
 
-def take(connection: apsw.Connection, *, cluster: bool = False) -> Checksum:
+def compute(connection: apsw.Connection, *, cluster: bool = False) -> Checksum:
     """Sum the whole database in one go."""
     return next(found for found in in_steps(connection, cluster=cluster) if found is not None)
 

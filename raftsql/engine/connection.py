@@ -640,7 +640,7 @@ class StepBudget:
         self.budget = NO_LIMIT
         """Units that the caller's budget has left; below 0 it is spent. Each caller sets it, and
         takes it back."""
-        self.unwanted: Callable[[], bool] | None = None
+        self.cancelled: Callable[[], bool] | None = None
         """Tells that the client has given up, which ends the budget. Set only for statements that
         are not in the log yet."""
         self.interrupted = False
@@ -656,7 +656,7 @@ class StepBudget:
             return True
         if self.limit != NO_LIMIT:
             self.budget -= 1
-            if self.interrupted or (self.unwanted is not None and self.unwanted()):
+            if self.interrupted or (self.cancelled is not None and self.cancelled()):
                 self.budget = -1
             return self.budget < 0
         return False

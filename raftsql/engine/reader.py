@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-STEPS_BETWEEN_LOOKS: Final = 50_000
+PROGRESS_STEPS: Final = 50_000
 """Steps of SQLite's machine between two questions whether time is up: about a millisecond."""
 
 ROWS_MAX: Final = 10_000
@@ -136,7 +136,7 @@ class Limits(NamedTuple):
     `MULTIPLYING_FUNCTIONS`."""
 
 
-USUAL: Final = Limits()
+DEFAULT_LIMITS: Final = Limits()
 
 
 class Page(NamedTuple):
@@ -186,7 +186,7 @@ class ServerCursor:
         _ARRAY.pack_into(buffer, 0, _ARRAY_MARK, length)
         return Page(self._columns, bytes(buffer), length, more)
 
-    def next_page(self, limits: Limits = USUAL) -> Page | Failed:
+    def next_page(self, limits: Limits = DEFAULT_LIMITS) -> Page | Failed:
         """Return the next page; after the last one, or an error, the cursor is closed."""
         assert self.moment is not None, "a snapshot holds the result"
         reader = self.moment.enter()
@@ -280,10 +280,10 @@ class Reader:
         for name, answered in counters.items():
             connection.create_scalar_function(name, answered, 0, flags=apsw.SQLITE_INNOCUOUS)
         connection.create_scalar_function("raftsql_position", self._position, 0)
-        FunctionHost(self._look, STEPS_BETWEEN_LOOKS).install(connection)
+        FunctionHost(self._look, PROGRESS_STEPS).install(connection)
         connection.authorizer = self._authorize
         connection.exec_trace = self._before_first_step
-        connection.set_progress_handler(self._look, STEPS_BETWEEN_LOOKS)
+        connection.set_progress_handler(self._look, PROGRESS_STEPS)
 
     def control(self, sql: str) -> list[tuple[Any, ...]]:
         """Run BEGIN (the first query after it takes the snapshot), COMMIT or another statement that

@@ -18,18 +18,18 @@ import apsw
 
 from raftsql.engine.answers import Answers
 from raftsql.engine.reader import (
+    DEFAULT_LIMITS,
     NO_COUNTERS,
-    USUAL,
     ConnectionCounters,
     Limits,
+    Page,
     ReadBusy,
     Reader,
+    ServerCursor,
     SnapshotClosed,
     SnapshotInUse,
     cursor_of,
 )
-from raftsql.engine.reader import Page as Page
-from raftsql.engine.reader import ServerCursor as ServerCursor
 from raftsql.raft.messages import ORIGIN, Position
 from raftsql.sql.access import Access
 from raftsql.sql.commands import Failed, Parameters
@@ -43,10 +43,10 @@ IDLE_MAX: Final = 24
 HELD_MAX: Final = 64
 """Fewer than the connections, so that paged results never lock out short reads."""
 
-CUTS_MAX: Final = 6_000
+CANCELS_MAX: Final = 6_000
 """A query that was cancelled so often, in five minutes, and still runs, never ends."""
 
-RESTS_MAX: Final = 8
+CURSORS_MAX: Final = 8
 """Results that one read snapshot may have half read at a time."""
 
 
@@ -87,10 +87,10 @@ class ReadSnapshot:
         parameters: Parameters = None,
         *,
         counters: ConnectionCounters = NO_COUNTERS,
-        limits: Limits = USUAL,
+        limits: Limits = DEFAULT_LIMITS,
     ) -> Page | Failed:
         """Run one query in this snapshot."""
-        if len(self.running) >= RESTS_MAX:
+        if len(self.running) >= CURSORS_MAX:
             raise ReadBusy("too many results of this transaction are half read: read or close one")
         reader = self.enter()
         try:
@@ -205,7 +205,7 @@ class Readers:
         parameters: Parameters = None,
         *,
         counters: ConnectionCounters = NO_COUNTERS,
-        limits: Limits = USUAL,
+        limits: Limits = DEFAULT_LIMITS,
     ) -> Page | Failed:
         """Run one query on the newest state; `more` holds the rest of a result above a page."""
         reader, page = self._take(), None
@@ -216,7 +216,9 @@ class Readers:
             if cursor_of(page) is None:
                 self._give_back(reader)
 
-    def read_many(self, queries: Sequence[Query], *, limits: Limits = USUAL) -> list[Page | Failed]:
+    def read_many(
+        self, queries: Sequence[Query], *, limits: Limits = DEFAULT_LIMITS
+    ) -> list[Page | Failed]:
         """Run several queries in one read transaction, which is cheaper than one for each.
 
         A result above a page keeps its connection; the queries after it see the same state or a
@@ -284,7 +286,7 @@ class Readers:
     def cancel_late(self) -> int:
         """Cancel the late ones of the queries that have run since the last call of this. Return the
         number of those that have ignored it for long."""
-        return sum(reader.cancel_if_late() >= CUTS_MAX for reader in tuple(self._out))
+        return sum(reader.cancel_if_late() >= CANCELS_MAX for reader in tuple(self._out))
 
     def let_go(self, moment: ReadSnapshot, reader: Reader) -> None:
         """Take back the connection of a snapshot that has ended."""

@@ -30,7 +30,7 @@ from raftsql.engine.connection import (
 )
 from raftsql.engine.errors import MachineStopped
 from raftsql.engine.headers import header_of
-from raftsql.engine.reader import STEPS_BETWEEN_LOOKS
+from raftsql.engine.reader import PROGRESS_STEPS
 from raftsql.engine.schema import (
     ROWID_MAX,
     STANDS_UPON,
@@ -45,7 +45,7 @@ from raftsql.engine.sessions import Sessions
 from raftsql.engine.snapshot import FILE_HEADER_BYTES, SQLITE_FILE, Disk
 from raftsql.engine.transaction import DONE
 from raftsql.raft.messages import Entry, Position
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS
 from raftsql.sql.classify import Mode, StatementKind
 from raftsql_proto.tokens import ascii_capitals, quoted
@@ -64,10 +64,10 @@ LOOKING_CACHE_KIB: Final = 16_000
 """The check looks up every row in every index. With SQLite's default of 2 MB it would read most
 pages again, and take a third longer."""
 
-STEPS_BETWEEN_LOOKS_AT_COPY: Final = 5_000
+COPY_PROGRESS_STEPS: Final = 5_000
 """A row is copied in four steps, however large it is."""
 
-OF_ROWS: Final = ("malformed inverted index", "unable to validate the inverted index")
+HARMLESS_FINDINGS: Final = ("malformed inverted index", "unable to validate the inverted index")
 """Beginnings of findings that are no damage: FTS4 compares its index with a table that users may
 change or drop."""
 
@@ -121,12 +121,12 @@ def inspect(
     except apsw.InterruptError as error:
         raise InspectionTimeout(f"{path.name} could not be checked in time") from error
     except (apsw.Error, UnicodeError) as error:
-        return [Problem("file", damage_of(error))]
+        return [Problem("file", describe_damage(error))]
     finally:
         connection.close()
 
 
-def damage_of(error: Exception) -> str:
+def describe_damage(error: Exception) -> str:
     """Describe the damage behind an error while pages were read."""
     if (
         isinstance(error, apsw.Error)
@@ -153,13 +153,13 @@ def header_problem(header: bytes, size: int | None = None) -> str:
 
 
 def _open_to_look(path: Path, expired: Callable[[], bool] | None) -> apsw.Connection:
-    connection = snapshot.open_closed(path)
+    connection = snapshot.open_immutable(path)
     _harden(connection)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
     connection.execute("PRAGMA query_only = ON")
     connection.authorizer = _may_look
     if expired is not None:
-        connection.set_progress_handler(expired, STEPS_BETWEEN_LOOKS)
+        connection.set_progress_handler(expired, PROGRESS_STEPS)
     return connection
 
 
@@ -233,7 +233,7 @@ def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str |
         return None
     if name.lower().startswith("sqlite_"):
         return "names that begin with sqlite_ are SQLite's own"
-    judged = plan(sql, mode)
+    judged = statement_info(sql, mode)
     if judged.message:
         return judged.message
     if judged.kind is not StatementKind.DDL:
@@ -256,7 +256,7 @@ def _quoting_problems(connection: apsw.Connection) -> Iterator[Problem]:
         _harden(empty)
         empty.authorizer = _may_look
         # To define takes a few steps.
-        empty.set_progress_handler(lambda: True, STEPS_BETWEEN_LOOKS)
+        empty.set_progress_handler(lambda: True, PROGRESS_STEPS)
         for kind, name, sql in definitions:
             why = _misquoted(empty, kind, name, sql)
             if why is not None:
@@ -307,11 +307,11 @@ def _page_problems(connection: apsw.Connection) -> Iterator[Problem]:
             if _UNSUMMED in str(finding):
                 yield Problem("file", CHANGED)
                 return
-            if finding != "ok" and not str(finding).startswith(OF_ROWS):
+            if finding != "ok" and not str(finding).startswith(HARMLESS_FINDINGS):
                 yield Problem("file", str(finding))
 
 
-def answered(live: Path, entry: Entry) -> bytes | None:
+def recorded_answer(live: Path, entry: Entry) -> bytes | None:
     """Return the answer to a RESTORE that must be skipped: a retry, or an unknown session."""
     header = header_of(entry.payload)
     if not header.session:
@@ -327,12 +327,12 @@ def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
     Everything before `entry` must be applied to `live`, and `answered` have said None. It may be
     done again after a crash at any point: each step of it is a transaction of its own. It leaves
     `path` closed and ready to be installed. What it costs does not depend on the size of the file;
-    what does is `lay_out`, which comes before.
+    what does is `copy_with_checksums`, which comes before.
     """
     source: apsw.Connection | None = None
     target: apsw.Connection | None = None
     try:
-        snapshot.stand_alone(path)
+        snapshot.detach_wal(path)
         source = open_connection(live, ConnectionKind.SERVICE)
         target = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE, vfs=vfs or None)
         _harden(target)
@@ -361,17 +361,19 @@ def begin(path: Path, position: Position, membership: bytes) -> None:
         connection.close(True)
 
 
-def lay_out(source: Path, target: Path, *, expired: Callable[[], bool] | None = None) -> None:
+def copy_with_checksums(
+    source: Path, target: Path, *, expired: Callable[[], bool] | None = None
+) -> None:
     """Write the rows of another program's closed file into a new one, whose pages have checksums.
 
     Its cost grows with the file, and it needs no state of the cluster. `expired` is called every
     few megabytes. The new file is not synced.
     """
-    connection = snapshot.open_closed(source)
+    connection = snapshot.open_immutable(source)
     try:
         _harden(connection)
         if expired is not None:
-            connection.set_progress_handler(expired, STEPS_BETWEEN_LOOKS_AT_COPY)
+            connection.set_progress_handler(expired, COPY_PROGRESS_STEPS)
         connection.execute("PRAGMA synchronous = OFF")
         connection.reserve_bytes("main", CHECKSUM_BYTES)
         page = _first_page(connection, target)

@@ -97,7 +97,7 @@ _decode_records = msgspec.msgpack.Decoder(list[Record]).decode
 _OWNED: Final = b"\x00user"
 
 
-def owned(nonce: bytes, user: int) -> bytes:
+def user_nonce(nonce: bytes, user: int) -> bytes:
     """Return a nonce that finds the sessions of one user only."""
     return _OWNED + user.to_bytes(2) + nonce if user else nonce
 

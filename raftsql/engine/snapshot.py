@@ -81,7 +81,7 @@ def copy(
                     unsynced_pages = 0
                     disk.sync_file(target)
                 between(100 * (backup.page_count - backup.remaining) // backup.page_count)
-        stand_alone(target)
+        detach_wal(target)
         disk.sync_file(target)
         disk.sync_folder(target.parent)
     except BaseException as error:
@@ -133,7 +133,7 @@ def page_size(header: bytes) -> int:
     return 65_536 if size == 1 else size
 
 
-def is_laid_out(header: bytes) -> bool:
+def has_snapshot_format(header: bytes) -> bool:
     """Whether a file has the format of a snapshot: page checksums, and no WAL."""
     return (
         len(header) >= FILE_HEADER_BYTES
@@ -142,7 +142,7 @@ def is_laid_out(header: bytes) -> bool:
     )
 
 
-def stand_alone(path: Path) -> None:
+def detach_wal(path: Path) -> None:
     """Make a closed file's header say that no WAL belongs to it.
 
     With WAL in its header a file can't be opened where nothing may be created beside it.
@@ -151,7 +151,7 @@ def stand_alone(path: Path) -> None:
         connection.execute("PRAGMA journal_mode = DELETE")
 
 
-def open_closed(path: Path) -> apsw.Connection:
+def open_immutable(path: Path) -> apsw.Connection:
     """Open a file that is not being written to, without creating files beside it."""
     uri = f"{path.absolute().as_uri()}?immutable=1"
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI

@@ -145,7 +145,7 @@ class CachedStatement:
     changes_rows: bool = False
     inserts: bool = False
     reads: bool = True
-    counts: bool = False
+    uses_counters: bool = False
     """Whether it may call changes(), total_changes() or last_insert_rowid()."""
     changes_schema: bool = False
     explains: bool = False
@@ -226,7 +226,7 @@ class Statements:
         """An object that stands upon one of SQLite's own tables, and that table."""
         self.multiplies = False
         """Whether a generated column may call one of `MULTIPLYING_FUNCTIONS`."""
-        self.counts = False
+        self.uses_counters = False
         """Whether the schema itself calls changes(), total_changes() or last_insert_rowid()."""
         self.counters = ZERO_COUNTERS
         """The counters of the client's connection before the current command."""
@@ -296,7 +296,7 @@ class Statements:
         self.multiplies = any(
             multiplies(sql) for name, sql in definitions if kinds.get(name) == "table"
         )
-        self.counts = "changes" in text or "last_insert_rowid" in text
+        self.uses_counters = "changes" in text or "last_insert_rowid" in text
         if self.access.on:
             self._tables = governing(tables)
         for first_use in first_uses(tables):
@@ -334,7 +334,7 @@ class Statements:
 
     def _prepare_counters(self, plan: CachedStatement) -> None:
         """Set changes() before the first step of a statement that may call it."""
-        if plan.counts or self.counts:
+        if plan.uses_counters or self.uses_counters:
             self.asked = True
             if self._changed_before > 0:
                 self._set_changes(self._changed_before)
@@ -376,7 +376,7 @@ class Statements:
     def _begin(self, sql: str) -> None:
         """Reset the counters before a command."""
         plan = self.plans.get(sql)
-        if plan is None or plan.counts or self.counts:
+        if plan is None or plan.uses_counters or self.uses_counters:
             self.reset_counters(self.counters)
         elif plan.inserts:
             self.connection.set_last_insert_rowid(0)
@@ -570,13 +570,13 @@ class Statements:
     def promote(self, sql: str, parameters: Parameters, plan: CachedStatement) -> None:
         """Examine a text at its second use, and decide whether it may take the short branch."""
         plan.is_known = True
-        if self.counts:
+        if self.uses_counters:
             return  # EXPLAIN sets changes() to 0, and a CHECK may call it unseen.
         if plan.inserts and "CONFLICT" not in sql.upper() and plan.target is not None:
             plan.sets_rowid = self.own(HAS_ROW_NUMBERS_SQL, [plan.target]) == [(1,)]
         program = self.own("EXPLAIN " + sql, parameters, can_cache=False)
         unseen = needs_watching(program, tells_rowid=plan.sets_rowid)
-        plan.is_quick = not (unseen or plan.leaps or self.counts or self.careful)
+        plan.is_quick = not (unseen or plan.leaps or self.uses_counters or self.careful)
         if plan.is_quick:
             self.quick[sql] = plan
 
@@ -637,14 +637,15 @@ class Statements:
             changes_rows=changes_rows,
             inserts=changes_rows and word not in ("UPDATE", "DELETE"),
             reads=cursor.is_readonly or bool(cursor.is_explain),
-            counts=authorizer.counts,
+            uses_counters=authorizer.uses_counters,
             changes_schema=authorizer.changes_schema,
             explains=bool(cursor.is_explain),
             leaps=authorizer.changes_schema
             or (word == "DELETE" and _WHERE.search(self._text) is None),
             writes_virtual=authorizer.writes_virtual,
             target=authorizer.target,
-            plain=changes_rows and not (columns or authorizer.counts or authorizer.changes_schema),
+            plain=changes_rows
+            and not (columns or authorizer.uses_counters or authorizer.changes_schema),
             uses=frozenset(authorizer.uses),
         )
 

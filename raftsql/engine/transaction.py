@@ -8,7 +8,6 @@ application of its entry; the other nodes replay the statements and compare the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
 from shutil import disk_usage
 from typing import Final
 
@@ -44,7 +43,7 @@ from raftsql.sql.commands import (
     encode,
 )
 
-STEPS_MAX: Final = 100_000
+LOGGED_MAX: Final = 100_000
 """Statements in one transaction, which are kept in memory and become one entry. A statement for
 many rows of parameters counts once."""
 
@@ -61,8 +60,9 @@ ABORTED: Final = Failed(
 TOO_LONG: Final = Failed(
     Refusal.SQL,
     apsw.SQLITE_TOOBIG,
-    f"a transaction holds at most {STEPS_MAX} statements: COMMIT what is done and go on in another,"
-    " or send rows of one statement together (executemany), which counts once for many rows",
+    f"a transaction holds at most {LOGGED_MAX} statements: COMMIT what is done and go on in"
+    " another, or send rows of one statement together (executemany), which counts once"
+    " for many rows",
 )
 
 DONE: Final = encode(Done(-1, 0))
@@ -77,7 +77,6 @@ class OpenTransaction:
     def __init__(self, pipeline: Pipeline, settings: Settings, counters: Counters) -> None:
         self._pipeline = pipeline
         self._writer = writer = pipeline.writer
-        self._guarded = pipeline.guarded
         self.logged: list[LoggedStatement] = []
         """Those that its command repeats."""
         self.size = 0
@@ -100,7 +99,7 @@ class OpenTransaction:
         self.is_recorded = False
         """Whether its answer is recorded in its session, in the open SQLite transaction."""
         self._moves_savepoints = False
-        with self._guarded:
+        with self._writer.guard:
             pipeline.join(self)
 
     @property
@@ -108,8 +107,8 @@ class OpenTransaction:
         """Whether it can continue without a long replay."""
         return not self._pipeline.torn or self._pipeline.is_quick
 
-    def has_room(self, count: int) -> bool:
-        return len(self.logged) + count <= STEPS_MAX
+    def can_log(self, count: int) -> bool:
+        return len(self.logged) + count <= LOGGED_MAX
 
     def execute(
         self,
@@ -119,7 +118,7 @@ class OpenTransaction:
         seed: int,
         step_limit: int,
         budget: int | None = None,
-        unwanted: Callable[[], bool] | None = None,
+        cancelled: Callable[[], bool] | None = None,
     ) -> Done | Failed:
         """Run one statement now. After an error the transaction stays open where SQLite keeps it
         open, with the rows of a batch before the failed one.
@@ -131,14 +130,14 @@ class OpenTransaction:
         assert not self.is_proposed, "its command is in the log"
         if self.aborted:
             return ABORTED
-        if len(self.logged) >= STEPS_MAX:
+        if len(self.logged) >= LOGGED_MAX:
             return TOO_LONG
         self._clock_ms = max(self._clock_ms, clock_ms)
         steps = self._writer.steps
-        with self._guarded:
+        with self._writer.guard:
             if self._pipeline.torn:
                 self._mend(budget)
-            steps.budget, steps.unwanted = NO_LIMIT if budget is None else budget, unwanted
+            steps.budget, steps.cancelled = NO_LIMIT if budget is None else budget, cancelled
             try:
                 return self._execute(statement, seed, step_limit)
             except BudgetExceeded:
@@ -149,7 +148,7 @@ class OpenTransaction:
                     self._pipeline.unwind()
                 raise
             finally:
-                steps.budget, steps.unwanted = NO_LIMIT, None
+                steps.budget, steps.cancelled = NO_LIMIT, None
 
     def changed_answer(
         self,
@@ -159,15 +158,15 @@ class OpenTransaction:
         clock_ms: int,
         seed: int,
         budget: int | None = None,
-        unwanted: Callable[[], bool] | None = None,
+        cancelled: Callable[[], bool] | None = None,
     ) -> Answer | None:
         """Return the first answer that these entries may have changed, or None if all still hold.
         None for `entries` stands for more than can be examined. BudgetExceeded as in `execute`."""
         writer, steps = self._writer, self._writer.steps
-        with self._guarded:
+        with self._writer.guard:
             if self._pipeline.torn:
                 self._mend(budget)
-            steps.budget, steps.unwanted = NO_LIMIT if budget is None else budget, unwanted
+            steps.budget, steps.cancelled = NO_LIMIT if budget is None else budget, cancelled
             writer.pinned.set(max(self._clock_ms, clock_ms), seed)
             steps.start(COMPARED_UNITS_MAX)
             plans = writer.statements.plans
@@ -175,7 +174,7 @@ class OpenTransaction:
             try:
                 return changed_answer(writer.statements, answers, written)
             finally:
-                steps.budget, steps.unwanted = NO_LIMIT, None
+                steps.budget, steps.cancelled = NO_LIMIT, None
 
     def _mend(self, budget: int | None) -> None:
         """Replay the transaction, which was rolled back; BudgetExceeded if that may be long."""
@@ -256,13 +255,13 @@ class OpenTransaction:
     def body(self) -> TransactionBody:
         return TransactionBody(self.logged, self.counters if self._uses_counters else None)
 
-    def problem(self, *, budget: int | None = None) -> Failed | None:
+    def commit_error(self, *, budget: int | None = None) -> Failed | None:
         """Return the error that COMMIT would have now; call it right before proposing."""
         assert self.is_open, "the transaction has ended"
         assert not self.is_proposed, "its command is in the log"
         if self.aborted:
             return ABORTED
-        with self._guarded:
+        with self._writer.guard:
             if self._pipeline.torn:
                 self._mend(budget)
             return self._writer.statements.unresolved() or self._unwritable()
@@ -332,7 +331,7 @@ class OpenTransaction:
         self.is_open = False
         if self not in self._pipeline.members:
             return  # `unwind` has left it to the log.
-        with self._guarded:
+        with self._writer.guard:
             self._pipeline.leave(self)
 
     def commit(self, entries: Sequence[Entry]) -> list[bytes | None]:
@@ -348,10 +347,10 @@ class OpenTransaction:
         if pipeline.torn or not (self.is_recorded or self._note_new()):
             # The session refuses the command (a retry, or an unknown session), or an unwind has
             # undone the statements: do here what other nodes do with the entries.
-            with self._guarded:
+            with self._writer.guard:
                 pipeline.unwind(self.index)
             return pipeline.apply(entries)
-        with self._guarded:
+        with self._writer.guard:
             answers = self._take(entries)
             writer.authorizer.savepoints = False
             writer.commit(entry)
@@ -392,11 +391,9 @@ class Pipeline:
     All but the newest are sealed.
     """
 
-    def __init__(self, writer: Writer, apply: Apply, guarded: AbstractContextManager[None]) -> None:
+    def __init__(self, writer: Writer, apply: Apply) -> None:
         self.writer = writer
         self.apply = apply
-        self.guarded = guarded
-        """Within it any error that is not an answer stops the machine."""
         self.members: list[OpenTransaction] = []
         self.torn = False
         """Whether SQLite's transaction was rolled back and has to be replayed."""
@@ -457,7 +454,7 @@ class Pipeline:
     def unwind(self, upto: int = 0) -> None:
         """Roll back SQLite's transaction; the log applies the members up to that entry."""
         self.writer.authorizer.savepoints = False
-        self.writer.drop()
+        self.writer.rollback_batch()
         self.members = [m for m in self.members if not m.is_proposed or m.index > upto]
         self.torn = bool(self.members)
 
@@ -465,7 +462,7 @@ class Pipeline:
         self.writer.authorizer.savepoints = False
         self.members.remove(transaction)
         if transaction.logged or transaction.is_proposed or not self.members:
-            self.writer.drop()
+            self.writer.rollback_batch()
             self.torn = bool(self.members)
 
     def clear(self) -> None:

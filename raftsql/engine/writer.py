@@ -5,7 +5,7 @@ together.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import apsw
 
@@ -20,8 +20,14 @@ from raftsql.engine.changes import (
     keep_watched,
     watched,
 )
-from raftsql.engine.connection import NO_LIMIT, StepBudget, open_writer
-from raftsql.engine.errors import BudgetExceeded
+from raftsql.engine.connection import (
+    NO_LIMIT,
+    StepBudget,
+    begin_replacing,
+    end_replacing,
+    open_writer,
+)
+from raftsql.engine.errors import BudgetExceeded, MachineStopped, stop_for
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.statements import Statements
 from raftsql.raft.messages import Entry, Position
@@ -40,12 +46,42 @@ WAL_HEADER_BYTES: Final = 24
 """The header of each page in the WAL."""
 
 
+class Guard:
+    """Surrounds all work on a writer: invalid UTF-8 is read as U+FFFD, and any error that is not an
+    answer closes the writer."""
+
+    __slots__ = ("_tokens", "_writer")
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+        self._tokens: list[Any] = []
+
+    def __enter__(self) -> None:
+        if self._writer.is_stopped:
+            raise MachineStopped("the machine has stopped")
+        self._tokens.append(begin_replacing())
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, _: object
+    ) -> None:
+        end_replacing(self._tokens.pop())
+        if error is None or isinstance(error, BudgetExceeded):
+            return
+        self._writer.close()
+        cause = error.__cause__ if isinstance(error, MachineStopped) else error
+        if isinstance(cause, apsw.Error):
+            raise stop_for(self._writer.path, cause) from error
+
+
 class Writer:
     """The connection that applies commands, with the replicated state that is kept in memory."""
 
     def __init__(self, path: Path, vfs: str) -> None:
         self.path = path
         self._vfs = vfs
+        self.guard = Guard(self)
+        self.is_stopped = False
+        """Whether it is closed, by its owner or by an error."""
         self.steps = StepBudget()
         self.overruled = 0
         """The index of a transaction that is not compared with what its leader saw, since the
@@ -101,7 +137,7 @@ class Writer:
 
     def close(self) -> None:
         """Close the connection, which rolls back the open transaction."""
-        self.authorizer.internal = True
+        self.is_stopped = self.authorizer.internal = True
         self.connection.close(force=True)
 
     def begin(self, settings: int) -> None:
@@ -216,7 +252,7 @@ class Writer:
             self.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
         self.authorizer.has_news = False
 
-    def drop(self) -> None:
+    def rollback_batch(self) -> None:
         """Roll back the transaction, and the state in memory that it has changed."""
         self.roll_back()
         self.sessions.undo()

@@ -183,7 +183,7 @@ class AdminService(LeaderService):
         if request.set:
             replica_loop.replica.reset_clock()
             await propose(replica_loop, CommandKind.SET_CLOCK, encode(now), CHANGE_SECONDS_MAX)
-        return admin_pb2.ClockReply(log_ms=replica_loop.machine.writer.clock_ms, now_ms=now)
+        return admin_pb2.ClockReply(log_ms=replica_loop.machine.clock_ms, now_ms=now)
 
     async def Compact(self, _: object, context: Context) -> admin_pb2.CompactReply:
         replica_loop = self.running

@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, Any, assert_never
 import apsw
 import msgspec
 
-from raftsql.engine.changes import Wanted, parsed
+from raftsql.engine.changes import ChangeFilter, parse_position
 from raftsql.engine.connection import UNIT_BYTES
-from raftsql.engine.reader import ConnectionCounters
-from raftsql.engine.reader_pool import ServerCursor
+from raftsql.engine.reader import ConnectionCounters, ServerCursor
 from raftsql.engine.schema import ROWID_MAX
-from raftsql.engine.sessions import KEEP_MS_MAX, UNKNOWN, owned
+from raftsql.engine.sessions import KEEP_MS_MAX, UNKNOWN, user_nonce
 from raftsql.engine.snapshot import live_bytes
 from raftsql.engine.statements import leading_word
 from raftsql.net import responses
@@ -355,7 +354,7 @@ class ClientStream:
                 )
             settings = identity.mark(settings, run)
         command, body = ask.command, ask.body
-        if ask.uses_counters or self.replica_loop.machine.writer.statements.counts:
+        if ask.uses_counters or self.replica_loop.machine.statements.uses_counters:
             command, body = _with_past(run, ask)
         write = Write(
             command, body, Responder(self, run.id), settings,
@@ -373,7 +372,7 @@ class ClientStream:
         words = {leading_word(statement.sql) for statement in ask.statements}
         if words == {"VACUUM"}:
             machine = self.replica_loop.machine
-            needed = 2 * (live_bytes(machine.writer.path) + machine.writer.wal_bytes)
+            needed = 2 * (live_bytes(machine.path) + machine.wal_bytes)
             free = self.replica_loop.free_bytes
             if needed < free:
                 return None
@@ -664,7 +663,7 @@ class ClientStream:
         if barred := self.identity.barred(frame):
             self._answer(frame.id, encode(Failed(Refusal.ACCESS, 0, barred)))
             return
-        nonce = owned(frame.nonce, self.identity.user(frame))
+        nonce = user_nonce(frame.nonce, self.identity.user(frame))
         write = Write(
             CommandKind.OPEN_SESSION, encode(OpenSession(nonce, min(frame.keep_ms, KEEP_MS_MAX))),
             Responder(self, frame.id), deadline_ms=self._deadline(frame.timeout_ms),
@@ -681,7 +680,7 @@ class ClientStream:
     def _watch(self, frame: frames.Watch) -> None:
         """Answer with changes when there are some. The leader begins it, through the log."""
         self._check_open(frame)
-        if frame.since is not None and parsed(frame.since) is None:
+        if frame.since is not None and parse_position(frame.since) is None:
             raise BadValue(f"{frame.since[:80]!r} is no position: take it from raftsql_position()")
         if len(self._polls) >= POLLS_MAX:
             raise NotNow(f"this client waits for changes {POLLS_MAX} times already")
@@ -691,7 +690,7 @@ class ClientStream:
             if self._pass_on(soon):
                 return
         wait_ms = min(frame.timeout_ms or WAIT_MS_MAX, WAIT_MS_MAX)
-        wanted = Wanted(tuple(frame.tables), tuple(frame.columns))
+        wanted = ChangeFilter(tuple(frame.tables), tuple(frame.columns))
         deadline_ms = self.replica_loop.now_ms() + wait_ms
         poll = Poll(Responder(self, frame.id), frame.since, wanted, user, deadline_ms)
         self._polls[frame.id] = poll

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 import grpc
 
-from raftsql.engine.reader_pool import Page
+from raftsql.engine.reader import Page
 from raftsql.net.auth import CallRefused
 from raftsql.net.dialer import CONNECT_SECONDS, PLAIN, Dialer, Probe, probe
 from raftsql.raft.leader import Leader

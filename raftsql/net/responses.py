@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from raftsql.engine.reader_pool import Page
+from raftsql.engine.reader import Page
 from raftsql.net.metrics import DONE, FAILED, REFUSED, Outcome
 from raftsql.sql.commands import Failed, Refusal, Why, encode
 from raftsql_proto import client_pb2, frames

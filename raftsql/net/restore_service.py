@@ -18,7 +18,7 @@ import grpc
 
 from raftsql.engine import restore
 from raftsql.engine.restore import InspectionTimeout
-from raftsql.engine.snapshot import is_laid_out
+from raftsql.engine.snapshot import has_snapshot_format
 from raftsql.net.auth import CallRefused
 from raftsql.net.dialer import Unreachable
 from raftsql.net.file_transfer import FileTransfer, wait_until_applied
@@ -232,7 +232,7 @@ class RestoreUpload:
 
     def write(self, data: bytes) -> None:
         if self._upload is None:
-            self._laid_out = is_laid_out(data)
+            self._laid_out = has_snapshot_format(data)
             self._upload = self._file_store.begin("incoming", lasting=self._laid_out)
         self._upload.write(data)
 
@@ -280,7 +280,7 @@ class RestoreUpload:
             return self._is_vain or self._over()
 
         try:
-            restore.lay_out(source, target, expired=expired)
+            restore.copy_with_checksums(source, target, expired=expired)
             trickle.finish()
             return self._file_store.adopt(target)
         except BaseException:

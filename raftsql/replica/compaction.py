@@ -257,7 +257,7 @@ class Checkpoints:
         self._timer = replica_loop.loop.call_later(LOOK_SECONDS, self.start)
         if self._busy:
             return
-        size = replica_loop.stores.machine.writer.wal_bytes
+        size = replica_loop.stores.machine.wal_bytes
         self._synced = min(self._synced, size)
         if size > WAL_BYTES_MAX and replica_loop.loop.time() >= self._held_until:
             self._busy = True
@@ -288,7 +288,7 @@ class Checkpoints:
             if self._compactor is None or machine.in_transaction:
                 return
             if self._compactor.start_over():
-                machine.writer.wal_bytes = self._synced = 0
+                machine.wal_bytes = self._synced = 0
                 self._held_until = 0.0
         finally:
             self._lock.release()

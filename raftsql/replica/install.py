@@ -129,7 +129,9 @@ class DatabaseInstaller:
         replica_loop = self._replica_loop
         wanted = wanted_by(entry)
         known = (
-            MALFORMED if wanted is None else restore.answered(replica_loop.stores.database, entry)
+            MALFORMED
+            if wanted is None
+            else restore.recorded_answer(replica_loop.stores.database, entry)
         )
         if wanted is None or known is not None:
             await self._replica_loop.run_on_database(lambda: replica_loop.machine.skip(entry))

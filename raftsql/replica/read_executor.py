@@ -20,13 +20,15 @@ from raftsql.engine.reader import (
     ROWS_MAX,
     Expired,
     Limits,
+    Page,
     ReadBroken,
     ReadBusy,
     ReadCancelled,
+    ServerCursor,
     SnapshotClosed,
     SnapshotInUse,
 )
-from raftsql.engine.reader_pool import Page, Query, ServerCursor
+from raftsql.engine.reader_pool import Query
 from raftsql.replica.requests import Read, RequestStage, out_of_time
 from raftsql.sql.commands import Consistency, Failed, Why, encode
 
@@ -84,7 +86,7 @@ class ReadExecutor:
             self._later.append(deque(reads[self._at_once :]))
             reads = reads[: self._at_once]
         began = time.perf_counter()
-        multiplies = self._replica_loop.machine.writer.statements.multiplies
+        multiplies = self._replica_loop.machine.statements.multiplies
         quick: list[Read] = []
         for read in reads:
             if read.observer is not None:
@@ -135,7 +137,7 @@ class ReadExecutor:
 
     def read_early(self, read: Read) -> None:
         """Run a short read before its index is known."""
-        multiplies = self._replica_loop.machine.writer.statements.multiplies
+        multiplies = self._replica_loop.machine.statements.multiplies
         if multiplies or hash(read.sql) in self._long:
             return
         applied = self._replica_loop.node.log.applied
@@ -255,7 +257,7 @@ class ReadExecutor:
         that they can have seen: the client's next token. A stale read learns how old it may be."""
         replica_loop = self._replica_loop
         # Of a database that was just replaced the core has not heard yet.
-        applied = replica_loop.stores.machine.writer.applied
+        applied = replica_loop.stores.machine.applied
         index, age_ms = max(replica_loop.node.applying_index, applied.index), None
         if len(reads) > 1 or reads[0].consistency is Consistency.STALE:
             age_ms = replica_loop.replica.reads.age_ms()

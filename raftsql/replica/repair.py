@@ -273,7 +273,7 @@ class Repair:
             await replica_loop.run_on_database(partial(self._fail, entry))
             return
         # A voter of that time may have led, and answered the client.
-        voters = {*node.membership.voters, *decode(replica_loop.machine.writer.membership).voters}
+        voters = {*node.membership.voters, *decode(replica_loop.machine.membership).voters}
         statuses = await self._ask(voters, index - 1)
         applied = [each.node for each in statuses if each.applied >= index]
         if applied:
@@ -364,7 +364,7 @@ class Repair:
 
     def _overrule(self, index: int) -> None:
         self._replica_loop.installer.reopen_database()
-        self._replica_loop.machine.writer.overruled = index
+        self._replica_loop.machine.overruled = index
 
     async def _fetch(self, nodes: Sequence[NodeId], index: int) -> None:
         """Stand on a snapshot of one of these nodes, in which the entry is applied."""

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple, Protocol, assert_never
 
 from msgspec import Struct
 
-from raftsql.engine.reader import NO_COUNTERS, ConnectionCounters
-from raftsql.engine.reader_pool import Page, ReadSnapshot
+from raftsql.engine.reader import NO_COUNTERS, ConnectionCounters, Page
+from raftsql.engine.reader_pool import ReadSnapshot
 from raftsql.raft.messages import Entry, NodeId
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted

@@ -208,7 +208,7 @@ class TransactionScheduler:
         now_ms = replica.node.now
         self._hold = Hold(self._hold.number + 1, since_ms=now_ms, looked_ms=now_ms)
         self.io.on_database(
-            partial(self.io.machine.begin, transaction.settings, transaction.counters),
+            partial(self.io.machine.begin_transaction, transaction.settings, transaction.counters),
             transaction.opened,
         )
 

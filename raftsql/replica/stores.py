@@ -76,7 +76,7 @@ def open_stores(datadir: DataDir, files: Files) -> Stores:
 
 def access_of(machine: StateMachine) -> Callable[[], Access]:
     """Return a function that tells users and grants as of now, for each read."""
-    return partial(attrgetter("access"), machine.writer)
+    return partial(attrgetter("access"), machine)
 
 
 def keep_utc() -> None:
@@ -146,7 +146,7 @@ def open_node(config: Config, stores: Stores, *, now: int, chance: Callable[[int
         applied=machine.applied.index,
         read=journal.read,
     )
-    membership = decode(machine.writer.membership) if machine.writer.membership else Membership()
+    membership = decode(machine.membership) if machine.membership else Membership()
     return Node(
         config, state=journal.state, log=log, membership=membership, now=now, random_below=chance
     )

@@ -19,7 +19,8 @@ from msgspec import Struct
 
 from raftsql.engine.answers import Answers
 from raftsql.engine.errors import BudgetExceeded
-from raftsql.engine.reader_pool import Page, ReadSnapshot
+from raftsql.engine.reader import Page
+from raftsql.engine.reader_pool import ReadSnapshot
 from raftsql.engine.transaction import TOO_LONG, OpenTransaction
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
@@ -221,7 +222,7 @@ class ClientTransaction:
         look = partial(
             _verdict, self.open, snapshot.answers, entries,
             clock_ms=replica.next_clock(), seed=replica.io.seed(),
-            unwanted=partial(self._is_unwanted, comparing),
+            cancelled=partial(self._is_unwanted, comparing),
         )  # fmt: skip
         run = partial(_run_within, look, INLINE_UNITS if small else None)
         self._run(comparing, run, small=small)
@@ -271,11 +272,11 @@ class ClientTransaction:
         if len(step.statements) == 1:
             work = partial(
                 self.open.execute, step.statements[0], clock_ms=clock_ms, seed=replica.io.seed(),
-                step_limit=step.step_limit, unwanted=unwanted,
+                step_limit=step.step_limit, cancelled=unwanted,
             )  # fmt: skip
         else:
             seed = replica.io.seed
-            work = _several(self.open, step, seed, clock_ms=clock_ms, unwanted=unwanted)
+            work = _several(self.open, step, seed, clock_ms=clock_ms, cancelled=unwanted)
         self._run(step, partial(_run_within, work, INLINE_UNITS if small else None), small=small)
 
     def _run(self, step: Step, run: Turn, *, small: bool) -> None:
@@ -355,7 +356,7 @@ class ClientTransaction:
             return
         assert self.open is not None, "an open transaction has the writer"
         self._busy = True
-        self._writer.io.on_database(self.open.problem, self._checked, small=self.open.is_quick)
+        self._writer.io.on_database(self.open.commit_error, self._checked, small=self.open.is_quick)
 
     def _checked(self, problem: Failed | None) -> None:
         """Whether it can be committed is known."""
@@ -578,7 +579,7 @@ def _several(
 
     def run(*, budget: int | None) -> Done | Failed:
         nonlocal failed
-        if not (answers or open_.has_room(len(step.statements) + _AROUND)):
+        if not (answers or open_.can_log(len(step.statements) + _AROUND)):
             return TOO_LONG  # Once there is no room, what has run can't be undone either.
         while waiting:
             answer = open_.execute(

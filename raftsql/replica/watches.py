@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Final, Protocol
 import apsw
 import msgspec
 
-from raftsql.engine.changes import WATCHED_MS, Wanted, Watched, following, lost, parsed, problem
+from raftsql.engine.changes import (
+    WATCHED_MS,
+    ChangeFilter,
+    Watched,
+    changes_lost,
+    changes_since,
+    filter_error,
+    parse_position,
+)
 from raftsql.engine.reader import ReadBroken, ReadBusy, ReadCancelled
 from raftsql.replica.requests import CommandReply, Reply, Write
 from raftsql.sql.commands import CommandKind, Failed, Why, encode
@@ -34,7 +42,7 @@ WAITING_MAX: Final = 10_000
 
 NONE: Final = encode([])
 
-Answers = dict[tuple[int, Wanted, int, bool], tuple[int, bytes | Failed]]
+Answers = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
 """What was found in one turn, by position, wanted tables and user."""
 
 
@@ -49,7 +57,7 @@ class Poll(msgspec.Struct, eq=False):
     reply: PollReply
     since: str | None
     """None: from now on, which is answered at once with the position."""
-    wanted: Wanted
+    wanted: ChangeFilter
     user: int
     deadline_ms: int
     history: str = ""
@@ -73,15 +81,15 @@ class Watches:
 
     @property
     def _watched(self) -> Watched:
-        return self._replica_loop.machine.writer.watched
+        return self._replica_loop.machine.watched
 
     def needs_leader(self, since: str | None) -> bool:
         """Whether the log has to say that a client watches, or only the leader knows whether a
         position exists."""
         watched, machine = self._watched, self._replica_loop.machine
-        if since is None or watched.until_ms - machine.writer.clock_ms < WATCHED_MS // 2:
+        if since is None or watched.until_ms - machine.clock_ms < WATCHED_MS // 2:
             return True
-        found = parsed(since)
+        found = parse_position(since)
         return found is not None and found[1] > self._replica_loop.node.log.last.index
 
     def take(self, poll: Poll) -> None:
@@ -106,7 +114,7 @@ class Watches:
 
     def _wait(self, poll: Poll) -> None:
         if poll.since is not None:
-            found = parsed(poll.since)
+            found = parse_position(poll.since)
             assert found is not None, "the position was checked when it came"
             poll.history, poll.index = found
         self.waiting.append(poll)
@@ -182,12 +190,12 @@ class Watches:
 
     def _look(self, poll: Poll, connection: apsw.Connection) -> tuple[int, bytes | Failed]:
         """Return the next changes for a client, and the entry up to which they are all."""
-        rights = self._replica_loop.machine.writer.access.rights(poll.user)
-        found = following(connection, poll.index, poll.wanted, rights)
+        rights = self._replica_loop.machine.access.rights(poll.user)
+        found = changes_since(connection, poll.index, poll.wanted, rights)
         if isinstance(found, Failed):
             return 0, found
         if not found.commits and poll.is_new:
-            failed = problem(connection, poll.wanted, rights)
+            failed = filter_error(connection, poll.wanted, rights)
             if failed is not None:
                 return 0, failed
         return found.upto, encode(
@@ -198,13 +206,19 @@ class Watches:
         """Return why a client's position can't be continued from."""
         watched, replica_loop = self._watched, self._replica_loop
         if not poll.history:
-            return lost("the changes since the beginning are not kept")
+            return changes_lost("the changes since the beginning are not kept")
         if poll.history == watched.ended:
-            return lost(f"after position {poll.since} the database was restored or recovered")
+            return changes_lost(
+                f"after position {poll.since} the database was restored or recovered"
+            )
         if poll.history != watched.history:
-            return lost(f"position {poll.since} is of another cluster, or of before a restore")
+            return changes_lost(
+                f"position {poll.since} is of another cluster, or of before a restore"
+            )
         if replica_loop.replica.leads and poll.index > replica_loop.node.log.last.index:
-            return lost(f"position {poll.since} is ahead of the log, which has lost its end")
+            return changes_lost(
+                f"position {poll.since} is ahead of the log, which has lost its end"
+            )
         return None
 
 

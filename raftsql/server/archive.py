@@ -433,7 +433,7 @@ class Archive:
         keep_utc()
         try:
             with closing(StateMachine.open(path)) as machine:
-                machine.writer.statements.own(f"PRAGMA cache_spill = {CHANGED_PAGES}")
+                machine.statements.own(f"PRAGMA cache_spill = {CHANGED_PAGES}")
                 if machine.applied != base.end:
                     raise _BadBase(
                         f"{base.name} was renamed: it is of entry {machine.applied.index}"
@@ -473,7 +473,7 @@ class Archive:
                     )
             if entries and entries[0].index == failed:
                 machine.skip(entries.pop(0))
-        writer = machine.writer
+        writer = machine
         if writer.wal_bytes > WAL_BYTES_MAX:
             with closing(open_connection(writer.path, ConnectionKind.SERVICE)) as connection:
                 connection.execute("PRAGMA synchronous = OFF")

@@ -25,7 +25,7 @@ import apsw
 from raftsql.engine import system_tables
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.fingerprint import fingerprint
-from raftsql.engine.snapshot import open_closed
+from raftsql.engine.snapshot import open_immutable
 from raftsql.net.backup_service import Backups, NoBackup
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.background_jobs import JobCancelled
@@ -250,7 +250,7 @@ class Archiver:
         async with self._backups.taken() as (path, last):
             if finding := await run_in_daemon(find_damage, path):
                 raise NoBackup(f"this node's database is damaged: {finding}")
-            with closing(open_closed(path)) as connection:
+            with closing(open_immutable(path)) as connection:
                 end, clock_ms = system_tables.position(connection)
             size = path.stat().st_size
             name = base_name(self._cluster, end, clock_ms)

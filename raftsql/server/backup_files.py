@@ -26,8 +26,8 @@ from urllib.parse import unquote, urlsplit
 import apsw
 
 from raftsql.engine.connection import add_functions
-from raftsql.engine.restore import OF_ROWS, damage_of
-from raftsql.engine.snapshot import open_closed
+from raftsql.engine.restore import HARMLESS_FINDINGS, describe_damage
+from raftsql.engine.snapshot import open_immutable
 from raftsql.storage.files import Files
 
 GET_BYTES: Final = 8 << 20
@@ -204,12 +204,14 @@ def decompressed_path(path: Path) -> Iterator[Path]:
 def find_damage(path: Path) -> str:
     """Return the first damage in a closed database file, or an empty string. A copy of a damaged
     page is damaged too, which must be known before the copy is needed."""
-    with closing(open_closed(path)) as connection:
+    with closing(open_immutable(path)) as connection:
         try:
             found = [str(each) for (each,) in connection.execute("PRAGMA quick_check")]
         except apsw.Error as error:
-            return damage_of(error)
-    return next((each for each in found if each != "ok" and not each.startswith(OF_ROWS)), "")
+            return describe_damage(error)
+    return next(
+        (each for each in found if each != "ok" and not each.startswith(HARMLESS_FINDINGS)), ""
+    )
 
 
 @contextmanager

@@ -218,7 +218,7 @@ def _of_replica(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, Any]
         "repairs": replica_loop.repair.count,
         "clock_off_seconds": replica_loop.clock.off_ms / 1000,
         "log_clock_ahead_seconds": max(
-            0, (replica_loop.machine.writer.clock_ms - replica_loop.clock.now_ms()) / 1000
+            0, (replica_loop.machine.clock_ms - replica_loop.clock.now_ms()) / 1000
         ),
         "failed_entries": replica_loop.repair.failed_entries,
         "repairs_without_majority": replica_loop.repair.without_majority,

@@ -158,7 +158,7 @@ class NodeServer:
         replica_loop.installer.fetch = self.file_transfer.fetch
         self.admin.attach(replica_loop, self.file_transfer, Mode(settings.mode))
         self.audit.node = me.node
-        access = partial(attrgetter("machine.writer.access"), stores)
+        access = partial(attrgetter("machine.access"), stores)
         self.authenticator.attach(access, partial(_catch_up, replica_loop))
         self.clients.attach(replica_loop, me.dialer)
         self.users.attach(replica_loop, me.dialer)

@@ -159,9 +159,9 @@ def status_of(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
         transactions_waiting=len(replica.scheduler.waiting),
         writer_held_by=holder_status(replica_loop, held) if held else None,
         database_bytes=_size(stores.database),
-        wal_bytes=stores.machine.writer.wal_bytes,
+        wal_bytes=stores.machine.wal_bytes,
         journal_bytes=sum(_size(path) for path in stores.datadir.journal.iterdir()),
-        sessions=len(stores.machine.writer.sessions.clients),
+        sessions=len(stores.machine.sessions.clients),
         compactions=replica_loop.log_compaction.compactions,
         waits_for=replica_loop.installer.waits_for or None,
         repairs=replica_loop.repair.reason or None,
@@ -196,7 +196,7 @@ def member_statuses(replica_loop: ReplicaLoop, status: Status) -> list[MemberSta
 def holder_status(replica_loop: ReplicaLoop, held: Holder) -> WriterHolder:
     transaction, hold = held
     held_ms = replica_loop.node.now - hold.since_ms
-    user = replica_loop.machine.writer.access.numbered(transaction.settings >> USER_SHIFT)
+    user = replica_loop.machine.access.numbered(transaction.settings >> USER_SHIFT)
     return WriterHolder(
         transaction=hold.number,
         user=user.name if user else None,

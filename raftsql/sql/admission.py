@@ -22,7 +22,7 @@ from raftsql.sql.classify import (
     StatementRefused,
     Verdict,
     judge,
-    sentence,
+    refusal_message,
 )
 from raftsql.sql.commands import (
     STATEMENTS_MAX,
@@ -67,14 +67,14 @@ TEXT_CHARACTERS_MAX: Final = 4 << 20
 """The longest statement. Five million characters take a second to check."""
 
 
-def plan(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
+def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
     verdict: Verdict
     try:
         decided, verdict = judge(text, mode)
         message = ""
     except StatementRefused as refused:
         decided, verdict = Class(StatementKind.REFUSED), refused.verdict
-        message = sentence(text, verdict)
+        message = refusal_message(text, verdict)
     uses_counters = _PAST.search(text) is not None
     return StatementInfo(
         text, decided.kind, verdict, decided.control, decided.setting, message, uses_counters
@@ -100,7 +100,7 @@ class StatementCache:
 
     def _remember(self, text: str) -> StatementInfo:
         check_length(len(text), TEXT_CHARACTERS_MAX, "statement")
-        found = self._old.get(text) or plan(text, self.mode)
+        found = self._old.get(text) or statement_info(text, self.mode)
         if len(text) > KEPT_CHARACTERS_MAX:
             return found
         if len(self._young) >= self._texts_max or self._characters > CHARACTERS_MAX:

@@ -54,7 +54,7 @@ find other rows there than it computes."""
 
 RANDOM_FUNCTIONS: Final = frozenset({"RAND", "RANDOM", "RANDOMBLOB", "UUIDV4"})
 
-PURE_FUNCTIONS: Final = (
+DETERMINISTIC_FUNCTIONS: Final = (
     words(
         """
     -> ->> abs acos acosh asin asinh atan atan2 atanh avg bm25 ceil ceiling changes char coalesce
@@ -102,7 +102,7 @@ CLOCK_FUNCTIONS: Final = {
 PINNED_FUNCTIONS: Final = CLOCK_WORDS | frozenset(CLOCK_FUNCTIONS) | RANDOM_FUNCTIONS
 """They answer from the clock and the seed that travel with the command."""
 
-ALLOWED_FUNCTIONS: Final = PURE_FUNCTIONS | PINNED_FUNCTIONS
+ALLOWED_FUNCTIONS: Final = DETERMINISTIC_FUNCTIONS | PINNED_FUNCTIONS
 """SQLite's authorizer denies any other function in a command."""
 
 
@@ -166,7 +166,7 @@ ORDER_DEPENDENT_AGGREGATES: Final = words(
 )
 """Their answer depends on the order in which rows are met; strict mode wants that order said."""
 
-PURE_MODULES: Final = words(
+REPLICATED_MODULES: Final = words(
     """
     fts3 fts3tokenize fts4 fts4aux fts5 fts5vocab geopoly rtree rtree_i32
     """

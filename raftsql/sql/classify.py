@@ -35,12 +35,12 @@ from raftsql.sql.allowlist import (
     LOCAL_PRAGMAS,
     ORDER_DEPENDENT_AGGREGATES,
     PINNED_FUNCTIONS,
-    PURE_MODULES,
     RANDOM_FUNCTIONS,
     REFUSED_FUNCTIONS,
     REFUSED_MODULES,
     REFUSED_PRAGMAS,
     REFUSED_TO_SET,
+    REPLICATED_MODULES,
     SCHEMA_PRAGMAS,
     SETTING_PRAGMAS,
     WRITE_PRAGMAS,
@@ -122,7 +122,7 @@ def line_and_column(text: str, position: int) -> tuple[int, int]:
     return text.count("\n", 0, position) + 1, position - line_start + 1
 
 
-def sentence(text: str, refused: Rejected) -> str:
+def refusal_message(text: str, refused: Rejected) -> str:
     """Say a refusal in one or two plain sentences."""
     line, column = line_and_column(text, refused.position)
     return (
@@ -641,11 +641,11 @@ def _check_module(tokens: list[Token]) -> None:
     if place is None:
         return
     module = ascii_capitals(tokens[place].key)
-    if module not in PURE_MODULES:
+    if module not in REPLICATED_MODULES:
         reason = FORBIDDEN_MODULES.get(module) or LOCAL_MODULES.get(module)
         unknown = Reason(
             "it is not among the modules known to be the same on every node",
-            "use one of " + ", ".join(sorted(PURE_MODULES)).lower(),
+            "use one of " + ", ".join(sorted(REPLICATED_MODULES)).lower(),
         )
         refuse(tokens, place, f"the module {module.lower()[:40]}", reason or unknown)
     for argument in range(place + 1, len(tokens)):

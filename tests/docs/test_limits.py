@@ -25,7 +25,7 @@ CONSTANTS = {
     "a statement or script": "raftsql_driver._connection_base.BODY_BYTES_MAX",
     "parameters": "raftsql.sql.admission.PARAMETERS_MAX",
     "a transaction with": "raftsql.replica.transactions.BODY_BYTES_MAX "
-    "raftsql.engine.transaction.STEPS_MAX",
+    "raftsql.engine.transaction.LOGGED_MAX",
     "results compared": "raftsql.engine.answers.ANSWERS_MAX "
     "raftsql.engine.answers.COMPARED_ROWS_MAX raftsql.engine.answers.COMPARED_BYTES_MAX",
     "a result of `RETURNING`": "raftsql.engine.statements.ROWS_BYTES_MAX",

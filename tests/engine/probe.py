@@ -15,7 +15,12 @@ from pathlib import Path
 import apsw
 
 from raftsql.engine.connection import add_functions
-from raftsql.sql.allowlist import CLOCK_WORDS, PINNED_FUNCTIONS, PURE_FUNCTIONS, SCHEMA_PRAGMAS
+from raftsql.sql.allowlist import (
+    CLOCK_WORDS,
+    DETERMINISTIC_FUNCTIONS,
+    PINNED_FUNCTIONS,
+    SCHEMA_PRAGMAS,
+)
 from raftsql.sql.commands import Done
 from tests.engine.conftest import Bench
 
@@ -55,7 +60,7 @@ def calls() -> Iterator[str]:
     """Each function that may stand in writes, with many arguments."""
     connection = add_functions(apsw.Connection(":memory:"))
     told = connection.execute("SELECT name, narg FROM pragma_function_list")
-    allowed = PURE_FUNCTIONS | PINNED_FUNCTIONS
+    allowed = DETERMINISTIC_FUNCTIONS | PINNED_FUNCTIONS
     for name, count in sorted({(str(n), int(c)) for n, c in told}):
         if name.upper() in allowed - CLOCK_WORDS:
             for width in range(4) if count < 0 else [count]:

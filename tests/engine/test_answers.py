@@ -13,8 +13,8 @@ import pytest
 from raftsql.engine import answers, transaction
 from raftsql.engine.answers import Answer, tables_written
 from raftsql.engine.errors import BudgetExceeded
-from raftsql.engine.reader import ConnectionCounters, Limits
-from raftsql.engine.reader_pool import Page, Readers
+from raftsql.engine.reader import ConnectionCounters, Limits, Page
+from raftsql.engine.reader_pool import Readers
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import CommandKind, Counters, Failed, Settings, Statement
 from tests.engine.conftest import Bench
@@ -102,7 +102,7 @@ class Reading:
 
     def changed(self, **more: Any) -> Answer | None:
         """Begin to write, and ask what has changed."""
-        open_ = self.bench.machine.begin(ON)
+        open_ = self.bench.machine.begin_transaction(ON)
         entries = more.pop("entries", self.entries())
         try:
             return open_.changed_answer(
@@ -288,14 +288,14 @@ def test_what_was_written_is_told_by_the_texts_of_every_kind_of_command(reading:
     bench.many(insert, [["a"], ["b"]])
     bench.script("INSERT INTO numbered VALUES (NULL)", "UPDATE parent SET n = 1")
     bench.apply(bench.log.with_counters(Counters(1, 1, 1), Statement(insert, ["c"])))
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     for sql in ("SAVEPOINT s", delete, "RELEASE s"):
         parameters = [1] if "?" in sql else None
         open_.execute(Statement(sql, parameters), clock_ms=1, seed=1, step_limit=1000)
     entry = bench.log.append(CommandKind.TRANSACTION, open_.body())
     open_.proposed(entry.index, entry.payload)
     open_.commit([entry])
-    plans = bench.machine.writer.statements.plans
+    plans = bench.machine.statements.plans
     *_, many, script, with_counters, transaction = bench.log.entries
     assert tables_written([script], plans, ON) == {"numbered", "parent"}
     assert tables_written([many], plans, ON) == {"other"}

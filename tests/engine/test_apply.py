@@ -55,7 +55,7 @@ def test_a_membership_is_kept_with_its_place(bench: Any) -> None:
     bench.apply(bench.log.plain(EntryKind.MEMBERSHIP, b"three of us"))
     bench.apply(bench.log.plain(EntryKind.NOOP))
     bench.reopen()
-    assert bench.machine.writer.membership == b"three of us"
+    assert bench.machine.membership == b"three of us"
     assert bench.machine.applied.index == 2
 
 
@@ -563,5 +563,5 @@ def test_it_knows_how_long_its_wal_is_whatever_the_size_of_its_pages(
     other.close()
     bench = Bench(path)
     bench.sql("INSERT INTO t VALUES (zeroblob(1000000))")
-    assert bench.machine.writer.wal_bytes == (tmp_path / "restored.db-wal").stat().st_size - 32
+    assert bench.machine.wal_bytes == (tmp_path / "restored.db-wal").stat().st_size - 32
     bench.machine.close()

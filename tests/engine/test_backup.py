@@ -40,7 +40,7 @@ def test_a_backup_equals_the_database_and_any_sqlite_opens_it(
 ) -> None:
     position = take_backup(tmp_path / "database", tmp_path / "backup", Disk())
     assert position.index == 9
-    opened = snapshot.open_closed(tmp_path / "backup")
+    opened = snapshot.open_immutable(tmp_path / "backup")
     assert opened.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     assert not checksum.compare(backup.checksum_of(tmp_path / "backup"), summed(writer))
     assert [path.name for path in tmp_path.glob("backup*")] == ["backup"]
@@ -58,7 +58,7 @@ def test_nothing_of_the_cluster_is_in_a_backup(tmp_path: Path, writer: apsw.Conn
     take_backup(tmp_path / "database", tmp_path / "backup", Disk())
     data = (tmp_path / "backup").read_bytes()
     assert SECRET[:30] not in data
-    opened = snapshot.open_closed(tmp_path / "backup")
+    opened = snapshot.open_immutable(tmp_path / "backup")
     names = opened.execute("SELECT name, tbl_name, sql FROM sqlite_schema").fetchall()
     assert not [row for row in names if "raftsql" in str(row)]
 
@@ -86,7 +86,7 @@ def test_tables_of_users_that_are_called_like_the_clusters_are_in_a_backup(
     writer.execute("CREATE TABLE Raftsql_Facts (x); CREATE TABLE _raftsql_position (x)")
     take_backup(tmp_path / "database", tmp_path / "backup", Disk())
     assert not checksum.compare(backup.checksum_of(tmp_path / "backup"), summed(writer))
-    opened = snapshot.open_closed(tmp_path / "backup")
+    opened = snapshot.open_immutable(tmp_path / "backup")
     assert opened.execute("SELECT x FROM raftsql_notes").fetchall() == [(1,)]
     assert opened.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
@@ -112,4 +112,4 @@ def test_a_backup_is_of_one_moment_while_writes_go_on(
     snapshot.copy(tmp_path / "database", tmp_path / "backup", Disk(), write)
     backup.remove_internals(tmp_path / "backup")
     assert steps > 3
-    assert not checksum.compare(summed(snapshot.open_closed(tmp_path / "backup")), before)
+    assert not checksum.compare(summed(snapshot.open_immutable(tmp_path / "backup")), before)

@@ -47,7 +47,7 @@ def answers_of(folder: Path, entries: Sequence[Entry], cuts: Sequence[int]) -> l
     answers: list[bytes | None] = []
     for start, stop in zip([0, *cuts], [*cuts, len(entries)], strict=True):
         answers += machine.apply(entries[start:stop])
-    kept, membership = machine.writer.sessions.contents(), machine.writer.membership
+    kept, membership = machine.sessions.contents(), machine.membership
     machine.close()
     return [answers, dump(folder / "a.db"), kept, membership]
 

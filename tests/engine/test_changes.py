@@ -154,17 +154,17 @@ def test_the_oldest_changes_make_room(bench: Bench, monkeypatch: pytest.MonkeyPa
 
 def test_recording_ends_when_no_client_has_watched_for_long(bench: Bench) -> None:
     bench.apply(bench.log.append(CommandKind.EXPIRE_SESSIONS, 0))
-    history = bench.machine.writer.watched.history
+    history = bench.machine.watched.history
     bench.sql("INSERT INTO t(a) VALUES (1)")
     assert newest(bench)
     bench.log.clock_ms += changes.WATCHED_MS + 1
     bench.apply(bench.log.append(CommandKind.EXPIRE_SESSIONS, 0))
-    assert bench.machine.writer.watched.until_ms == 0
+    assert bench.machine.watched.until_ms == 0
     bench.sql("INSERT INTO t(a) VALUES (2)")
     assert kept(bench.path) == {}
     again = bench.log.append(CommandKind.WATCH, None)
     bench.apply(again)
-    assert bench.machine.writer.watched.history == history
+    assert bench.machine.watched.history == history
     assert kept(bench.path) == {again.index: []}
 
 
@@ -179,10 +179,10 @@ def test_changes_outlive_a_restart(bench: Bench) -> None:
 
 def test_a_recovery_ends_the_history(bench: Bench) -> None:
     bench.sql("INSERT INTO t(a) VALUES (1)")
-    before = bench.machine.writer.watched
+    before = bench.machine.watched
     recovered = bench.log.append(CommandKind.RECOVERED, None)
     bench.apply(recovered)
-    after = bench.machine.writer.watched
+    after = bench.machine.watched
     assert (after.ended, after.until_ms) == (before.history, before.until_ms)
     assert kept(bench.path) == {recovered.index: []}
     bench.sql("INSERT INTO t(a) VALUES (2)")
@@ -192,7 +192,7 @@ def test_a_recovery_ends_the_history(bench: Bench) -> None:
 def test_the_leader_records_a_transaction_as_the_followers_do(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
     pair.both(pair.leader.log.append(CommandKind.WATCH, None))
-    first = pair.leader.machine.begin(ON)
+    first = pair.leader.machine.begin_transaction(ON)
     pair.run(first, "INSERT INTO t VALUES (1, 'x', 0)")
     pair.run(first, "SAVEPOINT one")
     pair.run(first, "INSERT INTO t VALUES (2, 'y', 0)")
@@ -201,11 +201,11 @@ def test_the_leader_records_a_transaction_as_the_followers_do(tmp_path: Path) ->
     sealed = pair.seal(first)
     assert pair.may_follow is False  # It has moved savepoints.
     assert first.commit([sealed]) == pair.follower.apply([sealed])
-    second = pair.leader.machine.begin(ON)
+    second = pair.leader.machine.begin_transaction(ON)
     pair.run(second, "UPDATE t SET c = 1")
     one = pair.seal(second)
     assert pair.may_follow
-    third = pair.leader.machine.begin(ON)
+    third = pair.leader.machine.begin_transaction(ON)
     pair.run(third, "DELETE FROM t")
     two = pair.seal(third)
     third.commit([one, two])

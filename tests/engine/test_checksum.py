@@ -60,7 +60,7 @@ def database(path: Path, *more: str, batched: bool = False) -> apsw.Connection:
 
 def summed(connection: apsw.Connection) -> checksum.Checksum:
     with connection:
-        return checksum.take(connection)
+        return checksum.compute(connection)
 
 
 def test_equal_databases_have_equal_sums(tmp_path: Path) -> None:
@@ -194,7 +194,7 @@ def test_a_big_table_takes_many_steps_and_can_be_left_between_two(tmp_path: Path
     with connection:
         assert sum(1 for _ in checksum.in_steps(connection)) >= 10
         next(checksum.in_steps(connection))
-        assert checksum.take(connection).tables["dense"].rows == 48
+        assert checksum.compute(connection).tables["dense"].rows == 48
 
 
 def test_a_computed_column_that_cannot_be_computed_breaks_nothing(tmp_path: Path) -> None:

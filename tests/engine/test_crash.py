@@ -72,10 +72,10 @@ State = tuple[dict[str, Any], Any, bytes, int]
 def state(machine: StateMachine) -> State:
     """Everything that must agree with the position."""
     return (
-        dump(machine.writer.path),
-        machine.writer.sessions.contents(),
-        machine.writer.membership,
-        machine.writer.clock_ms,
+        dump(machine.path),
+        machine.sessions.contents(),
+        machine.membership,
+        machine.clock_ms,
     )
 
 
@@ -101,7 +101,7 @@ def run(path: Path, disk: FaultyDisk) -> int:
             machine.apply(LOG.entries[returned:end])
             returned = end
             if number == CHECKPOINT_AFTER:
-                machine.writer.statements.own("PRAGMA wal_checkpoint(TRUNCATE)")
+                machine.statements.own("PRAGMA wal_checkpoint(TRUNCATE)")
     except (MachineStopped, apsw.Error):
         if machine is not None:
             machine.close()

@@ -15,7 +15,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import UNIX_EPOCH_JULIAN_MS
 from raftsql.raft.messages import Entry
 from raftsql.sql import commands
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import Deterministic, Pinned, Rejected
 from raftsql.sql.commands import Done, Failed
 from tests.engine.conftest import CLOCK_MS, Bench, Log, dump
@@ -34,7 +34,7 @@ class OtherClock(apsw.VFS):
 
 
 def cache(machine: StateMachine, size: int) -> None:
-    machine.writer.statements.own(f"PRAGMA cache_size = {size}")
+    machine.statements.own(f"PRAGMA cache_size = {size}")
 
 
 def in_one_go(path: Path, entries: Sequence[Entry]) -> list[bytes | None]:
@@ -112,7 +112,7 @@ def test_every_statement_leaves_the_same_rows_on_three_different_machines(tmp_pa
 @pytest.mark.parametrize("case", CASES, ids=[case.sql[:60] for case in CASES])
 def test_every_statement_gets_its_verdict(case: Case) -> None:
     kinds = {"pure": Deterministic, "pinned": Pinned, "refused": Rejected}
-    assert isinstance(plan(case.sql).verdict, kinds[case.verdict])
+    assert isinstance(statement_info(case.sql).verdict, kinds[case.verdict])
 
 
 CLOCKS = [

@@ -155,7 +155,7 @@ def summed(path: Path) -> checksum.Checksum:
     connection = open_connection(path, ConnectionKind.SERVICE)
     try:
         connection.execute("BEGIN")
-        return checksum.take(connection, cluster=True)
+        return checksum.compute(connection, cluster=True)
     finally:
         connection.close()
 
@@ -197,14 +197,14 @@ def test_a_search_inside_a_transaction_is_replayed_where_it_may_write(
             "CREATE VIRTUAL TABLE terms USING fts5vocab(ft, row)",
         )
     )
-    transaction = pair.leader.machine.begin(ON)
+    transaction = pair.leader.machine.begin_transaction(ON)
     for number in range(5):
         pair.run(transaction, "INSERT INTO ft VALUES ('alpha beta')")
         pair.run(transaction, read)
         pair.run(transaction, f"DELETE FROM ft WHERE rowid = {number}")
         pair.run(transaction, "INSERT INTO u VALUES (last_insert_rowid())")
     pair.commit(transaction)
-    assert not checksum.compare(summed(pair.leader.path), summed(pair.follower.writer.path))
+    assert not checksum.compare(summed(pair.leader.path), summed(pair.follower.path))
 
 
 def test_analyze_tells_nothing_of_segments_that_are_merged_at_commits(tmp_path: Path) -> None:

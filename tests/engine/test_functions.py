@@ -309,13 +309,15 @@ def test_indexes_and_computed_columns_may_use_what_never_changes(
 
 
 def test_strict_mode_refuses_chance_and_unstated_order() -> None:
-    from raftsql.sql.admission import plan
+    from raftsql.sql.admission import statement_info
     from raftsql.sql.classify import Mode, Rejected
 
     for text in ("UPDATE t SET a = rand()", "INSERT INTO t SELECT any_value(a) FROM u"):
-        assert isinstance(plan(text, Mode.STRICT).verdict, Rejected)
-        assert not isinstance(plan(text, Mode.PINNED).verdict, Rejected)
-    assert not isinstance(plan("DELETE FROM t WHERE a REGEXP 'x'", Mode.STRICT).verdict, Rejected)
+        assert isinstance(statement_info(text, Mode.STRICT).verdict, Rejected)
+        assert not isinstance(statement_info(text, Mode.PINNED).verdict, Rejected)
+    assert not isinstance(
+        statement_info("DELETE FROM t WHERE a REGEXP 'x'", Mode.STRICT).verdict, Rejected
+    )
 
 
 def test_a_pattern_that_works_too_long_ends_the_write(bench: Bench) -> None:
@@ -381,7 +383,7 @@ def test_text_that_is_not_utf_8_is_read_as_clients_see_it(bench: Bench) -> None:
 def test_a_function_that_takes_too_long_ends_the_transaction(bench: Bench) -> None:
     """Replicas repeat a transaction without a limit, so what it stopped may not be in it."""
     bench.sql("CREATE TABLE t(a)")
-    opened = bench.machine.begin(Settings(0))
+    opened = bench.machine.begin_transaction(Settings(0))
     run = {"clock_ms": 1, "seed": 1}
     assert isinstance(
         opened.execute(Statement("INSERT INTO t VALUES (1)"), step_limit=99, **run), Done

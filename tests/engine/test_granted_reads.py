@@ -8,8 +8,8 @@ import pytest
 
 from raftsql.engine import system_tables
 from raftsql.engine.connection import open_writer
-from raftsql.engine.reader import ConnectionCounters
-from raftsql.engine.reader_pool import Page, Readers
+from raftsql.engine.reader import ConnectionCounters, Page
+from raftsql.engine.reader_pool import Readers
 from raftsql.sql.access import Access, AddUser, Grant, Role, User
 from raftsql.sql.commands import CommandKind, Done, Failed, Refusal, Settings, of_user
 from raftsql_proto.frames import decode_rows
@@ -64,7 +64,7 @@ def test_columns_that_are_joined_by_name_need_the_right_too(bench: Bench, query:
     grants = Grant("ann", Role.WRITE, "mine"), Grant("ann", Role.READ, "shown")
     for change in (AddUser("ann", b""), *grants):
         bench.apply(bench.log.append(CommandKind.ACCESS, change, settings=root))
-    readers = Readers(bench.path, access=lambda: bench.machine.writer.access)
+    readers = Readers(bench.path, access=lambda: bench.machine.access)
 
     refused = Failed(Refusal.ACCESS, 0, "user ann may not read secret")
     assert readers.read(query, counters=ConnectionCounters(user=2)) == refused
@@ -100,7 +100,7 @@ def test_broken_foreign_keys_tell_no_row_numbers_of_tables_without_a_grant(bench
     root = of_user(Settings.FOREIGN_KEYS, 1)
     for change in (AddUser("ann", b""), Grant("ann", Role.WRITE, "mine")):
         bench.apply(bench.log.append(CommandKind.ACCESS, change, settings=root))
-    readers = Readers(bench.path, access=lambda: bench.machine.writer.access)
+    readers = Readers(bench.path, access=lambda: bench.machine.access)
     for query in (
         "PRAGMA foreign_key_check",
         "PRAGMA foreign_key_check('Secret')",

@@ -54,7 +54,7 @@ def run(open_: OpenTransaction, statement: Batch | str, **bounds: Any) -> Any:
 
 def committed(bench: Bench, open_: OpenTransaction) -> None:
     """End it, and let two other machines come to the same: in one go, and restarted often."""
-    assert open_.problem() is None
+    assert open_.commit_error() is None
     entry = bench.log.append(CommandKind.TRANSACTION, open_.body())
     open_.proposed(entry.index, entry.payload)
     open_.commit([entry])
@@ -69,7 +69,7 @@ def committed(bench: Bench, open_: OpenTransaction) -> None:
 
 def test_a_batch_is_one_step_with_the_clients_own_bytes(bench: Any) -> None:
     bench.script(TABLE)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     sent = batch(INSERT, [(n, f"b{n}") for n in range(1, 1001)])
     assert run(open_, sent) == Done(1000, 1000, counted=(1, 1000))
     assert run(open_, "SELECT count(*), count(DISTINCT c) FROM t").rows == [[1000, 1000]]
@@ -212,7 +212,7 @@ def test_a_batch_leaves_what_sqlite3_leaves_inside_a_transaction(
     left, failed = by_sqlite(case, times)
     for sql in case.schema:
         assert isinstance(bench.sql(sql), Done)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     answers = [run(open_, batch(case.sql, case.rows)) for _ in range(times)]
     assert any(isinstance(answer, Failed) for answer in answers) is failed
     if case.fails_at >= 0:
@@ -225,7 +225,7 @@ def test_a_batch_leaves_what_sqlite3_leaves_inside_a_transaction(
 
 def test_what_ends_a_transaction_in_sqlite_ends_it_in_the_middle_of_a_batch(bench: Any) -> None:
     bench.script(TABLE)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     run(open_, INSERT.replace("?, ?", "1, 1"))
     answer = run(open_, batch(INSERT.replace("INTO", "OR ROLLBACK INTO"), [(2, 2), (1, 3), (4, 4)]))
     assert answer.row == 1
@@ -237,7 +237,7 @@ def test_what_ends_a_transaction_in_sqlite_ends_it_in_the_middle_of_a_batch(benc
 
 def test_a_batch_without_fuel_is_undone_with_its_transaction(bench: Any) -> None:
     bench.script(TABLE)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     answer = run(open_, batch(HEAVY, [(n,) for n in range(50)]), step_limit=2_000)
     assert answer.refusal is Refusal.STEP_LIMIT
     assert open_.aborted
@@ -248,7 +248,7 @@ def test_a_batch_without_fuel_is_undone_with_its_transaction(bench: Any) -> None
 def test_the_last_row_number_is_refused_in_a_batch_too(bench: Any) -> None:
     bench.script(TABLE)
     for _ in range(2):
-        open_ = bench.machine.begin(ON)
+        open_ = bench.machine.begin_transaction(ON)
         answer = run(open_, batch(INSERT, [(1, 1), (2, 2), ((1 << 63) - 1, 3), (4, 4)]))
         assert answer.refusal is Refusal.DETERMINISM
         assert open_.aborted
@@ -256,17 +256,17 @@ def test_the_last_row_number_is_refused_in_a_batch_too(bench: Any) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wanted", ["budget", "unwanted"])
+@pytest.mark.parametrize("wanted", ["budget", "cancelled"])
 def test_a_batch_that_is_stopped_is_undone_with_all_its_rows(bench: Any, wanted: str) -> None:
     bench.script(TABLE)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     run(open_, batch(INSERT, [(1, 1), (2, 2)]))
     drawn = run(open_, "SELECT c FROM t ORDER BY a").rows
     rows = [(n,) for n in range(100)]
-    steps = bench.machine.writer.steps
+    steps = bench.machine.steps
     bounds: dict[str, Any] = {"budget": 2_000}
-    if wanted == "unwanted":
-        bounds = {"unwanted": lambda: steps.used > 2_000}
+    if wanted == "cancelled":
+        bounds = {"cancelled": lambda: steps.used > 2_000}
     with pytest.raises(BudgetExceeded):
         run(open_, batch(HEAVY, rows), **bounds)
     assert len(open_.logged) == 1
@@ -278,7 +278,7 @@ def test_a_batch_that_is_stopped_is_undone_with_all_its_rows(bench: Any, wanted:
 
 def test_only_a_batch_that_burns_much_makes_its_transaction_a_long_one(bench: Any) -> None:
     bench.script(TABLE)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     run(open_, batch(INSERT, [(n, n) for n in range(100)]))
     assert not open_.is_long
     run(open_, batch(INSERT, [(n, n) for n in range(100, 10_000)]))
@@ -288,7 +288,7 @@ def test_only_a_batch_that_burns_much_makes_its_transaction_a_long_one(bench: An
 
 def test_rolling_back_to_a_savepoint_takes_the_rows_of_a_batch_back(bench: Any) -> None:
     bench.script(TABLE)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     run(open_, batch(INSERT, [(1, 1), (2, 2)]))
     run(open_, "SAVEPOINT s")
     assert run(open_, batch(INSERT, [(3, 3), (4, 4), (1, 5)])).row == 2
@@ -302,7 +302,7 @@ def test_rolling_back_to_a_savepoint_takes_the_rows_of_a_batch_back(bench: Any) 
 def test_rolling_back_takes_all_batches_back(bench: Any) -> None:
     bench.script(TABLE)
     before = dump(bench.path)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     run(open_, batch(INSERT, [(n, n) for n in range(5_000)]))
     open_.roll_back()
     assert dump(bench.path) == before
@@ -311,8 +311,8 @@ def test_rolling_back_takes_all_batches_back(bench: Any) -> None:
 def test_a_leader_that_dies_in_the_middle_of_a_batch_has_none_of_it(bench: Any) -> None:
     bench.script(TABLE)
     before, applied = dump(bench.path), bench.machine.applied
-    bench.machine.writer.statements.own("PRAGMA cache_size = 10")  # Much of it reaches the disk.
-    open_ = bench.machine.begin(ON)
+    bench.machine.statements.own("PRAGMA cache_size = 10")  # Much of it reaches the disk.
+    open_ = bench.machine.begin_transaction(ON)
     run(open_, batch(INSERT, [(n, "x" * 1000 + str(n)) for n in range(3_000)]))
     dead = bench.path.with_name("dead.db")
     for suffix in ("", "-wal"):
@@ -328,7 +328,7 @@ def test_a_leader_that_dies_in_the_middle_of_a_batch_has_none_of_it(bench: Any) 
 
 def test_returning_gives_nothing_back_and_is_not_held_in_memory(bench: Any) -> None:
     bench.script(TABLE)
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     sql = "INSERT INTO t(b) VALUES (?) RETURNING b || zeroblob(1000000)"
     assert run(open_, batch(sql, [(n,) for n in range(30)])) == Done(30, 30, counted=(1, 30))
     committed(bench, open_)
@@ -412,7 +412,7 @@ def test_any_mix_of_batches_and_savepoints_comes_to_what_sqlite3_comes_to(
     bench.script(*TABLES)
     if virtual:
         bench.sql("CREATE VIRTUAL TABLE f USING fts5(x)")
-    open_ = bench.machine.begin(ON)
+    open_ = bench.machine.begin_transaction(ON)
     for each in asked:
         run(open_, each if isinstance(each, str) else batch(*each))
     committed(bench, open_)
@@ -427,7 +427,7 @@ def test_a_trigger_counts_alike_on_nodes_that_have_met_other_texts(bench: Any) -
     bench.script(*TABLES)
     delete = "DELETE FROM t WHERE a = ? OR b = ?"
     for _ in range(3):
-        open_ = bench.machine.begin(ON)
+        open_ = bench.machine.begin_transaction(ON)
         for rows in ([(1, 3)], [(1, 3), (2,)], [(8, 8), (1, 3)]):  # One lacks a parameter.
             run(open_, batch(TEXTS[0], [(1, 3)]))
             run(open_, batch(delete, rows))
@@ -443,7 +443,7 @@ def test_beside_a_virtual_table_rows_count_alike_whoever_has_met_their_text(
 ) -> None:
     bench.script("CREATE TABLE t(a)", "CREATE VIRTUAL TABLE f USING fts5(a)")
     for _ in range(3):
-        open_ = bench.machine.begin(ON)
+        open_ = bench.machine.begin_transaction(ON)
         run(open_, batch("INSERT INTO t VALUES (?)", [(n,) for n in range(count)]))
         assert [step.changes for step in open_.body().steps] == [count]
         committed(bench, open_)

@@ -128,7 +128,7 @@ def test_answers_that_are_too_long_for_one_row_are_kept_in_several(
 
 def test_what_is_explained_in_a_transaction_is_explained_everywhere(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
-    transaction = pair.leader.machine.begin(AS_USUAL)
+    transaction = pair.leader.machine.begin_transaction(AS_USUAL)
     for sql in (
         "INSERT INTO u VALUES (1), (2), (3)",
         "EXPLAIN INSERT INTO u VALUES (1)",
@@ -146,7 +146,7 @@ def test_a_rank_that_was_taken_back_is_not_gone_by(tmp_path: Path) -> None:
     assert are_alike(tmp_path, log)
     pair = Pair(tmp_path)
     pair.both(pair.leader.log.script(*WORDS))
-    transaction = pair.leader.machine.begin(AS_USUAL)
+    transaction = pair.leader.machine.begin_transaction(AS_USUAL)
     pair.run(transaction, RANK)
     transaction.roll_back()
     pair.both(pair.leader.log.sql(BEST))
@@ -156,7 +156,7 @@ def test_a_rank_that_was_taken_back_is_not_gone_by(tmp_path: Path) -> None:
 def test_a_rank_of_a_statement_that_failed_in_a_transaction_is_not_gone_by(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
     pair.both(pair.leader.log.script(*WORDS))
-    transaction = pair.leader.machine.begin(AS_USUAL)
+    transaction = pair.leader.machine.begin_transaction(AS_USUAL)
     pair.run(transaction, "INSERT INTO u VALUES (1)")
     assert isinstance(pair.run(transaction, f"{RANK}, ('rank', 'nonsense(')"), Failed)
     pair.commit(transaction)
@@ -171,12 +171,12 @@ def test_words_of_a_table_whose_creation_was_taken_back_stop_nobody(
 ) -> None:
     """SQLite could not write them at the COMMIT, which was in the log by then."""
     pair = Pair(tmp_path)
-    transaction = pair.leader.machine.begin(AS_USUAL)
+    transaction = pair.leader.machine.begin_transaction(AS_USUAL)
     pair.run(transaction, "SAVEPOINT here")
     pair.run(transaction, f"CREATE VIRTUAL TABLE f USING {module}(a)")
     pair.run(transaction, "INSERT INTO f VALUES ('x')")
     pair.run(transaction, "ROLLBACK TO here")
-    assert transaction.problem() is None
+    assert transaction.commit_error() is None
     pair.commit(transaction)
     pair.check()
 
@@ -186,14 +186,14 @@ def test_words_that_can_not_be_written_are_told_of_before_they_are_in_the_log(
 ) -> None:
     pair = Pair(tmp_path)
     pair.both(pair.leader.log.sql("CREATE VIRTUAL TABLE f USING fts5(a)"))
-    transaction = pair.leader.machine.begin(AS_USUAL)
+    transaction = pair.leader.machine.begin_transaction(AS_USUAL)
     pair.run(transaction, "INSERT INTO f VALUES ('x')")
 
     with monkeypatch.context() as patched:
         patched.setattr(Statements, "flush", lambda self: self.own("SELECT nonsense"))
-        problem = transaction.problem()
+        problem = transaction.commit_error()
     assert isinstance(problem, Failed)
-    assert transaction.problem() == ABORTED
+    assert transaction.commit_error() == ABORTED
     transaction.roll_back()
     pair.check()
 
@@ -214,7 +214,7 @@ def test_going_back_over_a_change_of_the_schema_forgets_its_plans(tmp_path: Path
             "CREATE TRIGGER tr AFTER INSERT ON v BEGIN INSERT INTO big(id) VALUES (NEW.a); END",
         )
     )
-    transaction = pair.leader.machine.begin(AS_USUAL)
+    transaction = pair.leader.machine.begin_transaction(AS_USUAL)
     insert = "INSERT INTO v VALUES (?)"
     for sql, given in (
         ("SAVEPOINT s", None), ("DROP TRIGGER tr", None), (insert, [1]), (insert, [2]),
@@ -264,14 +264,14 @@ def test_a_membership_is_kept_however_little_patience_is_left(bench: Bench) -> N
             bench.machine.apply(entries, budget=budget)
         except BudgetExceeded:
             bench.machine.apply(entries)
-        assert bench.machine.writer.membership == b"m119"
+        assert bench.machine.membership == b"m119"
 
 
 def test_texts_are_remembered_up_to_a_length(bench: Bench) -> None:
     bench.sql("CREATE TABLE t(a)")
     for number in range(40):
         bench.sql(f"INSERT INTO t VALUES ({number}){' ' * 1_000_000}")
-    remembered = bench.machine.writer.statements.plans
+    remembered = bench.machine.statements.plans
     assert sum(map(len, remembered)) <= PLANS_CHARACTERS_MAX + 1_000_100
 
 

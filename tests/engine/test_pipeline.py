@@ -49,7 +49,7 @@ class Pipeline:
     def begin(self) -> OpenTransaction:
         assert self.open is None
         assert self.may_follow
-        self.open = self.leader.machine.begin(ON)
+        self.open = self.leader.machine.begin_transaction(ON)
         return self.open
 
     def run(self, sql: str, **bounds: Any) -> Done | Failed:
@@ -113,10 +113,10 @@ class Pipeline:
         if self.open is not None:
             self.roll_back()
         self.arrive()
-        assert dump(self.leader.path) == dump(self.follower.writer.path)
+        assert dump(self.leader.path) == dump(self.follower.path)
         assert self.leader.machine.applied == self.follower.applied
-        assert self.leader.machine.writer.clock_ms == self.follower.writer.clock_ms
-        kept = [m.writer.sessions.contents() for m in (self.leader.machine, self.follower)]
+        assert self.leader.machine.clock_ms == self.follower.clock_ms
+        kept = [m.sessions.contents() for m in (self.leader.machine, self.follower)]
         assert kept[0] == kept[1]
 
     def close(self) -> None:
@@ -309,7 +309,7 @@ def test_a_membership_is_taken_beneath_an_open_one(pipeline: Pipeline) -> None:
     pipeline.run("INSERT INTO t(b) VALUES ('a')")
     pipeline.plain(EntryKind.MEMBERSHIP, b"four")
     pipeline.arrive()
-    assert pipeline.leader.machine.writer.membership == b"four"
+    assert pipeline.leader.machine.membership == b"four"
     pipeline.seal()
     pipeline.check()
     assert pipeline.leader.rows("SELECT b FROM t") == [("a",)]
@@ -322,9 +322,9 @@ def test_a_foreign_key_left_open_is_seen_after_unwinding(pipeline: Pipeline) -> 
     open_ = pipeline.begin()
     pipeline.run("INSERT INTO child VALUES (99)")
     pipeline.arrive()
-    assert isinstance(open_.problem(), Failed)
+    assert isinstance(open_.commit_error(), Failed)
     pipeline.run("DELETE FROM child")
-    assert open_.problem() is None
+    assert open_.commit_error() is None
     pipeline.seal()
     pipeline.check()
 
@@ -343,7 +343,7 @@ def test_others_settings_are_not_built_upon(pipeline: Pipeline) -> None:
     pipeline.run("INSERT INTO u VALUES (1)")
     pipeline.seal()
     with pytest.raises(AssertionError, match="settings"):
-        pipeline.leader.machine.begin(Settings(0))
+        pipeline.leader.machine.begin_transaction(Settings(0))
 
 
 ACTIONS = [
@@ -382,7 +382,7 @@ def _act(pipeline: Pipeline, action: str, number: int) -> None:
             if open_ is not None:
                 pipeline.roll_back()
         case "> seal" | "> seal of a session":
-            if open_ is None or not open_.logged or open_.problem() is not None:
+            if open_ is None or not open_.logged or open_.commit_error() is not None:
                 return
             session = {"session": 2, "sequence": 1 + number // 3} if action != "> seal" else {}
             pipeline.seal(**session)

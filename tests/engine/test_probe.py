@@ -12,12 +12,12 @@ import sys
 
 import pytest
 
-from raftsql.sql.allowlist import PURE_MODULES
+from raftsql.sql.allowlist import REPLICATED_MODULES
 from tests.engine.probe import MODULES, calls
 
 
 def test_each_module_that_writes_may_use_is_tried() -> None:
-    assert set(MODULES) == PURE_MODULES
+    assert set(MODULES) == REPLICATED_MODULES
 
 
 @pytest.mark.timeout(300)

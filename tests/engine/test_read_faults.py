@@ -14,7 +14,8 @@ import pytest
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.checksum import checksum_file
 from raftsql.engine.errors import MachineStopped
-from raftsql.engine.reader_pool import Page, Readers
+from raftsql.engine.reader import Page
+from raftsql.engine.reader_pool import Readers
 from raftsql.engine.snapshot import Disk
 from tests.copies import checked, take_snapshot
 from tests.engine.conftest import Log
@@ -50,7 +51,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("node")
     machine = StateMachine.open(folder / "a.db")
     machine.apply(LOG.entries[:CHECKPOINTED])
-    machine.writer.statements.own("PRAGMA wal_checkpoint(TRUNCATE)")
+    machine.statements.own("PRAGMA wal_checkpoint(TRUNCATE)")
     machine.apply(LOG.entries[CHECKPOINTED:HELD])
     machine.close()
     other = StateMachine.open(tmp_path_factory.mktemp("other") / "a.db")
@@ -63,7 +64,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def start(path: Path, vfs: str) -> Any:
     machine = StateMachine.open(path, vfs=vfs)
     try:
-        return machine.applied, machine.writer.clock_ms, machine.writer.sessions.contents()
+        return machine.applied, machine.clock_ms, machine.sessions.contents()
     finally:
         machine.close()
 

@@ -8,8 +8,16 @@ import msgspec
 import pytest
 
 from raftsql.engine.connection import STATEMENTS_CACHED, open_writer
-from raftsql.engine.reader import Limits, ReadBroken, ReadBusy, ReadCancelled, ServerCursor, answer
-from raftsql.engine.reader_pool import Page, Readers
+from raftsql.engine.reader import (
+    Limits,
+    Page,
+    ReadBroken,
+    ReadBusy,
+    ReadCancelled,
+    ServerCursor,
+    answer,
+)
+from raftsql.engine.reader_pool import Readers
 from raftsql.sql.commands import Column, Failed, Refusal
 from raftsql_proto.frames import decode_rows
 from tests.engine.conftest import Bench

@@ -21,13 +21,15 @@ from raftsql.engine.errors import BudgetExceeded, DatabaseDamaged
 from raftsql.engine.reader import (
     ConnectionCounters,
     Limits,
+    Page,
     ReadBroken,
     ReadBusy,
     ReadCancelled,
+    ServerCursor,
     SnapshotClosed,
     SnapshotInUse,
 )
-from raftsql.engine.reader_pool import Page, Query, Readers, ServerCursor
+from raftsql.engine.reader_pool import Query, Readers
 from raftsql.raft.messages import EntryKind, Position
 from raftsql.sql import commands
 from raftsql.sql.allowlist import GET_PRAGMAS
@@ -439,7 +441,7 @@ def test_long_values_are_not_compared_where_there_is_no_time(
 def test_a_read_that_can_not_be_cut_is_told_of(
     readers: Readers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reader_pool, "CUTS_MAX", 3)
+    monkeypatch.setattr(reader_pool, "CANCELS_MAX", 3)
     text = "replace(hex(zeroblob(500000)), '0', 'a')"
     search = f"SELECT {text} LIKE '%' || substr({text}, 1, 990) || 'b'"
     with ThreadPoolExecutor(1) as thread:
@@ -737,19 +739,19 @@ def test_a_call_that_takes_too_long_is_undone_and_may_be_made_again(bench: Any) 
         log.sql(LONG, session=number, sequence=5),
         log.sql(INSERT, [6], session=number, sequence=6),
     ]
-    sessions = bench.machine.writer.sessions.contents()
-    clock_ms, applied = bench.machine.writer.clock_ms, bench.machine.applied
+    sessions = bench.machine.sessions.contents()
+    clock_ms, applied = bench.machine.clock_ms, bench.machine.applied
     with pytest.raises(BudgetExceeded) as news:
         bench.machine.apply(entries, budget=UNITS)
     assert news.value.answers == []
     assert dump(bench.path) == before
-    assert bench.machine.writer.sessions.contents() == sessions
-    assert (bench.machine.writer.clock_ms, bench.machine.applied) == (clock_ms, applied)
-    assert bench.machine.writer.membership == b""
+    assert bench.machine.sessions.contents() == sessions
+    assert (bench.machine.clock_ms, bench.machine.applied) == (clock_ms, applied)
+    assert bench.machine.membership == b""
     answers = bench.batch(*entries)
     assert answers[0] == Done(1, 5)
     assert answers[5] == Done(20_000, 20_008)
-    assert bench.machine.writer.membership == b"three of us"
+    assert bench.machine.membership == b"three of us"
 
 
 def test_what_was_committed_before_keeps_its_answers(bench: Any) -> None:
@@ -827,7 +829,7 @@ def test_patience_ends_with_the_call(bench: Any) -> None:
     with pytest.raises(BudgetExceeded):
         bench.machine.apply([bench.log.sql(LONG)], budget=UNITS)
     assert bench.apply(bench.log.entries[-1]) == Done(20_000, 20_004)
-    open_ = bench.machine.begin(Settings.FOREIGN_KEYS)
+    open_ = bench.machine.begin_transaction(Settings.FOREIGN_KEYS)
     assert run(open_, LONG) == Done(20_000, 40_004)
     open_.roll_back()
 
@@ -838,7 +840,7 @@ def run(
     parameters: Any = None,
     *,
     budget: int | None = None,
-    unwanted: Callable[[], bool] | None = None,
+    cancelled: Callable[[], bool] | None = None,
 ) -> Any:
     return open_.execute(
         Statement(sql, parameters),
@@ -846,7 +848,7 @@ def run(
         seed=11,
         step_limit=10_000,
         budget=budget,
-        unwanted=unwanted,
+        cancelled=cancelled,
     )
 
 
@@ -855,8 +857,8 @@ def test_a_long_statement_is_undone_alone_and_its_transaction_goes_on(
     bench: Any, again: bool
 ) -> None:
     session(bench)
-    before, clock_ms = dump(bench.path), bench.machine.writer.clock_ms
-    open_ = bench.machine.begin(Settings.FOREIGN_KEYS)
+    before, clock_ms = dump(bench.path), bench.machine.clock_ms
+    open_ = bench.machine.begin_transaction(Settings.FOREIGN_KEYS)
     assert run(open_, INSERT, ["x"], budget=UNITS) == Done(1, 5)
     run(open_, "SAVEPOINT s", budget=UNITS)
     assert isinstance(run(open_, "INSERT INTO t(a) VALUES (1)", budget=UNITS), Failed)
@@ -867,17 +869,17 @@ def test_a_long_statement_is_undone_alone_and_its_transaction_goes_on(
     if not again:
         open_.roll_back()
         assert dump(bench.path) == before
-        assert bench.machine.writer.clock_ms == clock_ms
+        assert bench.machine.clock_ms == clock_ms
         assert bench.sql(INSERT, ["y"]) == Done(1, 5)
         return
     assert run(open_, LONG) == Done(20_000, 20_005)
-    assert bench.machine.writer.clock_ms == clock_ms
+    assert bench.machine.clock_ms == clock_ms
     assert run(open_, "SELECT luck FROM t WHERE a = 5", budget=UNITS).rows == drawn
     run(open_, "ROLLBACK TO s")
     assert run(open_, INSERT, ["z"], budget=UNITS) == Done(1, 6)
     steps = open_.body()
     assert len(steps.steps) == 6
-    assert open_.problem() is None
+    assert open_.commit_error() is None
     entry = bench.log.append(CommandKind.TRANSACTION, steps)
     open_.proposed(entry.index, entry.payload)
     open_.commit([entry])
@@ -888,33 +890,33 @@ def test_a_long_statement_is_undone_alone_and_its_transaction_goes_on(
 
 def test_a_long_read_leaves_its_transaction_as_it_was(bench: Any) -> None:
     session(bench)
-    open_ = bench.machine.begin(Settings.FOREIGN_KEYS)
+    open_ = bench.machine.begin_transaction(Settings.FOREIGN_KEYS)
     run(open_, INSERT, ["x"])
     read = LONG.replace("INSERT INTO t(b) SELECT i FROM x", "SELECT sum(i) FROM x")
     with pytest.raises(BudgetExceeded):
         run(open_, read, budget=UNITS)
-    assert bench.machine.writer.connection.in_transaction
+    assert bench.machine.connection.in_transaction
     assert run(open_, read).rows == [[200_010_000]]
     assert run(open_, INSERT, ["y"], budget=UNITS) == Done(1, 6)
 
 
 def test_a_change_of_the_schema_waits_for_more_time_in_a_transaction_too(bench: Any) -> None:
     session(bench)
-    open_ = bench.machine.begin(Settings.FOREIGN_KEYS)
+    open_ = bench.machine.begin_transaction(Settings.FOREIGN_KEYS)
     run(open_, INSERT, ["x"], budget=UNITS)
     with pytest.raises(BudgetExceeded):
         run(open_, "CREATE TABLE u(a)", budget=UNITS)
-    assert bench.machine.writer.connection.in_transaction
+    assert bench.machine.connection.in_transaction
     assert run(open_, "CREATE TABLE u(a)") == Done(-1, 5)
     assert run(open_, "INSERT INTO u VALUES (1)", budget=UNITS) == Done(1, 1)
 
 
 def test_a_statement_that_nobody_wants_any_more_stops_where_it_is(bench: Any) -> None:
     session(bench)
-    open_ = bench.machine.begin(Settings(0))
+    open_ = bench.machine.begin_transaction(Settings(0))
     looks = count()
     with pytest.raises(BudgetExceeded):
-        run(open_, LONG, unwanted=lambda: next(looks) == 3)
+        run(open_, LONG, cancelled=lambda: next(looks) == 3)
     assert next(looks) == 4, "it was not asked again"
     open_.roll_back()
     assert bench.batch(bench.log.sql(LONG)) == [Done(20_000, 20_004)]

@@ -248,9 +248,9 @@ def test_no_damage_brings_the_process_down_or_goes_unnoticed(
         if reasons(path):
             refused += 1
             continue
-        opened = snapshot.open_closed(path)
+        opened = snapshot.open_immutable(path)
         with opened:
-            checksum.take(opened)
+            checksum.compute(opened)
         opened.close()
     assert refused > 0
 
@@ -292,16 +292,16 @@ def test_a_restore_takes_the_place_of_the_rows_and_keeps_the_cluster(
     before = summed(apsw.Connection(str(path)))
     machine = StateMachine.open(live)
     assert machine.apply([RESTORE, command(6, CommandKind.EXECUTE, b"")]) == []
-    assert restore.answered(live, RESTORE) is None
+    assert restore.recorded_answer(live, RESTORE) is None
     answer = restore.prepare(path, live, RESTORE)
     machine.close()
     install(path, live, Disk())
 
     machine = StateMachine.open(live)
     assert machine.applied == Position(index=5, term=1)
-    assert machine.writer.clock_ms == 500
-    assert machine.writer.membership == b"members"
-    assert restore.answered(live, RESTORE) == answer
+    assert machine.clock_ms == 500
+    assert machine.membership == b"members"
+    assert restore.recorded_answer(live, RESTORE) == answer
     insert = encode(Statement("INSERT INTO fine VALUES (7, 8)"))
     again = command(6, CommandKind.EXECUTE, insert, sequence=2)
     fresh = command(7, CommandKind.EXECUTE, insert, sequence=4)
@@ -367,7 +367,7 @@ class CrashFile(PowerFile):
 
 
 def content(path: Path) -> list[object]:
-    connection = snapshot.open_closed(path)
+    connection = snapshot.open_immutable(path)
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     names = connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall()
     rows = [(name, connection.execute(f"SELECT * FROM {name}").fetchall()) for (name,) in names]

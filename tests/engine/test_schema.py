@@ -200,7 +200,7 @@ def test_ordinary_numbers_stay_quick_and_allowed(bench: Bench) -> None:
         assert bench.sql("INSERT INTO t VALUES (?, 1)", [number]) == Done(1, number)
         assert bench.sql("INSERT INTO t(b) VALUES (1)").changes == 1
         bench.sql("DELETE FROM t WHERE a > ?", [number])
-    quick = bench.machine.writer.statements.quick
+    quick = bench.machine.statements.quick
     assert {"INSERT INTO t VALUES (?, 1)", "INSERT INTO t(b) VALUES (1)"} <= quick.keys()
 
 
@@ -211,6 +211,6 @@ def test_a_change_that_waits_for_more_time_forgets_no_texts(bench: Bench) -> Non
     change = bench.log.sql("CREATE TABLE u(a)")
     with pytest.raises(BudgetExceeded):
         bench.machine.apply([change], budget=1_000)
-    assert "INSERT INTO t VALUES (1)" in bench.machine.writer.statements.quick
+    assert "INSERT INTO t VALUES (1)" in bench.machine.statements.quick
     assert bench.apply(change) == Done(-1, 0)
     assert bench.rows("SELECT * FROM u") == []

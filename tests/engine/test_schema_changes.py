@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.engine.reader import Limits
-from raftsql.engine.reader_pool import Page, Query, Readers, ReadSnapshot, ServerCursor
+from raftsql.engine.reader import Limits, Page, ServerCursor
+from raftsql.engine.reader_pool import Query, Readers, ReadSnapshot
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.sql.commands import CommandKind, Done, Failed, Settings, Statement
 from tests.engine.conftest import Bench
@@ -146,7 +146,7 @@ class Beside:
     def transact(self) -> None:
         """Several of all that in a transaction, which is committed or not."""
         told = {sql: self.expected(sql) for sql in TEXTS}
-        open_ = self.bench.machine.begin(Settings.FOREIGN_KEYS)
+        open_ = self.bench.machine.begin_transaction(Settings.FOREIGN_KEYS)
         self.plain.execute("BEGIN")
         for _ in range(self.chance.randrange(6)):
             sql = self.chance.choice([texts, changes])(self.chance)

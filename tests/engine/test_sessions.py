@@ -221,7 +221,7 @@ def test_a_user_leaves_as_many_sessions_to_the_others(
         """How many of ten client processes get a session, each of which writes."""
         opened = 0
         for number in range(10):
-            nonce = sessions.owned(b"%d" % number, user)
+            nonce = sessions.user_nonce(b"%d" % number, user)
             answer = bench.apply(bench.log.open_session(nonce))
             if isinstance(answer, Opened):
                 opened += 1
@@ -245,17 +245,18 @@ def test_a_session_that_was_only_refused_makes_room(
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     add_users(bench)
     bench.sql("CREATE TABLE t(a)", settings=as_user(1))
-    first = bench.apply(bench.log.open_session(sessions.owned(b"1", 2))).session
+    first = bench.apply(bench.log.open_session(sessions.user_nonce(b"1", 2))).session
     write = bench.log.sql("DELETE FROM t", session=first, sequence=1, settings=as_user(2))
     assert refusal(bench.apply(write)) is Refusal.ACCESS
-    assert isinstance(bench.apply(bench.log.open_session(sessions.owned(b"2", 2))), Opened)
+    assert isinstance(bench.apply(bench.log.open_session(sessions.user_nonce(b"2", 2))), Opened)
     assert bench.machine.owner(first) is None
 
 
 def test_the_sessions_of_a_removed_user_end(bench: Any) -> None:
     add_users(bench)
     admins, eves = (
-        bench.apply(bench.log.open_session(sessions.owned(b"n", user))).session for user in (1, 2)
+        bench.apply(bench.log.open_session(sessions.user_nonce(b"n", user))).session
+        for user in (1, 2)
     )
     bench.apply(bench.log.append(CommandKind.ACCESS, RemoveUser("eve"), settings=as_user(1)))
     assert (bench.machine.owner(admins), bench.machine.owner(eves)) == (1, None)
@@ -287,7 +288,7 @@ def test_kept_answers_are_bounded_in_bytes(
     again = [bench.sql(long, [n], session=client, sequence=n) for n in (1, len(done))]
     assert isinstance(again[0], Done)
     assert refusal(again[1]) is Refusal.ANSWER_DROPPED
-    assert bench.machine.writer.sessions.kept_bytes <= 5_000 + 2 * sessions.RECORD_BYTES
+    assert bench.machine.sessions.kept_bytes <= 5_000 + 2 * sessions.RECORD_BYTES
     went_on = bench.sql(long, [99], session=client, sequence=99, acknowledged=len(done))
     assert isinstance(went_on, Done)
 
@@ -303,7 +304,7 @@ def test_rows_pinned_by_idle_sessions_are_gathered(
 ) -> None:
     waste = 50 * sessions.RECORD_BYTES
     monkeypatch.setattr(sessions, "WASTE_MIN", waste)
-    bench.machine.writer.sessions._held_max = waste
+    bench.machine.sessions._held_max = waste
     idle = [bench.apply(bench.log.open_session(b"idle %d" % n)).session for n in range(8)]
     sequence = 0
     for number in idle:
@@ -384,11 +385,11 @@ def test_the_contents_of_sessions_survive_a_copy_of_the_file(
     bench: Any, client: int, tmp_path: Path
 ) -> None:
     bench.sql(INSERT, ["x"], session=client, sequence=1)
-    bench.machine.writer.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    bench.machine.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     copy = tmp_path / "copy.db"
     copy.write_bytes(bench.path.read_bytes())
     other = StateMachine.open(copy)
-    assert other.writer.sessions.contents() == bench.machine.writer.sessions.contents()
+    assert other.sessions.contents() == bench.machine.sessions.contents()
     entry = bench.log.sql(INSERT, ["x"], session=client, sequence=1)
     (answer,) = other.apply([entry])
     assert answer is not None

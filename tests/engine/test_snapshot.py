@@ -37,7 +37,7 @@ def apply(connection: apsw.Connection, first: int, last: int) -> None:
 
 def summed(connection: apsw.Connection) -> checksum.Checksum:
     with connection:
-        return checksum.take(connection)
+        return checksum.compute(connection)
 
 
 def test_a_copy_is_of_the_moment_it_began_however_much_is_written_meanwhile(
@@ -58,7 +58,7 @@ def test_a_copy_is_of_the_moment_it_began_however_much_is_written_meanwhile(
     assert steps > 5
     assert meta == SnapshotMeta(Position(index=500, term=2), b"one, two, three")
     assert checked(tmp_path / "copy") == meta
-    assert not checksum.compare(summed(snapshot.open_closed(tmp_path / "copy")), before)
+    assert not checksum.compare(summed(snapshot.open_immutable(tmp_path / "copy")), before)
     assert checksum.compare(summed(writer), before)
 
 

@@ -66,9 +66,9 @@ class Pair:
         return entry
 
     def check(self) -> None:
-        assert dump(self.leader.path) == dump(self.follower.writer.path)
+        assert dump(self.leader.path) == dump(self.follower.path)
         assert self.leader.machine.applied == self.follower.applied
-        assert self.leader.machine.writer.clock_ms == self.follower.writer.clock_ms
+        assert self.leader.machine.clock_ms == self.follower.clock_ms
 
     def close(self) -> None:
         self.leader.machine.close()
@@ -83,7 +83,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 
 
 def test_a_transaction_sees_its_own_writes_and_others_do_not(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     assert pair.run(open_one, "INSERT INTO t(b) VALUES (?)", ["x"]) == Done(1, 1)
     assert pair.run(open_one, "SELECT a, b FROM t").rows == [[1, "x"]]
     assert pair.run(open_one, "INSERT INTO u VALUES (last_insert_rowid())") == Done(1, 1)
@@ -96,11 +96,11 @@ def test_a_transaction_sees_its_own_writes_and_others_do_not(pair: Pair) -> None
 def test_a_transaction_goes_on_from_what_its_connection_did_before(pair: Pair) -> None:
     """The counters travel with those that ask for it, and with no others."""
     counters = Counters(70, 3, 500)
-    plain = pair.leader.machine.begin(ON, counters)
+    plain = pair.leader.machine.begin_transaction(ON, counters)
     pair.run(plain, "INSERT INTO t(b) VALUES (1)")
     assert plain.body().counters is None
     pair.commit(plain)
-    asking = pair.leader.machine.begin(ON, counters)
+    asking = pair.leader.machine.begin_transaction(ON, counters)
     pair.run(asking, "CREATE TABLE v(a)")
     pair.run(asking, "INSERT INTO t(b, c) VALUES (last_insert_rowid(), changes())")
     pair.run(asking, "INSERT INTO t(b, c) VALUES (total_changes(), changes())")
@@ -115,7 +115,7 @@ MARK = "\ufeff"
 @pytest.mark.parametrize("before", [MARK, f" {MARK} ", f"/* a file's */{MARK}", f"{MARK};{MARK}"])
 def test_a_byte_order_mark_hides_no_write_from_the_replicas(pair: Pair, before: str) -> None:
     """SQLite takes the mark for a space."""
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     assert pair.run(open_one, before + "INSERT INTO t(b) VALUES (1)") == Done(1, 1)
     assert pair.run(open_one, before + "CREATE TABLE v(a)").changes == -1
     assert len(open_one.body().steps) == 2
@@ -125,7 +125,7 @@ def test_a_byte_order_mark_hides_no_write_from_the_replicas(pair: Pair, before: 
 
 def test_rolling_back_leaves_no_trace(pair: Pair) -> None:
     before = dump(pair.leader.path)
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO t(b) VALUES (1)")
     pair.run(open_one, "CREATE TABLE v(a)")
     open_one.roll_back()
@@ -135,7 +135,7 @@ def test_rolling_back_leaves_no_trace(pair: Pair) -> None:
 
 
 def test_savepoints_are_part_of_what_is_replayed(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     for sql in (
         "INSERT INTO u VALUES (1)",
         "SAVEPOINT one",
@@ -155,7 +155,7 @@ def test_savepoints_are_part_of_what_is_replayed(pair: Pair) -> None:
 
 
 def test_a_failed_statement_keeps_the_transaction_open(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO t VALUES (1, 1, 1)")
     failed = pair.run(open_one, "INSERT INTO t VALUES (2, 2, 2), (1, 1, 1)")
     assert isinstance(failed, Failed)
@@ -176,7 +176,7 @@ def test_a_failed_statement_keeps_the_transaction_open(pair: Pair) -> None:
     ids=["OR ROLLBACK", "out of fuel"],
 )
 def test_what_ends_a_transaction_aborts_it_until_rollback(pair: Pair, sql: str) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO t VALUES (1, 1, 1)")
     assert isinstance(pair.run(open_one, sql), Failed)
     assert open_one.aborted
@@ -184,7 +184,7 @@ def test_what_ends_a_transaction_aborts_it_until_rollback(pair: Pair, sql: str) 
         answer = pair.run(open_one, later)
         assert isinstance(answer, Failed)
         assert "ROLLBACK" in answer.message
-    assert open_one.problem() is not None
+    assert open_one.commit_error() is not None
     open_one.roll_back()
     assert pair.leader.rows("SELECT count(*) FROM t") == [(0,)]
     pair.both(pair.leader.log.sql("INSERT INTO t VALUES (1, 1, 1)"))
@@ -194,7 +194,7 @@ def test_what_the_disk_has_no_room_for_ends_the_transaction(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction, "disk_usage", lambda _: SimpleNamespace(free=16 << 20))
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     assert isinstance(pair.run(open_one, "INSERT INTO u SELECT zeroblob(3000000)"), Done)
     refused = pair.run(open_one, "INSERT INTO u SELECT zeroblob(3000000)")
     assert refused.refusal is Refusal.STEP_LIMIT
@@ -208,7 +208,7 @@ def test_a_statement_that_sorts_too_much_ends_the_transaction(
 ) -> None:
     monkeypatch.setattr(connection, "UNIT_BYTES", 1)
     monkeypatch.setattr(connection, "BYTES_MIN", 1 << 20)
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     refused = pair.run(open_one, f"INSERT INTO u SELECT length(b) FROM ({SORT}) LIMIT 1")
     assert refused.refusal is Refusal.STEP_LIMIT
     assert open_one.aborted, "or its counters would go on from a statement that no replica knows"
@@ -222,11 +222,11 @@ def test_an_open_foreign_key_is_a_problem_before_the_commit_is_proposed(pair: Pa
             "CREATE TABLE c(p REFERENCES p(a) DEFERRABLE INITIALLY DEFERRED)",
         )
     )
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO c VALUES (1)")
-    assert open_one.problem() == Failed(Refusal.SQL, 787, "FOREIGN KEY constraint failed")
+    assert open_one.commit_error() == Failed(Refusal.SQL, 787, "FOREIGN KEY constraint failed")
     pair.run(open_one, "INSERT INTO p VALUES (1)")
-    assert open_one.problem() is None
+    assert open_one.commit_error() is None
     pair.commit(open_one)
 
 
@@ -240,15 +240,15 @@ def test_a_parent_that_older_rows_had_lacked_too_is_no_problem(pair: Pair) -> No
         )
     )
     pair.both(log.sql("INSERT INTO c VALUES (1), (1)", settings=Settings(0)))
-    first = pair.leader.machine.begin(ON)
+    first = pair.leader.machine.begin_transaction(ON)
     pair.run(first, "INSERT INTO c VALUES (1)")
     pair.run(first, "INSERT INTO p VALUES (1)")
-    assert first.problem() is None
+    assert first.commit_error() is None
     entry = pair.seal(first)
-    second = pair.leader.machine.begin(ON)
+    second = pair.leader.machine.begin_transaction(ON)
     pair.leader.machine.unwind(0)
     pair.run(second, "INSERT INTO c VALUES (9)")
-    assert second.problem() == Failed(Refusal.SQL, 787, "FOREIGN KEY constraint failed")
+    assert second.commit_error() == Failed(Refusal.SQL, 787, "FOREIGN KEY constraint failed")
     second.roll_back()
     assert first.commit([entry]) == pair.follower.apply([entry])
     pair.check()
@@ -256,7 +256,7 @@ def test_a_parent_that_older_rows_had_lacked_too_is_no_problem(pair: Pair) -> No
 
 @pytest.mark.parametrize("sql", ["COMMIT", "ROLLBACK", "BEGIN", "ATTACH 'x' AS y"])
 def test_the_transaction_itself_is_ended_by_its_owner_only(pair: Pair, sql: str) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO u VALUES (1)")
     assert isinstance(pair.run(open_one, sql), Failed)
     pair.commit(open_one)
@@ -264,7 +264,7 @@ def test_the_transaction_itself_is_ended_by_its_owner_only(pair: Pair, sql: str)
 
 
 def test_a_savepoint_is_not_allowed_once_the_transaction_has_ended(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "SAVEPOINT mine")
     pair.run(open_one, "INSERT INTO u VALUES (1)")
     pair.commit(open_one)
@@ -272,33 +272,33 @@ def test_a_savepoint_is_not_allowed_once_the_transaction_has_ended(pair: Pair) -
 
 
 def test_other_entries_can_not_be_applied_beside_an_open_transaction(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     with pytest.raises(AssertionError, match="beside an open transaction"):
         pair.leader.machine.apply([pair.leader.log.sql("INSERT INTO u VALUES (1)")])
     open_one.roll_back()
 
 
 def test_entries_that_are_no_commands_may_come_before_the_commit(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO u VALUES (1)")
     log = pair.leader.log
     noop = log.plain(EntryKind.NOOP)
     membership = log.plain(EntryKind.MEMBERSHIP, b"four")
     entries = [noop, membership, pair.seal(open_one)]
     assert open_one.commit(entries) == pair.follower.apply(entries)
-    assert pair.leader.machine.writer.membership == b"four"
+    assert pair.leader.machine.membership == b"four"
     pair.check()
 
 
 def test_a_retried_commit_is_not_applied_twice(pair: Pair) -> None:
     pair.both(pair.leader.log.open_session(b"n"))
     header = {"session": 2, "sequence": 1}
-    first = pair.leader.machine.begin(ON)
+    first = pair.leader.machine.begin_transaction(ON)
     pair.run(first, "INSERT INTO u VALUES (1)")
     steps = first.body()
     pair.commit(first, **header)
     pair.both(pair.leader.log.append(CommandKind.TRANSACTION, steps, **header))
-    again = pair.leader.machine.begin(ON)
+    again = pair.leader.machine.begin_transaction(ON)
     pair.run(again, "INSERT INTO u VALUES (1)")
     pair.commit(again, **header)
     assert pair.leader.rows("SELECT a FROM u") == [(1,)]
@@ -307,7 +307,7 @@ def test_a_retried_commit_is_not_applied_twice(pair: Pair) -> None:
 def test_a_rolled_back_transaction_that_is_committed_after_all_arrives_by_the_log(
     pair: Pair,
 ) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO t(b, c) VALUES (random(), datetime('now'))")
     steps = open_one.body()
     open_one.roll_back()
@@ -317,7 +317,7 @@ def test_a_rolled_back_transaction_that_is_committed_after_all_arrives_by_the_lo
 
 
 def test_a_replica_that_counts_other_changes_stops(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO u VALUES (1), (2)")
     steps = open_one.body()
     open_one.roll_back()
@@ -328,7 +328,7 @@ def test_a_replica_that_counts_other_changes_stops(pair: Pair) -> None:
         pair.follower.apply([entry])
     with pytest.raises(MachineStopped):
         pair.follower.apply([entry])
-    reopened = StateMachine.open(pair.follower.writer.path)
+    reopened = StateMachine.open(pair.follower.path)
     assert reopened.applied == applied
     reopened.close()
 
@@ -341,7 +341,7 @@ def test_full_text_tables_with_another_history_are_not_taken_for_divergence(pair
     for entry in entries:
         pair.follower.apply([entry])
     for _ in range(3):
-        open_one = pair.leader.machine.begin(ON)
+        open_one = pair.leader.machine.begin_transaction(ON)
         for number in range(20):
             pair.run(open_one, "INSERT INTO f VALUES (?)", [f"more {number} words " * 300])
             pair.run(open_one, "DELETE FROM f WHERE rowid = ?", [number])
@@ -377,7 +377,7 @@ def test_any_transaction_comes_to_the_same_when_replayed(
 ) -> None:
     pair = Pair(tmp_path_factory.mktemp("pair"))
     for run in runs:
-        open_one = pair.leader.machine.begin(ON)
+        open_one = pair.leader.machine.begin_transaction(ON)
         for sql in run:
             pair.run(open_one, sql)
         if open_one.aborted:
@@ -417,7 +417,7 @@ def test_what_a_statement_that_fails_midway_leaves_is_what_plain_sqlite_leaves(
     with pytest.raises(apsw.Error):
         plain.execute(failing)
     plain.execute("INSERT INTO u VALUES ('after')")
-    transaction = pair.leader.machine.begin(ON)
+    transaction = pair.leader.machine.begin_transaction(ON)
     pair.run(transaction, "INSERT INTO u VALUES ('before')")
     assert isinstance(pair.run(transaction, failing), Failed)
     pair.run(transaction, "INSERT INTO u VALUES ('after')")
@@ -433,7 +433,7 @@ ENDLESS_READ = (
 
 
 def test_a_read_out_of_fuel_is_not_repeated_by_replicas_which_have_no_limit(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO t(b) VALUES ('a')")
     clock_ms = pair.leader.log.clock_ms
     answer = open_one.execute(
@@ -448,7 +448,7 @@ def test_a_read_out_of_fuel_is_not_repeated_by_replicas_which_have_no_limit(pair
 
 def test_a_read_out_of_fuel_ends_what_full_text_tables_have_gathered(pair: Pair) -> None:
     pair.both(pair.leader.log.script("CREATE VIRTUAL TABLE words USING fts5(a)"))
-    open_one = pair.leader.machine.begin(ON)
+    open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO words VALUES ('one two')")
     clock_ms = pair.leader.log.clock_ms
     open_one.execute(Statement(ENDLESS_READ, None), clock_ms=clock_ms, seed=1, step_limit=5)

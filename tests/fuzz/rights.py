@@ -15,8 +15,8 @@ from typing import Any, Final
 import apsw
 
 from raftsql.engine.connection import exact_text
-from raftsql.engine.reader import ConnectionCounters
-from raftsql.engine.reader_pool import Page, Readers
+from raftsql.engine.reader import ConnectionCounters, Page
+from raftsql.engine.reader_pool import Readers
 from raftsql.engine.schema import TABLES_SQL, with_shadows
 from raftsql.net.admission import Admission
 from raftsql.sql.access import AddUser, Grant, Role
@@ -83,7 +83,7 @@ def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
             write("SELECT 1", ROOT, two[:1])
     if _held(two[0], mine) != _held(two[1], mine) or _held(two[0], secret) == _held(two[1], secret):
         return "told nothing"  # A trigger has carried it over, or nothing has changed.
-    readers = [Readers(bench.path, access=lambda b=bench: b.machine.writer.access) for bench in two]
+    readers = [Readers(bench.path, access=lambda b=bench: b.machine.access) for bench in two]
     allowed = 0
     for _ in range(ASKED):
         if chance.random() < 0.3:

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from raftsql.engine.reader_pool import Page, ServerCursor
+from raftsql.engine.reader import Page, ServerCursor
 from raftsql.net.admission import Admission
 from raftsql.net.auth import Audit, Authenticator, Caller
 from raftsql.net.client_stream import ClientStream

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftsql.engine.sessions import owned, owner_of
+from raftsql.engine.sessions import owner_of, user_nonce
 from raftsql.http.loopback import Context
 from raftsql.net import auth
 from raftsql.net.auth import (
@@ -363,8 +363,8 @@ def test_who_greeted_before_there_were_users_has_to_greet_again(tmp_path: Path) 
 
 def test_a_nonce_finds_the_sessions_of_its_user_only() -> None:
     assert owner_of(b"whatever") == 0
-    assert owner_of(owned(b"whatever", 4_095)) == 4_095
-    assert owned(b"n", 1) != owned(b"n", 2) != owned(b"n", 0)
+    assert owner_of(user_nonce(b"whatever", 4_095)) == 4_095
+    assert user_nonce(b"n", 1) != user_nonce(b"n", 2) != user_nonce(b"n", 0)
 
 
 async def refused_call(world: World, request: bytes, read: Any) -> None:

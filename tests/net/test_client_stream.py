@@ -672,5 +672,5 @@ def test_no_session_is_kept_for_as_long_as_anybody_likes(tmp_path: Path) -> None
     desk = desk_of(ANN, stage)
     for asked, kept in ((60_000, 60_000), (frames.KEEP_MS_MAX, sessions.KEEP_MS_MAX)):
         opened = understood(desk.ask(OpenSession(desk.next_id(), b"ann%d" % asked, asked)))
-        assert stage.world.machine.writer.sessions.clients[opened.session].keep_ms == kept
+        assert stage.world.machine.sessions.clients[opened.session].keep_ms == kept
     stage.world.close()

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.engine.reader_pool import Page
+from raftsql.engine.reader import Page
 from raftsql.net import responses
 from raftsql.net.metrics import Outcome
 from raftsql.net.responses import Responder, ResponseQueue

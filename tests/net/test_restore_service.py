@@ -15,8 +15,8 @@ import pytest
 
 from raftsql.engine import restore
 from raftsql.engine.backup import checksum_of
-from raftsql.engine.restore import InspectionTimeout, lay_out
-from raftsql.engine.snapshot import Disk, is_laid_out
+from raftsql.engine.restore import InspectionTimeout, copy_with_checksums
+from raftsql.engine.snapshot import Disk, has_snapshot_format
 from raftsql.net import restore_service
 from raftsql.net.file_transfer import FileTransfer
 from raftsql.net.handshake import NodeInfo
@@ -341,7 +341,7 @@ def test_a_file_of_another_program_is_named_by_what_was_made_of_it(
     assert path is not None
     assert named == Restore(digest(path), path.stat().st_size)
     assert named.digest != digest(foreign)
-    assert is_laid_out(path.read_bytes())
+    assert has_snapshot_format(path.read_bytes())
     assert checksum_of(path) == checksum_of(foreign)
     assert left(tmp_path) == [path.name]
 
@@ -349,7 +349,7 @@ def test_a_file_of_another_program_is_named_by_what_was_made_of_it(
 def test_a_file_that_has_the_clusters_form_stays_as_it_came(
     file_store: FileStore, foreign: Path, tmp_path: Path
 ) -> None:
-    lay_out(foreign, tmp_path / "laid-out.db")
+    copy_with_checksums(foreign, tmp_path / "laid-out.db")
     named = uploaded(file_store, tmp_path / "laid-out.db").believed()
     assert named.digest == digest(tmp_path / "laid-out.db")
     assert left(tmp_path) == [f"{named.digest.hex()}.db"]
@@ -362,7 +362,7 @@ def test_a_file_with_a_damaged_page_gets_no_name(
     path = foreign
     if is_laid:
         path = tmp_path / "laid-out.db"
-        lay_out(foreign, path)
+        copy_with_checksums(foreign, path)
     with path.open("r+b") as file:
         file.seek(path.stat().st_size // 2 // 4096 * 4096)
         file.write(b"\xff" * 4096)
@@ -378,7 +378,9 @@ def test_a_file_whose_schema_is_refused_is_not_written_anew(
 ) -> None:
     """Nobody may make a node compute what a schema hides."""
     begun: list[Path] = []
-    monkeypatch.setattr(restore, "lay_out", lambda source, *_, **__: begun.append(source))
+    monkeypatch.setattr(
+        restore, "copy_with_checksums", lambda source, *_, **__: begun.append(source)
+    )
     intake = uploaded(
         file_store, made(tmp_path / "evil.db", "CREATE VIEW v AS SELECT sqlite_version()")
     )

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftsql.engine.snapshot import Disk, open_closed
+from raftsql.engine.snapshot import Disk, open_immutable
 from raftsql.net import leader_proxy, users_service
 from raftsql.net.auth import Audit, Authenticator, CallRefused, decode_verifier
 from raftsql.net.dialer import PLAIN
@@ -50,7 +50,7 @@ class House:
     def __init__(self, folder: Path, *, always_required: bool = False) -> None:
         self.solo = Solo(folder)
         self.authenticator = Authenticator(Audit(), always_required=always_required)
-        self.authenticator.attach(lambda: self.solo.replica_loop.machine.writer.access)
+        self.authenticator.attach(lambda: self.solo.replica_loop.machine.access)
         self.users = UsersService(self.authenticator)
 
     async def change(self, context: Context | None = None, **what: Any) -> Any:
@@ -241,7 +241,7 @@ async def test_users_are_kept_over_a_restart_and_not_in_a_backup(tmp_path: Path)
         assert again.authenticator.access() == before
         assert isinstance(await again.sql("INSERT INTO others VALUES (1)", 2), Failed)
         again.authenticator.close()
-    connection = open_closed(tmp_path / "copy.db")
+    connection = open_immutable(tmp_path / "copy.db")
     tables = connection.execute("SELECT name FROM sqlite_schema").fetchall()
     connection.close()
     assert sorted(tables) == [("mine",), ("others",)]

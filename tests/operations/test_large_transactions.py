@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 import raftsql
-from raftsql.engine.transaction import STEPS_MAX
+from raftsql.engine.transaction import LOGGED_MAX
 from tests.operations.nodes import Nodes
 
-ROWS = STEPS_MAX * 3 // 2
+ROWS = LOGGED_MAX * 3 // 2
 INSERT = "INSERT INTO t VALUES (?, ?)"
 
 

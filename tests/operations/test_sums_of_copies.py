@@ -11,7 +11,7 @@ import pytest
 from raftsql.engine import backup, snapshot, system_tables
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
-from raftsql.engine.restore import lay_out
+from raftsql.engine.restore import copy_with_checksums
 from raftsql.engine.snapshot import Disk
 from raftsql.server.backup_files import find_damage
 from tests.copies import page_checksum, take_backup, take_snapshot
@@ -44,7 +44,7 @@ def test_a_copy_out_of_the_wal_has_a_checksum_in_every_page(tmp_path: Path, page
     connection = apsw.Connection(str(given))
     connection.execute(f"PRAGMA page_size = {page_size}; CREATE TABLE t(a)")
     connection.close()
-    lay_out(given, path)
+    copy_with_checksums(given, path)
     machine = StateMachine.open(path)
     written(path)
     for take in (take_snapshot, take_backup):
@@ -87,9 +87,9 @@ def test_a_strangers_file_is_laid_out_with_a_checksum_in_every_page(
     connection.execute("COMMIT")
     connection.close()
     given = path.read_bytes()
-    assert not snapshot.is_laid_out(given)
-    lay_out(path, target)
-    assert snapshot.is_laid_out(target.read_bytes())
+    assert not snapshot.has_snapshot_format(given)
+    copy_with_checksums(path, target)
+    assert snapshot.has_snapshot_format(target.read_bytes())
     assert unsummed(target) == []
     assert find_damage(target) == ""
     assert backup.checksum_of(target) == backup.checksum_of(path)
@@ -101,7 +101,7 @@ def test_a_strangers_file_is_laid_out_with_a_checksum_in_every_page(
 
 
 def said(path: Path, sql: str) -> Any:
-    connection = snapshot.open_closed(path)
+    connection = snapshot.open_immutable(path)
     try:
         return connection.execute(sql).fetchall()
     finally:

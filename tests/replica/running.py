@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from raftsql.engine.reader_pool import Page
+from raftsql.engine.reader import Page
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.replica.compaction import LogBounds

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.reader_pool import Page, Readers, ServerCursor
+from raftsql.engine.reader import Page, ServerCursor
+from raftsql.engine.reader_pool import Readers
 from raftsql.raft.config import Config
 from raftsql.raft.log import Log
 from raftsql.raft.membership import Member, Membership, first_membership_entry

@@ -145,7 +145,7 @@ async def test_the_wal_is_written_over_when_it_is_long(tmp_path: Path) -> None:
         machine = node.replica_loop.stores.machine
         for _ in range(3):
             await node.write("INSERT INTO t VALUES (?)", MB * 5)
-            await until(lambda: machine.writer.wal_bytes == 0)
+            await until(lambda: machine.wal_bytes == 0)
         assert wal_bytes(node) < 6 * len(MB)
     async with running(tmp_path / "d") as node:
         assert await node.rows("SELECT count(*), min(length(x)) FROM t") == [[3, 5 * len(MB)]]
@@ -190,7 +190,7 @@ async def test_the_wal_starts_over_while_transactions_leave_no_gap(tmp_path: Pat
         reply = Awaited()
         transaction.execute(Step([Statement("INSERT INTO t VALUES (1)", None)], 10, reply), None)
         await reply.future
-        await until(lambda: node.replica_loop.stores.machine.writer.wal_bytes == 0)
+        await until(lambda: node.replica_loop.stores.machine.wal_bytes == 0)
         again = Awaited()
         transaction.execute(Step([Statement("SELECT count(*) FROM t", None)], 10, again), None)
         assert (await again.future).rows == [[2]], "it goes on as if nothing had been"

@@ -164,7 +164,7 @@ async def test_a_batch_in_a_transaction_keeps_nobody_waiting_and_is_run_once(
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, immediate=True
         )
-        connection = solo.replica_loop.stores.machine.writer.connection
+        connection = solo.replica_loop.stores.machine.connection
         many = Many("INSERT INTO t VALUES (?)", [[n] for n in range(ROWS)])
         body = encode(many)
 
@@ -200,7 +200,7 @@ async def test_a_batch_that_nobody_waits_for_stops_with_its_transaction(tmp_path
         heard = Heard()
         step = Step([Batch(many, encode(many))], 100, heard)
         transaction.execute(step, None)
-        steps = solo.replica_loop.stores.machine.writer.steps
+        steps = solo.replica_loop.stores.machine.steps
         await turns_until(lambda: steps.used > 10)
         step.cancelled = True
         await turns_until(lambda: heard.times > 0)
@@ -221,7 +221,7 @@ async def test_a_read_of_a_transaction_that_writes_stops_when_nobody_waits_for_i
         heard = Heard()
         step = Step([Statement(sql)], 100, heard, step_limit=200_000)
         transaction.execute(step, Read(sql, None, heard))
-        steps = solo.replica_loop.stores.machine.writer.steps
+        steps = solo.replica_loop.stores.machine.steps
         await turns_until(lambda: steps.used > 10)
         step.cancelled = True
         await turns_until(lambda: heard.times > 0)

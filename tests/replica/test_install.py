@@ -16,7 +16,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.checksum import Checksum, checksum_file, compare
 from raftsql.engine.reader import Reader
 from raftsql.engine.reader_pool import Readers
-from raftsql.engine.restore import lay_out
+from raftsql.engine.restore import copy_with_checksums
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica import background_jobs, install
@@ -44,7 +44,7 @@ def given(tmp_path: Path) -> Path:
         connection.execute("CREATE TABLE t(a)")
         connection.execute("INSERT INTO t VALUES ('given')")
         connection.commit()
-    lay_out(sent, path)
+    copy_with_checksums(sent, path)
     return path
 
 
@@ -263,7 +263,7 @@ def test_a_machine_moves_past_a_restore_that_must_not_be_done(tmp_path: Path) ->
     assert machine.applied.index == 1
     machine.skip(restoring(2))
     assert machine.applied.index == 2
-    assert machine.writer.clock_ms == 77
+    assert machine.clock_ms == 77
     machine.close()
     machine = StateMachine.open(tmp_path / "database.db")
     assert machine.applied.index == 2

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.reader import ReadBroken
-from raftsql.engine.reader_pool import Page
+from raftsql.engine.reader import Page, ReadBroken
 from raftsql.replica import read_executor as replica_read_executor
 from raftsql.replica.read_executor import TOGETHER_MAX, ReadExecutor
 from raftsql.replica.requests import Read

@@ -8,7 +8,7 @@ import apsw
 import pytest
 
 from raftsql.engine import transaction
-from raftsql.engine.reader_pool import Page
+from raftsql.engine.reader import Page
 from raftsql.replica import transactions
 from raftsql.replica.requests import Read
 from raftsql.replica.scheduler import READING_IDLE_MS_MAX, READING_MS_MAX

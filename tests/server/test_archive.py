@@ -55,7 +55,7 @@ def sum_of(path: Path) -> Checksum:
     """Everything in a database, with the cluster's own tables."""
     with closing(open_connection(path, ConnectionKind.SERVICE)) as connection:
         connection.execute("BEGIN")
-        return checksum.take(connection, cluster=True)
+        return checksum.compute(connection, cluster=True)
 
 
 class Archived:

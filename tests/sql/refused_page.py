@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from raftsql.sql import allowlist
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import Reason
 from raftsql.sql.classify import Mode, Rejected
 
@@ -102,7 +102,7 @@ def page() -> str:
         f"No index and no generated column may use {_names(allowlist.UNSTABLE_FUNCTIONS)}:"
         " their answers follow the time zones of the release, or are random.\n",
         "## Virtual tables\n",
-        f"Allowed in CREATE VIRTUAL TABLE: {_names(allowlist.PURE_MODULES)}.\n",
+        f"Allowed in CREATE VIRTUAL TABLE: {_names(allowlist.REPLICATED_MODULES)}.\n",
         VIRTUAL,
         _table("Module", _reasons(allowlist.LOCAL_MODULES | allowlist.FORBIDDEN_MODULES, "{}")),
         "## PRAGMAs\n",
@@ -128,7 +128,7 @@ def page() -> str:
 def _refusals(texts: list[str], mode: Mode = Mode.PINNED) -> Iterator[tuple[str, str]]:
     """Refused statements, each with its replacement."""
     for text in texts:
-        verdict = plan(text, mode).verdict
+        verdict = statement_info(text, mode).verdict
         assert isinstance(verdict, Rejected), text
         yield text, verdict.instead
 

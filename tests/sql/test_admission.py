@@ -21,7 +21,7 @@ from raftsql.sql.admission import (
     check_many,
     check_script,
     check_statement,
-    plan,
+    statement_info,
 )
 from raftsql.sql.classify import Mode
 
@@ -126,7 +126,7 @@ def test_a_text_asked_for_again_is_the_same_plan() -> None:
     plans = StatementCache()
     first = plans.get("SELECT 1")
     assert plans.get("SELECT 1") is first
-    assert first == plan("SELECT 1")
+    assert first == statement_info("SELECT 1")
 
 
 def test_the_memory_is_bounded_and_keeps_what_is_used() -> None:
@@ -149,11 +149,11 @@ def test_what_is_no_longer_used_is_forgotten() -> None:
 def test_a_long_text_is_judged_but_not_kept() -> None:
     plans = StatementCache()
     text = "SELECT '" + "x" * KEPT_CHARACTERS_MAX + "'"
-    assert plans.get(text) == plan(text)
+    assert plans.get(text) == statement_info(text)
     assert len(plans) == 0
 
 
 def test_the_mode_is_that_of_the_cluster() -> None:
     text = "UPDATE t SET a = random()"
-    assert StatementCache(Mode.STRICT).get(text) == plan(text, Mode.STRICT)
-    assert StatementCache(Mode.STRICT).get(text) != plan(text)
+    assert StatementCache(Mode.STRICT).get(text) == statement_info(text, Mode.STRICT)
+    assert StatementCache(Mode.STRICT).get(text) != statement_info(text)

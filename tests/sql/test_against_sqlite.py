@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftsql.sql.admission import StatementInfo, plan
+from raftsql.sql.admission import StatementInfo, statement_info
 from raftsql.sql.allowlist import FORBIDDEN_FUNCTIONS, LOCAL_FUNCTIONS, RANDOM_FUNCTIONS
 from raftsql.sql.classify import Pinned, Rejected, StatementKind
 from tests.sql import statements as s
@@ -53,7 +53,7 @@ def nothing_is_hidden(decided: StatementInfo, witness: Witness) -> None:
 @pytest.mark.parametrize("text", RUN)
 def test_a_statement_of_the_table_is_real_and_hides_nothing(text: str, witness: Witness) -> None:
     assert witness.run(text), "SQLite does not run it"
-    nothing_is_hidden(plan(text), witness)
+    nothing_is_hidden(statement_info(text), witness)
 
 
 def choice_of(text: str) -> st.SearchStrategy[str]:
@@ -119,7 +119,7 @@ def test_no_generated_statement_hides_a_call(
     shape: str, first: str, second: str, witness: Witness
 ) -> None:
     text = shape.format(first, second)
-    decided = plan(text)
+    decided = statement_info(text)
     if witness.run(text):
         nothing_is_hidden(decided, witness)
         if isinstance(decided.verdict, Rejected):

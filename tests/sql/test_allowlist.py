@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.engine.connection import add_functions
 from raftsql.sql import allowlist
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import SettingChange, SettingHeld, StatementKind
 
 READS = (
@@ -45,7 +45,7 @@ def test_a_wish_that_is_fulfilled_answers_with_what_holds(name: str, tmp_path: P
     """As many rows as SQLite answers with."""
     wish = allowlist.FULFILLED_PRAGMAS[name].wishes.split()
     text = f"PRAGMA {name} = '{wish[-1] if wish else '-2000'}'"
-    decided = plan(text)
+    decided = statement_info(text)
     assert decided.kind is StatementKind.SETTING
     assert isinstance(decided.setting, SettingHeld)
     rows = apsw.Connection(str(tmp_path / "plain.db")).execute(text).fetchall()
@@ -54,7 +54,7 @@ def test_a_wish_that_is_fulfilled_answers_with_what_holds(name: str, tmp_path: P
 
 @pytest.mark.parametrize("text", ["PRAGMA optimize", "PRAGMA optimize(0x10002)"])
 def test_a_hint_is_taken_and_promises_nothing(text: str) -> None:
-    decided = plan(text)
+    decided = statement_info(text)
     assert decided.kind is StatementKind.SETTING
     assert decided.setting == SettingHeld("optimize", None)
 
@@ -72,7 +72,7 @@ def test_a_hint_is_taken_and_promises_nothing(text: str) -> None:
     ],
 )
 def test_a_wish_that_would_not_come_true_is_refused(text: str) -> None:
-    assert plan(f"PRAGMA {text}").kind is StatementKind.REFUSED
+    assert statement_info(f"PRAGMA {text}").kind is StatementKind.REFUSED
 
 
 VALUES = ["1", "0", "2", "10", "on", "OFF", "yes", "no", "TRUE", "false"]
@@ -87,7 +87,7 @@ def test_a_setting_is_on_exactly_when_sqlite_says_so(name: str, shape: str, valu
     text = shape.format(name, value)
     connection.execute(text)
     ((expected,),) = connection.execute(f"PRAGMA {name}")
-    decided = plan(text)
+    decided = statement_info(text)
     assert decided.kind is StatementKind.SETTING
     assert isinstance(decided.setting, SettingChange)
     assert decided.setting.value is bool(expected)
@@ -95,7 +95,7 @@ def test_a_setting_is_on_exactly_when_sqlite_says_so(name: str, shape: str, valu
 
 
 def test_asking_for_a_setting_changes_nothing() -> None:
-    decided = plan("PRAGMA foreign_keys")
+    decided = statement_info("PRAGMA foreign_keys")
     assert decided.kind is StatementKind.SETTING
     assert isinstance(decided.setting, SettingChange)
     assert decided.setting.value is None
@@ -128,7 +128,7 @@ def names(column: str) -> set[str]:
 
 def test_each_function_is_in_exactly_one_list() -> None:
     lists = (
-        allowlist.PURE_FUNCTIONS,
+        allowlist.DETERMINISTIC_FUNCTIONS,
         allowlist.PINNED_FUNCTIONS,
         allowlist.LOCAL_FUNCTIONS,
         allowlist.FORBIDDEN_FUNCTIONS,
@@ -138,24 +138,28 @@ def test_each_function_is_in_exactly_one_list() -> None:
 
 
 def test_no_list_names_a_function_that_sqlite_does_not_have() -> None:
-    listed = allowlist.PURE_FUNCTIONS | allowlist.PINNED_FUNCTIONS | allowlist.REFUSED_FUNCTIONS
+    listed = (
+        allowlist.DETERMINISTIC_FUNCTIONS | allowlist.PINNED_FUNCTIONS | allowlist.REFUSED_FUNCTIONS
+    )
     assert listed <= names("pragma_function_list") | OF_READERS
 
 
 def test_each_module_is_judged() -> None:
     judged = (
-        allowlist.PURE_MODULES | set(allowlist.LOCAL_MODULES) | set(allowlist.FORBIDDEN_MODULES)
+        allowlist.REPLICATED_MODULES
+        | set(allowlist.LOCAL_MODULES)
+        | set(allowlist.FORBIDDEN_MODULES)
     )
     found = {name for name in names("pragma_module_list") if not name.startswith("PRAGMA_")}
     assert found - TABLE_FUNCTIONS <= judged
 
 
 def test_a_pure_module_is_one_that_sqlite_has() -> None:
-    assert names("pragma_module_list") >= allowlist.PURE_MODULES
+    assert names("pragma_module_list") >= allowlist.REPLICATED_MODULES
 
 
 def test_order_matters_only_to_known_functions() -> None:
-    assert allowlist.ORDER_DEPENDENT_AGGREGATES <= allowlist.PURE_FUNCTIONS
+    assert allowlist.ORDER_DEPENDENT_AGGREGATES <= allowlist.DETERMINISTIC_FUNCTIONS
 
 
 def test_a_clock_function_is_no_chance_function() -> None:

@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import (
     Mode,
     Rejected,
     StatementKind,
     classify,
     line_and_column,
-    sentence,
+    refusal_message,
 )
 from raftsql_proto.tokens import Control, TokenKind, ascii_capitals, control_of, tokenize
 from tests.sql.statements import TRANSACTIONS
@@ -23,7 +23,7 @@ from tests.sql.statements import TRANSACTIONS
 def test_transaction_control_is_read_in_every_spelling(
     text: str, expected: tuple[str, str | None]
 ) -> None:
-    decided = plan(text)
+    decided = statement_info(text)
     assert decided.kind is StatementKind.TRANSACTION
     assert decided.control is Control[expected[0]]
     tokens = [token for token in tokenize(text) if token.kind is not TokenKind.SEMICOLON]
@@ -44,7 +44,7 @@ def test_transaction_control_is_read_in_every_spelling(
 def test_a_statement_of_another_database_is_told_what_does_the_same_here(
     text: str, instead: str
 ) -> None:
-    assert plan(text).message.endswith(f"Instead, {instead}.")
+    assert statement_info(text).message.endswith(f"Instead, {instead}.")
 
 
 PARTS = st.sampled_from(
@@ -138,7 +138,7 @@ PARTS = st.sampled_from(
 @settings(deadline=None)
 @given(st.lists(PARTS, max_size=25).map(" ".join), st.sampled_from(Mode))
 def test_no_soup_of_tokens_is_without_an_answer(text: str, mode: Mode) -> None:
-    decided = plan(text, mode)
+    decided = statement_info(text, mode)
     assert (decided.message != "") == (decided.kind is StatementKind.REFUSED)
     assert (decided.control is not Control.NONE) == (decided.kind is StatementKind.TRANSACTION)
     assert (decided.setting is not None) == (decided.kind is StatementKind.SETTING)
@@ -147,7 +147,7 @@ def test_no_soup_of_tokens_is_without_an_answer(text: str, mode: Mode) -> None:
 @settings(deadline=None)
 @given(st.text(max_size=40), st.sampled_from(Mode))
 def test_no_text_at_all_is_without_an_answer(text: str, mode: Mode) -> None:
-    assert plan(text, mode).text == text
+    assert statement_info(text, mode).text == text
 
 
 @settings(deadline=None)
@@ -174,7 +174,7 @@ def test_the_kind_of_a_statement_ignores_what_follows_its_verb(parts: list[str])
 )
 def test_no_column_takes_the_place_of_true_in_an_index(sql: str, is_refused: bool) -> None:
     """SQLite would find the rows that such an index holds by mistake missing: a damaged file."""
-    assert (plan(sql).kind is StatementKind.REFUSED) == is_refused
+    assert (statement_info(sql).kind is StatementKind.REFUSED) == is_refused
 
 
 @pytest.mark.parametrize(
@@ -188,14 +188,14 @@ def test_no_column_takes_the_place_of_true_in_an_index(sql: str, is_refused: boo
     ],
 )
 def test_nothing_is_defined_that_would_take_minutes_to_rename(sql: str, words: str) -> None:
-    found = plan(sql)
+    found = statement_info(sql)
     assert words in found.message
     assert (found.kind is StatementKind.REFUSED) == bool(words)
 
 
 def test_a_refusal_is_a_sentence_with_place_reason_and_remedy() -> None:
     refused = Rejected("ATTACH", 2, 6, "no replica has it", "put the tables here")
-    assert sentence("\n\nATTACH 'x'", refused) == (
+    assert refusal_message("\n\nATTACH 'x'", refused) == (
         "ATTACH at 3:1 is refused: no replica has it. Instead, put the tables here."
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind
 from tests.sql import statements as s
 
@@ -29,13 +29,13 @@ def test_the_table_is_large() -> None:
 
 @pytest.mark.parametrize(("text", "kind"), PURE)
 def test_a_pure_statement_is_pure_in_both_modes(text: str, kind: StatementKind) -> None:
-    decided = plan(text)
+    decided = statement_info(text)
     assert (decided.kind, decided.verdict) == (kind, Deterministic()), decided.message
 
 
 @pytest.mark.parametrize(("text", "kind"), PINNED)
 def test_what_asks_clock_or_chance_is_pinned(text: str, kind: StatementKind) -> None:
-    decided = plan(text)
+    decided = statement_info(text)
     assert decided.kind is kind, decided.message
     assert isinstance(decided.verdict, Pinned)
     for call in decided.verdict.calls:
@@ -47,13 +47,13 @@ def test_what_asks_clock_or_chance_is_pinned(text: str, kind: StatementKind) -> 
 def test_strict_mode_refuses_what_pinned_mode_pins_unless_it_only_reads(
     text: str, kind: StatementKind
 ) -> None:
-    decided = plan(text, Mode.STRICT)
+    decided = statement_info(text, Mode.STRICT)
     assert isinstance(decided.verdict, Rejected) == (kind is not StatementKind.READ)
 
 
 @pytest.mark.parametrize(("text", "why"), s.REFUSED.items())
 def test_a_refusal_says_what_where_why_and_what_to_write(text: str, why: str) -> None:
-    decided = plan(text)
+    decided = statement_info(text)
     assert decided.kind is StatementKind.REFUSED
     assert isinstance(decided.verdict, Rejected)
     assert why in f"{decided.verdict.what}: {decided.verdict.why}"
@@ -73,17 +73,17 @@ def test_case_comments_and_spaces_change_no_verdict(text: str, kind: StatementKi
         for piece in (text[token.start : token.end],)
     ]
     noisy = "/* ' */\ufeff " + ' -- "\n\t/**/ '.join(parts) + "\f; /* end"
-    assert type(plan(noisy).verdict) is type(plan(text).verdict)
-    assert plan(noisy).kind is kind
+    assert type(statement_info(noisy).verdict) is type(statement_info(text).verdict)
+    assert statement_info(noisy).kind is kind
 
 
 def test_the_position_of_a_refusal_is_the_part_itself() -> None:
     text = "INSERT INTO t(b)\nVALUES (1, sqlite_version())"
-    verdict = plan(text).verdict
+    verdict = statement_info(text).verdict
     assert isinstance(verdict, Rejected)
     part = text[verdict.position : verdict.position + verdict.length]
     assert part == "sqlite_version"
-    assert "sqlite_version() at 2:12 is refused" in plan(text).message
+    assert "sqlite_version() at 2:12 is refused" in statement_info(text).message
 
 
 @pytest.mark.parametrize(
@@ -107,11 +107,11 @@ def test_the_position_of_a_refusal_is_the_part_itself() -> None:
     ],
 )
 def test_a_limit_without_an_order_is_refused(text: str) -> None:
-    verdict = plan(text, Mode.STRICT).verdict
+    verdict = statement_info(text, Mode.STRICT).verdict
     assert isinstance(verdict, Rejected)
     assert verdict.what == "LIMIT"
     assert text[verdict.position :].startswith("LIMIT")
-    assert not isinstance(plan(text).verdict, Rejected)
+    assert not isinstance(statement_info(text).verdict, Rejected)
 
 
 @pytest.mark.parametrize(
@@ -130,10 +130,10 @@ def test_a_limit_without_an_order_is_refused(text: str) -> None:
     ],
 )
 def test_an_aggregate_that_depends_on_order_is_refused_without_one(text: str) -> None:
-    verdict = plan(text, Mode.STRICT).verdict
+    verdict = statement_info(text, Mode.STRICT).verdict
     assert isinstance(verdict, Rejected)
     assert verdict.what.endswith("()")
-    assert not isinstance(plan(text).verdict, Rejected)
+    assert not isinstance(statement_info(text).verdict, Rejected)
 
 
 @pytest.mark.parametrize(
@@ -159,8 +159,8 @@ def test_an_aggregate_that_depends_on_order_is_refused_without_one(text: str) ->
     ],
 )
 def test_what_says_its_order_or_needs_none_passes(text: str) -> None:
-    assert plan(text, Mode.STRICT).verdict == Deterministic()
+    assert statement_info(text, Mode.STRICT).verdict == Deterministic()
 
 
 def test_a_read_may_do_what_it_likes() -> None:
-    assert plan("SELECT a FROM t LIMIT 1", Mode.STRICT).verdict == Deterministic()
+    assert statement_info("SELECT a FROM t LIMIT 1", Mode.STRICT).verdict == Deterministic()

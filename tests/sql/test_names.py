@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import Mode
 from raftsql.sql.names import NameKind, closings, joined_tables, names
 from raftsql_proto.tokens import tokenize
@@ -101,5 +101,5 @@ def test_each_parenthesis_knows_its_end() -> None:
 )
 def test_no_text_costs_more_than_its_length(text: str, mode: Mode) -> None:
     begun_s = time.process_time()  # Other processes may have the machine's time.
-    plan(text, mode)
+    statement_info(text, mode)
     assert time.process_time() - begun_s < 1.5

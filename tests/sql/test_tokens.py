@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftsql.sql import classify
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import StatementKind
 from raftsql_proto import tokens
 from raftsql_proto.tokens import KEYWORDS, TokenKind, split, tokenize
@@ -186,11 +186,11 @@ def test_a_statement_of_too_many_tokens_is_refused_before_it_fills_memory(
     for module in (tokens, classify):
         monkeypatch.setattr(module, "TOKENS_MAX", 100)
     long = "SELECT 1 IN (" + "a, " * 10_000 + "a)"
-    assert "at most 250000 names" in plan(long).message
+    assert "at most 250000 names" in statement_info(long).message
     pieces = [*split(long)]
     assert {len(tokenize(piece.text)) for piece in pieces[:-1]} == {101}
-    assert plan(pieces[0].text).kind is StatementKind.REFUSED
-    assert plan("SELECT 1 IN (" + "a, " * 40 + "a)").kind is StatementKind.READ
+    assert statement_info(pieces[0].text).kind is StatementKind.REFUSED
+    assert statement_info("SELECT 1 IN (" + "a, " * 40 + "a)").kind is StatementKind.READ
 
 
 SPLITS = st.sampled_from(

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from raftsql.sql import classify, tree
-from raftsql.sql.admission import plan
+from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import CLOCK_FUNCTIONS, CLOCK_WORDS, PINNED_FUNCTIONS, REFUSED_FUNCTIONS
 from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected
 from raftsql.sql.tree import Reading, shape_of
@@ -44,12 +44,12 @@ def test_most_writes_of_the_table_can_be_read() -> None:
 def test_the_tree_sees_no_call_that_tokens_miss(text: str) -> None:
     seen = reading_of(text)
     if seen is not None and {name.upper() for name in seen.functions} & classify._ALWAYS_PINNED:
-        assert isinstance(plan(text).verdict, Pinned)
+        assert isinstance(statement_info(text).verdict, Pinned)
 
 
 @pytest.mark.parametrize("text", s.lines(s.PURE_WRITES))
 def test_strict_mode_lets_through_what_both_find_pure(text: str) -> None:
-    verdict = plan(text, Mode.STRICT).verdict
+    verdict = statement_info(text, Mode.STRICT).verdict
     if ("LIMIT" in text and "ORDER" not in text) or "group_concat" in text:
         assert isinstance(verdict, Rejected)
     else:
@@ -80,7 +80,7 @@ def test_the_tree_refuses_by_itself_what_tokens_miss(
 ) -> None:
     monkeypatch.setattr(classify, "_judge_write", lambda *_: Deterministic())
     monkeypatch.setattr(classify, "_check_internal_names", lambda *_: None)
-    assert words in plan(text).message
+    assert words in statement_info(text).message
 
 
 def test_a_shape_leaves_out_only_what_no_verdict_reads() -> None:

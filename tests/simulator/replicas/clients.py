@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftsql.engine.reader_pool import Page
+from raftsql.engine.reader import Page
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import ClientTransaction, Step
 from raftsql.sql.commands import (

@@ -405,7 +405,7 @@ class Process:
             self._take_from(right, index)
             return
         self._open()
-        self.machine.writer.overruled = index
+        self.machine.overruled = index
         self.world.overruled += 1
         self._go_on()
         for status in statuses:

@@ -24,7 +24,7 @@ from random import Random
 
 from raftsql.engine import apply
 from raftsql.engine.checksum import Checksum, Difference, checksum_file, compare
-from raftsql.engine.reader_pool import Page
+from raftsql.engine.reader import Page
 from raftsql.engine.writer import Writer
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
