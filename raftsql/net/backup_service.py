@@ -27,7 +27,7 @@ from raftsql.net.dialer import Unreachable
 from raftsql.net.file_transfer import FileTransfer, PeerFileDamaged, sum_of
 from raftsql.net.leader_proxy import NotProposed, catch_up, propose
 from raftsql.raft.messages import NodeId
-from raftsql.replica.background_jobs import JobCancelled, NoChecksum, copy_database
+from raftsql.replica.background_jobs import JobCancelled, NoChecksum
 from raftsql.replica.executor import JobThread
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import GENTLY, CommandKind
@@ -118,7 +118,9 @@ class _Job:
         self._file: IO[bytes] | None = None
 
     def copy(self) -> None:
-        self.last_index = copy_database(self._replica_loop, self.target, self._heard).last.index
+        self.last_index = self._replica_loop.installer.copy_database(
+            self.target, self._heard
+        ).last.index
 
     def _heard(self, percent: int) -> None:
         self.percent = percent

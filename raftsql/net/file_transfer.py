@@ -26,7 +26,7 @@ from raftsql.net.dialer import Dialer, Unreachable, as_unreachable
 from raftsql.net.handshake import HandshakeRefused, NodeInfo
 from raftsql.net.leader_proxy import until
 from raftsql.raft.messages import InstallSnapshot, NodeId, Position, SnapshotMeta
-from raftsql.replica.background_jobs import JobCancelled, NoChecksum, copy_database
+from raftsql.replica.background_jobs import JobCancelled, NoChecksum
 from raftsql.replica.executor import JobThread
 from raftsql.replica.file_store import FileStore, PartialFile, free
 from raftsql.replica.install import FetchedSnapshot, FileMissing
@@ -382,7 +382,7 @@ class FileTransfer:
             if made_of is machine and head.last_index >= index and is_held:
                 return head
         path = snapshots.place("copy")
-        meta = copy_database(replica_loop, path)
+        meta = replica_loop.installer.copy_database(path)
         file = snapshots.adopt(path)
         head = wire.SnapshotHead(
             last_index=meta.last.index,

@@ -315,7 +315,7 @@ class Node:
 
     def install_failed(self) -> None:
         """Record that the snapshot of the last Ready.install failed; the leader will try again."""
-        self.installing = None
+        self.installing = self.to_install = None
         self.has_ready = True
 
     def bound_memory(self) -> None:

@@ -9,22 +9,17 @@ import asyncio
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import apsw
 
-from raftsql.engine import snapshot
 from raftsql.engine.checksum import Checksum, checksum_file
 from raftsql.engine.errors import DatabaseDamaged, MachineStopped
-from raftsql.engine.snapshot import Disk
-from raftsql.raft.messages import Position, SnapshotMeta
-
-if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
+from raftsql.raft.messages import Position
 
 LEAVE_SECONDS: Final = 10.0
 """A step takes milliseconds: a job that still runs after so long hangs."""
@@ -180,34 +175,3 @@ class Checksums:
         with self._lock:
             self._stopped = True
         self._thread.shutdown(wait=True)
-
-
-REST = 1.0
-"""How long a copy pauses after a step, in times of that step. The journal's syncs queue behind
-other writes of the disk, and no client waits for the copy."""
-
-
-def copy_database(
-    replica_loop: ReplicaLoop, target: Path, tell: Callable[[int], None] | None = None
-) -> SnapshotMeta:
-    """Copy the whole database to `target`, in a thread. Raises JobCancelled when the database is
-    being replaced, and NoSpace when the log would have no room left.
-
-    A copy that a client waits for has `tell`, which hears the progress in percent, and no pauses.
-    """
-    target.unlink(missing_ok=True)
-    replica_loop.installer.file_store.need(replica_loop.stores.database.stat().st_size)
-    jobs = replica_loop.installer.jobs
-    began = time.perf_counter()
-
-    def between(percent: int) -> None:
-        nonlocal began
-        jobs.check()
-        if tell is not None:
-            tell(percent)
-        else:
-            time.sleep(REST * (time.perf_counter() - began))
-        began = time.perf_counter()
-
-    with jobs.run():
-        return snapshot.copy(replica_loop.stores.database, target, Disk(), between)

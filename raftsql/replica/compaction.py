@@ -3,7 +3,6 @@
 The database itself is the snapshot: a checkpoint makes it durable up to an entry, and the log
 before that entry is dropped, except for a tail that spares slow followers a snapshot. The WAL is
 synced as it grows, because one large sync would delay those of the journal (decision 0220).
-Clients' sessions expire here too.
 """
 
 from __future__ import annotations
@@ -12,10 +11,9 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import apsw
 import msgspec
@@ -25,28 +23,17 @@ from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.errors import MachineStopped, stop_for
 from raftsql.engine.restore import sibling_path
 from raftsql.engine.snapshot import Disk
-from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NodeId, Position
-from raftsql.replica.requests import CommandReply, Write
-from raftsql.sql.commands import CommandKind, encode
-
-if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
+from raftsql.raft.node import Node
+from raftsql.replica.executor import JobThread, SerialExecutor
+from raftsql.replica.stores import Stores
+from raftsql.storage.journal import Journal
 
 log = logging.getLogger("raftsql.replica")
-
-CHECK_SECONDS = 1.0
-"""How often the length of the log is checked."""
 
 SHIPPED_TIMES = 4
 """A log that is so many times as long as it should be is shortened even if a node that was sent a
 snapshot will need another one, or the archive a new copy."""
-
-EXPIRE_SECONDS = 60.0
-"""How often the leader expires sessions: each time costs an entry in the log."""
-
-LEFT_SECONDS = 15.0
-"""How often a node looks for files that are of no use any more."""
 
 
 class LogBounds(msgspec.Struct, frozen=True):
@@ -61,121 +48,74 @@ class LogBounds(msgspec.Struct, frozen=True):
 
 
 class LogCompaction:
-    """Runs beside one replica, once a second."""
+    """Drops the entries that the database holds durably, when the log is beyond its bounds."""
 
-    def __init__(self, replica_loop: ReplicaLoop, bounds: LogBounds) -> None:
-        self._replica_loop = replica_loop
-        self.bounds = bounds
-        self._timer: asyncio.TimerHandle | None = None
+    def __init__(
+        self, node: Node, journal: Journal, executor: SerialExecutor, checkpoints: Checkpoints
+    ) -> None:
+        """`executor` is the one that writes the journal."""
+        self._node = node
+        self._journal = journal
+        self._executor = executor
+        self._checkpoints = checkpoints
         self._compacting = False
-        self._expired_at = 0.0
-        self._counted_at = 0
-        """Up to when this leader has counted the time by which sessions expire; 0: it has not."""
-        self._looked_at = 0.0
+        self.stopped = False
+        self.bounds = LogBounds()
         self.shipped: dict[NodeId, int] = {}
-        """By node that a snapshot is brought to: the entry after which it will ask for the log."""
+        """The last entry of the snapshot that each node is sent: it needs the log from there."""
         self.archived: int | None = None
         """The last entry in the archive, on a leader that has one."""
         self.compactions = 0
 
-    def start(self) -> None:
-        self._timer = self._replica_loop.loop.call_later(CHECK_SECONDS, self._check)
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _check(self) -> None:
-        replica_loop = self._replica_loop
-        if replica_loop.failure is not None:
-            return
-        self.start()
-        replica = replica_loop.replica
-        # The leader too: when it leads no more, what it has is as old as the last answer.
-        replica.reads.refresh_commit_index()
-        if not replica.leads:
-            self._counted_at = 0
-        elif replica_loop.loop.time() - self._expired_at > EXPIRE_SECONDS:
-            now = replica_loop.now_ms()
-            passed = now - self._counted_at if self._counted_at else 0
-            self._expired_at, self._counted_at = replica_loop.loop.time(), now
-            replica.write(Write(CommandKind.EXPIRE_SESSIONS, encode(passed), CommandReply()))
-        self._forget_files()
-        if self._log_is_long():
+    def check(self) -> None:
+        """Shorten the log if it is too long."""
+        entries = self._node.log.applied - self._node.log.base.index
+        if entries > self.bounds.entries_max or self._journal.size > self.bounds.bytes_max:
             self.compact()
-        replica_loop.wake()
-
-    def _forget_files(self) -> None:
-        """Free the disk of snapshots whose fetch has ended, and of files that were held for
-        restores which then failed. A leader may be about to name one of those, and an entry that is
-        not applied may have."""
-        replica_loop = self._replica_loop
-        raft_log, now = replica_loop.node.log, replica_loop.loop.time()
-        if now - self._looked_at < LEFT_SECONDS:
-            return
-        self._looked_at = now
-        installer = replica_loop.installer
-        replica_loop.loop.run_in_executor(None, installer.snapshots.remove_unused)
-        if not replica_loop.replica.leads and raft_log.applied == raft_log.last.index:
-            replica_loop.loop.run_in_executor(None, installer.file_store.remove_unused)
-
-    def _log_is_long(self) -> bool:
-        raft_log = self._replica_loop.node.log
-        if raft_log.applied - raft_log.base.index > self.bounds.entries_max:
-            return True
-        return self._replica_loop.stores.journal.size > self.bounds.bytes_max
 
     def compact(self) -> asyncio.Future[Position | None] | None:
         """Shorten the log now, unless that is under way."""
-        replica_loop = self._replica_loop
-        if self._compacting or replica_loop.node.installing is not None:
+        if self._compacting or self._node.installing is not None:
             return None
         self._compacting = True
-        future = replica_loop.checkpoints.make_durable()
+        future = self._checkpoints.make_durable()
         future.add_done_callback(self._durable)
         return future
 
     def _durable(self, done: asyncio.Future[Position | None]) -> None:
         self._compacting = False
-        replica_loop = self._replica_loop
-        if done.cancelled() or done.exception() is not None or replica_loop.failure is not None:
+        if done.cancelled() or done.exception() is not None or self.stopped:
             return
         compacted = done.result()
         if compacted is None:
             return
-        raft_log = replica_loop.node.log
+        raft_log, journal, bounds = self._node.log, self._journal, self.bounds
         durable = min(compacted.index, raft_log.applied, raft_log.stored)
-        heavy = replica_loop.stores.journal.first_within(self.bounds.bytes_max // 4) - 1
-        upto = min(durable, max(durable - self.bounds.tail_entries, heavy))
-        if replica_loop.stores.journal.size <= SHIPPED_TIMES * self.bounds.bytes_max:
-            upto = min(upto, self._needed(durable - self.bounds.tail_entries))
+        heavy = journal.first_within(bounds.bytes_max // 4) - 1
+        upto = min(durable, max(durable - bounds.tail_entries, heavy))
+        if journal.size <= SHIPPED_TIMES * bounds.bytes_max:
+            upto = min(upto, self._needed(durable - bounds.tail_entries))
         if upto > raft_log.base.index:
             position = raft_log.position(upto)
-            replica_loop.node.compact(upto)
-            replica_loop.on_journal(
-                lambda: replica_loop.stores.journal.compact(position), self._shortened
-            )
+            self._node.compact(upto)
+            self._executor.submit(lambda: journal.compact(position), self._shortened, short=False)
 
     def _needed(self, tail: int) -> int:
-        """What the archive goes on from, and nodes that were sent a snapshot: without it they would
-        need another one, and so on for as long as others write."""
-        role = self._replica_loop.node.role
-        progress = role.progress if isinstance(role, Leader) else {}
+        """Return the entry from which the archive goes on, and nodes that were sent a snapshot:
+        without it they would need another one, and so on for as long as clients write."""
+        peers = self._node.status().peers
         for peer, index in list(self.shipped.items()):
-            if peer not in progress or progress[peer].match >= max(index, tail):
+            if peer not in peers or peers[peer].match >= max(index, tail):
                 del self.shipped[peer]
-        needed = min(self.shipped.values(), default=self._replica_loop.node.log.last.index)
+        needed = min(self.shipped.values(), default=self._node.log.last.index)
         return needed if self.archived is None else min(needed, self.archived)
 
     def _shortened(self, _: None) -> None:
         self.compactions += 1
-        log.info("dropped the log up to entry %d", self._replica_loop.node.log.base.index)
+        log.info("dropped the log up to entry %d", self._node.log.base.index)
 
 
 T = TypeVar("T")
-
-LOOK_SECONDS = 0.1
-"""How often the size of the WAL is checked."""
 
 SYNC_BYTES = 1 << 20
 """The WAL is synced when it has grown by so much."""
@@ -188,12 +128,16 @@ HELD_SECONDS = 1.0
 
 
 class Checkpoints:
-    """Runs beside one replica, in a thread of its own."""
+    """Syncs and checkpoints the WAL, in a thread of its own."""
 
-    def __init__(self, replica_loop: ReplicaLoop) -> None:
-        self._replica_loop = replica_loop
-        self._timer: asyncio.TimerHandle | None = None
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
+    def __init__(
+        self, stores: Stores, database: SerialExecutor, fail: Callable[[BaseException], None]
+    ) -> None:
+        self._stores = stores
+        self._database = database
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
+        self._thread = JobThread("checkpoint")
         self._compactor: Compactor | None = None
         self._lock = threading.Lock()
         """Held by the thread that uses or closes the compactor."""
@@ -206,8 +150,6 @@ class Checkpoints:
         """When the WAL may next start over, after a read snapshot prevented it."""
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
         self._thread.shutdown(wait=True)
         self.close_database()
 
@@ -231,7 +173,7 @@ class Checkpoints:
         return asyncio.shield(future)  # A cancelled caller must not hide that a disk failed.
 
     def _in_thread(self, work: Callable[[Compactor], T]) -> asyncio.Future[T | None]:
-        future = self._replica_loop.loop.run_in_executor(self._thread, self._with_compactor, work)
+        future = self._loop.run_in_executor(self._thread, self._with_compactor, work)
         future.add_done_callback(self._heed)
         return future
 
@@ -240,26 +182,20 @@ class Checkpoints:
             if self._closed:
                 return None
             if self._compactor is None:
-                self._compactor = Compactor(self._replica_loop.stores.database, Disk())
+                self._compactor = Compactor(self._stores.database, Disk())
             return work(self._compactor)
 
     def _heed(self, done: asyncio.Future[Any]) -> None:
         if not done.cancelled() and (error := done.exception()) is not None:
-            self._replica_loop.fail(error)
+            self._fail(error)
 
-    # What happens by itself.
-
-    def start(self) -> None:
-        """Sync or checkpoint the WAL where it has grown, now and every LOOK_SECONDS."""
-        replica_loop = self._replica_loop
-        if replica_loop.failure is not None:
-            return
-        self._timer = replica_loop.loop.call_later(LOOK_SECONDS, self.start)
+    def check(self) -> None:
+        """Sync or checkpoint the WAL if it has grown."""
         if self._busy:
             return
-        size = replica_loop.stores.machine.wal_bytes
+        size = self._stores.machine.wal_bytes
         self._synced = min(self._synced, size)
-        if size > WAL_BYTES_MAX and replica_loop.loop.time() >= self._held_until:
+        if size > WAL_BYTES_MAX and self._loop.time() >= self._held_until:
             self._busy = True
             self._in_thread(Compactor.compact).add_done_callback(self._checkpointed)
         elif size - self._synced > SYNC_BYTES:
@@ -275,14 +211,16 @@ class Checkpoints:
             return
         # A checkpoint beside a busy writer never gets to the WAL's end; between two applies it
         # does, and only then can the WAL start over (decision 0038).
-        self._replica_loop.on_database(self._start_over, self._rest, small=False)
+        self._database.submit(self._start_over, self._rest, short=False)
 
     def _start_over(self) -> None:
-        self._held_until = self._replica_loop.loop.time() + HELD_SECONDS
+        self._held_until = self._loop.time() + HELD_SECONDS
         if not self._lock.acquire(blocking=False):
             return  # Another checkpoint is under way, and writes need not wait for it.
         try:
-            machine = self._replica_loop.stores.machine
+            machine = self._stores.machine
+            if machine.is_stopped:
+                return  # A repair has begun since the checkpoint.
             if machine.pipeline.is_quick:
                 machine.unwind(machine.applied.index)  # Else transactions would leave no gap.
             if self._compactor is None or machine.in_transaction:

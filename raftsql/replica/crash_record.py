@@ -41,14 +41,14 @@ _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
 
 class CrashRecord:
     """The record of one node. `note(first, last)` says what is about to be applied, and
-    `answers(index)` that a client hears that this entry is done before it is applied."""
+    `note_answered(index)` that a client hears that this entry is done before it is applied."""
 
     def __init__(self, page: mmap.mmap, *, boot: bytes, applied: int, last: int) -> None:
         """Look at what the last process has left. `applied` is where the database stands, and
         `last` the end of the log."""
         self._page = page
         self.note: Callable[[int, int], None] = partial(_NOTE.pack_into, page, 0)
-        self.answers: Callable[[int], None] = partial(_ANSWERED.pack_into, page, _ANSWERED_AT)
+        self.note_answered: Callable[[int], None] = partial(_ANSWERED.pack_into, page, _ANSWERED_AT)
         (
             self._boot, self._unsure_upto, self._died_first, self._died_last, self.refused,
             self.is_sure,

@@ -2,7 +2,8 @@
 
 A thread costs about 60 µs per job, more than a short job takes; a long job in the event loop would
 delay heartbeats. So each job says whether it is short. A job that turns out to be long raises
-`JobTakesLonger`, and the rest of it runs in the thread. The order is kept.
+`JobTakesLonger`, and the rest of it runs in the thread. The order is kept, and no callback runs
+before the call that was given it has returned.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from queue import SimpleQueue
-from threading import get_ident
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 T = TypeVar("T")
 
@@ -33,38 +34,40 @@ class JobThread(ThreadPoolExecutor):
 
 
 class JobTakesLonger(Exception):
-    """Raised by a small job that turned out not to be one; `rest` is what is left of it."""
+    """Raised by a short job that turned out to be long; `rest` is the remainder of it."""
 
     def __init__(self, rest: Callable[[], Any]) -> None:
-        super().__init__("the job is not small")
+        super().__init__("the job is not short")
         self.rest = rest
 
 
 class SerialExecutor:
-    """Jobs in order. `failed` hears of the first that raises; nothing is done after it."""
+    """Runs jobs in order. The first error goes to `failed`, and no job runs after it."""
 
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
         name: str,
         failed: Callable[[BaseException], None],
-        done: Callable[[], None] = lambda: None,
+        after_result: Callable[[], None] = lambda: None,
     ) -> None:
-        """Start the thread. `done` is called after each result that comes from it."""
-        self._loop = loop
+        """`after_result` is called after each callback that got a result of the thread."""
+        self._loop = asyncio.get_running_loop()
+        self._name = name
         self._failed = failed
-        self._after = done
-        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
-        self._under_way = 0
+        self._after_result = after_result
         self._begun = 0
+        self._loop_clock = time.pthread_getcpuclockid(threading.get_ident())
+        self._start()
+
+    def _start(self) -> None:
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+        self._queued = 0
         self._running = 0
         """The number of the job that runs now, negative in the thread; 0: none does."""
-        self._broken = False
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._cancelled = False
+        self._thread = threading.Thread(target=self._work, name=self._name, daemon=True)
         self._thread.start()
         assert self._thread.ident is not None, "it has started"
-        self._loop_clock = time.pthread_getcpuclockid(get_ident())
-        """Tells how long the event loop has worked, and the other one the thread."""
         self._thread_clock = time.pthread_getcpuclockid(self._thread.ident)
 
     def working(self) -> tuple[int, float]:
@@ -74,35 +77,41 @@ class SerialExecutor:
         clock = self._thread_clock if running < 0 else self._loop_clock
         return running, time.clock_gettime(clock)
 
-    def do(self, job: Callable[[], T], then: Callable[[T], None], *, small: bool) -> None:
-        """Do a job; `then` hears its result in the event loop, perhaps before this returns. An
-        error of `then` is reported as one of the job."""
-        if self._broken:
-            return
-        if small and self._under_way == 0:
+    def submit(
+        self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None, *, short: bool
+    ) -> T | None:
+        """Return the result of a short job, if no other job is ahead of it. Else return None, and
+        pass the result to `done` later. An error of `done` is reported as one of the job."""
+        if self._cancelled:
+            return None
+        if short and not self._queued:
             self._running = self._begun = self._begun + 1
             try:
-                result = job()
+                return job()
             except JobTakesLonger as longer:
                 job = longer.rest
             except BaseException as error:
-                self._break(error)
-                return
-            else:
+                job = partial(_raise, error)  # The thread reports it, as it does every error.
+            finally:
                 self._running = 0
-                try:
-                    then(result)
-                except Exception as error:
-                    self._break(error)
-                return
-        self._under_way += 1
-        self._jobs.put((job, then))
+        self._queued += 1
+        self._jobs.put((job, done))
+        return None
 
-    def _run(self) -> None:
-        while (item := self._jobs.get()) is not None:
-            if self._broken:
-                continue
-            job, then = item
+    async def run(self, job: Callable[[], T]) -> T:
+        """Return the result of a job in the thread. It never comes after an error or `cancel`."""
+        future: asyncio.Future[T] = self._loop.create_future()
+
+        def done(result: T) -> None:
+            if not future.cancelled():
+                future.set_result(result)
+
+        self.submit(job, done, short=False)
+        return await future
+
+    def _work(self) -> None:
+        while (item := self._jobs.get()) is not None and not self._cancelled:
+            job, done = item
             self._begun += 1
             self._running = -self._begun
             try:
@@ -111,31 +120,40 @@ class SerialExecutor:
                 except JobTakesLonger as longer:
                     result = longer.rest()
             except BaseException as error:
-                self._loop.call_soon_threadsafe(self._break, error)
+                self._loop.call_soon_threadsafe(self._fail, error)
                 return
             self._running = 0
-            self._loop.call_soon_threadsafe(self._done, then, result)
+            self._loop.call_soon_threadsafe(self._finish, done, result)
 
-    def _done(self, then: Callable[[Any], None], result: Any) -> None:
-        self._under_way -= 1
-        if self._broken:
+    def _finish(self, done: Callable[[Any], None], result: Any) -> None:
+        self._queued -= 1
+        if self._cancelled:
             return
         try:
-            then(result)
+            done(result)
         except Exception as error:
-            self._break(error)
-        self._after()
+            self._fail(error)
+        self._after_result()
 
-    def _break(self, error: BaseException) -> None:
-        if not self._broken:
-            self._broken = True
+    def _fail(self, error: BaseException) -> None:
+        if not self._cancelled:
+            self.cancel()
             self._failed(error)
 
-    async def abandon(self) -> None:
-        """Let nothing more come of the jobs that were given, and wait for the one that runs."""
-        self._broken = True
+    def cancel(self) -> None:
+        """Drop all jobs and their results, present and future, until `restart`."""
+        self._cancelled = True
+
+    async def restart(self) -> None:
+        """Wait for the job that ran at `cancel`, and then take jobs again."""
+        assert self._cancelled, "only a cancelled executor is restarted"
         await self.close()
+        self._start()
 
     async def close(self) -> None:
         self._jobs.put(None)
         await self._loop.run_in_executor(None, self._thread.join)
+
+
+def _raise(error: BaseException) -> NoReturn:
+    raise error

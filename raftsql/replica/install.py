@@ -14,7 +14,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -23,18 +23,16 @@ from raftsql.engine.apply import MALFORMED, StateMachine
 from raftsql.engine.headers import HEADER_BYTES
 from raftsql.engine.reader_pool import Readers
 from raftsql.engine.restore import install, sibling_path
-from raftsql.engine.snapshot import Disk
-from raftsql.raft.messages import Entry, Position
+from raftsql.engine.snapshot import Disk, copy
+from raftsql.raft.messages import Entry, Position, SnapshotMeta
+from raftsql.raft.node import Node
 from raftsql.replica.background_jobs import BackgroundJobs, Checksums
+from raftsql.replica.compaction import Checkpoints
+from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.file_store import SNAPSHOT_UNUSED_SECONDS, FileStore, StoppedEarly, free
-from raftsql.replica.stores import access_of
+from raftsql.replica.stores import Stores, access_of
 from raftsql.sql.commands import GENTLY, Restore, decode_restore
 from raftsql.storage.datadir import DataDir
-
-if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftsql.replica")
 
@@ -46,6 +44,13 @@ COMMIT_PAUSE_SECONDS: Final = 0.05
 
 FETCH_PAUSE_SECONDS: Final = 1.0
 """Between two rounds of asking all nodes for a file."""
+
+CLEAN_SECONDS: Final = 15.0
+"""How often a node looks for files that are of no use any more."""
+
+COPY_PAUSE: Final = 1.0
+"""The pause of a copy after a step, as a multiple of that step's time. The journal's syncs queue
+behind other writes of the disk, and no client waits for the copy."""
 
 _TAKEN: Final = "-restoring-"
 """Beside the database, and followed by its digest: a file that is about to become it."""
@@ -67,15 +72,26 @@ class FetchedSnapshot(NamedTuple):
 class DatabaseInstaller:
     """Deals with the markers of one replica, and with whatever replaces its database."""
 
-    def __init__(self, replica_loop: ReplicaLoop) -> None:
-        self._replica_loop = replica_loop
+    def __init__(
+        self,
+        stores: Stores,
+        node: Node,
+        database: SerialExecutor,
+        checkpoints: Checkpoints,
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self._stores = stores
+        self._node = node
+        self._database = database
+        self._checkpoints = checkpoints
+        self._fail = fail
         self.jobs = BackgroundJobs()
         self.checksums = Checksums(self.jobs)
         self.disk = Disk()
-        self.file_store = FileStore(replica_loop.stores.datadir.restores, self.disk)
+        self.file_store = FileStore(self._stores.datadir.restores, self.disk)
         """The files of restores."""
         self.snapshots = FileStore(
-            replica_loop.stores.datadir.snapshots, self.disk, unused_seconds=SNAPSHOT_UNUSED_SECONDS
+            self._stores.datadir.snapshots, self.disk, unused_seconds=SNAPSHOT_UNUSED_SECONDS
         )
         """Copies of the database for other nodes, and those of other nodes on their way here."""
         self.received: FetchedSnapshot | None = None
@@ -85,24 +101,25 @@ class DatabaseInstaller:
         stands in for it; FileMissing if no node has either. The node sets it."""
         self.waits_for = ""
         """What keeps this node from applying more; for people."""
+        self._cleaned_at = 0.0
         self._task: asyncio.Task[None] | None = None
         # What an earlier process left half done, but for a file that was on its way to become the
         # database: there may be no other.
         self.file_store.clean()
         self.snapshots.clean()
         for leftover in ("-substitute", "-received"):
-            free(sibling_path(replica_loop.stores.database, leftover))
+            free(sibling_path(self._stores.database, leftover))
 
     def _wait_for(self, what: str) -> None:
         """Say what is missing, or that nothing is."""
-        self.waits_for, self._replica_loop.node.awaits_file = what, bool(what)
+        self.waits_for, self._node.awaits_file = what, bool(what)
 
     # VERIFY.
 
     def verify(self, entry: Entry) -> None:
         """Take the moment after a VERIFY; called where the log is applied, before more is."""
         gently = entry.payload[HEADER_BYTES:] == GENTLY
-        self.checksums.begin(self._replica_loop.stores.database, entry.index, gently=gently)
+        self.checksums.begin(self._stores.database, entry.index, gently=gently)
 
     # RESTORE.
 
@@ -122,27 +139,24 @@ class DatabaseInstaller:
         except StoppedEarly:
             pass
         except Exception as error:
-            self._replica_loop.fail(error)
+            self._fail(error)
 
     async def _answer(self, entry: Entry) -> bytes | None:
         """Do what the entry asks for; None: a snapshot came instead, of a later moment."""
-        replica_loop = self._replica_loop
         wanted = wanted_by(entry)
         known = (
-            MALFORMED
-            if wanted is None
-            else restore.recorded_answer(replica_loop.stores.database, entry)
+            MALFORMED if wanted is None else restore.recorded_answer(self._stores.database, entry)
         )
         if wanted is None or known is not None:
-            await self._replica_loop.run_on_database(lambda: replica_loop.machine.skip(entry))
+            await self._database.run(lambda: self._stores.machine.skip(entry))
             return known
-        while replica_loop.machine.applied.index < entry.index:
-            taken = _taken(replica_loop.stores.database, wanted)
+        while self._stores.machine.applied.index < entry.index:
+            taken = _taken(self._stores.database, wanted)
             # In a thread, as the file may have to be read.
             if not taken.exists() and not await asyncio.to_thread(self.file_store.sound, wanted):
                 await self._fetch(entry, wanted)
                 continue
-            answer = await self._replica_loop.run_on_database(lambda: self._switch(entry, wanted))
+            answer = await self._database.run(lambda: self._switch(entry, wanted))
             if answer is not None:
                 self._wait_for("")
                 log.info("restored a file of %d bytes at entry %d", wanted.size_bytes, entry.index)
@@ -167,16 +181,16 @@ class DatabaseInstaller:
 
     async def _take_instead(self, substitute: FetchedSnapshot) -> None:
         """Stand on another node's snapshot, as soon as this node knows all of it committed."""
-        replica_loop, last = self._replica_loop, substitute.last
+        last = substitute.last
         self._wait_for(f"entry {last.index}, which another node's snapshot holds")
-        while replica_loop.node.log.committed < last.index:
-            if replica_loop.machine.applied.index >= last.index:
+        while self._node.log.committed < last.index:
+            if self._stores.machine.applied.index >= last.index:
                 break
             await asyncio.sleep(COMMIT_PAUSE_SECONDS)
-        await self._replica_loop.run_on_database(lambda: self._instead(substitute))
+        await self._database.run(lambda: self._instead(substitute))
 
     def _instead(self, substitute: FetchedSnapshot) -> None:
-        if self._replica_loop.machine.applied.index < substitute.last.index:
+        if self._stores.machine.applied.index < substitute.last.index:
             self.replace_database(substitute.path, substitute.last)
             log.info("a snapshot of entry %d takes the place of a restore", substitute.last.index)
         else:
@@ -184,7 +198,7 @@ class DatabaseInstaller:
 
     def _switch(self, entry: Entry, wanted: Restore) -> bytes | None:
         """The one job that makes the file the database; None: look again."""
-        stores = self._replica_loop.stores
+        stores = self._stores
         if stores.machine.applied.index >= entry.index or not self._take(wanted):
             return None
         incoming = _taken(stores.database, wanted)
@@ -198,7 +212,7 @@ class DatabaseInstaller:
 
         Once it is written to, its digest proves nothing any more: its new name has to.
         """
-        taken = _taken(self._replica_loop.stores.database, wanted)
+        taken = _taken(self._stores.database, wanted)
         if taken.exists():
             return True
         held = self.file_store.held(wanted)
@@ -209,13 +223,46 @@ class DatabaseInstaller:
         self.disk.sync_folder(held.parent)
         return True
 
-    # Whatever replaces the database.
+    # Snapshots, and the exchange of the database's file.
+
+    def copy_database(
+        self, target: Path, progress: Callable[[int], None] | None = None
+    ) -> SnapshotMeta:
+        """Copy the whole database to `target`; call it in a thread. Raises JobCancelled when the
+        database is being replaced, and NoSpace when the log would have no space left.
+
+        A copy that a client waits for has `progress`, which gets percentages, and makes no pauses.
+        """
+        target.unlink(missing_ok=True)
+        self.file_store.need(self._stores.database.stat().st_size)
+        began = time.perf_counter()
+
+        def between_steps(percent: int) -> None:
+            nonlocal began
+            self.jobs.check()
+            if progress is not None:
+                progress(percent)
+            else:
+                time.sleep(COPY_PAUSE * (time.perf_counter() - began))
+            began = time.perf_counter()
+
+        with self.jobs.run():
+            return copy(self._stores.database, target, Disk(), between_steps)
+
+    def install_received(self, snapshot: SnapshotMeta) -> bool:
+        """Replace the database by the leader's snapshot; return False if its file is gone."""
+        received = self.received
+        if received is None or received.last != snapshot.last or not received.path.exists():
+            log.warning("the file of a received snapshot is gone: it is fetched again")
+            return False
+        self.replace_database(received.path, snapshot.last)
+        return True
 
     def replace_database(self, incoming: Path, position: Position) -> None:
         """Close the database everywhere, put `incoming`, which is at `position`, in its place, and
         open that."""
         self._close_database()
-        stores = self._replica_loop.stores
+        stores = self._stores
         stores.datadir.note_install(position)
         install(incoming, stores.database, self.disk)
         # What a crash has left of a restore, where a snapshot of a later moment came instead.
@@ -229,17 +276,17 @@ class DatabaseInstaller:
         self._open_database()
 
     def _open_database(self) -> None:
-        stores = self._replica_loop.stores
+        stores = self._stores
         stores.machine = StateMachine.open(stores.database)
         stores.readers = Readers(stores.database, access=access_of(stores.machine))
-        self._replica_loop.checkpoints.database_opened()
+        self._checkpoints.database_opened()
         self.jobs.open()
 
     def _close_database(self) -> None:
         """Close every connection; reads that run are cut, and their clients ask again."""
-        stores = self._replica_loop.stores
+        stores = self._stores
         self.jobs.close()
-        self._replica_loop.checkpoints.close_database()
+        self._checkpoints.close_database()
         stores.machine.close()
         stores.readers.close()
         give_up_at = time.monotonic() + READS_END_SECONDS
@@ -248,6 +295,17 @@ class DatabaseInstaller:
                 raise TimeoutError("reads did not end, so the database can't be replaced")
             time.sleep(0.001)
             stores.readers.close()  # Again: what was just beginning was neither cut nor closed.
+
+    def remove_unused_files(self, *, leads: bool) -> None:
+        """Remove snapshots whose fetch has ended, and files of restores that failed. A leader may
+        be about to propose one of those, and an entry that is not applied may name one."""
+        loop, raft_log = asyncio.get_running_loop(), self._node.log
+        if loop.time() - self._cleaned_at < CLEAN_SECONDS:
+            return
+        self._cleaned_at = loop.time()
+        loop.run_in_executor(None, self.snapshots.remove_unused)
+        if not leads and raft_log.applied == raft_log.last.index:
+            loop.run_in_executor(None, self.file_store.remove_unused)
 
     def stop(self) -> None:
         self.file_store.stopped = self.snapshots.stopped = True

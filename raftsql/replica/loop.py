@@ -1,7 +1,8 @@
 """The replica's event loop, threads, timers and clock: `ReplicaLoop` implements `ReplicaIO`.
 
-Every input (a client's frame, a peer's message, a finished job) marks the loop as awake, and one
-callback later the replica handles all of them together.
+Every input (a client's frame, a peer's message, a finished job) wakes the loop, and one callback
+later the replica handles all of them in one turn. The loop also assembles the parts that work next
+to the replica (reads, watches, compaction, repair), and gives each only what it uses.
 """
 
 from __future__ import annotations
@@ -16,10 +17,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from operator import attrgetter
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import BudgetExceeded, is_out_of_memory
@@ -36,7 +36,7 @@ from raftsql.raft.messages import (
 )
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.cluster_clock import ClusterClock
-from raftsql.replica.compaction import Checkpoints, LogBounds, LogCompaction
+from raftsql.replica.compaction import Checkpoints, LogCompaction
 from raftsql.replica.crash_record import apply_one_by_one
 from raftsql.replica.executor import JobTakesLonger, SerialExecutor
 from raftsql.replica.install import DatabaseInstaller
@@ -44,55 +44,53 @@ from raftsql.replica.metrics import NodeMetrics
 from raftsql.replica.read_executor import READ_THREADS, ReadExecutor
 from raftsql.replica.repair import Repair
 from raftsql.replica.replica import Replica
-from raftsql.replica.requests import INLINE_UNITS, Read
+from raftsql.replica.requests import INLINE_UNITS, CommandReply, Read, Write
 from raftsql.replica.stores import Stores, open_node
 from raftsql.replica.watches import Watches
-
-T = TypeVar("T")
+from raftsql.sql.commands import CommandKind, encode
 
 log = logging.getLogger("raftsql.replica")
 
 SMALL_ENTRIES = 256
-"""A save or an apply of so few entries is done in place: see decisions 0070 and 0230."""
-
 SMALL_BYTES = 64 << 10
-"""And of so few bytes. What an apply burns is bounded apart: no size tells it."""
+"""A save or an apply within both runs in the event loop: see decisions 0070 and 0230."""
 
 SLOW_SAVE_SECONDS = 0.05
-"""After a save that took longer, saves leave the event loop free, whatever their size ..."""
-
 SLOW_DISK_SECONDS = 60.0
-"""... for so long."""
+"""After a save that took longer than the first, all saves run in the thread for the second."""
 
 CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Linux stops the other one, by which the loop lives, while the machine is suspended."""
-
-PROMPT: Final = (Heartbeat, HeartbeatReply)
-"""Messages that reads wait for: they are handled at once, since nothing else comes with them."""
+"""Linux stops CLOCK_MONOTONIC while the machine is suspended, but a lease ends meanwhile."""
 
 _clock_ns: Final = partial(time.clock_gettime_ns, CLOCK)
+
+URGENT: Final = (Heartbeat, HeartbeatReply)
+"""Messages that reads wait for: they are handled at once, since nothing else comes with them."""
 
 SWITCH_SECONDS = 0.0005
 """How long a Python thread may keep the others waiting; the default of 5 ms ruins latency."""
 
 LONG_APPLY_SECONDS = 10.0
-"""An apply that takes longer is told in the log: all writes, and reads that must see them, wait."""
+"""An apply that takes longer is logged: all writes wait, and reads that must see them."""
 
 SWEEP_SECONDS = 0.1
-"""How often requests are looked through for clients that stopped waiting."""
+"""How often the deadlines of requests and the size of the WAL are checked."""
 
-ROOM_SWEEPS = 10
-"""After so many of them, the free space of the disk is looked at."""
+MAINTENANCE_SECONDS = 1.0
+"""How often the length of the log and the free space of the disk are checked."""
 
-LATE_SECONDS = 0.05
-"""How often reads and writes are looked at that may keep the event loop."""
+EXPIRE_SECONDS = 60.0
+"""How often the leader expires sessions: each time costs an entry in the log."""
+
+WATCHDOG_SECONDS = 0.05
+"""How often a thread checks for reads and writes that block the event loop."""
 
 UNIT_SECONDS = 0.001
 """The processor time that a thousand steps may take: about ten times what they do take, unless each
 copies a large value."""
 
 STEP_SECONDS = 10.0
-"""What a statement may take beside that, as for a single step that sorts rows."""
+"""The time that a statement may take in addition, as for a single step that sorts rows."""
 
 STEP_SECONDS_MAX = 40.0
 """The same in a large database, all text of which it may index: a megabyte takes a second."""
@@ -102,14 +100,17 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def now_ms() -> int:
+    """Return the monotonic time that the core lives by."""
+    return _clock_ns() // 1_000_000
+
+
 class Transport(Protocol):
-    """How messages and snapshots reach the other nodes."""
+    """The connections to the other nodes."""
 
-    def send(self, messages: Sequence[Envelope]) -> None:
-        """Put messages on their way."""
+    def send(self, messages: Sequence[Envelope]) -> None: ...
 
-    def role_changed(self, change: RoleChange) -> None:
-        """Another leader, term or role."""
+    def role_changed(self, change: RoleChange) -> None: ...
 
     def membership_changed(self) -> None:
         """Follow the membership in force, which is another one now, or now committed."""
@@ -121,211 +122,95 @@ class Transport(Protocol):
 class ReplicaLoop:
     """Runs one replica in an asyncio loop."""
 
+    transport: Transport
+    """Given to `start`."""
+
     def __init__(self, config: Config, stores: Stores) -> None:
-        """Make the node; `start` brings it to life."""
-        self.node_metrics = NodeMetrics()
-        self.loop = asyncio.get_running_loop()
+        self.config = config
         self.stores = stores
         stores.journal.clock = time.perf_counter
-        self.config = config
-        self._random = random.SystemRandom()
-        self._seeds = random.Random(self._random.getrandbits(64))
-        self.node = open_node(config, stores, now=self.now_ms(), chance=self._seeds.randrange)
-        self._journal = SerialExecutor(self.loop, "journal", self.fail, self.wake_if_due)
-        self._database = self._database_executor()
-        self._pool = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
-        self.transport: Transport | None = None
-        self.send: Callable[[Sequence[Envelope]], None] = lambda _: None
-        self.ship: Callable[[NodeId], None] = lambda _: None
-        """Sends a snapshot to a peer."""
-        self.read_executor = ReadExecutor(self, self._pool)
-        self.query = self.read_executor.run
-        self.replica = Replica(self.node, self)
-        self.watches = Watches(self)
-        self.checkpoints = Checkpoints(self)
-        self.log_compaction = LogCompaction(self, LogBounds())
-        self.installer = DatabaseInstaller(self)
-        self.repair = Repair(self)
+        self.loop = asyncio.get_running_loop()
+        self.node_metrics = NodeMetrics()
         self.clock = ClusterClock(time.time_ns, _clock_ns)
+        seeds = random.Random(random.SystemRandom().getrandbits(64))
+        node = self.node = open_node(config, stores, now=now_ms(), random_below=seeds.randrange)
+        self._journal = SerialExecutor("journal", self.fail, self.wake_if_due)
+        # A result may have begun a transaction upon what was applied, whatever the core has to do.
+        database = self.database = SerialExecutor("database", self._database_failed, self.wake)
+        self.read_executor = ReadExecutor(
+            stores,
+            node,
+            now_ms=now_ms,
+            age_ms=lambda: self.replica.reads.age_ms(),
+            wake=self.wake_if_due,
+            fail=self.fail,
+        )
+
+        # The parts of `ReplicaIO` that need no code here: each would cost every request a call.
+        self.send: Callable[[Sequence[Envelope]], None] = lambda _: None
+        self.send_snapshot: Callable[[NodeId], None] = lambda _: None
+        self.note_answered = stores.crashes.note_answered
+        self.on_database = database.submit
+        self.query = self.read_executor.run
+        self.now_ms = now_ms
         self.clock_ms = self.clock.now_ms
-        """Wall-clock time, by the clocks of a majority."""
-        self.seed = partial(self._seeds.getrandbits, 64)
+        self.seed = partial(seeds.getrandbits, 64)
+
+        replica = self.replica = Replica(node, self)
+        self.watches = Watches(stores, replica, self.fail)
+        self.checkpoints = Checkpoints(stores, database, self.fail)
+        self.log_compaction = LogCompaction(node, stores.journal, self._journal, self.checkpoints)
+        self.installer = DatabaseInstaller(stores, node, database, self.checkpoints, self.fail)
+        self.repair = Repair(
+            stores,
+            replica,
+            database,
+            self.installer,
+            hand_over=self._hand_over,
+            wake=self.wake,
+            fail=self.fail,
+        )
+
         self.versions: dict[NodeId, str] = {}
-        """The release that each of the others runs, as it said when it called last."""
-        self._applying: tuple[int, float] | None = None
-        """The last entry of what is being applied, and since when."""
-        self._disk_is_slow_until = 0.0
-        self._told_of = 0
-        """The entry whose long apply the log was last told of."""
-        self._followed = Membership(), Membership()
-        """The memberships in force and committed that the transport was last told of."""
+        """The release of each other node, as of its last handshake."""
         self.failure: BaseException | None = None
         self.stopped = asyncio.Event()
-        self._awake = False
-        self._at_end: list[Callable[[], None]] | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = 0
         self.free_bytes = 0
-        """What was free on this node's disk a second ago."""
+        """The free space of this node's disk a second ago."""
         self.free_bytes_min = 0
-        """This node lacks room while less of its disk is free, and less than a fifth."""
+        """This node is low on disk while less is free, and less than a fifth."""
         self.disks_are_full = False
-        """Whether this node leads, and most voters lack room."""
-        self._sweeper: asyncio.TimerHandle | None = None
+        """Whether this node leads, and most voters are low on disk."""
+        self._applying: tuple[int, float] | None = None
+        """The last entry of the running apply, and when that began."""
+        self._logged_apply = 0
+        """The last entry of the long apply that was logged last."""
+        self._disk_is_slow_until = 0.0
+        self._expired_at_ms = 0
+        """When this leader last proposed to expire sessions; 0: it has not."""
+        self._memberships = Membership(), Membership()
+        """The memberships in force and committed that the transport knows of."""
+        self._awake = False
+        self._after_turn: list[Callable[[], None]] | None = None
+        self._tick_at = 0
+        """When the timer for the core's next tick is due."""
+        self.timers: dict[str, asyncio.TimerHandle] = {}
         self._sweeps = 0
-        self._has_ended = threading.Event()
+        self._closed = threading.Event()
 
     def start(self, transport: Transport) -> None:
         sys.setswitchinterval(SWITCH_SECONDS)
         self.transport, self.send = transport, transport.send
+        self._check_disk()
         self._sweep()
-        threading.Thread(target=self._watch_over, name="late", daemon=True).start()
-        self.checkpoints.start()
-        self.log_compaction.start()
-        self.wake()
+        self.timers["maintenance"] = self.loop.call_later(MAINTENANCE_SECONDS, self._maintain)
+        threading.Thread(target=self._watchdog, name="watchdog", daemon=True).start()
 
-    def _watch_over(self) -> None:
-        """Cut late reads, and end the process where a statement does not end."""
-        before, began = (0, 0, 0), 0.0
-        while not self._has_ended.wait(LATE_SECONDS):
-            if self.stores.readers.cancel_late() >= READ_THREADS:
-                self._end_process("reads that can't be cut hold all threads")
-            machine = self.stores.machine
-            entry, seed, units = machine.running
-            try:
-                job, spent = self._database.working()
-                for_all = self.stores.database.stat().st_size / 1e6
-            except OSError:  # The thread has ended, or the file is being replaced.
-                continue
-            # Without a job it is the event loop that has to turn.
-            doing = (job, entry, seed) if job else (0, 0, self._sweeps)
-            most = min(STEP_SECONDS + for_all, STEP_SECONDS_MAX) + units * UNIT_SECONDS
-            if doing != before or (job and units < 0):
-                before, began = doing, spent
-            elif spent - began > most:
-                if job and entry > machine.applied.index:
-                    self.stores.crashes.ends_by(entry)
-                self._end_process(f"a statement does not end (entry {entry})")
+    async def _hand_over(self) -> None:
+        if self.replica.leads:
+            await self.transport.hand_over()
 
-    def _end_process(self, why: str) -> None:
-        """As a crash would: nothing else stops what SQLite does in one step."""
-        log.critical("%s: this process ends itself", why)
-        os.kill(os.getpid(), signal.SIGKILL)
-
-    def read_early(self, read: Read) -> None:
-        self.after_turn(partial(self.read_executor.read_early, read))
-
-    def now_ms(self) -> int:
-        """The monotonic clock that the core lives by. It goes on while the machine sleeps: what was
-        promised before, as a lease is, ends for the others meanwhile."""
-        return _clock_ns() // 1_000_000
-
-    def wake(self) -> None:
-        """Something arrived: do a lap soon, for this and whatever comes with it."""
-        if not self._awake:
-            self._awake = True
-            self.loop.call_soon(self._pump)
-
-    def wake_if_due(self) -> None:
-        """Do a lap if the last input has left something to do, or moved the timer forward."""
-        node, replica = self.node, self.replica
-        if (
-            node.has_ready
-            or node.tick_at < self._timer_at
-            or replica.writes.gathered
-            or replica.reads.has_new
-        ):
-            self.wake()
-
-    def after_turn(self, call: Callable[[], None]) -> None:
-        """Call it after the running lap, or in the next turn of the event loop."""
-        if self._at_end is None:
-            self.loop.call_soon(call)
-        else:
-            self._at_end.append(call)
-
-    def _pump(self) -> None:
-        self._awake = False
-        if self.failure is not None:
-            return
-        at_end: list[Callable[[], None]] = []
-        self._at_end = at_end
-        try:
-            self._do_lap()
-        finally:
-            self._at_end = None
-            for call in at_end:
-                try:
-                    call()
-                except Exception:  # The others are called all the same.
-                    log.exception("what follows a lap failed")
-
-    def _do_lap(self) -> None:
-        node, now = self.node, _clock_ns() // 1_000_000
-        try:
-            if now >= node.tick_at:
-                node.tick(now)
-            elif now > node.now:
-                node.now = now
-            self.replica.advance()
-            under_way = self.node_metrics.uncommitted
-            if under_way and under_way[0][0] <= node.log.committed:
-                self.node_metrics.committed(node.log.committed)
-        except Exception as error:
-            self.fail(error)
-            return
-        in_force, committed = self._followed
-        if in_force is not node.membership or committed is not node.committed_membership:
-            self._followed = node.membership, node.committed_membership
-            if self.transport is not None:
-                self.transport.membership_changed()
-        if self.watches.waiting:
-            self.watches.applied()
-        # A timer that is early only costs a lap; most are put off before they are due.
-        if self._timer is None or node.tick_at < self._timer_at:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer_at = node.tick_at
-            seconds = max(0.0, (node.tick_at - now) / 1000)
-            self._timer = self.loop.call_later(seconds, self._due)
-
-    def _due(self) -> None:
-        self._timer = None
-        self.wake()
-
-    def _sweep(self) -> None:
-        if self._sweeps % ROOM_SWEEPS == 0:
-            self._look_for_room()
-        self._sweeps += 1
-        self.replica.expire()
-        self.watches.expire(self.node.now)
-        last = self._applying[0] if self._applying is not None else 0
-        is_long = self.applying_seconds > LONG_APPLY_SECONDS and self.failure is None
-        if is_long and last != self._told_of:
-            self._told_of = last
-            log.warning(
-                "the database has been applying what ends with entry %d for %g s: writes wait until"
-                " it is done, and reads that must see them", last, LONG_APPLY_SECONDS,
-            )  # fmt: skip
-        self.wake()
-        self._sweeper = self.loop.call_later(SWEEP_SECONDS, self._sweep)
-
-    def _look_for_room(self) -> None:
-        disk = shutil.disk_usage(self.stores.database.parent)
-        lacks = disk.free < min(self.free_bytes_min, disk.total // 5)
-        if lacks and not self.node.low_on_disk:
-            log.warning(
-                "the disk of %s is almost full: %d MiB are free. Once most nodes have as little,"
-                " writes are refused: make room", self.stores.database.parent, disk.free >> 20,
-            )  # fmt: skip
-        self.node.low_on_disk = lacks
-        self.disks_are_full = self.node.disks_are_full
-        self.free_bytes = disk.free
-
-    @property
-    def applying_seconds(self) -> float:
-        """For how long the database has been at what it applies now."""
-        return 0.0 if self._applying is None else self.loop.time() - self._applying[1]
+    # Turns.
 
     def receive(self, source: NodeId, messages: Sequence[Message]) -> bool:
         """Handle messages of a peer; return False if the cluster has removed it."""
@@ -340,27 +225,103 @@ class ReplicaLoop:
         except Exception as error:
             self.fail(error)
             return True
-        if node.has_ready or node.tick_at < self._timer_at:
-            if self._awake or type(messages[-1]) not in PROMPT:
+        if node.has_ready or node.tick_at < self._tick_at:
+            if self._awake or type(messages[-1]) not in URGENT:
                 self.wake()
             else:
-                self._pump()
+                self._turn()
         return True
 
-    # The replica's World.
+    def wake(self) -> None:
+        """Schedule a turn, for the last input and those that arrive with it."""
+        if not self._awake:
+            self._awake = True
+            self.loop.call_soon(self._turn)
+
+    def wake_if_due(self) -> None:
+        """Schedule a turn if the last input has left work, or moved the next tick forward."""
+        node, replica = self.node, self.replica
+        if (
+            node.has_ready
+            or node.tick_at < self._tick_at
+            or replica.writes.gathered
+            or replica.reads.has_new
+        ):
+            self.wake()
+
+    def after_turn(self, call: Callable[[], None]) -> None:
+        """Call a function at the end of the running turn, or else soon."""
+        if self._after_turn is None:
+            self.loop.call_soon(call)
+        else:
+            self._after_turn.append(call)
+
+    def _turn(self) -> None:
+        self._awake = False
+        if self.failure is not None:
+            return
+        calls: list[Callable[[], None]] = []
+        self._after_turn = calls
+        try:
+            self._advance()
+        finally:
+            self._after_turn = None
+            for call in calls:
+                try:
+                    call()
+                except Exception:  # The others are called all the same.
+                    log.exception("a call at the end of a turn failed")
+
+    def _advance(self) -> None:
+        node, now = self.node, _clock_ns() // 1_000_000
+        try:
+            if now >= node.tick_at:
+                node.tick(now)
+            elif now > node.now:
+                node.now = now
+            self.replica.advance()
+            uncommitted = self.node_metrics.uncommitted
+            if uncommitted and uncommitted[0][0] <= node.log.committed:
+                self.node_metrics.committed(node.log.committed)
+        except Exception as error:
+            self.fail(error)
+            return
+        in_force, committed = self._memberships
+        if in_force is not node.membership or committed is not node.committed_membership:
+            self._memberships = node.membership, node.committed_membership
+            self.transport.membership_changed()
+        if self.watches.waiting:
+            self.watches.applied()
+        # A timer that is early only costs a turn; most ticks are put off before they are due.
+        if "tick" not in self.timers or node.tick_at < self._tick_at:
+            if "tick" in self.timers:
+                self.timers["tick"].cancel()
+            self._tick_at = node.tick_at
+            seconds = max(0.0, (node.tick_at - now) / 1000)
+            self.timers["tick"] = self.loop.call_later(seconds, self._tick)
+
+    def _tick(self) -> None:
+        del self.timers["tick"]
+        self.wake()
+
+    # The rest of `ReplicaIO`.
 
     @property
     def machine(self) -> StateMachine:
         return self.stores.machine
 
-    def save(self, save: Save) -> None:
-        """Write to the journal: in place when little, but not while appends wait to leave."""
+    def read_early(self, read: Read) -> None:
+        self.after_turn(partial(self.read_executor.read_early, read))
+
+    def save(self, save: Save) -> bool:
+        """Write to the journal: inline when little, but not while appends wait to leave."""
         leads, alone = self.replica.leads, len(self.node.membership.members) <= 1
         is_quick = (alone or not leads) and self.loop.time() > self._disk_is_slow_until
-        small = is_quick and _is_small(save.entries)
+        short = is_quick and _is_small(save.entries)
         if leads and save.entries:
             self.node_metrics.proposed(save.entries[-1].index)
-        self._journal.do(partial(self._write, save), self.replica.saved, small=small)
+        write = partial(self._write, save)
+        return self._journal.submit(write, self.replica.saved, short=short) is not None
 
     def _write(self, save: Save) -> Save:
         journal, began = self.stores.journal, time.perf_counter()
@@ -376,166 +337,192 @@ class ReplicaLoop:
             self._disk_is_slow_until = self.loop.time() + SLOW_DISK_SECONDS
         return save
 
-    def on_journal(self, job: Callable[[], T], then: Callable[[T], None]) -> None:
-        """Do a job where the journal is written, in order with saves."""
-        self._journal.do(job, then, small=False)
-
-    def answers(self, index: int) -> None:
-        self.stores.crashes.answers(index)
-
-    def apply(self, entries: Sequence[Entry]) -> None:
-        """Apply in place when there is little to apply, and it is as quick as it looks."""
-        first, last = entries[0].index, entries[-1].index
-        self._applying = last, self.loop.time()
-        if first <= self.stores.crashes.careful_upto:
-            alone = partial(self._apply_one_by_one, entries)
-            self._database.do(alone, partial(self._applied, entries), small=False)
-            return
-        self.stores.crashes.note(first, last)
-        small = _is_small(entries)
-        job = partial(self._apply, entries, INLINE_UNITS if small else None)
-        self._database.do(job, partial(self._applied, entries), small=small)
+    def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
+        """Apply inline when there is little to apply, and it is as quick as it looks."""
+        crashes, first, last = self.stores.crashes, entries[0].index, entries[-1].index
+        if first <= crashes.careful_upto:
+            job, short = partial(self._apply_one_by_one, entries), False
+        else:
+            crashes.note(first, last)
+            short = _is_small(entries)
+            job = partial(self._apply, entries, INLINE_UNITS if short else None)
+        answers = self.database.submit(job, partial(self._applied, entries), short=short)
+        self._applying = (last, self.loop.time()) if answers is None else None
+        return answers
 
     def _apply(self, entries: Sequence[Entry], budget: int | None = None) -> list[bytes | None]:
-        """Apply entries. Work beyond the budget is left to the executor's thread, since it would
-        delay heartbeats."""
+        """Apply entries up to the next RESTORE. That, and work beyond the budget, is left to the
+        executor's thread, since it would delay heartbeats."""
         machine, began = self.stores.machine, time.perf_counter()
         try:
             answers = machine.apply(entries, budget=budget, verify=self.installer.verify)
-        except BudgetExceeded as news:
+        except BudgetExceeded as exceeded:
             if budget is None:
                 raise
-            done, rest = news.answers, entries[len(news.answers) :]
+            done, rest = exceeded.answers, entries[len(exceeded.answers) :]
             raise JobTakesLonger(lambda: done + self._apply(rest)) from None
         self.node_metrics.apply.add(time.perf_counter() - began)
+        if budget is not None and len(answers) < len(entries):
+            raise JobTakesLonger(lambda: answers)
         return answers
 
     def _apply_one_by_one(self, entries: Sequence[Entry]) -> list[bytes | None]:
-        stores = self.stores
-        applied = stores.machine.applied.index
-        return apply_one_by_one(entries, self._apply, stores.crashes, applied=applied)
+        applied = self.stores.machine.applied.index
+        return apply_one_by_one(entries, self._apply, self.stores.crashes, applied=applied)
 
     def _applied(self, entries: Sequence[Entry], answers: list[bytes | None]) -> None:
         self._applying = None
         done = len(answers)
+        self.replica.applied(entries[:done], answers, more=done < len(entries))
         if done < len(entries):
-            # A restore is next: it takes its time, and the rest waits for it.
             self.stores.crashes.note(0, 0)
-            self.replica.applied(entries[:done], answers, more=True)
             self.installer.restore(entries[done], partial(self._restored, entries[done + 1 :]))
-        else:
-            self.replica.applied(entries, answers)
 
     def _restored(self, rest: Sequence[Entry], entry: Entry, answer: bytes | None) -> None:
-        """The restore is done; go on with what was handed out with it."""
-        if rest:
-            self.replica.applied([entry], [answer], more=True)
-            self.apply(rest)
-        else:
-            self._applied([entry], [answer])
+        """Go on with the entries that were handed out with a RESTORE."""
+        self.replica.applied([entry], [answer], more=bool(rest))
+        if rest and (answers := self.apply(rest)) is not None:
+            self.replica.applied(rest, answers)
         self.wake()
 
-    def on_database(
-        self, job: Callable[[], T], then: Callable[[T], None], *, small: bool = True
-    ) -> None:
-        """Do a job where the database is written, in order with everything else there. While the
-        database is repaired there is none: what asks was told that it has ended."""
-        if self.repair.fault is None:
-            self._database.do(job, then, small=small)
+    @property
+    def applying_seconds(self) -> float:
+        """The time that the running apply has taken so far."""
+        if self._applying is None or self.replica.suspended:
+            return 0.0
+        return self.loop.time() - self._applying[1]
 
-    def _database_executor(self) -> SerialExecutor:
-        # A result may have begun a transaction upon what was applied, whatever the core has to do.
-        return SerialExecutor(self.loop, "database", self._database_failed, self.wake)
+    def install(self, snapshot: SnapshotMeta) -> None:
+        job = partial(self.installer.install_received, snapshot)
+        self.database.submit(job, partial(self._installed, snapshot), short=False)
+
+    def _installed(self, snapshot: SnapshotMeta, is_installed: bool) -> None:
+        if is_installed:
+            self.node_metrics.snapshots_installed += 1
+            log.info("installed a snapshot up to entry %d", snapshot.last.index)
+            self.replica.installed(snapshot)
+        else:
+            self.node.install_failed()
+
+    def role_changed(self, change: RoleChange) -> None:
+        self.node_metrics.role_changed(change)
+        follows = change.leader and change.leader != self.node.id
+        leader = f", led by node {change.leader}" if follows else ""
+        log.info("this node is %s in term %d%s", change.role, change.term, leader)
+        self.transport.role_changed(change)
+
+    # Periodic work.
+
+    def _sweep(self) -> None:
+        self.timers["sweep"] = self.loop.call_later(SWEEP_SECONDS, self._sweep)
+        self._sweeps += 1
+        if self.failure is not None:
+            return
+        self.replica.expire()
+        self.watches.expire(self.node.now)
+        if not self.replica.suspended:
+            self.checkpoints.check()
+        if self.applying_seconds > LONG_APPLY_SECONDS:
+            self._log_long_apply()
+        self.wake()
+
+    def _log_long_apply(self) -> None:
+        if self._applying is not None and self._applying[0] != self._logged_apply:
+            self._logged_apply = self._applying[0]
+            log.warning(
+                "the database has been applying what ends with entry %d for %g s: writes wait until"
+                " it is done, and reads that must see them", self._logged_apply, LONG_APPLY_SECONDS,
+            )  # fmt: skip
+
+    def _maintain(self) -> None:
+        if self.failure is not None:
+            return
+        self.timers["maintenance"] = self.loop.call_later(MAINTENANCE_SECONDS, self._maintain)
+        self._check_disk()
+        # The leader too: when it leads no more, its data is as old as the last answer.
+        self.replica.reads.refresh_commit_index()
+        self._expire_sessions()
+        self.installer.remove_unused_files(leads=self.replica.leads)
+        self.log_compaction.check()
+        self.wake()
+
+    def _check_disk(self) -> None:
+        disk = shutil.disk_usage(self.stores.database.parent)
+        is_low = disk.free < min(self.free_bytes_min, disk.total // 5)
+        if is_low and not self.node.low_on_disk:
+            log.warning(
+                "the disk of %s is almost full: %d MiB are free. Once most nodes have as little,"
+                " writes are refused: make room", self.stores.database.parent, disk.free >> 20,
+            )  # fmt: skip
+        self.node.low_on_disk = is_low
+        self.disks_are_full = self.node.disks_are_full
+        self.free_bytes = disk.free
+
+    def _expire_sessions(self) -> None:
+        """Put the time into the log that has passed for sessions, by this leader's steady clock."""
+        now, before = now_ms(), self._expired_at_ms
+        if not self.replica.leads:
+            self._expired_at_ms = 0
+        elif not before or now - before > EXPIRE_SECONDS * 1000:
+            self._expired_at_ms, passed = now, now - before if before else 0
+            self.replica.write(Write(CommandKind.EXPIRE_SESSIONS, encode(passed), CommandReply()))
+
+    def _watchdog(self) -> None:
+        """Cancel late reads, and end the process if a statement does not end."""
+        before, began = (0, 0, 0), 0.0
+        while not self._closed.wait(WATCHDOG_SECONDS):
+            if self.stores.readers.cancel_late() >= READ_THREADS:
+                _end_process("reads that can't be cut hold all threads")
+            machine = self.stores.machine
+            entry, seed, units = machine.running
+            try:
+                job, spent = self.database.working()
+                megabytes = self.stores.database.stat().st_size / 1e6
+            except OSError:  # The thread has ended, or the file is being replaced.
+                continue
+            # Without a job it is the event loop that has to turn.
+            doing = (job, entry, seed) if job else (0, 0, self._sweeps)
+            most = min(STEP_SECONDS + megabytes, STEP_SECONDS_MAX) + units * UNIT_SECONDS
+            if doing != before or (job and units < 0):
+                before, began = doing, spent
+            elif spent - began > most:
+                if job and entry > machine.applied.index:
+                    self.stores.crashes.ends_by(entry)
+                _end_process(f"a statement does not end (entry {entry})")
+
+    # The end.
 
     def _database_failed(self, error: BaseException) -> None:
         if self.failure is not None or not self.repair.takes_over(error):
             self.fail(error)
 
-    async def restart_database(self) -> None:
-        """Let what runs where the database is written come to its end, unheard, and close it."""
-        self._applying = None
-        self.stores.crashes.note(0, 0)
-        installing = self.node.installing
-        ended, self._database = self._database, self._database_executor()
-        self.stores.machine.interrupt()
-        await ended.abandon()
-        if installing is not None and installing is self.node.installing:
-            self.node.install_failed()  # It was left off as well: the leader sends another one.
-        self.stores.machine.close()
-        self.stores.readers.close()
-
-    async def run_on_database(self, job: Callable[[], T]) -> T:
-        """Return the result of a part of a repair or restore, done where the database is written. A
-        repair cancels the restore first."""
-        done: asyncio.Future[T] = self.loop.create_future()
-
-        def tell(result: T) -> None:
-            if not done.done():  # The waiter is cancelled when the node stops.
-                done.set_result(result)
-
-        self._database.do(job, tell, small=False)
-        return await done
-
-    def install(self, snapshot: SnapshotMeta) -> None:
-        """Put the database on a received snapshot, when what is under way there has ended."""
-        self._database.do(partial(self._install, snapshot), self._installed, small=False)
-
-    def _install(self, snapshot: SnapshotMeta) -> SnapshotMeta | None:
-        """None when it can't be used; the database is as it was then."""
-        received = self.installer.received
-        if received is None or received.last != snapshot.last or not received.path.exists():
-            log.warning("the file of a received snapshot is gone: it is fetched again")
-            return None
-        self.installer.replace_database(received.path, snapshot.last)
-        return snapshot
-
-    def _installed(self, snapshot: SnapshotMeta | None) -> None:
-        if snapshot is None:
-            self.node.install_failed()
-        else:
-            self.node_metrics.snapshots_installed += 1
-            log.info("installed a snapshot up to entry %d", snapshot.last.index)
-            self.replica.installed(snapshot)
-
-    def role_changed(self, change: RoleChange) -> None:
-        self.node_metrics.role_changed(change)
-        follows = change.leader and change.leader != self.node.id
-        log.info(
-            "this node is %s in term %d%s",
-            change.role,
-            change.term,
-            f", led by node {change.leader}" if follows else "",
-        )
-        if self.transport is not None:
-            self.transport.role_changed(change)
-
-    # The end.
-
     def fail(self, error: BaseException) -> None:
-        """A node that can't be right stops: nothing is answered that isn't certain."""
+        """Stop a node that can't be right: it gives no answer that isn't certain."""
         if isinstance(error, BudgetExceeded):
-            return  # It was left off, since the node is stopping anyway.
+            return  # The job was interrupted, since the node is stopping anyway.
         if self.failure is None:
             self.failure = error
             log.critical("this node stops: %s", error, exc_info=error)
-            self.replica.stop()
-            self.watches.stop()
+            self._refuse_requests()
             self.stopped.set()
 
+    def _refuse_requests(self) -> None:
+        self.replica.stop()
+        self.watches.stop()
+        self.read_executor.stopped = self.log_compaction.stopped = True
+
     async def close(self) -> None:
-        self._has_ended.set()
-        for timer in (self._timer, self._sweeper):
-            if timer is not None:
-                timer.cancel()
-        for part in (self.log_compaction, self.checkpoints, self.installer, self.repair):
+        self._closed.set()
+        for timer in self.timers.values():
+            timer.cancel()
+        for part in (self.checkpoints, self.installer, self.repair):
             part.stop()
         if self.failure is None:
-            self.replica.stop()
-        self.watches.stop()
+            self._refuse_requests()
         self.stores.machine.interrupt()
         await self._journal.close()
-        await self._database.close()
-        self._pool.shutdown(wait=False, cancel_futures=True)
+        await self.database.close()
+        self.read_executor.close()
         self.stores.readers.close()
         if self.failure is None:
             self.stores.machine.close()
@@ -543,6 +530,12 @@ class ReplicaLoop:
         if not is_out_of_memory(self.failure):
             self.stores.crashes.note(0, 0)
         self.stores.datadir.close()
+
+
+def _end_process(why: str) -> None:
+    """End as in a crash: nothing else stops what SQLite does in one step."""
+    log.critical("%s: this process ends itself", why)
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 _PAYLOAD: Final = attrgetter("payload")

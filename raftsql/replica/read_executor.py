@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raftsql.engine.reader import (
     BYTES_MAX,
@@ -29,12 +28,10 @@ from raftsql.engine.reader import (
     SnapshotInUse,
 )
 from raftsql.engine.reader_pool import Query
+from raftsql.raft.node import Node
 from raftsql.replica.requests import Read, RequestStage, out_of_time
+from raftsql.replica.stores import Stores
 from raftsql.sql.commands import Consistency, Failed, Why, encode
-
-if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
-
 
 MULTIPLIED_MAX = 10_000
 """The length of values with which `x LIKE y` takes some 20 ms at most."""
@@ -67,10 +64,26 @@ AGAIN_SECONDS = 0.002
 class ReadExecutor:
     """The reads that run now."""
 
-    def __init__(self, replica_loop: ReplicaLoop, pool: ThreadPoolExecutor) -> None:
-        """`pool` runs those that are not short."""
-        self._replica_loop = replica_loop
-        self._pool = pool
+    def __init__(
+        self,
+        stores: Stores,
+        node: Node,
+        *,
+        now_ms: Callable[[], int],
+        age_ms: Callable[[], int | None],
+        wake: Callable[[], None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        """`age_ms` returns how old this node's data may be; `wake` is called after late replies."""
+        self._stores = stores
+        self._node = node
+        self._now_ms = now_ms
+        self._age_ms = age_ms
+        self._wake = wake
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
+        self._pool = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
+        self.stopped = False
         self._later: deque[deque[Read]] = deque()
         """Those that wait for a turn of the loop: each crowd has one after the other."""
         self._at_once = TOGETHER_MAX
@@ -82,11 +95,11 @@ class ReadExecutor:
         """Run reads whose moment has come; what is too many for one turn, in the turns to come."""
         if len(reads) > self._at_once * 3 // 2:
             if not self._later:
-                self._replica_loop.loop.call_soon(self._go_on)
+                self._loop.call_soon(self._go_on)
             self._later.append(deque(reads[self._at_once :]))
             reads = reads[: self._at_once]
         began = time.perf_counter()
-        multiplies = self._replica_loop.machine.statements.multiplies
+        multiplies = self._stores.machine.statements.multiplies
         quick: list[Read] = []
         for read in reads:
             if read.observer is not None:
@@ -120,15 +133,15 @@ class ReadExecutor:
         if crowd:
             self._later.append(crowd)
         if self._later:
-            self._replica_loop.loop.call_soon(self._go_on)
+            self._loop.call_soon(self._go_on)
         self.run(reads)
-        self._replica_loop.wake_if_due()
+        self._wake()
 
     def _together(self, reads: list[Read]) -> None:
         """At one moment, which is cheaper; one by one if any of them is long."""
         queries = [Query(read.sql, read.parameters, read.counters) for read in reads]
         try:
-            pages = self._replica_loop.stores.readers.read_many(queries, limits=IN_PLACE)
+            pages = self._stores.readers.read_many(queries, limits=IN_PLACE)
         except (ReadCancelled, ReadBusy, ReadBroken):
             for read in reads:
                 self._alone(read)
@@ -137,10 +150,10 @@ class ReadExecutor:
 
     def read_early(self, read: Read) -> None:
         """Run a short read before its index is known."""
-        multiplies = self._replica_loop.machine.statements.multiplies
+        multiplies = self._stores.machine.statements.multiplies
         if multiplies or hash(read.sql) in self._long:
             return
-        applied = self._replica_loop.node.log.applied
+        applied = self._node.log.applied
         try:
             page = self._execute(read, EARLY)
         except ReadCancelled:
@@ -174,9 +187,9 @@ class ReadExecutor:
 
     def _execute(self, read: Read, limits: Limits) -> Page | Failed:
         if read.hold is not None:
-            moment = read.hold(self._replica_loop.stores.readers.open_snapshot(read.counters.user))
+            moment = read.hold(self._stores.readers.open_snapshot(read.counters.user))
             read.hold, read.snapshot = None, moment
-        source = read.snapshot or self._replica_loop.stores.readers
+        source = read.snapshot or self._stores.readers
         return source.read(read.sql, read.parameters, counters=read.counters, limits=limits)
 
     def _in_thread(self, read: Read) -> None:
@@ -205,9 +218,9 @@ class ReadExecutor:
         def ran(done: asyncio.Future[Page | Failed]) -> None:
             self._beside_now -= 1
             if not done.cancelled() and isinstance(done.exception(), SnapshotInUse):
-                if not (self._expired(read)() or self._replica_loop.replica.stopped):
+                if not (self._expired(read)() or self.stopped):
                     again = partial(self._beside, read, job, cut, give_up)
-                    self._replica_loop.loop.call_later(AGAIN_SECONDS, again)
+                    self._loop.call_later(AGAIN_SECONDS, again)
                     return
                 give_up()
             try:
@@ -216,13 +229,13 @@ class ReadExecutor:
                 self._refuse(read, error, cut)
             else:
                 self._reply([read], [page])
-            self._replica_loop.wake_if_due()  # A transaction may have waited for it.
+            self._wake()  # A transaction may have waited for it.
 
         self._beside_now += 1
-        self._replica_loop.loop.run_in_executor(self._pool, job).add_done_callback(ran)
+        self._loop.run_in_executor(self._pool, job).add_done_callback(ran)
 
     def _expired(self, read: Read) -> Expired:
-        now_ms, deadline = self._replica_loop.now_ms, read.deadline_ms
+        now_ms, deadline = self._now_ms, read.deadline_ms
         return lambda: read.cancelled or 0 < deadline <= now_ms()
 
     def _refuse(self, read: Read, error: BaseException, cut: Why = Why.OVERLOADED) -> None:
@@ -234,17 +247,17 @@ class ReadExecutor:
                 why = Why.CURSOR_GONE if read.snapshot is None else Why.TRANSACTION_GONE
                 message = str(error)
             case ReadCancelled():
-                late = 0 < read.deadline_ms <= self._replica_loop.now_ms()
+                late = 0 < read.deadline_ms <= self._now_ms()
                 why = Why.CANCELLED if read.cancelled else Why.TIMEOUT if late else cut
                 message = str(error)
             case ReadBusy():
                 why, message = Why.OVERLOADED, str(error)
             case ReadBroken():
-                self._replica_loop.fail(error.reason(self._replica_loop.stores.database))
+                self._fail(error.reason(self._stores.database))
             case asyncio.CancelledError():
                 pass
             case _:
-                self._replica_loop.fail(error)
+                self._fail(error)
         read.reply.refused(why, message)
 
     def next_page(self, rest: ServerCursor, read: Read) -> None:
@@ -255,14 +268,16 @@ class ReadExecutor:
     def _reply(self, reads: list[Read], pages: list[Page | Failed]) -> None:
         """Give each read its page, right after they have run, with the index of the newest state
         that they can have seen: the client's next token. A stale read learns how old it may be."""
-        replica_loop = self._replica_loop
         # Of a database that was just replaced the core has not heard yet.
-        applied = replica_loop.stores.machine.applied
-        index, age_ms = max(replica_loop.node.applying_index, applied.index), None
+        applied = self._stores.machine.applied
+        index, age_ms = max(self._node.applying_index, applied.index), None
         if len(reads) > 1 or reads[0].consistency is Consistency.STALE:
-            age_ms = replica_loop.replica.reads.age_ms()
+            age_ms = self._age_ms()
         for read, page in zip(reads, pages, strict=True):
             if isinstance(page, Failed):
                 read.reply.result(encode(page), 0)
             else:
                 read.reply.page(page, index, -1 if age_ms is None else age_ms)
+
+    def close(self) -> None:
+        self._pool.shutdown(wait=False, cancel_futures=True)

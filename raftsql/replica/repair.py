@@ -19,9 +19,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -32,11 +32,16 @@ from raftsql.raft.membership import decode
 from raftsql.raft.messages import Entry, EntryKind, NodeId
 from raftsql.replica.background_jobs import NoChecksum
 from raftsql.replica.crash_record import EndsProcesses
-from raftsql.replica.install import COMMIT_PAUSE_SECONDS, FetchedSnapshot, FileMissing
+from raftsql.replica.executor import SerialExecutor
+from raftsql.replica.install import (
+    COMMIT_PAUSE_SECONDS,
+    DatabaseInstaller,
+    FetchedSnapshot,
+    FileMissing,
+)
+from raftsql.replica.replica import Replica
+from raftsql.replica.stores import Stores
 from raftsql.sql.commands import CommandKind, decode_number
-
-if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
 
 log = logging.getLogger("raftsql.replica")
 
@@ -111,8 +116,27 @@ class Fault(msgspec.Struct, frozen=True):
 class Repair:
     """The repairs of one node, one at a time."""
 
-    def __init__(self, replica_loop: ReplicaLoop) -> None:
-        self._replica_loop = replica_loop
+    def __init__(
+        self,
+        stores: Stores,
+        replica: Replica,
+        database: SerialExecutor,
+        installer: DatabaseInstaller,
+        *,
+        hand_over: Callable[[], Awaitable[None]],
+        wake: Callable[[], None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        """`hand_over` lets another voter lead, if this node does and one can."""
+        self._stores = stores
+        self._replica = replica
+        self._node = replica.node
+        self._database = database
+        self._installer = installer
+        self._hand_over = hand_over
+        self._wake = wake
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
         self.peers: Peers | None = None
         self.fault: Fault | None = None
         """What is being repaired now."""
@@ -151,16 +175,15 @@ class Repair:
 
     def takes_over(self, error: BaseException) -> bool:
         """Begin a repair after an error of the state machine, if one can help."""
-        replica_loop = self._replica_loop
         if isinstance(error, EndsProcesses) and self.peers is not None:
             self._begin(Fault(str(error), error.entry.index, deadly=error.entry))
             return True
-        others = set(replica_loop.node.membership.voters) - {replica_loop.node.id}
+        others = set(self._node.membership.voters) - {self._node.id}
         if self.fault is not None or self.peers is None or not others or not is_repairable(error):
             return False
-        applied = replica_loop.machine.applied.index
+        applied = self._stores.machine.applied.index
         disputed = applied + 1 if isinstance(error, Diverged) else 0
-        wanted = disputed or max(replica_loop.node.applying_index, applied)
+        wanted = disputed or max(self._node.applying_index, applied)
         self._begin(Fault(str(error), wanted, disputed), error)
         return True
 
@@ -168,39 +191,37 @@ class Repair:
         """A majority says that this node differed from it at `index`; whether it is repaired now.
         What was repaired since is not done again."""
         self.differed_at = max(self.differed_at, index)
-        replica_loop = self._replica_loop
-        known = [node for node in sound if node in replica_loop.node.membership.members]
-        if self.fault is not None or replica_loop.failure is not None or self.peers is None:
+        known = [node for node in sound if node in self._node.membership.members]
+        if self.fault is not None or self._replica.stopped or self.peers is None:
             return False
-        if self._installed >= index or not known or replica_loop.node.id in known:
+        if self._installed >= index or not known or self._node.id in known:
             return False
         names = ", ".join(f"node {node}" for node in known)
         reason = f"at entry {index} its rows differ from those of a majority ({names})"
-        self._begin(Fault(reason, replica_loop.machine.applied.index, sound=known))
+        self._begin(Fault(reason, self._stores.machine.applied.index, sound=known))
         return True
 
     def _begin(self, fault: Fault, error: BaseException | None = None) -> None:
-        replica_loop = self._replica_loop
-        since = replica_loop.loop.time() - self._ended_at
+        since = self._loop.time() - self._ended_at
         self.tries = self.tries + 1 if self.count and since < IN_A_ROW_SECONDS else 1
         self.count += 1
         self.fault, self.waits_for = fault, ""
         log.error("%s", self.reason, exc_info=error)
-        replica_loop.installer.cancel_restore()
-        replica_loop.replica.suspend(self.reason)
-        self._task = replica_loop.loop.create_task(self._run(fault))
-        replica_loop.wake()
+        self._database.cancel()
+        self._installer.cancel_restore()
+        self._replica.suspend(self.reason)
+        self._task = self._loop.create_task(self._run(fault))
+        self._wake()
 
     def stop(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
     async def _run(self, fault: Fault) -> None:
-        replica_loop = self._replica_loop
         try:
             if fault.sound:  # Its rows are wrong, and no backup or snapshot may be made of them.
-                replica_loop.installer.jobs.cancel()
-            await replica_loop.restart_database()
+                self._installer.jobs.cancel()
+            await self._close_database()
             if fault.deadly is None:
                 await self._hand_over()
             if self.tries > 1 and fault.deadly is None:
@@ -208,26 +229,29 @@ class Repair:
                 await asyncio.sleep(min(pause, PAUSE_SECONDS_MAX))
             await self._until_mended(fault)
         except Exception as error:
-            replica_loop.fail(error)
+            self._fail(error)
             return
-        self.fault, self._ended_at = None, replica_loop.loop.time()
-        applied = replica_loop.machine.applied.index
+        self.fault, self._ended_at = None, self._loop.time()
+        applied = self._stores.machine.applied.index
         log.warning("this node continues after entry %d with a sound database", applied)
-        replica_loop.replica.resume()
-        replica_loop.wake()
+        self._replica.resume()
+        self._wake()
 
-    async def _hand_over(self) -> None:
-        """Let another voter lead, if one can."""
-        transport = self._replica_loop.transport
-        assert transport is not None, "a node that is repaired is running"
-        if self._replica_loop.replica.leads:
-            await transport.hand_over()
+    async def _close_database(self) -> None:
+        """Interrupt the job that runs on the database, drop its result, and close the file."""
+        self._stores.crashes.note(0, 0)
+        self._stores.machine.interrupt()
+        await self._database.restart()
+        if self._node.installing is not None:
+            self._node.install_failed()  # It was dropped as well: the leader sends another one.
+        self._stores.machine.close()
+        self._stores.readers.close()
 
     async def _until_mended(self, fault: Fault) -> None:
         """Try until the database is another, by this repair or by a snapshot of the leader's."""
-        broken = self._replica_loop.machine
-        self._began_at, self._summed_at = self._replica_loop.loop.time(), 0.0
-        while self._replica_loop.machine is broken:
+        broken = self._stores.machine
+        self._began_at, self._summed_at = self._loop.time(), 0.0
+        while self._stores.machine is broken:
             if fault.deadly is None:
                 await self._hand_over()
             try:
@@ -249,7 +273,7 @@ class Repair:
         """What has failed may succeed when it is done again, as after a restart. Where no node has
         applied the entry, that is all there is to do."""
         if self.tries > 1:
-            node = self._replica_loop.node
+            node = self._node
             others = [member for member in node.membership.members if member != node.id]
             others.sort(key=lambda member: (member != node.leader, member))  # The leader first.
             try:
@@ -257,23 +281,23 @@ class Repair:
                 return
             except FileMissing as missing:
                 log.warning("this node tries the entry again: %s", missing)
-        await self._replica_loop.run_on_database(self._replica_loop.installer.reopen_database)
+        await self._database.run(self._installer.reopen_database)
 
     async def _agree(self, entry: Entry) -> None:
         """Find out with the others what becomes of an entry that ends processes."""
-        replica_loop, node, index = self._replica_loop, self._replica_loop.node, entry.index
+        node, index = self._node, entry.index
         if not is_clients_write(entry):
-            replica_loop.stores.crashes.release()
-            await replica_loop.run_on_database(replica_loop.installer.reopen_database)
+            self._stores.crashes.release()
+            await self._database.run(self._installer.reopen_database)
             return
         said_at = failed_at(node.log, index)
         if said_at:
             if said_at > node.log.committed:
                 raise FileMissing(f"entry {said_at}, which says that it failed, is not committed")
-            await replica_loop.run_on_database(partial(self._fail, entry))
+            await self._database.run(partial(self._skip, entry))
             return
         # A voter of that time may have led, and answered the client.
-        voters = {*node.membership.voters, *decode(replica_loop.machine.membership).voters}
+        voters = {*node.membership.voters, *decode(self._stores.machine.membership).voters}
         statuses = await self._ask(voters, index - 1)
         applied = [each.node for each in statuses if each.applied >= index]
         if applied:
@@ -287,17 +311,17 @@ class Repair:
                 f"{names} may have done it and answered its client. Start what is down. Where that"
                 f" can't be, `raftsql skip {index}` lets the write fail"
             )
-        if not replica_loop.replica.is_confirmed_leader:
+        if not self._replica.is_confirmed_leader:
             raise FileMissing("the leader has yet to say that it failed")
         log.error(
             "entry %d crashed all nodes that ran it: it fails, and its client gets an error", index
         )
-        replica_loop.replica.propose_failed(index)
-        replica_loop.wake()
+        self._replica.propose_failed(index)
+        self._wake()
 
     def status(self) -> RepairStatus:
         """Return this node's status, without a checksum."""
-        node, crashes = self._replica_loop.node, self._replica_loop.stores.crashes
+        node, crashes = self._node, self._stores.crashes
         refused = crashes.refused if crashes.is_sure else 0
         is_outvoted = self.fault is not None and bool(self.fault.sound)
         return RepairStatus(node.id, node.log.applied, b"", refused, is_outvoted)
@@ -305,44 +329,44 @@ class Repair:
     async def _ask(self, voters: Collection[NodeId], index: int) -> list[RepairStatus]:
         """Return the statuses of the other voters that answer."""
         assert self.peers is not None, "a node that is repaired can ask the others"
-        me = self._replica_loop.node.id
+        me = self._node.id
         asked = [self.peers.repair_status(voter, index) for voter in voters if voter != me]
         return [status for status in await asyncio.gather(*asked) if status is not None]
 
-    def _fail(self, entry: Entry) -> None:
-        self._replica_loop.installer.reopen_database()
-        self._replica_loop.machine.skip(entry)
+    def _skip(self, entry: Entry) -> None:
+        self._installer.reopen_database()
+        self._stores.machine.skip(entry)
         self.failed_entries += 1
 
     async def _own_sum(self, index: int) -> bytes:
         """The sum of this node's rows after an entry, which the others can ask for too."""
-        replica_loop, sums = self._replica_loop, self._replica_loop.installer.checksums
-        path = replica_loop.stores.database
-        await replica_loop.run_on_database(lambda: sums.begin(path, index))
+        sums = self._installer.checksums
+        path = self._stores.database
+        await self._database.run(lambda: sums.begin(path, index))
         try:
             total = (await sums.of(index)).total
         except NoChecksum as none:
             if sums.damage is not None:
                 raise sums.damage from none
             raise FileMissing(f"its rows can't be summed: {none}") from none
-        self._summed_at = self._summed_at or replica_loop.loop.time()
+        self._summed_at = self._summed_at or self._loop.time()
         return total
 
     async def _settle(self, disputed: int) -> None:
         """Find out whose state is right, where a transaction came to something else here than on
         its leader, and go on from it."""
         assert self.peers is not None, "a node without others is not repaired"
-        replica_loop, peers = self._replica_loop, self.peers
-        me, voters = replica_loop.node.id, replica_loop.node.membership.voters
+        peers = self.peers
+        me, voters = self._node.id, self._node.membership.voters
         own = self.status()._replace(checksum=await self._own_sum(disputed - 1))
         statuses = [own, *await self._ask(voters, disputed - 1)]
         right = majority_group(statuses, voters, disputed=disputed)
         if not right:
             # The others need time to reach the transaction, and to make their checksums.
             timeout = max(MAJORITY_SECONDS, self._summed_at - self._began_at)
-            if replica_loop.loop.time() - self._summed_at <= timeout:
+            if self._loop.time() - self._summed_at <= timeout:
                 raise FileMissing("no majority of the voters has come to the same yet")
-            right = fallback_group(statuses, replica_loop.node.leader, disputed=disputed)
+            right = fallback_group(statuses, self._node.leader, disputed=disputed)
             if not right:
                 raise FileMissing("neither a majority nor a leader can say whose rows are right")
             self.without_majority += 1
@@ -357,14 +381,14 @@ class Repair:
             "the transaction at entry %d ran on a leader that differed from the majority: it"
             " is run on the majority's rows", disputed,
         )  # fmt: skip
-        await replica_loop.run_on_database(lambda: self._overrule(disputed))
+        await self._database.run(lambda: self._overrule(disputed))
         for each in statuses:
             if each.applied >= disputed and each.node not in right:
                 peers.report_later(each.node, disputed, right)
 
     def _overrule(self, index: int) -> None:
-        self._replica_loop.installer.reopen_database()
-        self._replica_loop.machine.overruled = index
+        self._installer.reopen_database()
+        self._stores.machine.overruled = index
 
     async def _fetch(self, nodes: Sequence[NodeId], index: int) -> None:
         """Stand on a snapshot of one of these nodes, in which the entry is applied."""
@@ -377,27 +401,27 @@ class Repair:
                 problems.append(str(missing))
                 continue
             await self._committed(substitute.last.index)
-            if await self._replica_loop.run_on_database(partial(self._stands_on, substitute)):
+            if await self._database.run(partial(self._stands_on, substitute)):
                 return
             problems.append(f"the snapshot of node {node} is older than what is applied here")
         raise FileMissing("; ".join(problems) or "there is no other node")
 
     async def _committed(self, index: int) -> None:
         """Wait until this node knows everything in a snapshot to be committed."""
-        replica_loop, broken = self._replica_loop, self._replica_loop.machine
-        give_up_at = replica_loop.loop.time() + COMMITTED_SECONDS
-        while replica_loop.node.log.committed < index and replica_loop.machine is broken:
-            if replica_loop.loop.time() > give_up_at:
+        broken = self._stores.machine
+        give_up_at = self._loop.time() + COMMITTED_SECONDS
+        while self._node.log.committed < index and self._stores.machine is broken:
+            if self._loop.time() > give_up_at:
                 raise FileMissing(f"this node does not learn that entry {index} is committed")
             await asyncio.sleep(COMMIT_PAUSE_SECONDS)
 
     def _stands_on(self, substitute: FetchedSnapshot) -> bool:
         """Make the snapshot the database; false: it is too old. The leader may have sent one by
         itself meanwhile, which is as good."""
-        machine = self._replica_loop.machine
+        machine = self._stores.machine
         fits = machine.applied.index <= substitute.last.index
         if machine.is_stopped and fits:
-            self._replica_loop.installer.replace_database(substitute.path, substitute.last)
+            self._installer.replace_database(substitute.path, substitute.last)
             self._installed = substitute.last.index
         else:
             substitute.path.unlink(missing_ok=True)

@@ -57,40 +57,38 @@ STOPS = NotChanged("the node stops")
 
 
 class ReplicaIO(Protocol):
-    """What a replica asks of its surroundings. Nothing here may call back into the replica before
-    it returns, except where it says so."""
+    """The I/O of a replica. A result that is there at once is returned; any other is reported by a
+    call that comes later, never before the method has returned."""
 
     def send(self, messages: Sequence[Envelope]) -> None:
-        """Put messages on their way; they may be lost."""
+        """Send messages; they may be lost."""
 
-    def save(self, save: Save) -> None:
-        """Make it durable, then call `saved` (before returning, if that is quick)."""
+    def save(self, save: Save) -> bool:
+        """Make it durable. Return True if it is already, else call `Replica.saved` later."""
 
-    def apply(self, entries: Sequence[Entry]) -> None:
-        """Apply entries, then call `applied` (before returning, if that is quick)."""
+    def apply(self, entries: Sequence[Entry]) -> Sequence[bytes | None] | None:
+        """Apply entries. Return their answers, or None and call `Replica.applied` later."""
 
-    def answers(self, index: int) -> None:
-        """Remember beyond the end of this process that a client hears of this entry as done before
-        it is applied."""
+    def note_answered(self, index: int) -> None:
+        """Remember beyond the end of this process that a client was answered before this entry was
+        applied."""
 
     def install(self, snapshot: SnapshotMeta) -> None:
-        """Put the database on a received snapshot, then call `installed` or `install_failed`."""
+        """Install a received snapshot; call `installed` or `install_failed` later."""
 
-    def ship(self, peer: NodeId) -> None:
-        """Send a snapshot to the peer."""
+    def send_snapshot(self, peer: NodeId) -> None: ...
 
     @property
     def machine(self) -> StateMachine:
-        """The database's writing side; touched through `on_database` only."""
+        """The writing side of the database, which only jobs of `on_database` use."""
 
     def on_database(
-        self, job: Callable[[], T], then: Callable[[T], None], *, small: bool = True
-    ) -> None:
-        """Do a job where the database is written, in order with `apply` and the others, and hand
-        its result on (before returning, if it is small)."""
+        self, job: Callable[[], T], done: Callable[[T], None] = ..., *, short: bool
+    ) -> T | None:
+        """Run a job in order with applies. Return its result, or None and call `done` later."""
 
     def query(self, reads: list[Read]) -> None:
-        """Run reads on what is applied now, or later, and reply."""
+        """Run reads on the applied state, now or later, and reply to their clients."""
 
     def read_early(self, read: Read) -> None:
         """Run a short read soon, and keep its answer in `early`. It is given to `query` later."""
@@ -198,28 +196,33 @@ class Replica:
             self.io.send(ready.messages)
         if self.writes.watched:
             self.writes.committed(self.node.log.committed)
+        is_saved = False
         if ready.save is not None:
-            self._saving = True
-            self.io.save(ready.save)
+            is_saved = self.io.save(ready.save)
+            if is_saved:
+                self.saved(ready.save)
+            else:
+                self._saving = True
         if ready.install is not None:
             self.io.install(ready.install)
         for peer in ready.snapshots_needed:
-            self.io.ship(peer)
-        if ready.committed:
+            self.io.send_snapshot(peer)
+        if entries := ready.committed:
             self._applying, self._applied_at = True, self.node.now
-            apply = self.scheduler.apply if self.scheduler.transactions else self.io.apply
-            apply(ready.committed)
+            if self.scheduler.transactions:
+                entries = self.scheduler.commit_or_unwind(entries)
+            if entries and (answers := self.io.apply(entries)) is not None:
+                self.applied(entries, answers)
         if ready.reads:
             self.reads.granted(ready.reads)
         if ready.reads_refused:
             self.reads.refused(ready.reads_refused)
         if ready.role_change is not None:
             self._role_changed(ready.role_change)
-        disk_is_done = ready.save is not None and not self._saving
-        database_is_done = bool(ready.committed) and not self._applying
+        is_applied = bool(ready.committed) and not self._applying
         # A read may wait for what this lap has put off, or a transaction have waited for the read.
         has_read = bool(ready.reads or ready.reads_refused)
-        return disk_is_done or database_is_done or has_read or ready.role_change is not None
+        return is_saved or is_applied or has_read or ready.role_change is not None
 
     def _gathers_commits(self) -> bool:
         """Return whether a follower puts off its next apply, and set the timer for it: several

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from raftsql.engine.transaction import DONE
+from raftsql.engine.transaction import DONE, OpenTransaction
 from raftsql.raft.messages import Entry
 from raftsql.raft.ready import ProposalRefused
 from raftsql.replica.requests import Write
@@ -207,10 +207,11 @@ class TransactionScheduler:
         self._open = transaction
         now_ms = replica.node.now
         self._hold = Hold(self._hold.number + 1, since_ms=now_ms, looked_ms=now_ms)
-        self.io.on_database(
-            partial(self.io.machine.begin_transaction, transaction.settings, transaction.counters),
-            transaction.opened,
+        begin = partial(
+            self.io.machine.begin_transaction, transaction.settings, transaction.counters
         )
+        if (open_ := self.io.on_database(begin, transaction.opened, short=True)) is not None:
+            transaction.opened(open_)
 
     def _may_open(self, transaction: ClientTransaction) -> bool:
         log = self.replica.node.log
@@ -245,10 +246,10 @@ class TransactionScheduler:
             self._put_off_at = None
         self.sealed.append(transaction)
         self._may_follow = False
-        self.io.on_database(
-            partial(transaction.open.proposed, place.first, payload),
-            partial(self._was_sealed, transaction),
-        )
+        seal = partial(transaction.open.proposed, place.first, payload)
+        may_follow = self.io.on_database(seal, partial(self._was_sealed, transaction), short=True)
+        if may_follow is not None:
+            self._was_sealed(transaction, may_follow)
 
     def _was_sealed(self, transaction: ClientTransaction, may_follow: bool) -> None:
         if self.sealed and self.sealed[-1] is transaction:
@@ -294,41 +295,39 @@ class TransactionScheduler:
                 or log.term(place.first) != place.term
             ):
                 return
-            self.io.answers(place.first)
+            self.io.note_answered(place.first)
             proposals.answer_committed(place.first, DONE)
             self._answered = place.first
 
-    def apply(self, entries: Sequence[Entry]) -> None:
-        """Apply what is committed, beside the transactions that are open or sealed."""
+    def commit_or_unwind(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """Prepare the database for committed entries; return those that are still to be applied.
+
+        SQLite commits the sealed transactions at once if all are among the entries, and no other
+        has begun upon them. Else it undoes the transactions that are open or sealed.
+        """
         self._put_off_at = None
-        if self._open is None and self.sealed and self._commit(entries):
-            return
+        if self._open is None and self.sealed:
+            place, open_ = self.sealed[-1].place, self.sealed[-1].open
+            assert open_ is not None, "a sealed one was open"
+            if entries[-1].index >= place.first and (len(self.sealed) == 1 or open_.is_recorded):
+                count = place.first - entries[0].index + 1
+                sealed, rest = entries[:count], entries[count:]
+                assert sealed[-1].term == place.term, "only the leader of that term holds it open"
+                self._commit(open_, sealed, more=bool(rest))
+                return rest
         if self._open is not None or self.sealed:
             machine = self.io.machine
             unwind = partial(machine.unwind, entries[-1].index)
-            self.io.on_database(unwind, lambda _: None, small=machine.pipeline.is_quick)
-        self.io.apply(entries)
+            self.io.on_database(unwind, short=machine.pipeline.is_quick)
+        return entries
 
-    def _commit(self, entries: Sequence[Entry]) -> bool:
-        """Commit all that was sealed, if SQLite can do that at once. Nothing was built upon it;
-        what came behind it in the log is applied after it."""
-        newest = self.sealed[-1]
-        place, open_ = newest.place, newest.open
-        assert open_ is not None, "a sealed one was open"
-        if entries[-1].index < place.first or not (len(self.sealed) == 1 or open_.is_recorded):
-            return False
-        count = place.first - entries[0].index + 1
-        chained, rest = entries[:count], entries[count:]
-        assert chained[-1].term == place.term, "only the leader of that term holds it open"
+    def _commit(self, newest: OpenTransaction, entries: Sequence[Entry], *, more: bool) -> None:
         self._may_follow = False
-        self.io.on_database(
-            partial(open_.commit, chained),
-            partial(self.replica.applied, chained, more=bool(rest)),
-            small=all(transaction.is_small for transaction in self.sealed),
-        )
-        if rest:
-            self.io.apply(rest)
-        return True
+        applied = partial(self.replica.applied, entries, more=more)
+        short = all(transaction.is_small for transaction in self.sealed)
+        answers = self.io.on_database(partial(newest.commit, entries), applied, short=short)
+        if answers is not None:
+            applied(answers)
 
     def ended(self, transaction: ClientTransaction) -> None:
         """The transaction is over without a commit that is known of: let the next one go on."""
@@ -347,7 +346,7 @@ class TransactionScheduler:
             self._may_follow = False  # Those that are left have lost what they were built upon.
         else:
             return
-        self.io.on_database(transaction.open.roll_back, lambda _: None, small=transaction.is_small)
+        self.io.on_database(transaction.open.roll_back, short=transaction.is_small)
         self._try_open()
 
     def applied(self) -> None:

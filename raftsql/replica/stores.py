@@ -137,7 +137,9 @@ BRANCH_ADDRESS: Final = "127.0.0.1:4001"
 """Until the node is started, and tells its own."""
 
 
-def open_node(config: Config, stores: Stores, *, now: int, chance: Callable[[int], int]) -> Node:
+def open_node(
+    config: Config, stores: Stores, *, now: int, random_below: Callable[[int], int]
+) -> Node:
     journal, machine = stores.journal, stores.machine
     log = Log(
         base=journal.base,
@@ -148,5 +150,10 @@ def open_node(config: Config, stores: Stores, *, now: int, chance: Callable[[int
     )
     membership = decode(machine.membership) if machine.membership else Membership()
     return Node(
-        config, state=journal.state, log=log, membership=membership, now=now, random_below=chance
+        config,
+        state=journal.state,
+        log=log,
+        membership=membership,
+        now=now,
+        random_below=random_below,
     )

@@ -78,7 +78,9 @@ TOO_LARGE = encode(
 )
 """With SQLite's code for what is too big."""
 
-NOTHING_DONE = encode(Done(0, 0))
+NO_PROBLEM = Done(0, 0)
+
+NOTHING_DONE = encode(NO_PROBLEM)
 
 
 class State(Enum):
@@ -123,8 +125,6 @@ class ClientTransaction:
         """Its client has seen something of the database: it can't begin again unnoticed."""
         self._busy = False
         self._running: Step | None = None
-        self._runs_steps = False
-        """`_next_step` is running them, one after another."""
         self._size = 0
         self.long_step: tuple[Step, Turn] | None = None
         """A statement that takes long, while it waits for the commits beneath it."""
@@ -210,7 +210,7 @@ class ClientTransaction:
             self._compare(self._snapshot)
         else:
             self._finish_reading()
-            self._next_step()
+        self._next_step()
 
     def _compare(self, snapshot: ReadSnapshot) -> None:
         """Others have written since its snapshot: see whether that changes what it was answered."""
@@ -241,13 +241,9 @@ class ClientTransaction:
             self._snapshot = None
 
     def _next_step(self) -> None:
-        """Run what waits, one after another: those that run in place would nest otherwise."""
-        if self._runs_steps:
-            return
-        self._runs_steps = True
+        """Run the waiting requests until one goes to the executor's thread, then the COMMIT."""
         while self.steps and not self._busy and self.state is State.OPEN:
             self._run_step(self.steps.popleft())
-        self._runs_steps = False
         if self._commit_request is not None:
             self._commit_if_wished()
 
@@ -281,10 +277,12 @@ class ClientTransaction:
 
     def _run(self, step: Step, run: Turn, *, small: bool) -> None:
         self._busy, self._running = True, step
-        if small:
-            self._writer.io.on_database(run, partial(self._answered, step))
-        else:
+        if not small:
             self._run_long(step, run)
+            return
+        answer = self._writer.io.on_database(run, partial(self._answered_later, step), short=True)
+        if answer is not None:
+            self._answered(step, answer)
 
     def _run_long(self, step: Step, run: Turn) -> None:
         """Run what takes long beside the event loop. Commits beneath it leave now and are applied
@@ -297,11 +295,15 @@ class ClientTransaction:
         """Commits have been applied: what waited for them may have its turn."""
         if self.long_step is not None and not self._writer.sealed:
             (step, run), self.long_step = self.long_step, None
-            self._writer.io.on_database(run, partial(self._answered, step), small=False)
+            self._writer.io.on_database(run, partial(self._answered_later, step), short=False)
 
     def _is_unwanted(self, step: Step) -> bool:
         """Whether the client has given up a statement that runs. The executor's thread asks."""
         return step.cancelled or self.state is State.ENDED
+
+    def _answered_later(self, step: Step, answer: Done | Failed | Unfinished) -> None:
+        self._answered(step, answer)
+        self._next_step()
 
     def _answered(self, step: Step, answer: Done | Failed | Unfinished) -> None:
         if self._running is not step:
@@ -327,8 +329,6 @@ class ClientTransaction:
         if self.open is not None and len(self.open.logged) > self._counted:
             self._counted = len(self.open.logged)
             self._size += step.size
-        if not self._runs_steps:
-            self._next_step()
 
     def commit(self, write: Write) -> None:
         """Make what was written durable everywhere; `write` carries session and reply."""
@@ -354,19 +354,24 @@ class ClientTransaction:
             return
         if self.state is not State.OPEN:
             return
-        assert self.open is not None, "an open transaction has the writer"
+        open_ = self.open
+        assert open_ is not None, "an open transaction has the writer"
         self._busy = True
-        self._writer.io.on_database(self.open.commit_error, self._checked, small=self.open.is_quick)
+        verdict = self._writer.io.on_database(
+            lambda: open_.commit_error() or NO_PROBLEM, self._checked, short=open_.is_quick
+        )
+        if verdict is not None:
+            self._checked(verdict)
 
-    def _checked(self, problem: Failed | None) -> None:
-        """Whether it can be committed is known."""
+    def _checked(self, verdict: Done | Failed) -> None:
+        """Propose the COMMIT, unless a deferred constraint fails."""
         self._busy = False
         write, self._commit_request = self._commit_request, None
         if self.state is not State.OPEN or write is None:
             return  # It has ended meanwhile, and its client was told.
         assert self.open is not None, "an open transaction has the writer"
-        if problem is not None:
-            write.reply.result(encode(problem), 0)
+        if isinstance(verdict, Failed):
+            write.reply.result(encode(verdict), 0)
             return
         self.is_over = True
         done = self.open.body()
@@ -554,7 +559,7 @@ def _verdict(
     Failed when an answer that its client was given may be another one now."""
     changed = open_.changed_answer(answers, entries, **options)
     if changed is None:
-        return Done(0, 0)
+        return NO_PROBLEM
     sql = changed.sql if len(changed.sql) <= SHOWN_MAX else f"{changed.sql[:SHOWN_MAX]}..."
     return Failed(Refusal.SQL, BUSY_SNAPSHOT, f"{_CHANGED}: {sql}\n{_REMEDY}")
 

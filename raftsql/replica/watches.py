@@ -9,8 +9,10 @@ Together the clients may take a share of the event loop. Under load they get mor
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import apsw
 import msgspec
@@ -25,11 +27,10 @@ from raftsql.engine.changes import (
     parse_position,
 )
 from raftsql.engine.reader import ReadBroken, ReadBusy, ReadCancelled
+from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Reply, Write
+from raftsql.replica.stores import Stores
 from raftsql.sql.commands import CommandKind, Failed, Why, encode
-
-if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
 
 SHARE: Final = 0.2
 """The share of the event loop for all clients that watch."""
@@ -71,8 +72,13 @@ class Poll(msgspec.Struct, eq=False):
 class Watches:
     """The waiting clients of one node."""
 
-    def __init__(self, replica_loop: ReplicaLoop) -> None:
-        self._replica_loop = replica_loop
+    def __init__(
+        self, stores: Stores, replica: Replica, fail: Callable[[BaseException], None]
+    ) -> None:
+        self._stores = stores
+        self._replica = replica
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
         self.waiting: list[Poll] = []
         self._served = 0
         """The newest change when they were last looked at."""
@@ -81,26 +87,25 @@ class Watches:
 
     @property
     def _watched(self) -> Watched:
-        return self._replica_loop.machine.watched
+        return self._stores.machine.watched
 
     def needs_leader(self, since: str | None) -> bool:
         """Whether the log has to say that a client watches, or only the leader knows whether a
         position exists."""
-        watched, machine = self._watched, self._replica_loop.machine
+        watched, machine = self._watched, self._stores.machine
         if since is None or watched.until_ms - machine.clock_ms < WATCHED_MS // 2:
             return True
         found = parse_position(since)
-        return found is not None and found[1] > self._replica_loop.node.log.last.index
+        return found is not None and found[1] > self._replica.node.log.last.index
 
     def take(self, poll: Poll) -> None:
         """Answer a client as soon as there is something to tell."""
-        replica_loop = self._replica_loop
         if len(self.waiting) >= WAITING_MAX:
             poll.reply.refused(Why.OVERLOADED, "too many clients watch at this node")
             return
-        if replica_loop.replica.leads and self.needs_leader(poll.since):
+        if self._replica.leads and self.needs_leader(poll.since):
             reply = CommandReply(partial(self._begun, poll), partial(_refuse, poll))
-            replica_loop.replica.write(Write(CommandKind.WATCH, encode(None), reply))
+            self._replica.write(Write(CommandKind.WATCH, encode(None), reply))
         elif not self._watched.until_ms:
             poll.reply.refused(Why.NOT_LEADER, "no leader is known, which has to begin to watch")
         else:
@@ -122,7 +127,7 @@ class Watches:
 
     def applied(self) -> None:
         """Look whether there are new changes; called when something may have been applied."""
-        if self._replica_loop.machine.newest_change != self._served:
+        if self._stores.machine.newest_change != self._served:
             self._serve_soon()
 
     def expire(self, now_ms: int) -> None:
@@ -144,15 +149,13 @@ class Watches:
     def _serve_soon(self) -> None:
         if not self._is_due:
             self._is_due = True
-            loop = self._replica_loop.loop
-            loop.call_at(max(self._rests_until, loop.time()), self._serve)
+            self._loop.call_at(max(self._rests_until, self._loop.time()), self._serve)
 
     def _serve(self) -> None:
         """Answer all clients for which there is something."""
-        loop = self._replica_loop.loop
-        began = loop.time()
+        began = self._loop.time()
         self._is_due = False
-        self._served = self._replica_loop.machine.newest_change
+        self._served = self._stores.machine.newest_change
         waiting, self.waiting = self.waiting, []
         same: Answers = {}
         for poll in waiting:
@@ -163,8 +166,8 @@ class Watches:
                 poll.reply.refused(Why.OVERLOADED, "the node has no reader free for changes")
             except ReadBroken as error:
                 poll.reply.refused(Why.SHUTTING_DOWN, "the node stops")
-                self._replica_loop.fail(error.reason(self._replica_loop.stores.database))
-        now = loop.time()
+                self._fail(error.reason(self._stores.database))
+        now = self._loop.time()
         self._rests_until = now + (now - began) * (1 / SHARE - 1)
 
     def _answer(self, poll: Poll, same: Answers) -> bool:
@@ -174,7 +177,7 @@ class Watches:
             return False
         key = poll.index, poll.wanted, poll.user, poll.is_new
         if failed is None and key not in same:
-            looked = self._replica_loop.stores.readers.run_internal(partial(self._look, poll))
+            looked = self._stores.readers.run_internal(partial(self._look, poll))
             same[key] = (0, looked) if isinstance(looked, Failed) else looked
         upto, answer = (0, failed) if failed is not None else same[key]
         if isinstance(answer, Failed):
@@ -190,7 +193,7 @@ class Watches:
 
     def _look(self, poll: Poll, connection: apsw.Connection) -> tuple[int, bytes | Failed]:
         """Return the next changes for a client, and the entry up to which they are all."""
-        rights = self._replica_loop.machine.access.rights(poll.user)
+        rights = self._stores.machine.access.rights(poll.user)
         found = changes_since(connection, poll.index, poll.wanted, rights)
         if isinstance(found, Failed):
             return 0, found
@@ -204,7 +207,7 @@ class Watches:
 
     def _ended(self, poll: Poll) -> Failed | None:
         """Return why a client's position can't be continued from."""
-        watched, replica_loop = self._watched, self._replica_loop
+        watched = self._watched
         if not poll.history:
             return changes_lost("the changes since the beginning are not kept")
         if poll.history == watched.ended:
@@ -215,7 +218,7 @@ class Watches:
             return changes_lost(
                 f"position {poll.since} is of another cluster, or of before a restore"
             )
-        if replica_loop.replica.leads and poll.index > replica_loop.node.log.last.index:
+        if self._replica.leads and poll.index > self._replica.node.log.last.index:
             return changes_lost(
                 f"position {poll.since} is ahead of the log, which has lost its end"
             )

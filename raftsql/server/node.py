@@ -154,7 +154,7 @@ class NodeServer:
             ship_bytes_per_second=settings.ship_bytes_per_second,
         )
         replica_loop.repair.peers = self.file_transfer
-        replica_loop.ship = self.file_transfer.send_snapshot
+        replica_loop.send_snapshot = self.file_transfer.send_snapshot
         replica_loop.installer.fetch = self.file_transfer.fetch
         self.admin.attach(replica_loop, self.file_transfer, Mode(settings.mode))
         self.audit.node = me.node

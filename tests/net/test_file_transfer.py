@@ -23,8 +23,8 @@ from raftsql.net.peer_service import PeerService
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import SnapshotMeta
 from raftsql.replica import file_store as replica_file_store
-from raftsql.replica.background_jobs import NoChecksum, copy_database
-from raftsql.replica.install import FileMissing
+from raftsql.replica.background_jobs import NoChecksum
+from raftsql.replica.install import DatabaseInstaller, FileMissing
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
@@ -202,11 +202,13 @@ async def test_a_snapshot_may_take_longer_to_make_than_a_part_to_come(
 ) -> None:
     one, two, at = pair
 
+    copy_database = DatabaseInstaller.copy_database
+
     def slow(*given: Any) -> SnapshotMeta:
         time.sleep(0.6)
         return copy_database(*given)
 
-    monkeypatch.setattr(net_file_transfer, "copy_database", slow)
+    monkeypatch.setattr(DatabaseInstaller, "copy_database", slow)
     monkeypatch.setattr(net_file_transfer, "PART_SECONDS", 0.5)
     taken = await FileTransfer(me(2), two.replica_loop).snapshot(1, 1, at)
     assert taken.last.index == one.replica_loop.node.log.applied
@@ -219,6 +221,7 @@ async def test_snapshots_are_made_one_after_another_also_when_an_asker_leaves(
     _, two, at = pair
     copying, go_on = threading.Event(), threading.Event()
     at_work, most = 0, 0
+    copy_database = DatabaseInstaller.copy_database
 
     def noted(*given: Any) -> SnapshotMeta:
         nonlocal at_work, most
@@ -229,7 +232,7 @@ async def test_snapshots_are_made_one_after_another_also_when_an_asker_leaves(
         at_work -= 1
         return copy_database(*given)
 
-    monkeypatch.setattr(net_file_transfer, "copy_database", noted)
+    monkeypatch.setattr(DatabaseInstaller, "copy_database", noted)
     asking = FileTransfer(me(2), two.replica_loop)
     left = asyncio.create_task(asking.snapshot(1, 1, at))
     await asyncio.to_thread(copying.wait)

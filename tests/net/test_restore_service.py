@@ -254,7 +254,7 @@ async def test_every_page_of_a_strangers_file_has_a_checksum_afterwards(
 async def begun(solo: Solo, given: Path) -> tuple[Restores, threading.Event]:
     """A restore whose client has left, and whose entry waits for the database to be free."""
     free, first = threading.Event(), restores(solo)
-    solo.replica_loop.on_database(lambda: free.wait(20), lambda _: None, small=False)
+    solo.replica_loop.database.submit(lambda: free.wait(20), short=False)
     before = solo.replica_loop.node.log.last.index
     task = asyncio.create_task(run(first, whole(given)))
     async with asyncio.timeout(20):

@@ -121,8 +121,7 @@ async def test_a_copy_serves_several_nodes_and_is_removed_when_none_has_used_it_
 
 async def test_a_copy_from_before_a_repair_is_not_given_away(world: World) -> None:
     before = await world.gives.copy()
-    await world.leader.replica_loop.restart_database()
-    await world.leader.replica_loop.run_on_database(
+    await world.leader.replica_loop.database.run(
         world.leader.replica_loop.installer.reopen_database
     )
     assert await world.gives.copy() is not before

@@ -64,7 +64,9 @@ class Solo:
 
     async def start(self) -> Solo:
         self.replica_loop.start(self)
-        self.replica_loop.log_compaction.stop()  # The test alone writes, and knows what the log holds.  # noqa: E501
+        self.replica_loop.timers[
+            "maintenance"
+        ].cancel()  # The test alone writes, and knows what the log holds.
         while not self.replica_loop.replica.leads:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
         return self

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftsql.engine import snapshot
-from raftsql.replica import background_jobs
-from raftsql.replica.background_jobs import REST, JobCancelled, copy_database
+from raftsql.replica import install
+from raftsql.replica.background_jobs import JobCancelled
 from tests.copies import checked
 from tests.operations.nodes import rows
 from tests.operations.solo import Solo
@@ -20,7 +20,7 @@ async def test_a_copy_is_of_the_moment_it_was_begun(tmp_path: Path) -> None:
     async with Solo(tmp_path / "data") as solo:
         await solo.sql("CREATE TABLE t(a)")
         target = tmp_path / "copy"
-        meta = await asyncio.to_thread(copy_database, solo.replica_loop, target)
+        meta = await asyncio.to_thread(solo.replica_loop.installer.copy_database, target)
         assert meta.last.index == solo.replica_loop.node.log.applied
         assert checked(target) == meta
         assert rows(target, "SELECT count(*) FROM t") == [(0,)]
@@ -34,11 +34,11 @@ async def test_a_copy_rests_as_long_as_each_step_took_unless_a_client_waits_for_
         await solo.sql("INSERT INTO t VALUES (zeroblob(5000000))")
         looks, rested = count(step=0.25), list[float]()
         clock = SimpleNamespace(perf_counter=lambda: next(looks), sleep=rested.append)
-        monkeypatch.setattr(background_jobs, "time", clock)
-        copy_database(solo.replica_loop, tmp_path / "copy", lambda _: None)
+        monkeypatch.setattr(install, "time", clock)
+        solo.replica_loop.installer.copy_database(tmp_path / "copy", lambda _: None)
         assert rested == []
-        copy_database(solo.replica_loop, tmp_path / "copy")
-        assert rested == [REST * 0.25], "there is no rest after the last step"
+        solo.replica_loop.installer.copy_database(tmp_path / "copy")
+        assert rested == [install.COPY_PAUSE * 0.25], "there is no rest after the last step"
         monkeypatch.undo()
 
 
@@ -47,7 +47,7 @@ async def test_no_copy_is_begun_while_the_database_is_replaced(tmp_path: Path) -
         target = tmp_path / "copy"
         solo.replica_loop.installer.jobs.close()
         with pytest.raises(JobCancelled):
-            await asyncio.to_thread(copy_database, solo.replica_loop, target)
+            await asyncio.to_thread(solo.replica_loop.installer.copy_database, target)
         solo.replica_loop.installer.jobs.open()
     assert not target.exists()
 
@@ -60,9 +60,9 @@ async def test_a_copy_ends_when_the_node_stops(
     monkeypatch.setattr(snapshot, "PAGES_A_STEP", 0)  # It never ends.
     async with Solo(tmp_path / "data") as solo:
         rest = SimpleNamespace(perf_counter=lambda: 0.0, sleep=lambda _: begun.set())
-        monkeypatch.setattr(background_jobs, "time", rest)
+        monkeypatch.setattr(install, "time", rest)
         copying = asyncio.create_task(
-            asyncio.to_thread(copy_database, solo.replica_loop, tmp_path / "data" / "copy")
+            asyncio.to_thread(solo.replica_loop.installer.copy_database, tmp_path / "data" / "copy")
         )
         await asyncio.to_thread(begun.wait)
     with pytest.raises(JobCancelled):

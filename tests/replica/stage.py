@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -142,10 +143,10 @@ class World:
     def send(self, messages: Sequence[Envelope]) -> None:
         self.sent += messages
 
-    def save(self, save: Save) -> None:
-        self._saves.append(save)
-        if not self.disk_waits:
-            self.finish_saves()
+    def save(self, save: Save) -> bool:
+        if self.disk_waits:
+            self._saves.append(save)
+        return not self.disk_waits
 
     def finish_saves(self) -> None:
         """The disk has done what it was given."""
@@ -153,22 +154,26 @@ class World:
         while self._saves:
             self.replica.saved(self._saves.popleft())
 
-    def answers(self, index: int) -> None:
+    def note_answered(self, index: int) -> None:
         """No process ends here."""
 
-    def apply(self, entries: Sequence[Entry]) -> None:
+    def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
         assert self.replica is not None
-        replica = self.replica
-        self.on_database(
-            lambda: self.machine.apply(entries), lambda answers: replica.applied(entries, answers)
-        )
+        applied = partial(self.replica.applied, entries)
+        return self.on_database(partial(self.machine.apply, entries), applied, short=True)
 
     def on_database(
-        self, job: Callable[[], Any], then: Callable[[Any], None], *, small: bool = True
-    ) -> None:
-        self._jobs.append(lambda: then(job()))
-        if not self.database_waits:
-            self.finish_jobs()
+        self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
+    ) -> Any:
+        if short and not (self.database_waits or self._jobs):
+            return job()
+        self._jobs.append(lambda: done(job()))
+        return None
+
+    @property
+    def has_jobs(self) -> bool:
+        """Whether long jobs are due, which the test does not hold back."""
+        return bool(self._jobs) and not self.database_waits
 
     def finish_jobs(self, count: int | None = None) -> None:
         """The database has done what it was given, or so much of it."""
@@ -179,7 +184,7 @@ class World:
     def install(self, snapshot: SnapshotMeta) -> None:
         self.installs.append(snapshot)
 
-    def ship(self, peer: NodeId) -> None:
+    def send_snapshot(self, peer: NodeId) -> None:
         self.ships.append(peer)
 
     def query(self, reads: list[Read]) -> None:
@@ -257,6 +262,9 @@ class Stage:
     def pump(self) -> None:
         """Let the replica do what there is to do."""
         self.replica.advance()
+        while self.world.has_jobs:
+            self.world.finish_jobs()
+            self.replica.advance()
 
     def advance(self, ms: int) -> None:
         """Time passes; the replica looks at its clock and for late clients."""
@@ -395,6 +403,8 @@ class Client:
         heard = Heard()
         statements = [Statement(sql) for sql in texts]
         self.transaction.execute(Step(statements, size, heard, deadline_ms), None)
+        if self.stage.world.has_jobs:
+            self.stage.world.finish_jobs()
         return heard
 
     def select(self, sql: str, parameters: Parameters = None) -> Heard:

@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.engine.restore import sibling_path
 from raftsql.engine.snapshot import Disk
-from raftsql.replica import compaction
+from raftsql.replica import compaction, install, loop
 from raftsql.replica.compaction import WAL_FILE_BYTES_MAX, Compactor, LogBounds
 from raftsql.replica.transactions import Step
 from raftsql.sql.commands import Settings, Statement
@@ -22,7 +22,7 @@ async def test_the_log_is_shortened_to_its_tail_and_a_restart_finds_all_rows(
 ) -> None:
     bounds = LogBounds(entries_max=50, tail_entries=10)
     async with running(tmp_path / "d", bounds) as node:
-        node.replica_loop.log_compaction.stop()  # The test shortens the log, not the clock as well.
+        node.replica_loop.timers["maintenance"].cancel()  # Only the test shortens the log.
         await node.write("CREATE TABLE t (x)")
         await asyncio.gather(*(node.write("INSERT INTO t VALUES (1)") for _ in range(100)))
         compacting = node.replica_loop.log_compaction.compact()
@@ -49,7 +49,7 @@ async def test_a_short_log_is_left_alone(tmp_path: Path) -> None:
 async def test_a_leader_knows_how_old_its_data_is_for_when_it_leads_no_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compaction, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(loop, "MAINTENANCE_SECONDS", 0.01)
     async with running(tmp_path / "d") as node:
         reading = node.replica_loop.replica.reads
         await until(lambda: reading.caught_up_at_ms is not None)
@@ -73,7 +73,7 @@ async def test_compaction_goes_on_beside_writes(tmp_path: Path) -> None:
 async def test_a_log_of_large_entries_is_shortened_by_its_bytes(tmp_path: Path) -> None:
     bounds = LogBounds(bytes_max=48 << 20)
     async with running(tmp_path / "d", bounds) as node:
-        node.replica_loop.log_compaction.stop()
+        node.replica_loop.timers["maintenance"].cancel()
         await node.write("CREATE TABLE t (x)")
         for _ in range(13):
             await node.write("INSERT INTO t VALUES (?)", b"x" * 4_000_000)
@@ -92,8 +92,9 @@ async def test_only_a_follower_that_has_applied_its_log_removes_files_of_failed_
 ) -> None:
     async with running(tmp_path / "d") as node:
         replica_loop, forgets = node.replica_loop, list[str]()
-        log_compaction, installer = replica_loop.log_compaction, replica_loop.installer
-        log_compaction.stop()
+        installer = replica_loop.installer
+        replica_loop.timers["maintenance"].cancel()
+        monkeypatch.setattr(install, "CLEAN_SECONDS", 0)
         await node.write("CREATE TABLE t (x)")
         monkeypatch.setattr(replica_loop.loop, "run_in_executor", lambda _, job: job())
         monkeypatch.setattr(
@@ -105,8 +106,7 @@ async def test_only_a_follower_that_has_applied_its_log_removes_files_of_failed_
 
         def forgotten() -> list[str]:
             forgets.clear()
-            log_compaction._looked_at = float("-inf")
-            log_compaction._forget_files()
+            installer.remove_unused_files(leads=replica_loop.replica.leads)
             return list(forgets)
 
         assert forgotten() == ["snapshot"], "a leader may be about to name one"
@@ -163,7 +163,7 @@ async def test_a_wal_that_had_to_be_very_long_is_cut(tmp_path: Path) -> None:
 async def test_a_held_moment_is_not_pressed_and_not_waited_for_for_ever(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compaction, "LOOK_SECONDS", 0.001)
+    monkeypatch.setattr(loop, "SWEEP_SECONDS", 0.001)
     monkeypatch.setattr(compaction, "HELD_SECONDS", 0.2)
     tries = []
     start_over = Compactor.start_over

@@ -109,7 +109,7 @@ def test_the_entry_that_ended_processes_is_not_applied(record: Record) -> None:
 
 def test_no_sure_promise_is_given_about_what_a_client_has_heard_of(record: Record) -> None:
     first = record.start(applied=10, last=10)
-    first.answers(11)
+    first.note_answered(11)
     first.note(11, 11)
     record.start(applied=10).note(11, 11)
     assert refused(record.start(applied=10)) == (11, False)

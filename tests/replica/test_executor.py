@@ -39,73 +39,106 @@ TURNS = 20
 
 
 @pytest.fixture
-async def lane() -> AsyncIterator[SerialExecutor]:
+async def executor() -> AsyncIterator[SerialExecutor]:
     failures: list[BaseException] = []
-    lane = SerialExecutor(asyncio.get_running_loop(), "test", failures.append)
-    yield lane
-    await lane.close()
+    executor = SerialExecutor("test", failures.append)
+    yield executor
+    await executor.close()
     assert not failures
 
 
-async def done(lane: SerialExecutor, job: Callable[[], Any], *, small: bool) -> Any:
-    result = asyncio.get_running_loop().create_future()
-    lane.do(job, result.set_result, small=small)
-    return await result
+async def result_of(executor: SerialExecutor, job: Callable[[], Any], *, short: bool) -> Any:
+    later = asyncio.get_running_loop().create_future()
+    result = executor.submit(job, later.set_result, short=short)
+    return await later if result is None else result
 
 
-async def test_how_long_a_job_has_worked_is_told_by_its_own_thread(lane: SerialExecutor) -> None:
+async def test_the_time_of_a_job_is_that_of_its_own_thread(executor: SerialExecutor) -> None:
     """A node ends its process by that, so it may never be the other one's time."""
-    while time.thread_time() < 0.5:  # The lane's thread has done nothing yet.
+    while time.thread_time() < 0.5:  # The executor's thread has done nothing yet.
         pass
 
     def difference() -> float:
-        job, spent = lane.working()
+        job, spent = executor.working()
         assert job
         return abs(spent - time.thread_time())
 
-    for small in (True, False, True):
-        assert await done(lane, difference, small=small) < 0.2
-        job, spent = lane.working()
+    for short in (True, False, True):
+        assert await result_of(executor, difference, short=short) < 0.2
+        job, spent = executor.working()
         assert not job
         assert spent >= 0.5
 
 
-async def test_a_small_job_is_done_in_place_and_a_large_one_in_the_thread(
-    lane: SerialExecutor,
+async def test_a_short_job_returns_its_result_and_a_long_one_calls_back_later(
+    executor: SerialExecutor,
 ) -> None:
-    here = threading.get_ident()
-    assert await done(lane, threading.get_ident, small=True) == here
-    assert await done(lane, threading.get_ident, small=False) != here
+    here, results = threading.get_ident(), list[int]()
+    assert executor.submit(threading.get_ident, results.append, short=True) == here
+    assert executor.submit(threading.get_ident, results.append, short=False) is None
+    assert not results
+    thread = await executor.run(threading.get_ident)
+    assert results == [thread]
+    assert thread != here
 
 
-async def test_a_small_job_that_takes_longer_goes_on_in_the_thread_and_keeps_its_place(
-    lane: SerialExecutor,
+async def test_a_short_job_that_takes_longer_goes_on_in_the_thread_and_keeps_its_place(
+    executor: SerialExecutor,
 ) -> None:
-    heard: list[Any] = []
-    last = asyncio.get_running_loop().create_future()
+    results: list[Any] = []
 
     def job() -> Any:
         raise JobTakesLonger(threading.get_ident)
 
-    lane.do(job, heard.append, small=True)
-    lane.do(lambda: "next", heard.append, small=True)
-    lane.do(lambda: None, last.set_result, small=True)
-    await last
-    assert heard[0] != threading.get_ident()
-    assert heard[1] == "next"
-    assert await done(lane, threading.get_ident, small=True) == threading.get_ident()
+    assert executor.submit(job, results.append, short=True) is None
+    assert executor.submit(lambda: "next", results.append, short=True) is None
+    thread = await executor.run(threading.get_ident)
+    assert results == [thread, "next"]
+    assert executor.submit(threading.get_ident, short=True) == threading.get_ident()
 
 
-async def test_a_small_job_that_waited_for_the_thread_is_done_there_in_full(
-    lane: SerialExecutor,
+async def test_a_short_job_that_waited_for_the_thread_is_done_there_in_full(
+    executor: SerialExecutor,
 ) -> None:
     def job() -> Any:
         raise JobTakesLonger(lambda: "rest")
 
-    first = asyncio.ensure_future(done(lane, lambda: "first", small=False))
-    await asyncio.sleep(0)
-    assert await done(lane, job, small=True) == "rest"
-    assert await first == "first"
+    executor.submit(lambda: "first", short=False)
+    assert await result_of(executor, job, short=True) == "rest"
+
+
+async def test_the_error_of_a_short_job_is_reported_later_and_no_job_runs_after_it() -> None:
+    failure, ran = asyncio.get_running_loop().create_future(), list[str]()
+    executor = SerialExecutor("test", failure.set_result)
+    assert executor.submit(lambda: 1 / 0, short=True) is None
+    assert not failure.done()
+    executor.submit(lambda: ran.append("before the report"), short=True)
+    assert isinstance(await failure, ZeroDivisionError)
+    executor.submit(lambda: ran.append("after the report"), short=True)
+    await executor.restart()
+    await executor.run(lambda: ran.append("after the restart"))
+    await executor.close()
+    assert ran == ["after the restart"]
+
+
+async def test_a_restart_waits_for_the_running_job_and_drops_its_result(
+    executor: SerialExecutor,
+) -> None:
+    begun, release, events = threading.Event(), threading.Event(), list[str]()
+
+    def job() -> str:
+        begun.set()
+        release.wait()
+        events.append("ended")
+        return "its result"
+
+    executor.submit(job, events.append, short=False)
+    begun.wait()
+    executor.cancel()
+    asyncio.get_running_loop().call_soon(release.set)
+    await executor.restart()
+    await executor.run(lambda: events.append("next"))
+    assert events == ["ended", "next"]
 
 
 async def turns_of(answer: asyncio.Future[Any]) -> tuple[Any, int]:
@@ -262,21 +295,20 @@ async def test_an_apply_with_a_verify_in_it_goes_on_after_its_mark(tmp_path: Pat
         assert long == Done(ROWS, ROWS + 1)
 
 
-@pytest.mark.parametrize("small", [True, False])
-@pytest.mark.parametrize("fault", ["job", "then"])
-async def test_the_first_fault_ends_the_lane(small: bool, fault: str) -> None:
+@pytest.mark.parametrize("fault", ["job", "callback"])
+async def test_no_job_runs_after_the_first_error(fault: str) -> None:
     failures: asyncio.Queue[BaseException] = asyncio.Queue()
-    lane = SerialExecutor(asyncio.get_running_loop(), "test", failures.put_nowait)
-    heard: list[Any] = []
+    executor = SerialExecutor("test", failures.put_nowait)
+    results: list[Any] = []
 
     def broken(*_: object) -> None:
         raise ValueError("broken")
 
-    job, then = (broken, heard.append) if fault == "job" else (int, broken)
-    lane.do(job, then, small=small)
-    lane.do(int, heard.append, small=False)
+    job, done = (broken, results.append) if fault == "job" else (int, broken)
+    executor.submit(job, done, short=False)
+    executor.submit(int, results.append, short=False)
     assert str(await failures.get()) == "broken"
-    lane.do(int, heard.append, small=True)
-    await lane.close()
-    assert heard == []
-    assert failures.empty(), "the first fault is told, and no other"
+    assert executor.submit(int, results.append, short=True) is None
+    await executor.close()
+    assert results == []
+    assert failures.empty(), "the first error is reported, and no other"

@@ -20,7 +20,7 @@ from raftsql.engine.restore import copy_with_checksums
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica import background_jobs, install
-from raftsql.replica.background_jobs import KEPT_MAX, NoChecksum, copy_database
+from raftsql.replica.background_jobs import KEPT_MAX, NoChecksum
 from raftsql.replica.install import FetchedSnapshot
 from raftsql.sql.commands import (
     CommandKind,
@@ -306,7 +306,7 @@ async def test_a_moment_that_is_taken_as_the_database_goes_does_not_keep_it(
         await filled(solo)
         replica_loop = solo.replica_loop
         incoming = replica_loop.stores.database.with_name("database.db-incoming")
-        await asyncio.to_thread(copy_database, replica_loop, incoming)
+        await asyncio.to_thread(replica_loop.installer.copy_database, incoming)
         taking, closed = threading.Event(), threading.Event()
         position, close = Reader.position, Readers.close
 
@@ -325,10 +325,10 @@ async def test_a_moment_that_is_taken_as_the_database_goes_does_not_keep_it(
         holding = asyncio.create_task(asyncio.to_thread(replica_loop.stores.readers.open_snapshot))
         await asyncio.to_thread(taking.wait)
         replaced = asyncio.Event()
-        replica_loop.on_database(
+        replica_loop.database.submit(
             lambda: replica_loop.installer.replace_database(incoming, replica_loop.machine.applied),
             lambda _: replaced.set(),
-            small=False,
+            short=False,
         )
         moment = await holding  # Whoever holds it says nothing more.
         ends = [asyncio.ensure_future(each.wait()) for each in (replaced, replica_loop.stopped)]

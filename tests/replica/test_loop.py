@@ -36,7 +36,7 @@ async def test_a_node_writes_and_reads_and_finds_it_again(tmp_path: Path) -> Non
 
 async def test_writes_that_come_together_are_answered_each(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
-        node.replica_loop.log_compaction.stop()  # The test alone writes.
+        node.replica_loop.timers["maintenance"].cancel()  # The test alone writes.
         await node.write("CREATE TABLE t (x)")
         last = node.replica_loop.node.log.last.index
         done = await asyncio.gather(
@@ -149,7 +149,7 @@ async def test_the_transport_hears_of_a_membership_that_a_transactions_commit_ap
     """Else nobody calls a new member before the next write."""
     async with running(tmp_path / "d") as node:
         replica_loop, places = node.replica_loop, []
-        replica_loop.log_compaction.stop()  # The test alone writes.
+        replica_loop.timers["maintenance"].cancel()  # The test alone writes.
         await node.write("CREATE TABLE t (x)")
         monkeypatch.setattr(
             replica_loop.transport,
@@ -229,15 +229,16 @@ async def test_a_snapshot_that_a_repair_has_overtaken_is_asked_for_again(tmp_pat
     """Otherwise the core waits for it, and takes no entries, until the process ends."""
     async with running(tmp_path / "d") as node:
         replica_loop, let_go = node.replica_loop, threading.Event()
-        replica_loop.on_database(let_go.wait, lambda _: None, small=False)
+        replica_loop.database.submit(let_go.wait, short=False)
         replica_loop.node.start_install(SnapshotMeta(Position(99, 9), b""))
         replica_loop.replica.advance()
-        restarting = asyncio.create_task(replica_loop.restart_database())
+        replica_loop.database.cancel()
+        restarting = asyncio.create_task(replica_loop.repair._close_database())
         await asyncio.sleep(0)
         let_go.set()
         await restarting
         assert replica_loop.node.installing is None
-        await replica_loop.run_on_database(replica_loop.installer.reopen_database)
+        await replica_loop.database.run(replica_loop.installer.reopen_database)
 
 
 async def test_a_snapshot_that_is_gone_before_it_is_installed_is_asked_for_again(

@@ -300,9 +300,9 @@ def test_a_follower_applies_entries_of_10_ms_together(staged: Staged) -> None:
     applied: list[int] = []
     apply = follower.world.apply
 
-    def watched(entries: Sequence[Entry]) -> None:
+    def watched(entries: Sequence[Entry]) -> list[bytes | None] | None:
         applied.append(len(entries))
-        apply(entries)
+        return apply(entries)
 
     follower.world.apply = watched  # type: ignore[method-assign]
     for index in (3, 4, 5, 6):

@@ -564,7 +564,7 @@ def test_many_statements_of_one_request_happen_all_or_not_at_all(alone: Stage) -
 def test_many_statements_for_which_there_is_no_room_leave_nothing(
     alone: Stage, monkeypatch: pytest.MonkeyPatch, room: int
 ) -> None:
-    monkeypatch.setattr(transaction, "STEPS_MAX", 1 + room)
+    monkeypatch.setattr(transaction, "STATEMENTS_MAX", 1 + room)
     client = alone.begin()
     client.execute("INSERT INTO t VALUES (1, 'a')")
     texts = [f"INSERT INTO t VALUES ({number}, 'b')" for number in (2, 3, 4, 5)]

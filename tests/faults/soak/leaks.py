@@ -49,7 +49,7 @@ def disk() -> None:
     """The log is never shortened."""
     from raftsql.replica.compaction import LogCompaction
 
-    LogCompaction._log_is_long = lambda self: False  # type: ignore[method-assign]
+    LogCompaction.check = lambda self: None  # type: ignore[method-assign]
 
 
 LEAKS: Final = {"memory": memory, "handles": handles, "disk": disk}

@@ -122,7 +122,9 @@ class Process:
         if self.founding is not None and self.journal.last.index == 0:
             found_cluster(stores, self.founding)
         config = self.world.config(self.id)
-        self.node = open_node(config, stores, now=self.clock.now(), chance=self.chance.randrange)
+        self.node = open_node(
+            config, stores, now=self.clock.now(), random_below=self.chance.randrange
+        )
         self.replica = Replica(self.node, self)
         self.replica.scheduler.gather_max = 2  # There are few clients.
         self.world.note("start", self.id, self.machine.applied.index)
@@ -230,9 +232,10 @@ class Process:
         for envelope in messages:
             self.world.network.send(envelope)
 
-    def save(self, save: Save) -> None:
+    def save(self, save: Save) -> bool:
         """The disk takes its time, and the power may fail in the middle."""
         self._later(self.world.disk_us(), lambda: self._save(save))
+        return False
 
     def _save(self, save: Save) -> None:
         if self.chance.random() < self.world.power_fails:
@@ -247,11 +250,11 @@ class Process:
         assert self.replica is not None
         self.replica.saved(save)
 
-    def answers(self, index: int) -> None:
+    def note_answered(self, index: int) -> None:
         """Note it where it outlives the process."""
-        self.crashes.answers(index)
+        self.crashes.note_answered(index)
 
-    def apply(self, entries: Sequence[Entry]) -> None:
+    def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
         """In order with everything else that is done with the database."""
 
         def done(answers: list[bytes | None]) -> None:
@@ -259,33 +262,28 @@ class Process:
             self.replica.applied(entries, answers)
 
         if entries[0].index <= self.crashes.careful_upto:
-            self.on_database(lambda: self._apply_one_by_one(entries), done)
-            return
+            return self.on_database(lambda: self._apply_one_by_one(entries), done, short=True)
         self.crashes.note(entries[0].index, entries[-1].index)
-        self.on_database(lambda: self.machine.apply(entries), done)
+        return self.on_database(lambda: self.machine.apply(entries), done, short=True)
 
     def _apply_one_by_one(self, entries: Sequence[Entry]) -> list[bytes | None]:
         applied = self.machine.applied.index
         return apply_one_by_one(entries, self.machine.apply, self.crashes, applied=applied)
 
     def on_database(
-        self, job: Callable[[], Any], then: Callable[[Any], None], *, small: bool = True
-    ) -> None:
-        """At once or later, but always in order."""
+        self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
+    ) -> Any:
+        """At once or later, but always in order. An error is always reported later."""
         if self.disputed:
-            return
-        if small and not self._jobs and not self._working and self.chance.random() < 0.5:
+            return None
+        if short and not self._jobs and not self._working and self.chance.random() < 0.5:
             try:
-                result = job()
-            except Diverged:
-                self._differs(self.machine.applied.index + 1)
-            except EndsProcesses as deadly:
-                self._differs(deadly.entry.index, deadly=deadly.entry)
-            else:
-                then(result)
-            return
-        self._jobs.append((job, then))
+                return job()
+            except (Diverged, EndsProcesses) as error:
+                job = partial(_raise, error)
+        self._jobs.append((job, done))
         self._start_work()
+        return None
 
     def _start_work(self) -> None:
         if self._jobs and not self._working:
@@ -313,7 +311,7 @@ class Process:
         if self.disputed:
             self._installed(self._install(snapshot))
         else:
-            self.on_database(lambda: self._install(snapshot), self._installed, small=False)
+            self.on_database(lambda: self._install(snapshot), self._installed, short=False)
 
     def _install(self, meta: SnapshotMeta) -> SnapshotMeta | None:
         received = self._received.pop(meta, None)
@@ -476,7 +474,7 @@ class Process:
         self.disputed = 0
         self.replica.resume()
 
-    def ship(self, peer: NodeId) -> None:
+    def send_snapshot(self, peer: NodeId) -> None:
         """A copy of what is applied, on its way to a peer."""
         self.world.ship(self, peer)
 
@@ -536,6 +534,10 @@ class Process:
     def role_changed(self, change: RoleChange) -> None:
         """Worth a note."""
         self.world.note("role", self.id, change.role, change.term, change.leader)
+
+
+def _raise(error: Exception) -> None:
+    raise error
 
 
 def total_of(database: Path) -> bytes:
