@@ -6,14 +6,15 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import Unavailable
-from raftsql_driver.generators import ClusterState, Lost
+from raftsql_driver.generators import ClusterState, Lost, Send
 from raftsql_driver.session import Routes
-from raftsql_proto.frames import Leader, Welcome
+from raftsql_proto.frames import Cancel, Leader, Welcome
 
 if TYPE_CHECKING:
     from raftsql_driver.protocol import BaseStream
@@ -27,9 +28,6 @@ class BaseCluster:
 
     streams: dict[str, Any]
     """The open ones, by the node's address."""
-
-    is_inherited = False
-    """It belongs to the process that has forked this one."""
 
     is_replaced = False
     """Another cluster answers at one of its addresses now, and serves the connections that are
@@ -106,9 +104,36 @@ class BaseCluster:
         if routes.leader:
             self.end_pauses()
 
-    def end_pauses(self) -> None:
-        """Let requests that pause before their next try go on: there is news of a leader."""
+    def send(self, step: Send) -> Any:
+        """Carry out a `Send`, and return the ticket for its answer."""
+        ticket, stream = self._new_ticket(), self.streams.get(step.node)
+        if stream is None or stream.serial != step.serial:
+            ticket.set_result(stream_lost(step.node))
+        else:
+            has_answer = hasattr(step.frame, "id") and not isinstance(step.frame, Cancel)
+            stream.submit(step.frame, ticket if has_answer else None)
+        return ticket
+
+    # A transport provides these.
+
+    _new_ticket: Callable[[], Any]
+
+    def release(self) -> None:
+        """Count one connection less."""
         raise NotImplementedError
+
+    def defer(self, call: Callable[[], None]) -> None:
+        """Call a function that uses the streams, on behalf of a finalizer in any thread."""
+        raise NotImplementedError
+
+    def end_pauses(self) -> None:
+        """Wake the requests that pause before their next try: a leader is known."""
+        raise NotImplementedError
+
+
+def stream_lost(node: str) -> Lost:
+    """Return the outcome of a request that belongs to a closed stream."""
+    return Lost(f"the stream to {node} was lost", sent=False)
 
 
 def unreachable_error(address: ConnInfo, reasons: list[str]) -> Unavailable:

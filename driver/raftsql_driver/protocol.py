@@ -8,10 +8,12 @@ event loop in `transport_async`.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
+from raftsql_driver.conninfo import ConnInfo, tls_context
 from raftsql_driver.errors import (
     AuthenticationFailed,
     InterfaceError,
@@ -39,14 +41,13 @@ from raftsql_proto.frames import (
     portion,
     to_message,
 )
-from raftsql_wire.http2 import Status
-
-if TYPE_CHECKING:
-    from raftsql_driver.conninfo import ConnInfo
+from raftsql_wire import dial
+from raftsql_wire.call import CallState
+from raftsql_wire.http2 import ProtocolError, Status
 
 CONNECT: Final = "/raftsql.v1.Client/Connect"
 
-# The greeting.
+# The handshake.
 
 
 class Login:
@@ -76,75 +77,97 @@ class Login:
             )
 
 
-class Greeting:
-    """The client's side of a greeting: with the token of an earlier welcome, or else with a proof
-    of the password."""
+class Handshake:
+    """The opening of a stream: a login with the token of an earlier welcome, or by a proof.
+
+    The transport sends `call.output` and passes what it reads to `receive`, until there are
+    `frames`.
+    """
 
     def __init__(self, node: str, address: ConnInfo, token: str) -> None:
+        self.context = tls_context(address)
+        self.call = CallState(node, CONNECT, encrypted=self.context is not None)
+        self.frames: list[Any] = []
+        """The welcome, and the frames that followed it."""
         self._node = node
         self._login: Login | None = None
         name = address.application_name or "raftsql-python"
-        hello = Hello(PROTOCOL, name, token)
         if address.user and not token:
             self._login = Login(address.user, address.password)
-            hello = Hello(PROTOCOL, name, user=address.user, nonce=self._login.nonce)
-        self.hello = to_message(encode([hello]))
-        self.frames: list[Any] = []
-        """A welcome, and what came with it."""
+            self._send(Hello(PROTOCOL, name, user=address.user, nonce=self._login.nonce))
+        else:
+            self._send(Hello(PROTOCOL, name, token))
 
-    def answer(self, messages: list[bytes]) -> bytes:
-        """Take the node's first messages. Return the answer to them; empty after the welcome. A
-        proof takes a tenth of a second."""
-        self.frames = _greeting(self._node, messages)
-        first, login = self.frames[0], self._login
-        if type(first) is Challenge:
+    @property
+    def may_block(self) -> bool:
+        """Whether `receive` may have to compute a proof."""
+        return self._login is not None and not self.frames
+
+    def _send(self, frame: Hello | Proof) -> None:
+        self.call.output += self.call.send(to_message(encode([frame])))
+
+    def receive(self, data: bytes) -> None:
+        """Process bytes from the node. Raises if it refuses this client."""
+        for message in self.call.receive(data):
+            try:
+                frames = decode_server_frames(from_message(message))
+            except ValueError as error:
+                raise InterfaceError(f"{self._node} speaks another protocol: {error}") from error
+            for frame in frames:
+                if self.frames:
+                    self.frames.append(frame)
+                else:
+                    self._handle(frame)
+        if self.call.ended is not None:
+            raise self.error(status_text(self.call.ended), self.call.ended[0])
+
+    def _handle(self, frame: Any) -> None:
+        node, login = self._node, self._login
+        if type(frame) is Refused:
+            if frame.why == Why.BAD_REQUEST:
+                raise InterfaceError(f"{node}: {frame.message}")
+            raise from_refused(frame)
+        if type(frame) is Challenge:
             if login is None:
-                raise InterfaceError(f"{self._node} asks for a password in spite of a token")
-            proof = login.prove(first.salt, first.cost, first.block, first.nonce)
-            return to_message(encode([Proof(proof)]))
+                raise InterfaceError(f"{node} asks for a password in spite of a token")
+            self._send(Proof(login.prove(frame.salt, frame.cost, frame.block, frame.nonce)))
+            return
+        if type(frame) is not Welcome:
+            raise InterfaceError(f"{node} did not answer the handshake with a welcome")
+        if frame.protocol != PROTOCOL:
+            older = "driver" if frame.protocol > PROTOCOL else "server"
+            raise InterfaceError(
+                f"{node} speaks protocol {frame.protocol} (raftsql {frame.version}), this driver "
+                f"speaks {PROTOCOL}: upgrade the {older}"
+            )
         if login is not None:
-            login.check(first.signature)
-        return b""
+            login.check(frame.signature)
+        self.frames.append(frame)
 
+    def error(self, details: str, status: Status = Status.UNAVAILABLE) -> Exception:
+        """Return the error for a handshake that ended without a welcome."""
+        advice = hint(details, tls=self.context is not None)
+        reason = f"{self._node}: {details}" + (f" ({advice})" if advice else "")
+        if status in (Status.UNAUTHENTICATED, Status.PERMISSION_DENIED):
+            return AuthenticationFailed(reason)
+        if status in (Status.FAILED_PRECONDITION, Status.INVALID_ARGUMENT):
+            return InterfaceError(reason)
+        if status == Status.UNIMPLEMENTED:
+            return InterfaceError(f"{self._node} speaks gRPC, but is no raftsql node: {reason}")
+        return Unavailable(reason)
 
-def _greeting(node: str, messages: list[bytes]) -> list[Any]:
-    try:
-        frames = [
-            frame for message in messages for frame in decode_server_frames(from_message(message))
-        ]
-        first = frames[0]
-    except (ValueError, IndexError) as error:
-        raise InterfaceError(f"{node} speaks another protocol: {error}") from error
-    if type(first) is Refused:
-        if first.why == Why.BAD_REQUEST:
-            raise InterfaceError(f"{node}: {first.message}")
-        raise from_refused(first)
-    if type(first) is Challenge:
-        return frames
-    if type(first) is not Welcome:
-        raise InterfaceError(f"{node} did not answer the greeting with a welcome")
-    if first.protocol != PROTOCOL:
-        newer = "driver" if first.protocol > PROTOCOL else "server"
-        raise InterfaceError(
-            f"{node} speaks protocol {first.protocol} (raftsql {first.version}), this driver "
-            f"speaks {PROTOCOL}: upgrade the {newer}"
-        )
-    return frames
-
-
-def handshake_error(
-    node: str, address: ConnInfo, said: str, status: Status = Status.UNAVAILABLE
-) -> Exception:
-    """Return the error for a greeting without a welcome."""
-    meant = hint(said, tls=address.tls)
-    reason = f"{node}: {said}" + (f" ({meant})" if meant else "")
-    if status in (Status.UNAUTHENTICATED, Status.PERMISSION_DENIED):
-        return AuthenticationFailed(reason)
-    if status in (Status.FAILED_PRECONDITION, Status.INVALID_ARGUMENT):
-        return InterfaceError(reason)
-    if status == Status.UNIMPLEMENTED:
-        return InterfaceError(f"{node} speaks gRPC, but is no raftsql node: {reason}")
-    return Unavailable(reason)
+    @contextmanager
+    def translating_errors(self, seconds: float) -> Iterator[None]:
+        """Raise errors of the network as the driver's; `seconds` is the handshake's timeout."""
+        try:
+            yield
+        except TimeoutError:
+            reason = f"{self._node}: no answer to the handshake within {round(seconds, 2):g} s"
+            raise Unavailable(reason) from None
+        except ProtocolError as error:
+            raise self.error(self.call.lost(error)) from error
+        except OSError as error:
+            raise self.error(dial.reason(error)) from error
 
 
 def status_text(ended: tuple[Status, str]) -> str:
@@ -201,6 +224,10 @@ class BaseStream:
         """The node was asked for a sign of life, and has sent nothing since."""
         self._grace_s = 0.0
         """The time that a long message may need."""
+
+    def submit(self, frame: Any, ticket: Ticket | None) -> None:
+        """Send a frame without waiting; its answer goes to the ticket."""
+        raise NotImplementedError
 
     def next_message(self) -> bytes:
         """Take the waiting requests, as many as one message may hold."""

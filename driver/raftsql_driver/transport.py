@@ -18,28 +18,16 @@ import socket
 import threading
 import time
 from _thread import LockType, allocate_lock, get_ident
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
-from raftsql_driver.cluster import BaseCluster, unreachable_error
-from raftsql_driver.conninfo import tls_context
+from raftsql_driver.cluster import BaseCluster, stream_lost, unreachable_error
 from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable
-from raftsql_driver.generators import Ask, Lost, Pause, Send, Wait
-from raftsql_driver.protocol import (
-    CONNECT,
-    SILENCE_S,
-    BaseStream,
-    Greeting,
-    handshake_error,
-    status_text,
-)
-from raftsql_proto.frames import (
-    Cancel,
-    CloseSession,
-    Rollback,
-    decode_server_frames,
-    from_message,
-)
+from raftsql_driver.generators import Ask, Lost, Pause, Wait
+from raftsql_driver.protocol import SILENCE_S, BaseStream, Handshake, Ticket, status_text
+from raftsql_proto.frames import Cancel, CloseSession, Rollback, decode_server_frames, from_message
 from raftsql_wire import dial
 from raftsql_wire.call import CallState
 from raftsql_wire.http2 import ProtocolError
@@ -76,6 +64,9 @@ class ThreadTicket:
 
     def done(self) -> bool:
         return self.outcome is not None
+
+    def result(self) -> Any:
+        return self.outcome
 
     def set_result(self, outcome: Any, /) -> None:
         self.outcome = outcome
@@ -143,7 +134,7 @@ class Stream(BaseStream):
                     self._sleep(ticket, min(left, WAIT_SLICE_S))
             return ticket.outcome
         except BaseException:  # KeyboardInterrupt: the caller gives up.
-            self.send(Cancel(frame.id))
+            self.submit(Cancel(frame.id), None)
             raise
         finally:
             if self._sleepers:
@@ -154,9 +145,10 @@ class Stream(BaseStream):
         self._pending[frame.id] = ticket
         self._waiting.append(frame)
 
-    def send(self, frame: Any) -> None:
-        """Send a frame that needs no answer."""
-        if type(frame) is Cancel:
+    def submit(self, frame: Any, ticket: Ticket | None) -> None:
+        if ticket is not None:
+            self._pending[frame.id] = ticket
+        elif type(frame) is Cancel:
             self._pending.pop(frame.id, None)
         self._waiting.append(frame)
         self.exchange()
@@ -178,7 +170,7 @@ class Stream(BaseStream):
             self._pending.pop(number, None)
         if ticket.outcome is not None:
             return ticket.outcome
-        self.send(Cancel(number))
+        self.submit(Cancel(number), None)
         return Lost("no answer in time", sent=True, late=True)
 
     # Several threads.
@@ -388,44 +380,23 @@ def open_socket(node: str, context: ssl.SSLContext | None, give_up_at: float) ->
 def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> Stream:
     """Connect to a node and log in, with the token of an earlier welcome or else by a proof.
     Raises Unavailable if the node can't be reached."""
-    began = time.monotonic()
-    context = tls_context(address)
-    call = CallState(node, CONNECT, encrypted=context is not None)
-    opened: socket.socket | None = None
-    try:
-        opened = open_socket(node, context, began + seconds)
-        greeting = Greeting(node, address, token)
-        call.output += call.send(greeting.hello)
-        messages: list[bytes] = []
-        while not messages and call.ended is None:
-            opened.settimeout(max(0.001, began + seconds - time.monotonic()))
+    give_up_at = time.monotonic() + seconds
+    handshake = Handshake(node, address, token)
+    call = handshake.call
+    with handshake.translating_errors(seconds), ExitStack() as on_error:
+        opened = on_error.enter_context(open_socket(node, handshake.context, give_up_at))
+        while not handshake.frames:
+            opened.settimeout(max(0.001, give_up_at - time.monotonic()))
             if call.output:
                 opened.sendall(call.output)
                 call.output = b""
             data = opened.recv(RECEIVE_BYTES)
             if not data:
-                raise handshake_error(node, address, call.lost(None))
-            messages = call.receive(data)
-            if messages and (answer := greeting.answer(messages)):
-                call.output += call.send(answer)
-                messages = []
-        if not messages:
-            assert call.ended is not None, "the loop has ended"
-            raise handshake_error(node, address, status_text(call.ended), call.ended[0])
+                raise handshake.error(call.lost(None))
+            handshake.receive(data)
         opened.setblocking(False)
-        return Stream(node, greeting.frames, call, opened)
-    except BaseException as error:
-        if opened is not None:
-            opened.close()
-        if isinstance(error, TimeoutError):
-            spent = time.monotonic() - began
-            reason = f"{node}: no answer to the greeting within {spent:.1f} s"
-            raise Unavailable(reason) from None
-        if isinstance(error, ProtocolError):
-            raise handshake_error(node, address, call.lost(error)) from error
-        if isinstance(error, OSError):
-            raise handshake_error(node, address, dial.reason(error)) from error
-        raise
+        on_error.pop_all()
+    return Stream(node, handshake.frames, call, opened)
 
 
 class _Opening:
@@ -441,6 +412,11 @@ class _Opening:
 class Cluster(BaseCluster):
     """The streams to a cluster's nodes, shared by all blocking connections of the process."""
 
+    _new_ticket = ThreadTicket
+
+    is_inherited = False
+    """It belongs to the process that forked this one."""
+
     def __init__(self, address: ConnInfo) -> None:
         super().__init__(address)
         self.streams: dict[str, Stream] = {}
@@ -449,6 +425,7 @@ class Cluster(BaseCluster):
         self._users = 0
         self._leader_news = 0
         """How often there was news of a leader."""
+        _all_clusters.add(self)
 
     def use(self) -> None:
         """Count one connection more."""
@@ -463,6 +440,15 @@ class Cluster(BaseCluster):
         """Count one connection less. Streams stay open, so that the next one need not wait."""
         with self._lock:
             self._users -= 1
+
+    def defer(self, call: Callable[[], None]) -> None:
+        call()
+
+    def leave_to_parent(self) -> None:
+        """Close a forked child's copies of the sockets, and replace a lock that may be held."""
+        self.is_inherited, self._lock = True, threading.RLock()
+        while self.streams:
+            self.streams.popitem()[1].leave_to_parent()
 
     def close(self) -> None:
         for stream in list(self.streams.values()):
@@ -539,7 +525,7 @@ class Cluster(BaseCluster):
             stream = self.streams.get(step.node)
         if stream is None or stream.serial != step.serial:
             if step.serial:
-                return Lost(f"the stream to {step.node} was lost", sent=False)
+                return stream_lost(step.node)
             if stream is None:
                 opened = self.open(step.node, step.deadline)
                 if isinstance(opened, Lost):
@@ -554,19 +540,6 @@ class Cluster(BaseCluster):
             wait.ticket = ThreadTicket()
             stream.enqueue(wait.frame, wait.ticket)
         return stream.ask(step.frame, step.deadline, ticket)
-
-    def send(self, step: Send) -> ThreadTicket:
-        """Carry out a `Send`, and return a ticket for its answer."""
-        ticket = ThreadTicket()
-        stream = self.streams.get(step.node)
-        if stream is None or stream.serial != step.serial:
-            ticket.set_result(Lost(f"the stream to {step.node} was lost", sent=False))
-        elif hasattr(step.frame, "id") and not isinstance(step.frame, Cancel):
-            stream.enqueue(step.frame, ticket)
-            stream.exchange()
-        else:
-            stream.send(step.frame)
-        return ticket
 
     def wait(self, step: Wait) -> Any:
         stream = self.streams.get(step.node)
@@ -589,6 +562,10 @@ class Cluster(BaseCluster):
 
 
 _clusters: dict[Any, Cluster] = {}
+"""The clusters for new connections, by address."""
+
+_all_clusters: Final[WeakSet[Cluster]] = WeakSet()
+"""Those, and the replaced ones that older connections still use."""
 
 
 def cluster_of(address: ConnInfo) -> Cluster:
@@ -617,10 +594,8 @@ def connected(address: ConnInfo) -> Cluster:
 
 def _after_fork_in_child() -> None:
     """Leave the parent's streams alone: each process has its own."""
-    for cluster in _clusters.values():
-        cluster.is_inherited = True
-        for stream in cluster.streams.values():
-            stream.leave_to_parent()
+    for cluster in _all_clusters:
+        cluster.leave_to_parent()
     _clusters.clear()
 
 
@@ -635,4 +610,4 @@ def _end_sessions() -> None:
         stream = cluster.streams.get(routes.leader)
         if session.number and stream is not None:
             cluster.state.renew(session)  # Functions that run later may still write.
-            stream.send(CloseSession(session.number))
+            stream.submit(CloseSession(session.number), None)

@@ -9,28 +9,20 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftsql_driver.cluster import BaseCluster, unreachable_error
-from raftsql_driver.conninfo import tls_context
+from raftsql_driver.cluster import BaseCluster, stream_lost, unreachable_error
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
-from raftsql_driver.generators import Ask, Lost, Pause, Send, Wait
-from raftsql_driver.protocol import (
-    CONNECT,
-    SILENCE_S,
-    BaseStream,
-    Greeting,
-    Ticket,
-    handshake_error,
-    status_text,
-)
+from raftsql_driver.generators import Ask, Lost, Pause, Wait
+from raftsql_driver.protocol import SILENCE_S, BaseStream, Handshake, Ticket, status_text
 from raftsql_driver.session import Session
 from raftsql_proto.frames import Cancel, Run, decode_server_frames, from_message
 from raftsql_wire import dial
 from raftsql_wire.call import CallState
-from raftsql_wire.http2 import ProtocolError, Status
+from raftsql_wire.http2 import ProtocolError
 
 if TYPE_CHECKING:
     from raftsql_driver.conninfo import ConnInfo
@@ -149,118 +141,89 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self, call: CallState) -> None:
         self.stream: AsyncStream | None = None
+        """None during the handshake."""
         self._call = call
         self._transport: Any = None
-        self._gone = asyncio.get_running_loop().create_future()
-        self._greeting: asyncio.Future[list[bytes]] = self._gone.get_loop().create_future()
-        self._reason = ""
+        self._closed = asyncio.get_running_loop().create_future()
+        self._for_handshake: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
+        """The received bytes, then the argument of `connection_lost`."""
 
     @property
     def is_blocked(self) -> bool:
-        """Whether a message has to wait; `AsyncStream.flush` is called when there is room."""
+        """Whether flow control holds messages back; the stream is flushed when it ends."""
         return self._call.is_blocked
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
 
-    async def greet(self, message: bytes) -> list[bytes]:
-        """Send a message before the welcome, and return those that answer it; empty if there are
-        none."""
-        if self._greeting.done() and not self._gone.done():
-            self._greeting = asyncio.get_running_loop().create_future()
-        self._write(self._call.send(message))
-        return await self._greeting
+    async def shake_hands(self, handshake: Handshake) -> None:
+        """Drive the handshake until the welcome and all bytes behind it are processed."""
+        self._write_output()
+        while not handshake.frames or not self._for_handshake.empty():
+            data = await self._for_handshake.get()
+            if not isinstance(data, bytes):
+                raise handshake.error(self._call.lost(data))
+            if handshake.may_block:
+                await asyncio.to_thread(handshake.receive, data)
+            else:
+                handshake.receive(data)
+            self._write_output()
 
     def data_received(self, data: bytes) -> None:
+        stream, call, was_blocked = self.stream, self._call, self._call.is_blocked
+        if stream is None:
+            self._for_handshake.put_nowait(data)
+            return
         try:
-            self._receive(data)
-        except (ProtocolError, ValueError) as error:
-            self._lose(self._call.lost(error))
-
-    def _receive(self, data: bytes) -> None:
-        call, was_blocked = self._call, self._call.is_blocked
-        messages = call.receive(data)
-        if call.output:
-            self._write(b"")
-        if self.stream is not None:
+            messages = call.receive(data)
+            if call.output:
+                self._write_output()
             if messages or call.is_amid_message:
-                self.stream.received(messages)
-            if was_blocked:
-                self.stream.flush()
-        elif messages and not self._greeting.done():
-            self._greeting.set_result(messages)
+                stream.received(messages)
+        except (ProtocolError, ValueError) as error:
+            stream.end(f"{stream.node}: {call.lost(error)}")
+            return
+        if was_blocked:
+            stream.flush()
         if call.ended is not None:
-            self._lose(status_text(call.ended))
+            stream.end(f"{stream.node}: {status_text(call.ended)}")
 
-    def _write(self, data: bytes) -> None:
+    def _write_output(self) -> None:
         output, self._call.output = self._call.output, b""
-        self._transport.write(output + data)
+        if not self._transport.is_closing():
+            self._transport.write(output)
 
     def send(self, message: bytes) -> None:
         self._transport.write(self._call.send(message))
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._lose(self._call.lost(error))
-        self._gone.set_result(None)
-
-    def _lose(self, reason: str) -> None:
-        self._reason = self._reason or reason
-        if self.stream is not None:
-            self.stream.end(f"{self.stream.node}: {reason}")
-        elif not self._greeting.done():
-            self._greeting.set_result([])
-        self.close()
+        if self.stream is None:
+            self._for_handshake.put_nowait(error)
+        else:
+            self.stream.end(f"{self.stream.node}: {self._call.lost(error)}")
+        self._closed.set_result(None)
 
     def close(self) -> None:
-        self._transport.abort()  # Nothing is worth waiting for a node that may be gone.
+        self._transport.abort()  # A graceful close would wait for a node that may be gone.
 
     async def wait_closed(self) -> None:
-        await asyncio.shield(self._gone)
-
-    def handshake_error(self, node: str, address: ConnInfo) -> Exception:
-        """Return the error for a greeting without a welcome."""
-        ended = self._call.ended
-        return handshake_error(
-            node, address, self._reason, ended[0] if ended else Status.UNAVAILABLE
-        )
+        await asyncio.shield(self._closed)
 
 
 async def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> AsyncStream:
-    """Connect to a node and log in, with the token of an earlier welcome or else by a proof.
-    Raises Unavailable if the node can't be reached."""
+    """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
     host, _, port = node.rpartition(":")
-    context = tls_context(address)
-    connection: _Connection | None = None
-    try:
+    handshake = Handshake(node, address, token)
+    with handshake.translating_errors(seconds), ExitStack() as on_error:
         async with asyncio.timeout(seconds):
             connection = await dial.connect_protocol(
-                lambda: _Connection(CallState(node, CONNECT, encrypted=context is not None)),
-                host.strip("[]"),
-                int(port),
-                context,
+                lambda: _Connection(handshake.call), host.strip("[]"), int(port), handshake.context
             )
-            greeting = Greeting(node, address, token)
-            answer = greeting.hello
-            while answer:
-                messages = await connection.greet(answer)
-                if not messages:
-                    raise connection.handshake_error(node, address)
-                if address.user and not token:  # It may ask for a proof, which takes long.
-                    answer = await asyncio.to_thread(greeting.answer, messages)
-                else:
-                    answer = greeting.answer(messages)
-        stream = AsyncStream(node, greeting.frames, connection)
-    except BaseException as error:
-        if connection is not None:
-            connection.close()
-        if isinstance(error, TimeoutError):
-            reason = f"{node}: no answer to the greeting within {seconds:g} s"
-            raise Unavailable(reason) from None
-        if isinstance(error, OSError):
-            raise handshake_error(node, address, dial.reason(error)) from error
-        raise
-    connection.stream = stream
-    return stream
+            on_error.callback(connection.close)
+            await connection.shake_hands(handshake)
+        on_error.pop_all()
+    connection.stream = AsyncStream(node, handshake.frames, connection)
+    return connection.stream
 
 
 class AsyncCluster(BaseCluster):
@@ -269,6 +232,7 @@ class AsyncCluster(BaseCluster):
     def __init__(self, address: ConnInfo, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(address)
         self.loop = loop
+        self._new_ticket = loop.create_future
         self.streams: dict[str, AsyncStream] = {}
         self._leader_news = asyncio.Event()
         """Ends the pauses of requests before their next try."""
@@ -295,6 +259,9 @@ class AsyncCluster(BaseCluster):
         self._users -= 1
         if not self._users and not self.loop.is_closed():
             self._closer = self.loop.call_later(LINGER_S, self._close_soon)
+
+    def defer(self, call: Callable[[], None]) -> None:
+        self.loop.call_soon_threadsafe(call)
 
     def _close_soon(self) -> None:
         self._closing = self.loop.create_task(self.close())
@@ -394,7 +361,7 @@ class AsyncCluster(BaseCluster):
                 return opened
         future = self.begin(step)
         if future is None:
-            return Lost(f"the stream to {step.node} was lost", sent=False)
+            return stream_lost(step.node)
         for wait in step.pipelined:
             wait.ticket = self.loop.create_future()
             self.streams[step.node].submit(wait.frame, wait.ticket)
@@ -440,17 +407,6 @@ class AsyncCluster(BaseCluster):
         self._deadline_timer = None
         if self.awaited:
             self._deadline_timer = self.loop.call_later(CHECK_S, self._check_deadlines)
-
-    def send(self, step: Send) -> Any:
-        future: asyncio.Future[Any] = self.loop.create_future()
-        stream = self.streams.get(step.node)
-        if stream is None or stream.serial != step.serial:
-            future.set_result(Lost(f"the stream to {step.node} was lost", sent=False))
-        elif hasattr(step.frame, "id") and not isinstance(step.frame, Cancel):
-            stream.submit(step.frame, future)
-        else:
-            stream.submit(step.frame, None)
-        return future
 
     async def wait(self, step: Wait) -> Any:
         stream = self.streams.get(step.node)

@@ -306,6 +306,28 @@ def test_a_forked_child_makes_streams_of_its_own(server: FakeServer) -> None:
     assert out == "(15,)\n"
 
 
+def test_a_forked_child_leaves_the_session_of_a_replaced_cluster_to_its_parent(
+    three: FakeServer,
+) -> None:
+    """One node of three answers for another cluster: older connections go on with the other two."""
+    out = script(
+        three,
+        """
+        old = raftsql.connect(url, autocommit=True, timeout=5)
+        old.execute("CREATE TABLE t(a)")
+        old._cluster.is_replaced = True
+        raftsql.connect(url)
+        if (child := os.fork()) == 0:
+            old.execute("INSERT INTO t VALUES('child')")
+            os._exit(0)
+        os.waitpid(child, 0)
+        old.execute("INSERT INTO t VALUES('parent')")
+        print(old.execute("SELECT count(*) FROM t").fetchone())
+        """,
+    )
+    assert out == "(2,)\n"
+
+
 def test_a_transaction_stays_the_parents_after_a_fork(server: FakeServer) -> None:
     out = script(
         server,
