@@ -48,14 +48,10 @@ class Connection(Database.Connection):
         self._savepoints: list[tuple[str, str]] = []
         """Name and text of those that wait for the first write."""
 
-    @property
-    def _is_announced(self) -> bool:
-        """Whether Django has begun a transaction, which it will also end."""
-        return not self._autocommit
-
-    @_is_announced.setter
-    def _is_announced(self, announced: bool) -> None:
-        """Ignore what the driver notes for frameworks that say so each time."""
+    def _set_autocommit(self, autocommit: bool) -> Steps[None]:
+        """Django turns autocommit off for each of its transactions, and ends them itself."""
+        yield from super()._set_autocommit(autocommit)
+        self._is_managed = not self._autocommit
 
     def begin(self, level: str | None) -> None:
         """Begin a transaction at this level of the driver's; None: at that of the settings. The
@@ -115,7 +111,7 @@ class Connection(Database.Connection):
 
     def _set(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
         """As in SQLite a transaction can't switch foreign keys. It may have begun here alone."""
-        if traits.argument != "foreign_keys" or traits.value is None or not self._is_announced:
+        if traits.argument != "foreign_keys" or traits.value is None or not self._is_managed:
             yield from super()._set(cursor, traits, deadline)
 
     def _commit(self, deadline: float) -> Steps[None]:

@@ -15,6 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseServerError
 
 from raftsql_driver._connection_base import RETRIES_MAX, pause
+from raftsql_driver.connection import retry
 from raftsql_driver.errors import SerializationFailure
 
 T = TypeVar("T")
@@ -28,20 +29,18 @@ def run_transaction(
     `work` may run more than once, so it must do nothing that a rollback does not undo.
     """
     connection: Any = connections[using]
-    tries = 1
-    while True:
-        level = "SERIALIZABLE IMMEDIATE" if tries > 1 else "SERIALIZABLE"
-        try:
-            with connection.isolated(level), transaction.atomic(using=using, durable=True):
-                return work()
-        except DatabaseError as error:
-            if tries > retries_max or not _did_not_happen(error):
-                raise
-        time.sleep(pause(tries))
-        tries += 1
+
+    def attempt(is_retry: bool) -> T:
+        level = "SERIALIZABLE IMMEDIATE" if is_retry else "SERIALIZABLE"
+        with connection.isolated(level), transaction.atomic(using=using, durable=True):
+            return work()
+
+    return retry(
+        attempt, retries_max, lambda error: isinstance(error, DatabaseError) and _is_undone(error)
+    )
 
 
-def _did_not_happen(error: BaseException) -> bool:
+def _is_undone(error: BaseException) -> bool:
     return isinstance(error.__cause__, SerializationFailure)
 
 
@@ -98,8 +97,8 @@ class RetryMiddleware:
             if not settings["ATOMIC_REQUESTS"] or alias in exempt
         }
         # What was written there outside of a transaction would be written twice.
-        is_undone = len(others) < len(before) and all(before[a] == _changes(a) for a in others)
-        return _Undone(error) if is_undone and _did_not_happen(error) else None
+        is_repeatable = len(others) < len(before) and all(before[a] == _changes(a) for a in others)
+        return _Undone(error) if is_repeatable and _is_undone(error) else None
 
 
 def _changes(alias: str) -> float:

@@ -10,6 +10,7 @@ import random
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import count
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -22,7 +23,7 @@ from typing import (
 )
 
 from raftsql_driver import conninfo, conversion, errors, generators, statements
-from raftsql_driver._cursor_base import K
+from raftsql_driver._cursor_base import BaseCursor, K
 from raftsql_driver.constants import (
     LEGACY_TRANSACTION_CONTROL,
     LIMITS,
@@ -61,7 +62,6 @@ from raftsql_proto.frames import (
 from raftsql_proto.frames import encode as encode_body
 
 if TYPE_CHECKING:
-    from raftsql_driver._cursor_base import BaseCursor
     from raftsql_driver.cluster import BaseCluster
     from raftsql_driver.conninfo import ConnInfo, Options
     from raftsql_driver.conversion import Parameters
@@ -97,8 +97,11 @@ _BOOKMARK: Final = "raftsql:1"
 _TOKEN_DIGITS_MAX: Final = 18
 """A frame holds no longer number, and bookmarks may come from anywhere, as in a cookie."""
 
+_next_savepoint: Final = count(1).__next__
 
-C = TypeVar("C", bound="BaseCursor[Any]")
+AnyCursor: TypeAlias = BaseCursor[Any]
+
+C = TypeVar("C", bound=AnyCursor)
 
 
 class BaseConnection(Generic[C]):
@@ -146,14 +149,11 @@ class BaseConnection(Generic[C]):
         self._changes = 0
         self._total_changes = 0
         self._transaction: TransactionState | None = None
-        self._by_savepoint = False
-        """The transaction was begun by SAVEPOINT, and ends with its RELEASE."""
-        self._is_announced = False
-        """A framework has begun a transaction, and will end it."""
-        self._queue: list[tuple[BaseCursor[Any], StatementTraits, Run]] | None = None
+        self._is_managed = False
+        """A framework has begun a transaction, and only the framework ends it: no RELEASE of a
+        first savepoint does, and no OR ROLLBACK."""
+        self._queue: list[tuple[AnyCursor, StatementTraits, Run]] | None = None
         """The statements of a pipeline that are sent together; None outside of one."""
-        self._is_block = False
-        """The transaction is a `with` block, and ends with that alone."""
         self._node = ""
         self._owner = 0
         """The thread that began the transaction."""
@@ -166,7 +166,7 @@ class BaseConnection(Generic[C]):
         """Those that `setlimit` has lowered."""
         self._cache_size = -2000
         """What PRAGMA cache_size answers. SQLite too takes it for a suggestion."""
-        self._closed = False
+        self._closed = True  # A subclass opens it, once the cluster counts it.
         self._traced: Callable[[Any, Steps[Any]], Steps[Any]] | None = None
         if address.tracing != "off":
             from raftsql_driver.tracing import follow  # It needs OpenTelemetry.
@@ -201,6 +201,15 @@ class BaseConnection(Generic[C]):
     def _is_free(self) -> bool:
         """Whether each statement stands alone, so that threads and tasks need not take turns."""
         return self._autocommit and self._transaction is None and self._queue is None
+
+    @property
+    def _is_legacy(self) -> bool:
+        """Whether transactions begin implicitly before writes, as in sqlite3."""
+        return not self._autocommit and self._isolation_level not in _SERIALIZABLE
+
+    @property
+    def _is_in_block(self) -> bool:
+        return self._transaction is not None and self._transaction.is_block
 
     @property
     def in_transaction(self) -> bool:
@@ -267,16 +276,27 @@ class BaseConnection(Generic[C]):
             raise ProgrammingError(f"timeout={seconds!r}: expected seconds, more than 0")
         return self._cluster.state.clock() + min(seconds, generators.WAIT_S_MAX)
 
-    def _reattached(self, cluster: BaseCluster) -> None:
-        """Go on in a fork of the process that connected: an open transaction is lost."""
-        self._cluster = cluster
-        if self._transaction is not None and self._transaction.open:
-            lost = TransactionLost("the process was forked inside a transaction")
-            self._transaction.lost, self._transaction.open = lost, False
+    def _abandon(self, transaction: TransactionState) -> None:
+        """Roll a transaction back without waiting. If another thread is just opening it, that
+        thread rolls it back when its answer arrives."""
+        transaction.lost = transaction.lost or TransactionLost("its connection was closed")
+        if transaction.open:
+            self._cluster.send(transaction.abort())
 
-    def _forsake(self, steps: Steps[None]) -> None:
-        """Carry out a generator that waits for nothing, in any thread."""
-        raise NotImplementedError
+    def _close_now(self) -> None:
+        """Close the connection without waiting. Its transaction may be another thread's."""
+        if self._transaction is not None:
+            self._abandon(self._transaction)
+        if not self._closed:  # Two threads or tasks may close it at the same time.
+            self._closed = True
+            self._cluster.release()
+
+    def __del__(self) -> None:
+        if not self.__dict__.get("_closed", True):  # Else its constructor has failed.
+            try:  # noqa: SIM105
+                self._cluster.defer(self._close_now)
+            except Exception:  # The event loop or the interpreter has ended, and `suppress` too.
+                pass
 
     def set_trace_callback(self, callback: Callable[[str], Any] | None, /) -> None:
         """Call this with the text of each statement from now on, also of those by which the
@@ -288,12 +308,12 @@ class BaseConnection(Generic[C]):
         if self._trace is not None:
             self._trace(sql)
 
-    def _interrupt(self) -> Steps[None]:
+    def _interrupt(self) -> None:
         """Cancel the latest statement. Only the node that runs it knows its number."""
         self._check_open()
         if self._latest is not None:
             for node, stream in list(self._cluster.streams.items()):
-                yield Send(node, Interrupt(self._latest.id), stream.serial)
+                self._cluster.send(Send(node, Interrupt(self._latest.id), stream.serial))
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
         """Stand for what sqlite3 does with the file or the functions of its own process."""
@@ -346,7 +366,7 @@ class BaseConnection(Generic[C]):
 
     # Statements.
 
-    def _first_try(self, cursor: BaseCursor[Any], *asked: *Asked) -> FirstTry | None:
+    def _first_try(self, cursor: AnyCursor, *asked: *Asked) -> FirstTry | None:
         """Return the request of a statement that can be sent as it is, without a generator.
 
         None where something else has to happen first, or is wrong: `_execute` knows the rest.
@@ -356,7 +376,6 @@ class BaseConnection(Generic[C]):
         if (
             self._closed
             or cursor._closed
-            or cursor._unread is not None
             or self._queue is not None
             or self._trace is not None
             or self._limits
@@ -365,11 +384,8 @@ class BaseConnection(Generic[C]):
             or not 0 < seconds < generators.WAIT_S_MAX
         ):
             return None
-        traits, current, state = (
-            statements.cached_traits(sql),
-            self._transaction,
-            self._cluster.state,
-        )
+        traits = statements.cached_traits(sql)
+        current, state = self._transaction, self._cluster.state
         if not traits.is_plain:
             return None
         session = None
@@ -390,11 +406,8 @@ class BaseConnection(Generic[C]):
         if current is not None:
             return traits, generators.next_statement(state, current, run, deadline), current
         if session is not None:
-            run.session, run.sequence, run.acknowledged = (
-                session.number,
-                session.next_sequence(),
-                session.acknowledged,
-            )
+            run.session, run.sequence = session.number, session.next_sequence()
+            run.acknowledged = session.acknowledged
         return traits, generators.next_try(state, run, deadline), session
 
     def _give_up(self, plain: FirstTry) -> None:
@@ -405,7 +418,7 @@ class BaseConnection(Generic[C]):
         elif type(owner) is TransactionState:
             owner.interrupted()
 
-    def _finish(self, cursor: BaseCursor[Any], plain: FirstTry, outcome: Any) -> bool:
+    def _finish(self, cursor: AnyCursor, plain: FirstTry, outcome: Any) -> bool:
         """Leave the result of a first try in the cursor; return whether there is one."""
         traits, ask, owner = plain
         page = outcome if type(outcome) is Page else None
@@ -415,14 +428,13 @@ class BaseConnection(Generic[C]):
         if type(owner) is Session:
             owner.heard_at = self._cluster.state.clock()
             owner.settle(ask.frame.sequence)
-        self._record(
-            traits, StatementResult(done, page, outcome.index, ask.node, ask.serial), cursor
-        )
+        result = StatementResult(done, page, outcome.index, ask.node, ask.serial)
+        self._record(traits, result, cursor)
         return True
 
-    def _resume(self, cursor: BaseCursor[Any], plain: FirstTry, outcome: Any) -> Steps[None]:
+    def _resume(self, cursor: AnyCursor, plain: FirstTry, outcome: Any) -> Steps[None]:
         """Get the result of a statement whose first try had none."""
-        self._record(plain[0], (yield from self._carry(self._retry(plain, outcome))), cursor)
+        yield from self._complete(plain[0], self._retry(plain, outcome), cursor)
 
     def _retry(self, plain: FirstTry, outcome: Any) -> Steps[StatementResult]:
         _, ask, owner = plain
@@ -433,7 +445,7 @@ class BaseConnection(Generic[C]):
             return (yield from generators.write(state, run, ask.deadline, owner, tried))
         return (yield from generators.read(state, run, ask.deadline, tried))
 
-    def _execute(self, cursor: BaseCursor[Any], *asked: *Asked) -> Steps[None]:
+    def _execute(self, cursor: AnyCursor, *asked: *Asked) -> Steps[None]:
         """Run one statement and leave its result in the cursor."""
         sql, given, consistency, timeout = asked
         cursor._check_open()
@@ -441,8 +453,6 @@ class BaseConnection(Generic[C]):
         traits = traits_of(self._checked(sql))
         if self._queue and not (traits.reads or traits.counts):
             yield from self._sync()
-        if cursor._unread is not None:
-            yield from cursor._let_go()
         cursor._reset_result()
         if traits.control is not Control.NONE:
             yield from self._control(cursor, traits, sql, deadline)
@@ -460,8 +470,8 @@ class BaseConnection(Generic[C]):
                 self._queue.append((cursor, traits, run))
                 return
             alone = traits.reads and consistency is not None
-            answered = yield from self._carry(self._send(run, traits, deadline, sql, alone=alone))
-            self._record(traits, answered, cursor)
+            steps = self._send(run, traits, deadline, sql, alone=alone)
+            yield from self._complete(traits, steps, cursor)
 
     def _sync(self) -> Steps[None]:
         """Send the statements of a pipeline, and wait for all answers.
@@ -501,9 +511,8 @@ class BaseConnection(Generic[C]):
         """Ask for a verdict, outside of any transaction."""
         self._check_open()
         deadline = self._deadline(None)
-        self._make_run(
-            conversion.pack(self._checked(sql), None), None
-        )  # Refuses what can't travel.
+        body = conversion.pack(self._checked(sql), None)
+        self._make_run(body, None)  # Raises for a text that is too long to send.
         found = yield from generators.examine(self._cluster.state, sql, strict, deadline)
         return Verdict(found.verdict, found.kind, found.detail, found.position, found.length)
 
@@ -545,21 +554,26 @@ class BaseConnection(Generic[C]):
             )
         return int(self.max_staleness * 1000)
 
-    def _carry(self, steps: Steps[StatementResult]) -> Steps[StatementResult]:
-        """Wait for a statement's answer. An error shows a state of the database too, which was then
-        seen."""
+    def _complete(
+        self,
+        traits: StatementTraits,
+        steps: Steps[StatementResult],
+        cursor: AnyCursor | None = None,
+    ) -> Steps[StatementResult]:
+        """Run a statement's steps, and record its result or its error."""
         try:
-            return (yield from steps)
+            result = yield from steps
         except errors.Error as error:
-            self._token = max(self._token, error.index)
+            self._token = max(self._token, error.index)  # An error shows the database's state too.
             if isinstance(error, IntegrityError):
-                self._changes = 0  # As SQLite has it after a statement that was undone.
-            is_framed = self._is_block or self._is_announced
-            if error._has_ended and isinstance(error, IntegrityError) and not is_framed:
-                # OR ROLLBACK: as in SQLite there is no transaction any more. After other errors the
-                # program has to roll back, or it would commit the second half of its work alone.
-                yield from self._rollback()
+                self._changes = 0  # As in SQLite after a statement that was undone.
+                if error._has_ended and not (self._is_in_block or self._is_managed):
+                    # OR ROLLBACK: as in SQLite there is no transaction any more. After other errors
+                    # the program has to roll back, or it would commit half of its work.
+                    yield from self._rollback()
             raise
+        self._record(traits, result, cursor)
+        return result
 
     def _send(
         self, run: Run, traits: StatementTraits, deadline: float, *said: str, alone: bool
@@ -620,10 +634,7 @@ class BaseConnection(Generic[C]):
         return generators.statement(self._cluster.state, current, run, deadline, reads=reads)
 
     def _record(
-        self,
-        traits: StatementTraits,
-        answered: StatementResult,
-        cursor: BaseCursor[Any] | None = None,
+        self, traits: StatementTraits, answered: StatementResult, cursor: AnyCursor | None = None
     ) -> None:
         """Remember what SQLite remembers for a connection, and leave the result in the cursor."""
         self._node = answered.node
@@ -640,7 +651,7 @@ class BaseConnection(Generic[C]):
             cursor._set_result(traits, answered, self._last_rowid)
 
     def _execute_many(
-        self, cursor: BaseCursor[Any], sql: str, rows: Iterable[Parameters], timeout: float | None
+        self, cursor: AnyCursor, sql: str, rows: Iterable[Parameters], timeout: float | None
     ) -> Steps[None]:
         """Run one statement for many rows, a bounded chunk at a time."""
         cursor._check_open()
@@ -650,8 +661,6 @@ class BaseConnection(Generic[C]):
         if not isinstance(rows, Iterable) or isinstance(rows, (str, bytes)):
             raise WrongType("executemany() takes an iterable of rows of parameters")
         yield from self._sync()
-        if cursor._unread is not None:
-            yield from cursor._let_go()
         cursor._reset_result()
         changed = written = 0
         # Another thread may begin a transaction between two chunks.
@@ -665,8 +674,7 @@ class BaseConnection(Generic[C]):
                         steps = generators.write(self._cluster.state, run, deadline)
                     else:
                         steps = self._send(run, traits, deadline, sql, alone=False)
-                    answered = yield from self._carry(steps)
-                    self._record(traits, answered)
+                    answered = yield from self._complete(traits, steps)
                     changed += answered.done.changes if answered.done is not None else 0
                     written = end
         except Exception as error:  # Perhaps of the iterator that gives the rows.
@@ -680,14 +688,7 @@ class BaseConnection(Generic[C]):
             cursor._reset_result()
             cursor._rowcount = changed
 
-    @property
-    def _is_legacy(self) -> bool:
-        """Whether transactions begin by themselves before writes, as in sqlite3."""
-        return not self._autocommit and self._isolation_level not in _SERIALIZABLE
-
-    def _execute_script(
-        self, cursor: BaseCursor[Any], script: str, timeout: float | None
-    ) -> Steps[None]:
+    def _execute_script(self, cursor: AnyCursor, script: str, timeout: float | None) -> Steps[None]:
         """Run a script. All statements between two control statements happen, or none.
 
         As in sqlite3 a script is no part of the transaction that is open, which is committed first,
@@ -695,11 +696,9 @@ class BaseConnection(Generic[C]):
         """
         cursor._check_open()
         deadline = self._deadline(timeout)
-        if cursor._unread is not None:
-            yield from cursor._let_go()
         cursor._reset_result()
         yield from self._sync()
-        if self._is_legacy and not self._is_block:
+        if self._is_legacy and not self._is_in_block:
             yield from self._commit(deadline)
         together: list[Statement] = []
         for sql in statements.split(self._checked(script)):
@@ -725,12 +724,12 @@ class BaseConnection(Generic[C]):
         traits = StatementTraits("", reads=False, counts=True, inserts=True)
         said = [statement.sql for statement in together] if self._trace is not None else []
         steps = self._send(run, traits, deadline, *said, alone=self._is_legacy)
-        self._record(traits, (yield from self._carry(steps)))
+        yield from self._complete(traits, steps)
 
     # Transactions.
 
     def _control(
-        self, cursor: BaseCursor[Any], traits: StatementTraits, sql: str, deadline: float
+        self, cursor: AnyCursor, traits: StatementTraits, sql: str, deadline: float
     ) -> Steps[None]:
         """Carry out a statement that changes the connection's own state."""
         if traits.control not in (Control.COMMIT, Control.ROLLBACK):  # They say so themselves.
@@ -755,17 +754,17 @@ class BaseConnection(Generic[C]):
         self._transaction = TransactionState(begin)
         return self._transaction
 
-    def _announce(self) -> None:
-        """Begin a transaction as a framework does, which ends every one itself: nothing happens
-        before a statement needs it, and the RELEASE of its first savepoint does not commit it."""
-        self._is_announced = True
+    def _set_managed(self, is_managed: bool) -> None:
+        """Set `_is_managed`; a method, since SQLAlchemy's proxies forward no assignments."""
+        self._is_managed = is_managed
 
-    def _begin(self, begin: Begin, deadline: float) -> Steps[None]:
+    def _begin(self, begin: Begin, deadline: float, *, is_block: bool = False) -> Steps[None]:
         """Begin a transaction. BEGIN is sent with the first statement, unless it takes the
         writer."""
         if self._transaction is not None:
             raise OperationalError("cannot start a transaction within a transaction")
         current = self._new_transaction(begin)
+        current.is_block = is_block
         if begin is Begin.IMMEDIATE:
             try:
                 yield from self._say(current, "BEGIN IMMEDIATE", deadline, reads=True)
@@ -777,12 +776,12 @@ class BaseConnection(Generic[C]):
     def _commit(self, deadline: float) -> Steps[None]:
         if self._queue:
             yield from self._sync()
-        if self._transaction is None:
-            self._is_announced = False
+        current = self._transaction
+        if current is None:
             return
         self._trace_statement("COMMIT")
         try:
-            index = yield from generators.commit(self._cluster.state, self._transaction, deadline)
+            index = yield from generators.commit(self._cluster.state, current, deadline)
         except OutcomeUnknown:
             self._forget_transaction()
             raise
@@ -790,9 +789,8 @@ class BaseConnection(Generic[C]):
             raise
         except BaseException:
             # The caller gave up: the transaction is over, and its outcome unknown.
-            current = self._transaction
             self._forget_transaction()
-            yield from generators.abandon(current)
+            self._abandon(current)
             raise
         self._token = max(self._token, index)
         self._forget_transaction()
@@ -801,7 +799,6 @@ class BaseConnection(Generic[C]):
         if self._queue:
             self._queue.clear()
         if self._transaction is None:
-            self._is_announced = False
             return
         self._trace_statement("ROLLBACK")
         self._has_conflicted = type(self._transaction.lost) is SerializationFailure
@@ -812,7 +809,6 @@ class BaseConnection(Generic[C]):
 
     def _forget_transaction(self) -> None:
         self._transaction = None
-        self._by_savepoint = self._is_block = self._is_announced = False
         self._settings &= ~statements.SETTINGS["defer_foreign_keys"]
 
     def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
@@ -823,10 +819,10 @@ class BaseConnection(Generic[C]):
             if traits.control is not Control.SAVEPOINT:
                 raise OperationalError(f"no such savepoint: {traits.argument}")
             current = self._new_transaction(Begin.IMMEDIATE)
-            self._by_savepoint = self._autocommit or (self._is_legacy and not self._is_announced)
+            current.is_savepoint = self._autocommit or (self._is_legacy and not self._is_managed)
         names = current.savepoints
         place = len(names) - 1 - names[::-1].index(name) if name in names else -1
-        if traits.control is Control.RELEASE and place == 0 and self._by_savepoint:
+        if traits.control is Control.RELEASE and place == 0 and current.is_savepoint:
             yield from self._commit(deadline)
             return
         try:
@@ -834,18 +830,14 @@ class BaseConnection(Generic[C]):
             yield from self._say(current, sql, deadline)
         except BaseException:
             if begins:
-                is_announced = self._is_announced
                 yield from self._rollback()
-                self._is_announced = is_announced  # The framework ends its transaction still.
             raise
         if traits.control is Control.SAVEPOINT:
             names.append(name)
         elif place >= 0:
             del names[place + (traits.control is Control.ROLLBACK_TO) :]
 
-    def _set(
-        self, cursor: BaseCursor[Any], traits: StatementTraits, deadline: float
-    ) -> Steps[None]:
+    def _set(self, cursor: AnyCursor, traits: StatementTraits, deadline: float) -> Steps[None]:
         """Read or change a PRAGMA that the connection keeps, and sends with each statement. For a
         transaction those of its first statement hold."""
         name, value = traits.argument, traits.value
@@ -862,14 +854,12 @@ class BaseConnection(Generic[C]):
         elif name != "foreign_keys" or self._transaction is None:
             settings = statements.changed(self._settings, name, value)
             current = self._transaction
-            anew = current is not None and current.untouched and settings != self._settings
-            is_block = self._is_block
-            if anew:
-                yield from self._rollback()
+            if current is None or not current.untouched or settings == self._settings:
+                self._settings = settings
+                return
+            yield from self._rollback()  # Its BEGIN IMMEDIATE was sent with the old settings.
             self._settings = settings
-            if anew:
-                yield from self._begin(Begin.IMMEDIATE, deadline)
-                self._is_block = is_block
+            yield from self._begin(Begin.IMMEDIATE, deadline, is_block=current.is_block)
 
     def _set_autocommit(self, autocommit: bool) -> Steps[None]:
         """Change autocommit. As in sqlite3, turning it on commits an open transaction."""
@@ -935,8 +925,6 @@ class PipelineBlock(Block[K]):
 class TransactionBlock(Block[K]):
     """A transaction. Nested ones are savepoints."""
 
-    _number = 0
-
     def __init__(self, connection: K, mode: str | None) -> None:
         super().__init__(connection)
         self._begin = None if mode is None else _BEGINS.get(mode.upper())
@@ -953,11 +941,9 @@ class TransactionBlock(Block[K]):
         if connection._transaction is None:
             levels = _BEGINS | _SERIALIZABLE
             begin = self._begin or levels[connection._isolation_level]
-            yield from connection._begin(begin, deadline)
-            connection._is_block = True
+            yield from connection._begin(begin, deadline, is_block=True)
             return
-        TransactionBlock._number += 1
-        self._name = f"raftsql_{TransactionBlock._number}"
+        self._name = f"raftsql_{_next_savepoint()}"
         yield from self._say(f"SAVEPOINT {self._name}", deadline)
 
     def _exit(self, failed: bool) -> Steps[None]:
@@ -1003,6 +989,8 @@ RETRIES_MAX: Final = 10
 first, and so can't be overtaken by another one."""
 
 _PAUSE_S_MAX: Final = 1.0
+
+IsRetryable: TypeAlias = Callable[[Exception], bool]
 
 
 def pause(tries: int) -> float:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from operator import length_hint
@@ -14,8 +15,25 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 import msgspec
 
-from raftsql_driver.errors import ProgrammingError, WrongType, kind_of, name_of
-from raftsql_driver.generators import RemainingRows, StatementResult, Steps
+from raftsql_driver.errors import (
+    OperationalError,
+    ProgrammingError,
+    TimedOut,
+    WrongType,
+    from_refused,
+    kind_of,
+    name_of,
+)
+from raftsql_driver.generators import (
+    Ask,
+    Lost,
+    Send,
+    StatementResult,
+    Steps,
+    Wait,
+    budget_ms,
+    next_id,
+)
 from raftsql_driver.rows import (
     Description,
     RowFactory,
@@ -26,18 +44,91 @@ from raftsql_driver.rows import (
     tuple_row,
 )
 from raftsql_driver.statements import StatementTraits
-from raftsql_proto.frames import Column
+from raftsql_proto.frames import Cancel, Column, Fetch, Page, Refused, Release, Why
 
 if TYPE_CHECKING:
     from raftsql_driver._connection_base import BaseConnection
+    from raftsql_driver.cluster import BaseCluster
     from raftsql_driver.conversion import Converter
 
 _decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
 _EMPTY: Final[Iterator[Any]] = iter(())
 
+_ROWS_LOST: Final = (Why.CURSOR_GONE, Why.UNKNOWN, Why.NOT_LEADER)
+"""The last two come from a node that forwards to a lost leader. A fetch changes nothing, so no
+outcome is in doubt."""
 
 K = TypeVar("K", bound="BaseConnection[Any]")
+
+
+@dataclass(slots=True, eq=False)
+class RemainingRows:
+    """The rows after the current page, which a node holds."""
+
+    cluster: BaseCluster
+    node: str
+    serial: int
+    number: int
+    """The node's number for them; 0: there are none."""
+    prefetched: Wait | None = None
+    """The request for the next page, if it was sent already."""
+
+    def next_page(self, timeout: float) -> Steps[Page]:
+        """Return the next page. After an error `number` stays, so that a broken result does not
+        look complete."""
+        step, self.prefetched = self.prefetched, None
+        deadline = self.cluster.state.clock() + timeout
+        if step is None:
+            outcome = yield Ask(self.node, self._fetch(timeout), deadline, self.serial)
+        else:
+            step.deadline = deadline
+            outcome = yield step
+        if type(outcome) is Page:
+            self.number = outcome.cursor
+            return outcome
+        reason = "it was not answered with rows"
+        if type(outcome) is Refused:
+            if outcome.why not in _ROWS_LOST:
+                raise from_refused(outcome)
+            reason = outcome.message
+        elif type(outcome) is Lost:
+            if outcome.late:
+                raise TimedOut(f"{self.node} did not send the next rows in time")
+            reason = outcome.reason
+        raise OperationalError(f"the rest of the rows is lost: {reason}; run the query again")
+
+    def prefetch(self, timeout: float) -> None:
+        """Request the next page while the program reads the current one."""
+        frame = self._fetch(timeout)
+        self.prefetched = Wait(self._send(frame), frame, self.node, self.serial, 0.0)
+
+    def release(self) -> None:
+        """Release the rows at the node, without waiting."""
+        number, prefetched = self.number, self.prefetched
+        self.number, self.prefetched = 0, None
+        if prefetched is not None:
+            if not prefetched.ticket.done():
+                # The next number is on its way: the stream releases it when it arrives.
+                self._send(Cancel(prefetched.frame.id))
+                return
+            page = prefetched.ticket.result()
+            number = page.cursor if type(page) is Page else 0
+        if number:
+            self._send(Release(number))
+
+    def _fetch(self, timeout: float) -> Fetch:
+        return Fetch(next_id(), self.number, timeout_ms=budget_ms(timeout, 0.0))
+
+    def _send(self, frame: Any) -> Any:
+        return self.cluster.send(Send(self.node, frame, self.serial))
+
+    def __del__(self) -> None:
+        if self.number:
+            try:  # noqa: SIM105
+                self.cluster.defer(self.release)
+            except Exception:  # The event loop or the interpreter has ended, and `suppress` too.
+                pass
 
 
 class BaseCursor(Generic[K]):
@@ -68,7 +159,6 @@ class BaseCursor(Generic[K]):
     """The same as the database has them, before converters."""
     _seen = 0
     """The number of rows up to the end of the current page."""
-    _pages = 0
     _unread: RemainingRows | None = None
     """The rows after this page; None: there are none."""
 
@@ -92,12 +182,14 @@ class BaseCursor(Generic[K]):
             raise AttributeError(f"{name_of(self)} has no attribute {name!r}")
 
     def _reset_result(self) -> None:
+        """Forget the last statement's result."""
+        if self._unread is not None:
+            self._release_rows()
         self._is_used = True
         self._rowcount = -1
         self._columns = self._first = self._description = self._converters = None
         self._page = self._values = self._stored = _EMPTY
-        self._seen = self._pages = 0
-        self._unread = None
+        self._seen = 0
 
     def __repr__(self) -> str:
         state = "without rows" if self._columns is None else f"at row {self.rownumber}"
@@ -193,8 +285,8 @@ class BaseCursor(Generic[K]):
         page, done = answered.page, answered.done
         if page is not None:
             if page.cursor:
-                where = answered.node, answered.serial
-                self._unread = RemainingRows(page.cursor, *where, self._connection._forsake)
+                cluster = self._connection._cluster
+                self._unread = RemainingRows(cluster, answered.node, answered.serial, page.cursor)
             self._load(_decode_rows(page.rows), page.columns or [])
         elif done is not None:
             if traits.counts:
@@ -208,7 +300,6 @@ class BaseCursor(Generic[K]):
             self._columns = columns
             if self._connection._detect_types:
                 self._converters = converters(columns, self._connection._detect_types)
-        self._pages += 1
         self._seen += len(rows)
         if self._first is None and rows:
             self._first = rows[0]
@@ -230,24 +321,30 @@ class BaseCursor(Generic[K]):
             self._page = map(partial(factory, self), self._values)
 
     def _next_page(self) -> Steps[None]:
-        """Fetch the next page; from the second on also request the one after it."""
+        """Fetch the next page, and request the one after it."""
         connection, unread = self._connection, self._unread
         connection._check_open()
-        timeout, now = connection.timeout, connection._cluster.state.clock()
         assert unread is not None, "there are more rows"
-        page = yield from unread.next_page(timeout, now)
+        page = yield from unread.next_page(connection.timeout)
         self._load(_decode_rows(page.rows))
-        if not unread.number:
+        if unread.number:
+            unread.prefetch(connection.timeout)
+        else:
             self._unread = None
-        elif self._pages >= 2:
-            yield from unread.ask_ahead(timeout, now)
 
-    def _let_go(self) -> Steps[None]:
-        """Release the rest of the rows at the node. The description stays."""
+    def _release_rows(self) -> None:
+        """Drop the unread rows, at the node too. The description stays."""
         unread, self._unread = self._unread, None
         self._page = self._values = self._stored = _EMPTY
         if unread is not None:
-            yield from unread.let_go()
+            unread.release()
+
+    def _close(self) -> None:
+        if self._is_busy:
+            self._check_open()
+        if not self._connection._closed:
+            self._release_rows()
+        self._closed = True
 
     def _take_rows(self, number: int) -> list[Any]:
         if number < 0:

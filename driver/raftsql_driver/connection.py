@@ -6,13 +6,13 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import count
 from typing import Any, Final, Self, TypeVar, Unpack
 
 from raftsql_driver._connection_base import (
     RETRIES_MAX,
     Asked,
     BaseConnection,
+    IsRetryable,
     PipelineBlock,
     TransactionBlock,
     Verdict,
@@ -21,8 +21,14 @@ from raftsql_driver._connection_base import (
 from raftsql_driver._cursor_base import BaseCursor, given
 from raftsql_driver.conninfo import AddressOptions, Options, parse
 from raftsql_driver.conversion import Parameters
-from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
-from raftsql_driver.generators import Ask, Pause, Send, Step, Steps, Wait, abandon, has_ended
+from raftsql_driver.errors import (
+    Error,
+    ProgrammingError,
+    SerializationFailure,
+    TransactionLost,
+    hide_frames,
+)
+from raftsql_driver.generators import Ask, Pause, Send, Step, Steps, Wait, has_ended
 from raftsql_driver.rows import RowFactory
 from raftsql_driver.transport import Cluster, cluster_of, connected
 from raftsql_driver.watch import BaseWatch, Changes
@@ -61,6 +67,19 @@ def run(cluster: Cluster, steps: Steps[T]) -> T:
             resume, given = steps.throw, error
 
 
+def retry(attempt: Callable[[bool], T], retries_max: int, is_retryable: IsRetryable) -> T:
+    """Call `attempt(is_retry)` until it succeeds, with growing pauses."""
+    tries = 1
+    while True:
+        try:
+            return attempt(tries > 1)
+        except Exception as error:
+            if tries > retries_max or not is_retryable(error):
+                raise
+        time.sleep(pause(tries))
+        tries += 1
+
+
 class Connection(BaseConnection["Cursor"]):
     """A connection to a cluster, for threads."""
 
@@ -75,17 +94,13 @@ class Connection(BaseConnection["Cursor"]):
         self._running: dict[str, int] = {}
         """The thread that runs a statement. Not a lock: Ctrl-C may come between taking one and the
         `try`, and then the thread itself could not go on any more."""
-        self._closed = True  # Until there is something to close.
         self._cluster = connected(address)
         self._closed = False
 
     def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
         """Run it; `shared`: it is no part of a transaction, and another thread may be in one."""
         if self._cluster.is_inherited:
-            self._lock = threading.RLock()
-            self._running.clear()
-            self._reattached(cluster_of(self._address))
-            self._cluster.use()
+            self._reattach()
         if self._traced is not None:
             steps = self._traced(self, steps)
         try:
@@ -96,6 +111,16 @@ class Connection(BaseConnection["Cursor"]):
         except Error as error:
             hide_frames(error)
             raise
+
+    def _reattach(self) -> None:
+        """Continue in a forked child. An open transaction stays the parent's."""
+        self._lock = threading.RLock()
+        self._running.clear()
+        self._cluster = cluster_of(self._address)
+        self._cluster.use()
+        if self._transaction is not None and self._transaction.open:
+            self._transaction.lost = TransactionLost("the process was forked inside a transaction")
+            self._transaction.open = False
 
     def _execute_now(self, cursor: Cursor, *asked: *Asked) -> None:
         """Run a statement. A plain one with a result comes to it without a generator."""
@@ -175,7 +200,7 @@ class Connection(BaseConnection["Cursor"]):
     def interrupt(self) -> None:
         """Cancel the statement that another thread runs on this connection, which raises
         QueryCancelled there."""
-        run(self._cluster, self._interrupt())
+        self._interrupt()
 
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:
         """Return the statements that make the database again, as sqlite3 has them. In a transaction
@@ -225,15 +250,12 @@ class Connection(BaseConnection["Cursor"]):
         `work` may run more than once, so it must do nothing that a rollback does not undo.
         """
         self._check_no_transaction()
-        for tries in count(1):
-            try:
-                with self.transaction("IMMEDIATE" if tries > 1 else None):
-                    return work(self)
-            except SerializationFailure:
-                if tries > retries_max:
-                    raise
-            time.sleep(pause(tries))
-        raise AssertionError("tries are endless")
+
+        def attempt(is_retry: bool) -> T:
+            with self.transaction("IMMEDIATE" if is_retry else None):
+                return work(self)
+
+        return retry(attempt, retries_max, lambda error: isinstance(error, SerializationFailure))
 
     def close(self) -> None:
         """Roll back what is open, and close the connection."""
@@ -242,24 +264,7 @@ class Connection(BaseConnection["Cursor"]):
                 with suppress(Error):
                     self._run(self._rollback())
             finally:
-                self._abandon()  # The transaction may be another thread's.
-                self._leave()
-
-    def _abandon(self) -> None:
-        if self._transaction is not None:
-            with suppress(Exception):
-                self._forsake(abandon(self._transaction))
-
-    def _leave(self) -> None:
-        if self._closed:
-            return  # Two threads have closed it at the same time.
-        self._closed = True
-        if not self._cluster.is_inherited:
-            self._cluster.release()
-
-    def _forsake(self, steps: Steps[None]) -> None:
-        if not self._cluster.is_inherited:
-            run(self._cluster, steps)
+                self._close_now()
 
     def __enter__(self) -> Self:
         self._check_open()
@@ -267,14 +272,6 @@ class Connection(BaseConnection["Cursor"]):
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._run(self._end_block(error is not None))
-
-    def __del__(self) -> None:
-        if not self.__dict__.get("_closed", True):  # Else its constructor has failed.
-            try:  # Waits for no answer: any thread may be interrupted by it.
-                self._abandon()
-                self._leave()
-            except Exception:  # At the interpreter's end `suppress` is gone, and more.
-                pass
 
 
 def _other_thread() -> ProgrammingError:
@@ -359,11 +356,7 @@ class Cursor(BaseCursor[Connection]):
 
     def close(self) -> None:
         """Release the result, and close the cursor."""
-        if self._is_busy:
-            self._check_open()
-        if not self._closed and not self._connection._closed:
-            self._connection._run(self._let_go(), shared=True)
-        self._closed = True
+        self._close()
 
     def __iter__(self) -> Self:
         return self

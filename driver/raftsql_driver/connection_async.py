@@ -7,13 +7,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import suppress
-from itertools import count
 from typing import Any, Final, Self, TypeVar, Unpack
 
 from raftsql_driver._connection_base import (
     RETRIES_MAX,
     Asked,
     BaseConnection,
+    IsRetryable,
     PipelineBlock,
     TransactionBlock,
     Verdict,
@@ -23,17 +23,7 @@ from raftsql_driver._cursor_base import BaseCursor, given
 from raftsql_driver.conninfo import ConnInfo, Options, parse
 from raftsql_driver.conversion import Parameters
 from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
-from raftsql_driver.generators import (
-    Ask,
-    Pause,
-    Send,
-    Step,
-    Steps,
-    TransactionState,
-    Wait,
-    abandon,
-    has_ended,
-)
+from raftsql_driver.generators import Ask, Pause, Send, Step, Steps, Wait, has_ended
 from raftsql_driver.transport_async import AsyncCluster, cluster_of
 from raftsql_driver.watch import BaseWatch, Changes
 
@@ -70,6 +60,21 @@ async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
             if has_ended(steps):
                 raise
             resume, given = steps.throw, error
+
+
+async def retry_async(
+    attempt: Callable[[bool], Awaitable[T]], retries_max: int, is_retryable: IsRetryable
+) -> T:
+    """Await `attempt(is_retry)` until it succeeds, with growing pauses."""
+    tries = 1
+    while True:
+        try:
+            return await attempt(tries > 1)
+        except Exception as error:
+            if tries > retries_max or not is_retryable(error):
+                raise
+        await asyncio.sleep(pause(tries))
+        tries += 1
 
 
 class Closing(Coroutine[Any, Any, C]):
@@ -114,6 +119,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         super().__init__(address, cluster, AsyncCursor, options)
         self._lock = asyncio.Lock()
         cluster.use()
+        self._closed = False
 
     @classmethod
     async def connect(cls, url: str | None = None, **options: Unpack[Options[AsyncCursor]]) -> Self:
@@ -128,7 +134,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
                     await cluster.connect()
                 return connection
             except BaseException:
-                connection._leave()
+                connection._close_now()
                 if not cluster.is_replaced:
                     raise
 
@@ -140,7 +146,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
     async def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
         """Run it; `shared`: it is no part of a transaction, and another task may be in one."""
         if self._cluster.loop is not asyncio.get_running_loop():
-            raise _other_loop(ended=self._cluster.loop.is_closed())
+            raise _other_loop(self._cluster.loop)
         if self._traced is not None:
             steps = self._traced(self, steps)
         try:
@@ -208,7 +214,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
             return await cursor.fetchall()
 
     async def interrupt(self) -> None:
-        await run(self._cluster, self._interrupt())
+        self._interrupt()
 
     async def examine(self, sql: str, /, *, strict: bool = False) -> Verdict:
         return await self._run(self._examine(sql, strict))
@@ -238,15 +244,14 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         self, work: Callable[[Self], Awaitable[T]], /, *, retries_max: int = RETRIES_MAX
     ) -> T:
         self._check_no_transaction()
-        for tries in count(1):
-            try:
-                async with self.transaction("IMMEDIATE" if tries > 1 else None):
-                    return await work(self)
-            except SerializationFailure:
-                if tries > retries_max:
-                    raise
-            await asyncio.sleep(pause(tries))
-        raise AssertionError("tries are endless")
+
+        async def attempt(is_retry: bool) -> T:
+            async with self.transaction("IMMEDIATE" if is_retry else None):
+                return await work(self)
+
+        return await retry_async(
+            attempt, retries_max, lambda error: isinstance(error, SerializationFailure)
+        )
 
     async def close(self) -> None:
         if not self._closed:
@@ -254,14 +259,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
                 with suppress(Error):
                     await self._run(self._rollback())
             finally:
-                if self._transaction is not None:  # Another task runs a statement of it.
-                    _carry_out_now(self._cluster, abandon(self._transaction))
-                self._leave()
-
-    def _leave(self) -> None:
-        if not self._closed:  # Two tasks may close it at the same time.
-            self._closed = True
-            self._cluster.release()
+                self._close_now()
 
     async def __aenter__(self) -> Self:
         self._check_open()
@@ -270,20 +268,10 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self._run(self._end_block(error is not None))
 
-    def _forsake(self, steps: Steps[None]) -> None:
-        self._cluster.loop.call_soon_threadsafe(_carry_out_now, self._cluster, steps)
 
-    def __del__(self) -> None:
-        if not self.__dict__.get("_closed", True):  # Else its constructor has failed.
-            try:  # noqa: SIM105 - the loop may have ended; and this may be another thread
-                self._cluster.loop.call_soon_threadsafe(_let_go, self._cluster, self._transaction)
-            except Exception:  # At the interpreter's end `suppress` is gone, and more.
-                pass
-
-
-def _other_loop(*, ended: bool) -> ProgrammingError:
+def _other_loop(loop: asyncio.AbstractEventLoop) -> ProgrammingError:
     """Streams end with their event loop. SQLAlchemy looks for the word "closed"."""
-    if ended:
+    if loop.is_closed():
         return ProgrammingError(
             "Cannot operate on a closed database: the event loop that connected has ended; "
             "connect again."
@@ -292,26 +280,6 @@ def _other_loop(*, ended: bool) -> ProgrammingError:
         "this connection belongs to another event loop: give each loop connections of its own "
         "(they are cheap)"
     )
-
-
-def _let_go(cluster: AsyncCluster, open_: TransactionState | None) -> None:
-    """Release what a forgotten connection held: it may be the writer."""
-    if open_ is not None:
-        _carry_out_now(cluster, abandon(open_))
-    cluster.release()
-
-
-def _carry_out_now(cluster: AsyncCluster, steps: Steps[None]) -> None:
-    """Carry out a generator that waits for nothing, outside of any task."""
-    step, outcome = next(steps, None), None
-    with suppress(StopIteration):
-        while step is not None:
-            if type(step) is Send:
-                outcome = cluster.send(step)
-            else:
-                assert type(step) is Wait, "no task is there to wait"
-                outcome = step.ticket.result()
-            step = steps.send(outcome)
 
 
 class AsyncCursor(BaseCursor[AsyncConnection]):
@@ -383,11 +351,11 @@ class AsyncCursor(BaseCursor[AsyncConnection]):
         return rows
 
     async def close(self) -> None:
-        if self._is_busy:
-            self._check_open()
-        if not self._closed and not self._connection._closed:
-            await self._connection._run(self._let_go())
-        self._closed = True
+        connection = self._connection
+        loop = connection._cluster.loop
+        if self._unread and not connection._closed and loop is not asyncio.get_running_loop():
+            raise _other_loop(loop)
+        self._close()
 
     def __aiter__(self) -> AsyncIterator[Any]:
         return self

@@ -25,7 +25,6 @@ from msgspec import Struct
 from raftsql_driver.errors import (
     TRANSIENT,
     Error,
-    OperationalError,
     OutcomeUnknown,
     ProgrammingError,
     TimedOut,
@@ -38,19 +37,16 @@ from raftsql_driver.session import KEEP_MS, Routes, Session
 from raftsql_proto.frames import (
     KEEP_MS_MAX,
     Begin,
-    Cancel,
     Commit,
     Consistency,
     Done,
     Examine,
     Failed,
-    Fetch,
     Opened,
     OpenSession,
     Page,
     Refusal,
     Refused,
-    Release,
     Result,
     Rollback,
     Run,
@@ -390,20 +386,28 @@ class TransactionState:
     lost: Error | None = None
     """Why it can only be rolled back."""
     savepoints: list[str] = field(default_factory=list)
+    is_block: bool = False
+    """It is a `with connection.transaction()` block, and ends only with that."""
+    is_savepoint: bool = False
+    """It was begun by a SAVEPOINT, whose RELEASE commits it."""
     untouched: bool = False
     """It has taken the writer, and nothing was said in it: it may begin anew unnoticed."""
     span: Any = None
     """Its span, and the program's own one when it began: see `tracing`."""
 
-    def usable(self) -> None:
+    def check_usable(self) -> None:
         """Raise an error if the transaction can only be rolled back."""
         if self.lost is not None:
             error = type(self.lost)(f"roll back first: {self.lost}")
             raise error from self.lost
 
     def interrupted(self) -> None:
-        """Note that the caller did not wait for an answer: it may stand for a change or not."""
+        """Note that the caller did not wait for a statement, which may have changed rows."""
         self.lost = TransactionLost("a statement was interrupted before its answer came")
+
+    def abort(self) -> Send:
+        """Return the step that rolls the transaction back without waiting."""
+        return Send(self.node, Rollback(next_id(), self.number), self.serial)
 
 
 def statement(
@@ -416,7 +420,7 @@ def statement(
     pipelined: Sequence[Wait] = (),
 ) -> Steps[StatementResult]:
     """Run a statement in the transaction; the first one opens it."""
-    transaction.usable()
+    transaction.check_usable()
     transaction.untouched = False
     takes_writer = not reads or transaction.begin is Begin.IMMEDIATE
     if takes_writer and transaction.reads_only:
@@ -521,7 +525,7 @@ def _first(
                 if type(outcome) is Page or (type(outcome) is Result and _begun(outcome)):
                     transaction.node, transaction.serial = ask.node, ask.serial
                     transaction.open = True
-                    transaction.usable()  # Another thread may have closed the connection.
+                    transaction.check_usable()  # Another thread may have closed the connection.
             except BaseException:  # The caller gives up: the node must not keep it open.
                 transaction.open = False
                 yield Send(ask.node, Rollback(next_id(), transaction.number), ask.serial)
@@ -578,7 +582,7 @@ def _rolled_back(reason: str) -> TransactionLost:
 
 def commit(state: ClusterState, transaction: TransactionState, deadline: float) -> Steps[int]:
     """Commit, and return the index in the log; 0 if nothing was written."""
-    transaction.usable()
+    transaction.check_usable()
     if not transaction.open:
         return 0
     if transaction.reads_only:
@@ -641,15 +645,6 @@ def _commit(
             node, serial = state.routes.writer(state.clock()), 0
 
 
-def abandon(transaction: TransactionState) -> Steps[None]:
-    """Tell the node to roll it back, without waiting. A thread that waits for the answer that opens
-    the transaction does the same when that comes."""
-    transaction.lost = transaction.lost or TransactionLost("its connection was closed")
-    if transaction.open:
-        frame = Rollback(next_id(), transaction.number)
-        yield Send(transaction.node, frame, transaction.serial)
-
-
 def rollback(state: ClusterState, transaction: TransactionState) -> Steps[None]:
     """Roll back. The writer is free for the next transaction when this returns.
 
@@ -657,88 +652,13 @@ def rollback(state: ClusterState, transaction: TransactionState) -> Steps[None]:
     """
     if not transaction.open:
         return
-    farewell = Send(transaction.node, Rollback(next_id(), transaction.number), transaction.serial)
     if transaction.reads_only:
-        yield farewell
+        yield transaction.abort()
         return
     frame = Rollback(next_id(), transaction.number)
     deadline = state.clock() + ROLLBACK_S
     try:
         yield Ask(transaction.node, frame, deadline, transaction.serial)
     except BaseException:  # The caller gives up waiting; it may have done so before that was sent.
-        yield farewell
+        yield transaction.abort()
         raise
-
-
-_ROWS_LOST: Final = (Why.CURSOR_GONE, Why.UNKNOWN, Why.NOT_LEADER)
-"""The last two where the leader held them behind the node that was asked. To ask for rows changes
-nothing, so nothing is in doubt."""
-
-
-@dataclass(slots=True, eq=False)
-class RemainingRows:
-    """The rows after the page being read."""
-
-    number: int
-    """The node's number for them; 0: there are none."""
-    node: str
-    serial: int
-    forsake: Callable[[Steps[None]], None]
-    ahead: Wait | None = None
-    """The request for the next page, if it was made ahead of the program."""
-
-    def next_page(self, timeout: float, now: float) -> Steps[Page]:
-        """Return more rows. Their number stays after an error: a result that broke off must not
-        look like one that has ended."""
-        deadline = now + timeout
-        if self.ahead is not None:
-            step, self.ahead = self.ahead, None
-            step.deadline = deadline
-            outcome = yield step
-        else:
-            frame = Fetch(next_id(), self.number, timeout_ms=budget_ms(deadline, now))
-            outcome = yield Ask(self.node, frame, deadline, self.serial)
-        if type(outcome) is Page:
-            self.number = outcome.cursor
-            return outcome
-        reason = "it was not answered with rows"
-        if type(outcome) is Refused:
-            if outcome.why not in _ROWS_LOST:
-                raise from_refused(outcome)
-            reason = outcome.message
-        elif type(outcome) is Lost:
-            if outcome.late:
-                raise TimedOut(f"{self.node} did not send the next rows in time")
-            reason = outcome.reason
-        raise OperationalError(f"the rest of the rows is lost: {reason}; run the query again")
-
-    def ask_ahead(self, timeout: float, now: float) -> Steps[None]:
-        """Ask for the next page while this one is read."""
-        frame = Fetch(next_id(), self.number, timeout_ms=budget_ms(now + timeout, now))
-        ticket = yield Send(self.node, frame, self.serial)
-        self.ahead = Wait(ticket, frame, self.node, self.serial, 0.0)
-
-    def let_go(self) -> Steps[None]:
-        """Release them at the node, without waiting."""
-        number, ahead = self.number, self.ahead
-        self.number, self.ahead = 0, None
-        return _farewell(self.node, self.serial, number, ahead)
-
-    def __del__(self) -> None:
-        if self.number:
-            try:  # noqa: SIM105
-                self.forsake(self.let_go())
-            except Exception:  # At the interpreter's end `suppress` is gone, and more.
-                pass
-
-
-def _farewell(node: str, serial: int, number: int, ahead: Wait | None) -> Steps[None]:
-    if ahead is not None and ahead.ticket.done():
-        page = yield ahead
-        number = page.cursor if type(page) is Page else 0
-    elif ahead is not None:
-        # The number of the rest is on its way: when it comes, the stream releases it.
-        yield Send(node, Cancel(ahead.frame.id), serial)
-        return
-    if number and serial:
-        yield Send(node, Release(number), serial)

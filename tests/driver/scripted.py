@@ -9,6 +9,7 @@ import msgspec
 
 from raftsql_driver.generators import Ask, ClusterState, Lost, Pause, Send, Wait
 from raftsql_driver.session import Routes
+from raftsql_driver.transport import ThreadTicket
 from raftsql_proto import frames as f
 
 
@@ -41,6 +42,14 @@ class Script:
     def frames(self) -> list[Any]:
         return [ask.frame for ask in self.asked]
 
+    def send(self, step: Send) -> ThreadTicket:
+        """Stand in for a cluster's."""
+        self.sent.append(step)
+        return ThreadTicket()
+
+    def defer(self, call: Callable[[], None]) -> None:
+        call()
+
     def with_session(self, number: int = 7) -> Script:
         self.state.session.number = number
         self.state.session.heard_at = self.clock.now
@@ -60,8 +69,7 @@ class Script:
                     self.paused.append(step.seconds)
                     self.clock.now += step.seconds
                 elif isinstance(step, Send):
-                    self.sent.append(step)
-                    outcome = object()
+                    outcome = self.send(step)
                 else:
                     assert isinstance(step, Ask | Wait), step
                     outcome = self._answer(step, left)

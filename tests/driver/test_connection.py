@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import raftsql
-from raftsql_driver import connection as connection_module
+from raftsql_driver import _connection_base as connection_module
 from raftsql_driver import errors, rows
 from raftsql_driver._connection_base import RETRIES_MAX, pause
 from raftsql_driver.connection import Connection, Cursor, connect
@@ -194,7 +194,7 @@ def test_a_frameworks_transaction_outlives_a_first_savepoint_that_fails(
     server: FakeServer, table: Connection
 ) -> None:
     """The RELEASE of the next one would commit it otherwise."""
-    table._announce()
+    table._set_managed(True)
     server.faults.refuse = [f.Refused(0, f.Why.CANCELLED, "interrupt()")]
     with pytest.raises(errors.QueryCancelled):
         table.execute("SAVEPOINT a")

@@ -17,13 +17,9 @@ from raftsql_proto.frames import Why
 from tests.driver.scripted import LATE, LOST, Script, done, page, refused
 
 
-def _nothing(steps: Any) -> None:
-    """What a cursor that a test drops has to say."""
-
-
 def reading(script: Script, *rows: Any, cursor: int) -> BaseCursor:
     connection = SimpleNamespace(
-        row_factory=None, _detect_types=0, _forsake=_nothing, text_factory=str,
+        row_factory=None, _detect_types=0, text_factory=str,
         timeout=5.0, _check_open=lambda: None, _cluster=script,
     )  # fmt: skip
     base = BaseCursor(connection)
@@ -69,11 +65,11 @@ def test_no_more_than_the_page_being_read_is_held() -> None:
 def test_letting_go_releases_the_rest_at_the_node() -> None:
     script = Script()
     cursor = reading(script, [1], cursor=10)
-    script.play(cursor._let_go())
+    cursor._release_rows()
     assert script.sent[0].frame == f.Release(10)
     assert cursor._take_rows(1) == []
     assert not cursor._has_more_pages
-    script.play(cursor._let_go())
+    cursor._release_rows()
     assert len(script.sent) == 1
 
 
@@ -83,37 +79,23 @@ def test_letting_go_of_what_was_asked_for_ahead_takes_its_answer_into_account() 
         cursor = reading(script, [1], cursor=10)
         script.play(cursor._next_page(), page([2], cursor=11))
         assert cursor._unread is not None
-        assert cursor._unread.ahead is not None
-        cursor._unread.ahead.ticket = Ticket(answered)
-        script.play(cursor._let_go(), *([] if answered is None else [answered]))
+        if answered is not None:
+            cursor._unread.prefetched.ticket.set_result(answered)
+        cursor._release_rows()
         last = script.sent[-1].frame
         assert type(last) is expected
         assert answered is None or last == f.Release(12)
 
 
-class Ticket:
-    """Of an answer that is there, or not yet."""
-
-    def __init__(self, answer: Any) -> None:
-        self.answer = answer
-
-    def done(self) -> bool:
-        return self.answer is not None
-
-
 def test_a_row_factory_sees_the_description() -> None:
-    connection = SimpleNamespace(
-        row_factory=Row, _detect_types=0, _forsake=_nothing, text_factory=str
-    )
+    connection = SimpleNamespace(row_factory=Row, _detect_types=0, text_factory=str)
     base = BaseCursor(connection)
     base._set_result(traits_of("SELECT x"), StatementResult(None, page([1]), 1, "a:1", 5), 0)
     assert [row["x"] for row in base._page] == [1]
 
 
 def test_counts_are_for_changes() -> None:
-    connection = SimpleNamespace(
-        row_factory=None, _detect_types=0, _forsake=_nothing, text_factory=str
-    )
+    connection = SimpleNamespace(row_factory=None, _detect_types=0, text_factory=str)
     base = BaseCursor(connection)
     for sql, rowcount in [
         ("CREATE TABLE t(a)", -1),

@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from raftsql_driver import errors, generators, session
-from raftsql_driver.generators import RemainingRows, TransactionState
+from raftsql_driver._cursor_base import RemainingRows
+from raftsql_driver.generators import TransactionState
 from raftsql_proto import frames as f
 from raftsql_proto.frames import Begin, Refusal, Why
 from tests.driver.scripted import (
@@ -254,7 +255,7 @@ def test_no_room_for_a_session_is_told() -> None:
 
 def test_the_next_page_belongs_to_the_stream_of_the_first() -> None:
     script = Script()
-    steps = unread([]).next_page(5.0, script.clock.now)
+    steps = unread(script).next_page(5.0)
     assert script.play(steps, page([3])).rows
     assert (script.asked[0].serial, script.frames[0].cursor) == (5, 10)
 
@@ -270,7 +271,7 @@ def test_the_next_page_belongs_to_the_stream_of_the_first() -> None:
 )
 def test_rows_that_are_gone_are_not_asked_for_again(trouble: Any, kind: type[errors.Error]) -> None:
     script = Script()
-    steps = unread([]).next_page(5.0, script.clock.now)
+    steps = unread(script).next_page(5.0)
     with pytest.raises(kind):
         script.play(steps, trouble)
 
@@ -278,7 +279,7 @@ def test_rows_that_are_gone_are_not_asked_for_again(trouble: Any, kind: type[err
 @pytest.mark.parametrize("why", [Why.UNKNOWN, Why.NOT_LEADER])
 def test_rows_whose_leader_was_lost_behind_the_node_leave_nothing_in_doubt(why: Why) -> None:
     script = Script()
-    steps = unread([]).next_page(5.0, script.clock.now)
+    steps = unread(script).next_page(5.0)
     with pytest.raises(errors.OperationalError, match="the rest of the rows is lost") as told:
         script.play(steps, refused(why))
     assert not isinstance(told.value, errors.OutcomeUnknown)
@@ -595,64 +596,54 @@ def test_numbers_are_never_given_twice_in_a_process() -> None:
     assert TransactionState(Begin.DEFERRED).number != TransactionState(Begin.DEFERRED).number
 
 
-def unread(said: list[Any]) -> RemainingRows:
-    return RemainingRows(10, "a:1", 5, said.append)
+def unread(script: Any) -> RemainingRows:
+    return RemainingRows(script, "a:1", 5, 10)
 
 
-def test_rows_that_are_dropped_are_let_go_of_at_their_node() -> None:
-    script, said = Script(), list[Any]()
-    rows = unread(said)
-    assert said == []
+def test_rows_that_are_dropped_are_released_at_their_node() -> None:
+    script = Script()
+    rows = unread(script)
+    assert script.sent == []
     del rows
-    script.play(said.pop())
     (sent,) = script.sent
     assert (sent.node, sent.serial, sent.frame) == ("a:1", 5, f.Release(10))
 
 
-def test_rows_that_were_read_to_their_end_or_let_go_of_have_no_last_word() -> None:
-    script, said = Script(), list[Any]()
-    rows = unread(said)
-    script.play(rows.next_page(5.0, script.clock.now), page([1]))
+def test_rows_that_were_read_to_their_end_or_released_are_not_released_again() -> None:
+    script = Script()
+    rows = unread(script)
+    script.play(rows.next_page(5.0), page([1]))
     del rows
-    rows = unread(said)
-    script.play(rows.let_go())
-    script.play(rows.let_go())
+    rows = unread(script)
+    rows.release()
+    rows.release()
     del rows
-    assert said == []
     assert [send.frame for send in script.sent] == [f.Release(10)]
 
 
-def test_what_was_asked_for_ahead_is_given_up_when_it_is_dropped() -> None:
-    script, said = Script(), list[Any]()
-    rows = unread(said)
-    script.play(rows.ask_ahead(5.0, script.clock.now))
-    assert rows.ahead is not None
-    rows.ahead.ticket = NotYet()
+def test_a_prefetch_is_cancelled_when_its_rows_are_dropped() -> None:
+    script = Script()
+    rows = unread(script)
+    rows.prefetch(5.0)
     del rows
-    script.play(said.pop())
     assert [type(send.frame) for send in script.sent] == [f.Fetch, f.Cancel]
 
 
-class NotYet:
-    """A ticket for an answer that is on its way."""
-
-    def done(self) -> bool:
-        return False
-
-
-def test_what_names_the_rows_stays_after_an_error() -> None:
-    script, said = Script(), list[Any]()
-    rows = unread(said)
+def test_the_number_of_the_rows_stays_after_an_error() -> None:
+    script = Script()
+    rows = unread(script)
     with pytest.raises(errors.OperationalError):
-        script.play(rows.next_page(5.0, script.clock.now), LOST)
+        script.play(rows.next_page(5.0), LOST)
     assert rows.number == 10
-    script.play(rows.next_page(5.0, script.clock.now), page([1], cursor=11))
+    script.play(rows.next_page(5.0), page([1], cursor=11))
     assert rows.number == 11
 
 
-def test_a_last_word_that_can_not_be_said_is_no_error() -> None:
-    def ended(steps: Any) -> None:
-        raise RuntimeError("the event loop is closed")
+@pytest.mark.filterwarnings("error")
+def test_rows_that_can_not_be_released_any_more_are_dropped_quietly() -> None:
+    class Ended(Script):
+        def defer(self, call: Any) -> None:
+            raise RuntimeError("the event loop is closed")
 
-    rows = RemainingRows(10, "a:1", 5, ended)
+    rows = unread(Ended())
     del rows

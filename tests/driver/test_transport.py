@@ -216,7 +216,7 @@ def test_rows_that_are_forgotten_amid_a_message_are_released_at_the_node(
     forgotten[0].fetchmany(
         1500
     )  # The next page is asked for ahead, and comes with the next answer.
-    while not forgotten[0]._unread.ahead.ticket.done():  # type: ignore[union-attr]
+    while not forgotten[0]._unread.prefetched.ticket.done():  # type: ignore[union-attr]
         connection.execute("SELECT 1")
     (stream,) = connection._cluster.streams.values()
     stream.on_leader = lambda _: forgotten.clear()

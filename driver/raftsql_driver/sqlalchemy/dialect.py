@@ -153,7 +153,15 @@ class RaftsqlDialect(SQLiteDialect):
         return next((name for name, each in _LEVELS.items() if each == mode), "READ COMMITTED")
 
     def do_begin(self, dbapi_connection: Any) -> None:
-        self.get_driver_connection(dbapi_connection)._announce()
+        self.get_driver_connection(dbapi_connection)._set_managed(True)
+
+    def do_commit(self, dbapi_connection: Any) -> None:
+        super().do_commit(dbapi_connection)
+        self.get_driver_connection(dbapi_connection)._set_managed(False)
+
+    def do_rollback(self, dbapi_connection: Any) -> None:
+        super().do_rollback(dbapi_connection)
+        self.get_driver_connection(dbapi_connection)._set_managed(False)
 
     def detect_autocommit_setting(self, dbapi_conn: Any) -> bool:
         return dbapi_conn.isolation_level is None

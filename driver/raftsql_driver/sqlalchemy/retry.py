@@ -1,22 +1,21 @@
-"""Run a transaction again until it goes through.
+"""Retry a transaction of SQLAlchemy's after a conflict or a failover.
 
-A SerializationFailure, and a transaction lost with its leader, mean that nothing happened, and that
-the same work may be done again from its beginning. Only the program knows that beginning: here it
-is a function.
+A SerializationFailure means that nothing happened, so the work may be repeated from its beginning.
+Only the program knows that beginning, and passes the work as a function.
 """
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy.engine import Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import sessionmaker
 
-from raftsql_driver._connection_base import RETRIES_MAX, pause
+from raftsql_driver._connection_base import RETRIES_MAX
+from raftsql_driver.connection import retry
+from raftsql_driver.connection_async import retry_async
 from raftsql_driver.errors import SerializationFailure
 
 if TYPE_CHECKING:  # It needs greenlet, which SQLAlchemy 2.1 only installs for asyncio.
@@ -24,9 +23,14 @@ if TYPE_CHECKING:  # It needs greenlet, which SQLAlchemy 2.1 only installs for a
 
 T = TypeVar("T")
 
-_FIRST: Final[dict[str, Any]] = {"isolation_level": "SERIALIZABLE"}
-"""Whatever the engine's own level: what the work reads must hold when it writes."""
-_IN_TURN: Final[dict[str, Any]] = {"isolation_level": "IMMEDIATE"}
+
+def _options(is_retry: bool) -> dict[str, Any]:
+    """Return a serializable level whatever the engine's is: the reads must hold at the write."""
+    return {"isolation_level": "IMMEDIATE" if is_retry else "SERIALIZABLE"}
+
+
+def _is_retryable(error: Exception) -> bool:
+    return isinstance(error, DBAPIError) and isinstance(error.orig, SerializationFailure)
 
 
 def run_transaction(
@@ -39,26 +43,16 @@ def run_transaction(
 
     `work` may run more than once, so it must do nothing that a rollback does not undo.
     """
-    tries = 1
-    while True:
-        try:
-            return _once(begin, work, _IN_TURN if tries > 1 else _FIRST)
-        except DBAPIError as error:
-            if tries > retries_max or not isinstance(error.orig, SerializationFailure):
-                raise
-        time.sleep(pause(tries))
-        tries += 1
 
+    def attempt(is_retry: bool) -> T:
+        if isinstance(begin, Engine):
+            with begin.execution_options(**_options(is_retry)).begin() as connection:
+                return work(connection)
+        with begin.begin() as session:
+            session.connection(execution_options=_options(is_retry))
+            return work(session)
 
-def _once(
-    begin: Engine | sessionmaker[Any], work: Callable[[Any], T], options: dict[str, Any]
-) -> T:
-    if isinstance(begin, Engine):
-        with begin.execution_options(**options).begin() as connection:
-            return work(connection)
-    with begin.begin() as session:
-        session.connection(execution_options=options)
-        return work(session)
+    return retry(attempt, retries_max, _is_retryable)
 
 
 async def run_async_transaction(
@@ -67,28 +61,15 @@ async def run_async_transaction(
     *,
     retries_max: int = RETRIES_MAX,
 ) -> T:
-    """The same for asyncio: `work` is called with an AsyncConnection or an AsyncSession."""
-    tries = 1
-    while True:
-        try:
-            return await _once_async(begin, work, _IN_TURN if tries > 1 else _FIRST)
-        except DBAPIError as error:
-            if tries > retries_max or not isinstance(error.orig, SerializationFailure):
-                raise
-        await asyncio.sleep(pause(tries))
-        tries += 1
-
-
-async def _once_async(
-    begin: AsyncEngine | async_sessionmaker[Any],
-    work: Callable[[Any], Awaitable[T]],
-    options: dict[str, Any],
-) -> T:
+    """Do the same for asyncio: `work` is called with an AsyncConnection or an AsyncSession."""
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    if isinstance(begin, AsyncEngine):
-        async with begin.execution_options(**options).begin() as connection:
-            return await work(connection)
-    async with begin.begin() as session:
-        await session.connection(execution_options=options)
-        return await work(session)
+    async def attempt(is_retry: bool) -> T:
+        if isinstance(begin, AsyncEngine):
+            async with begin.execution_options(**_options(is_retry)).begin() as connection:
+                return await work(connection)
+        async with begin.begin() as session:
+            await session.connection(execution_options=_options(is_retry))
+            return await work(session)
+
+    return await retry_async(attempt, retries_max, _is_retryable)
