@@ -235,7 +235,7 @@ async def test_a_stopping_node_tells_those_who_wait_whether_it_may_have_happened
     async with AsyncExitStack() as after, served(tmp_path, "--http-sql") as node:
         kept = await after.enter_async_context(Kept(node))
         await kept.ask("/query", {"sql": "CREATE TABLE t(a)"})
-        after.enter_context(patch.object(LoopbackStream, "leave"))  # Nothing reaches the node.
+        after.enter_context(patch.object(LoopbackStream, "flush"))  # Nothing reaches the node.
         kept.send(path, body)
         await until(lambda: bool(sql_of(node).running))
         answer = asyncio.create_task(kept.answer())
