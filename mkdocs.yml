@@ -85,5 +85,5 @@ nav:
       - contributing.md
       - architecture.md
       - Scenes for the core: scripts.md
-      - Decisions: decisions/index.md
+      - Decisions: decisions/README.md
       - Changelog: changelog.md

@@ -1,7 +1,7 @@
-"""What mkdocs does not do by itself: pages and sources outside of docs/, and a list of decisions.
+"""What mkdocs does not do by itself: pages and sources outside of docs/.
 
 The same Markdown is read in a checkout and on the site. Links that lead out of docs/ are made to
-lead to a page of the site or to a copy of the source; a link to a folder, which nobody can open
+lead to a page of the site or to a copy of the source; a link to a folder, which can't be opened
 there, becomes its text.
 """
 
@@ -21,7 +21,7 @@ TOP = {
     "examples/README.md": "examples.md",
 }
 """Pages beside docs/, and what they are called on the site."""
-DECISIONS = "decisions/index.md"
+DECISIONS = "decisions/README.md"
 _LINK = re.compile(r"\[(?P<text>(?:[^\]\[]|\[[^\]]*\])*)\]\((?P<target>[^)\s]+)\)")
 
 
@@ -31,10 +31,6 @@ def on_files(files: Files, config: Any) -> Files:
         text = (ROOT / name).read_text(encoding="utf-8")
         text = linked(text, posixpath.dirname(name), page, files, config)
         files.append(File.generated(config, page, content=text))
-    text = "\n".join(
-        ["# Decisions\n", "What was decided, why, and what was measured.\n", *titles()]
-    )
-    files.append(File.generated(config, DECISIONS, content=text + "\n"))
     return files
 
 
@@ -46,15 +42,6 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str
         page.meta["search"] = {"boost": 0.1}  # below the pages that say how
     folder = posixpath.dirname(posixpath.join("docs", page.file.src_uri))
     return linked(markdown, folder, page.file.src_uri, files, config)
-
-
-def titles() -> list[str]:
-    """A line for each decision."""
-    pages = sorted((ROOT / "docs" / "decisions").glob("[0-9]*.md"))
-    firsts = [page.read_text(encoding="utf-8").partition("\n")[0] for page in pages]
-    return [
-        f"- [{first.lstrip('# ')}]({page.name})" for first, page in zip(firsts, pages, strict=True)
-    ]
 
 
 def linked(text: str, folder: str, page: str, files: Files, config: Any) -> str:

@@ -44,7 +44,7 @@ EARLY = IN_PLACE._replace(rows_max=100, bytes_max=16 << 10)
 
 TOGETHER_MAX = 64
 """So many reads run in one turn of the loop. Then the answers leave, and heartbeats get in; clients
-ask again while the next reads run (decision 0181)."""
+ask again while the next reads run (decision 0230)."""
 
 TURN_SECONDS = 0.01
 """They should take no longer than this: of costly ones fewer run in the next turn."""

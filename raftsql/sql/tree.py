@@ -2,7 +2,7 @@
 
 The tree can only add a refusal, and it is never turned back into SQL. Statements that sqlglot can't
 read (triggers, virtual tables, REPLACE) are judged by their tokens alone; see
-docs/decisions/0251-two-readers.md.
+docs/decisions/0020-own-tokenizer.md.
 
 sqlglot is compiled code and can't be interrupted. So it gets only the shape of a statement: no
 comments, the shortest literals, and quotes around names before parentheses. It tries unquoted ones

@@ -51,3 +51,9 @@ def test_every_page_is_reached_from_the_readme() -> None:
             if "://" not in target
         ]
     assert [name_of(page) for page in pages() if page not in reached] == []
+
+
+def test_the_index_of_decisions_lists_every_decision() -> None:
+    folder = ROOT / "docs" / "decisions"
+    listed = set(links(folder / "README.md"))
+    assert [page.name for page in folder.glob("[0-9]*.md") if page.name not in listed] == []
