@@ -30,7 +30,7 @@ from raftsql.net.metrics import READ, STEP, WRITE, Asked, Client, Kind, Outcome,
 from raftsql.net.responses import Responder, ResponseQueue, outcome_of, size_of
 from raftsql.raft.messages import NO_NODE
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import STEP_BYTES, ClientTransaction, Step
+from raftsql.replica.transactions import STATEMENT_BYTES, ClientTransaction, TransactionRequest
 from raftsql.replica.watches import WAIT_MS_MAX, Poll
 from raftsql.sql.access import Access, Role
 from raftsql.sql.admission import BadValue, StatementInfo
@@ -512,8 +512,8 @@ class ClientStream:
         if barred:
             raise BadValue(barred)
         statements = [] if is_begin else ask.statements
-        step = Step(
-            statements, len(run.body) + STEP_BYTES * len(statements), Responder(self, run.id),
+        step = TransactionRequest(
+            statements, len(run.body) + STATEMENT_BYTES * len(statements), Responder(self, run.id),
             self._deadline(run.timeout_ms), self._step_limit(ask, transaction),
         )  # fmt: skip
         read = self._read_of(run, ask) if reads and transaction.reads_snapshot else None

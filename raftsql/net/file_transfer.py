@@ -243,7 +243,7 @@ class FileTransfer:
         file_store = file_store or self._replica_loop.installer.file_store
         async with self._fetching:
             try:
-                if await self._disk.run(file_store.sound, restore) is not None:
+                if await self._disk.run(file_store.verified, restore) is not None:
                     return
                 upload = await self._disk.run(file_store.resume, restore)
                 try:
@@ -378,7 +378,7 @@ class FileTransfer:
         machine, snapshots = replica_loop.machine, replica_loop.installer.snapshots
         if self._copied is not None:
             made_of, head = self._copied
-            is_held = snapshots.sound(Restore(head.digest, head.size_bytes)) is not None
+            is_held = snapshots.verified(Restore(head.digest, head.size_bytes)) is not None
             if made_of is machine and head.last_index >= index and is_held:
                 return head
         path = snapshots.place("copy")

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from raftsql.replica.metrics import Histogram
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import Step
+from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, texts_of
 
 log = logging.getLogger("raftsql.slow")
@@ -50,7 +50,7 @@ READ, WRITE, STEP = Kind.READ, Kind.WRITE, Kind.STEP
 
 DONE, FAILED, REFUSED = Outcome.DONE, Outcome.FAILED, Outcome.REFUSED
 
-Request = Read | Write | Step | None
+Request = Read | Write | TransactionRequest | None
 
 Asked = tuple[Request, Kind, float]
 """An open request: itself, its kind, and when it came."""
@@ -148,7 +148,7 @@ def text_of(request: Request) -> str:
             text = kind.name.lower().replace("_", " ")
         case Write():
             text = "; ".join(text for text, _ in texts_of(request.kind, request.body))
-        case Step():
+        case TransactionRequest():
             text = "; ".join(statement.sql for statement in request.statements)
         case _:
             text = ""

@@ -233,7 +233,7 @@ class RestoreUpload:
     def write(self, data: bytes) -> None:
         if self._upload is None:
             self._laid_out = has_snapshot_format(data)
-            self._upload = self._file_store.begin("incoming", lasting=self._laid_out)
+            self._upload = self._file_store.begin("incoming", durable=self._laid_out)
         self._upload.write(data)
 
     def end(self) -> bytes:
@@ -267,7 +267,7 @@ class RestoreUpload:
 
     def _lay_out(self, source: Path) -> Restore:
         target = self._file_store.place("laid-out")
-        trickle, synced_bytes = self._file_store.trickle(target), 0
+        trickle, synced_bytes = self._file_store.incremental_sync(target), 0
 
         def expired() -> bool:
             """Whether to stop. This is called while the file grows, and so also syncs it in small

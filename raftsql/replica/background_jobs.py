@@ -21,7 +21,7 @@ from raftsql.engine.checksum import Checksum, checksum_file
 from raftsql.engine.errors import DatabaseDamaged, MachineStopped
 from raftsql.raft.messages import Position
 
-LEAVE_SECONDS: Final = 10.0
+CLOSE_SECONDS: Final = 10.0
 """A step takes milliseconds: a job that still runs after so long hangs."""
 
 
@@ -63,7 +63,7 @@ class BackgroundJobs:
         """Cancel all jobs, and wait until they have closed the file."""
         with self._changed:
             self._closed = True
-            if not self._changed.wait_for(lambda: not self._running, LEAVE_SECONDS):
+            if not self._changed.wait_for(lambda: not self._running, CLOSE_SECONDS):
                 raise TimeoutError("the database can't be replaced: it is still being copied")
 
     def open(self) -> None:
@@ -78,8 +78,9 @@ UNDER_WAY_MAX: Final = 2
 """Each holds a read snapshot, and with it the WAL."""
 
 
-GENTLE_REST: Final = 9.0
-"""The pause of a checksum that no operator waits for, in times of its work: a tenth of a core."""
+GENTLE_PAUSE: Final = 9.0
+"""The pause of a checksum that no operator waits for, as a multiple of its work: it takes a tenth
+of a core."""
 
 
 class NoChecksum(Exception):
@@ -92,7 +93,7 @@ class Checksums:
     def __init__(self, jobs: BackgroundJobs) -> None:
         self._jobs = jobs
         self._thread = ThreadPoolExecutor(UNDER_WAY_MAX, thread_name_prefix="checksum")
-        self._sums: OrderedDict[int, Future[Checksum]] = OrderedDict()
+        self._checksums: OrderedDict[int, Future[Checksum]] = OrderedDict()
         self.newest = 0
         """The last VERIFY entry that was applied here."""
         self.newest_at = time.monotonic()
@@ -106,33 +107,35 @@ class Checksums:
     def begin(self, path: Path, index: int, *, gently: bool = False) -> None:
         """Begin the checksum of the database as it is after entry `index`, the last one applied."""
         self.newest_at = time.monotonic()
-        if index in self._sums:
+        if index in self._checksums:
             return
         taken = threading.Event()
         with self._lock:
-            under_way = sum(not sum_.done() for sum_ in self._sums.values())
+            under_way = sum(not checksum.done() for checksum in self._checksums.values())
             if self._stopped or under_way >= UNDER_WAY_MAX:
                 refused: Future[Checksum] = Future()
-                crowded = "too many checksums were under way at that moment"
+                crowded = "too many checksums were under way then"
                 refused.set_exception(NoChecksum("the node stops" if self._stopped else crowded))
                 self._keep(index, refused)
                 return
-            self._keep(index, self._thread.submit(self._sum, path, index, taken, gently))
+            self._keep(index, self._thread.submit(self._compute, path, index, taken, gently))
         # The thread opens the file itself. No other entry is applied before it has.
         taken.wait()
 
-    def _keep(self, index: int, sum_: Future[Checksum]) -> None:
-        self._sums[index] = sum_
+    def _keep(self, index: int, checksum: Future[Checksum]) -> None:
+        self._checksums[index] = checksum
         self.newest = index
-        while len(self._sums) > KEPT_MAX:
+        while len(self._checksums) > KEPT_MAX:
             # One under way stays: it is awaited, and counts among those that may be.
-            del self._sums[next(old for old, each in self._sums.items() if each.done())]
+            del self._checksums[next(old for old, each in self._checksums.items() if each.done())]
 
-    def _sum(self, path: Path, index: int, taken: threading.Event, gently: bool) -> Checksum:
+    def _compute(self, path: Path, index: int, taken: threading.Event, gently: bool) -> Checksum:
         began = time.thread_time()
 
         def begun(position: Position) -> None:
-            assert position.index == index, f"the sum of entry {index} would be of {position.index}"
+            assert position.index == index, (
+                f"the checksum of entry {index} would be of {position.index}"
+            )
             taken.set()
 
         def between() -> None:
@@ -141,7 +144,7 @@ class Checksums:
             if self._stopped:
                 raise NoChecksum("the node stops")
             if gently:
-                time.sleep(GENTLE_REST * (time.thread_time() - began))
+                time.sleep(GENTLE_PAUSE * (time.thread_time() - began))
             began = time.thread_time()
 
         try:
@@ -156,18 +159,18 @@ class Checksums:
             taken.set()
 
     def known(self, index: int) -> bool:
-        """Whether the checksum of entry `index` is made or under way here."""
-        return index in self._sums
+        """Return whether the checksum of entry `index` is made or under way here."""
+        return index in self._checksums
 
     async def of(self, index: int) -> Checksum:
         """Return the checksum at entry `index`. Raises NoChecksum."""
-        sum_ = self._sums.get(index)
-        if sum_ is None:
+        checksum = self._checksums.get(index)
+        if checksum is None:
             raise NoChecksum(
                 "this node has no checksum of that entry: it was started since, or installed a"
                 " snapshot"
             )
-        return await asyncio.shield(asyncio.wrap_future(sum_))
+        return await asyncio.shield(asyncio.wrap_future(checksum))
 
     def stop(self) -> None:
         """Begin no more checksums, and wait for those under way: the thread that applies needs

@@ -35,7 +35,7 @@ class ClusterClock:
         """Whether this machine's clock is far from the others'."""
 
     def heard(self, node: NodeId, wall_ms: int) -> None:
-        """Note what another node's clock shows now."""
+        """Record the time that another node's clock shows now."""
         if wall_ms:
             self._others[node] = wall_ms - self._steady_ns() // NS_PER_MS
             self._compare()
@@ -46,7 +46,7 @@ class ClusterClock:
             self._compare()
 
     def now_ms(self) -> int:
-        """The time for the next commands."""
+        """Return the time for the next commands."""
         wall, steady = self._wall_ns() // NS_PER_MS, self._steady_ns() // NS_PER_MS
         if abs(wall - steady - self._own) > 1_000:  # It was set, or has jumped.
             self._own = wall - steady

@@ -1,4 +1,4 @@
-"""Shortens the log and writes the database to disk, in small parts beside the writes.
+"""Shortens the log and writes the database to disk, in small parts while writes go on.
 
 The database itself is the snapshot: a checkpoint makes it durable up to an entry, and the log
 before that entry is dropped, except for a tail that spares slow followers a snapshot. The WAL is
@@ -142,7 +142,7 @@ class Checkpoints:
         self._lock = threading.Lock()
         """Held by the thread that uses or closes the compactor."""
         self._closed = False
-        """The database is being replaced."""
+        """Whether the database is being replaced."""
         self._busy = False
         self._synced = 0
         """How much of the WAL was synced."""
@@ -162,19 +162,19 @@ class Checkpoints:
                 self._compactor = None
 
     def database_opened(self) -> None:
-        """There is a database again, perhaps another one."""
+        """Allow checkpoints again, of the database that is there now."""
         with self._lock:
             self._closed = self._busy = False
 
     def make_durable(self) -> asyncio.Future[Position | None]:
-        """Let what is applied now survive a power cut; None if the database is being replaced. A
-        disk that fails stops the node."""
+        """Make the applied entries survive a power cut, and return the last one; None if the
+        database is being replaced. A disk that fails stops the node."""
         future = self._in_thread(Compactor.compact)
         return asyncio.shield(future)  # A cancelled caller must not hide that a disk failed.
 
     def _in_thread(self, work: Callable[[Compactor], T]) -> asyncio.Future[T | None]:
         future = self._loop.run_in_executor(self._thread, self._with_compactor, work)
-        future.add_done_callback(self._heed)
+        future.add_done_callback(self._check_error)
         return future
 
     def _with_compactor(self, work: Callable[[Compactor], T]) -> T | None:
@@ -185,7 +185,7 @@ class Checkpoints:
                 self._compactor = Compactor(self._stores.database, Disk())
             return work(self._compactor)
 
-    def _heed(self, done: asyncio.Future[Any]) -> None:
+    def _check_error(self, done: asyncio.Future[Any]) -> None:
         if not done.cancelled() and (error := done.exception()) is not None:
             self._fail(error)
 
@@ -200,18 +200,18 @@ class Checkpoints:
             self._in_thread(Compactor.compact).add_done_callback(self._checkpointed)
         elif size - self._synced > SYNC_BYTES:
             self._busy, self._synced = True, size
-            self._in_thread(Compactor.sync).add_done_callback(self._rest)
+            self._in_thread(Compactor.sync).add_done_callback(self._idle)
 
-    def _rest(self, _: object) -> None:
+    def _idle(self, _: object) -> None:
         self._busy = False
 
     def _checkpointed(self, done: asyncio.Future[Position | None]) -> None:
         if done.cancelled() or done.exception() is not None or done.result() is None:
             self._busy = False
             return
-        # A checkpoint beside a busy writer never gets to the WAL's end; between two applies it
+        # A checkpoint during writes never gets to the WAL's end; between two applies it
         # does, and only then can the WAL start over (decision 0038).
-        self._database.submit(self._start_over, self._rest, short=False)
+        self._database.submit(self._start_over, self._idle, short=False)
 
     def _start_over(self) -> None:
         self._held_until = self._loop.time() + HELD_SECONDS
@@ -260,8 +260,8 @@ class Compactor:
 
     @contextmanager
     def _stopping(self) -> Iterator[None]:
-        """Let any error stop the node: what could not be written is forgotten, and the next sync
-        would succeed."""
+        """Let any error stop the node: the kernel forgets pages that it could not write, and the
+        next sync would succeed."""
         try:
             yield
         except apsw.Error as error:
@@ -290,7 +290,7 @@ class Compactor:
 
     def start_over(self) -> bool:
         """Copy what is left in the WAL, which is then written over from its beginning; false if a
-        held moment or an open transaction is in the way.
+        read snapshot or an open transaction is in the way.
 
         Call it right after `compact`, where no transaction of the writer can begin meanwhile: in
         the thread that applies. It costs two syncs, and pages written since `compact`.

@@ -26,7 +26,7 @@ from raftsql.storage.files import Files
 PAGE_BYTES: Final = 4096
 
 _NOTE: Final = Struct("<QQ")
-"""The first and the last entry of what is being applied."""
+"""The first and the last entry of the running apply."""
 
 _ANSWERED: Final = Struct("<Q")
 
@@ -40,12 +40,12 @@ _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class CrashRecord:
-    """The record of one node. `note(first, last)` says what is about to be applied, and
-    `note_answered(index)` that a client hears that this entry is done before it is applied."""
+    """The record of one node. `note(first, last)` names the entries that are about to be applied,
+    and `note_answered(index)` one whose client is answered before it is applied."""
 
     def __init__(self, page: mmap.mmap, *, boot: bytes, applied: int, last: int) -> None:
-        """Look at what the last process has left. `applied` is where the database stands, and
-        `last` the end of the log."""
+        """Read the notes of the last process. `applied` is the database's last entry, and `last`
+        the log's."""
         self._page = page
         self.note: Callable[[int, int], None] = partial(_NOTE.pack_into, page, 0)
         self.note_answered: Callable[[int], None] = partial(_ANSWERED.pack_into, page, _ANSWERED_AT)
@@ -83,7 +83,7 @@ class CrashRecord:
         self._page.flush()
 
     def ends_by(self, index: int) -> None:
-        """This process ends itself because of this entry, once and not twice."""
+        """Record that this process ends itself because of an entry, which counts as two crashes."""
         self._died_first = self._died_last = index
         self._keep()
         self.note(index, index)
@@ -137,8 +137,7 @@ def open_record(path: Path, *, applied: int, last: int) -> CrashRecord:
 
 
 def _boot() -> bytes:
-    """What names the time since the machine's start; where there is none, each start counts as
-    one."""
+    """Return the id of this boot of the machine; without one, each start counts as a boot."""
     try:
         return bytes.fromhex(_BOOT.read_text().strip().replace("-", ""))
     except (OSError, ValueError):

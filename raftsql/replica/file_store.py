@@ -10,12 +10,13 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftsql.engine.snapshot import READ_BYTES, Disk, new_digest
+from raftsql.replica.executor import JobThread
 from raftsql.sql.commands import Restore
 
 if TYPE_CHECKING:
@@ -24,19 +25,19 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftsql.replica")
 
 SPARE_BYTES: Final = 128 << 20
-"""What a disk must have left beyond a restore's own files: the log goes on meanwhile."""
+"""The space that a disk must have beyond a restore's own files: the log goes on meanwhile."""
 
 FILES_MAX: Final = 2
-"""Whole files kept at a time: one that an entry names which is not applied here yet, and the next
-one. The oldest goes first."""
+"""Complete files kept at a time: one that an entry names which is not applied here yet, and the
+next one. The oldest goes first."""
 
-LEFT_SECONDS: Final = 4 * 3600.0
+UNUSED_SECONDS: Final = 4 * 3600.0
 """A file that no request has named for so long belongs to a restore that failed: a leader waits a
 quarter of this time for the nodes that fetch it, and names it at once then."""
 
 SYNC_BYTES: Final = 16 << 20
-"""So much of a file that comes in is synced at a time, since one long sync would hold up those of
-the journal; and so often the room on the disk is looked at."""
+"""An incoming file is synced, and the free space checked, after so many bytes: one long sync would
+hold up those of the journal."""
 
 SNAPSHOT_UNUSED_SECONDS: Final = 60.0
 """A snapshot that no node has read or written for so long: its fetch has ended or failed. Another
@@ -50,7 +51,7 @@ _UNNAMED: Final = ("incoming", "laid-out", "copy")
 
 
 class NoSpace(OSError):
-    """The disk can't hold what a restore needs; how much is missing."""
+    """The disk can't hold a file; the text says how much space is missing."""
 
 
 class StoppedEarly(OSError):
@@ -60,23 +61,23 @@ class StoppedEarly(OSError):
 class FileStore:
     """The folder of these files. One thread at a time per file; the folder's methods are quick."""
 
-    def __init__(self, folder: Path, disk: Disk, *, unused_seconds: float = LEFT_SECONDS) -> None:
+    def __init__(self, folder: Path, disk: Disk, *, unused_seconds: float = UNUSED_SECONDS) -> None:
         self._folder = folder
         self._disk = disk
         self._left_seconds = unused_seconds
         self.stopped = False
         """The node stops: long work on files ends with StoppedEarly."""
-        self._seen_whole: dict[Path, int] = {}
-        """When files were changed last that this process has digested."""
+        self._checked: dict[Path, int] = {}
+        """The modification time of each file whose digest this process has checked."""
         self._used_at: dict[str, float] = {}
-        """When each was asked for last, or grew, or was found here, by its digest."""
+        """The time of each file's last use, by its digest."""
 
     def named(self, restore: Restore) -> Path:
-        """Where the whole file is, if it is here."""
+        """Return the path that the complete file has."""
         return self._folder / f"{restore.digest.hex()}.db"
 
     def held(self, restore: Restore) -> Path | None:
-        """The whole file, if it is here."""
+        """Return the path of the complete file, if it is here."""
         path = self.named(restore)
         return path if path.exists() and _size(path) == restore.size_bytes else None
 
@@ -84,23 +85,21 @@ class FileStore:
         """Keep a file for a while."""
         self._used_at[digest] = time.monotonic()
 
-    def sound(self, restore: Restore) -> Path | None:
-        """The whole file, if it is here as it was when it came.
-
-        It is read through again when this process has not seen it come, or the file was touched.
-        """
+    def verified(self, restore: Restore) -> Path | None:
+        """Return the path of the complete file, if it is here and undamaged. Its digest is checked
+        when this process has not seen it come, or the file was touched."""
         self.used(restore.digest.hex())
         path = self.held(restore)
-        if path is None or self._seen_whole.get(path) == path.stat().st_mtime_ns:
+        if path is None or self._checked.get(path) == path.stat().st_mtime_ns:
             return path
-        if self.read_through(path).digest() != restore.digest:
+        if self.digest_of(path).digest() != restore.digest:
             log.error("%s is damaged: it is not what was put there, and has to be fetched", path)
             path.unlink()
             return None
-        self._seen_whole[path] = path.stat().st_mtime_ns
+        self._checked[path] = path.stat().st_mtime_ns
         return path
 
-    def read_through(self, path: Path) -> _Hash:
+    def digest_of(self, path: Path) -> _Hash:
         """Digest a file, for as long as the node runs."""
         digest = new_digest()
         with path.open("rb") as file:
@@ -110,16 +109,14 @@ class FileStore:
                 digest.update(piece)
         return digest
 
-    def begin(self, name: str, *, lasting: bool = True) -> PartialFile:
-        """A new file on its way in; `name` tells it from others under way.
-
-        One that is not `lasting` will be written anew: until then it needs no sync, but more room.
-        """
+    def begin(self, name: str, *, durable: bool = True) -> PartialFile:
+        """Begin an incoming file. One that is not `durable` will be rewritten: until then it needs
+        no sync, but more space."""
         path = self.place(name)
-        return PartialFile(self, path, 0, lasting=lasting)
+        return PartialFile(self, path, 0, durable=durable)
 
     def place(self, name: str) -> Path:
-        """Where a file may be made that is named later; nothing is there."""
+        """Return a free path for a file whose digest is not known yet."""
         self._folder.mkdir(exist_ok=True)
         self._disk.sync_folder(self._folder.parent)
         path = self._folder / f"{name}.part"
@@ -127,8 +124,7 @@ class FileStore:
         return path
 
     def resume(self, restore: Restore) -> PartialFile:
-        """Go on with a named file where an earlier receiving of it ended, or begin; NoSpace when
-        the disk can't take what is missing."""
+        """Begin to receive a file, or go on where an earlier try ended. Raises NoSpace."""
         path = self._folder / f"{restore.digest.hex()}.part"
         # Only one named file is received at a time: those of others will not be gone on with.
         for part in self._folder.glob("*.part"):
@@ -141,7 +137,7 @@ class FileStore:
         return PartialFile(self, path, received_bytes)
 
     def clean(self) -> None:
-        """Remove what an earlier process was receiving, and can't be asked for again."""
+        """Remove the unfinished files of an earlier process that can't be resumed."""
         for left in [f"{name}.part" for name in _UNNAMED] + ["*.gone"]:
             for path in self._folder.glob(left):
                 path.unlink(missing_ok=True)
@@ -157,7 +153,7 @@ class FileStore:
                 free(path)
 
     def need(self, size_bytes: int) -> None:
-        """NoSpace unless the disk can take so much more."""
+        """Raise NoSpace unless the disk can take so many bytes more."""
         free = shutil.disk_usage(self._folder.parent).free
         if free < size_bytes + SPARE_BYTES:
             raise NoSpace(
@@ -165,31 +161,31 @@ class FileStore:
                 f"{(size_bytes + SPARE_BYTES) >> 20} MiB are needed"
             )
 
-    def trickle(self, path: Path) -> IncrementalSync:
+    def incremental_sync(self, path: Path) -> IncrementalSync:
         """Return an object that syncs a file while it grows. SQLite may be writing it, if no other
         thread has it open: it does not need the locks that a sync drops then."""
         return IncrementalSync(self._disk, path)
 
     def adopt(self, path: Path) -> Restore:
-        """Give a file that was made in its place here the name of what is in it, durably."""
-        found = Restore(self.read_through(path).digest(), _size(path))
+        """Sync a file that was made here, and name it by its digest."""
+        found = Restore(self.digest_of(path).digest(), _size(path))
         self._disk.sync_file(path)
         self.settle(path, found)
         return found
 
     def settle(self, path: Path, restore: Restore) -> None:
-        """Give a durable file its name; others make room for it."""
-        whole = self.named(restore)
-        self.used(whole.stem)
-        self._disk.rename(path, whole)
+        """Give a durable file its name, and remove the oldest ones."""
+        complete = self.named(restore)
+        self.used(complete.stem)
+        self._disk.rename(path, complete)
         self._disk.sync_folder(self._folder)
-        self._seen_whole[whole] = whole.stat().st_mtime_ns
+        self._checked[complete] = complete.stat().st_mtime_ns
         held = sorted(self._folder.glob("*.db"), key=lambda p: p.stat().st_mtime_ns)
         for old in held[:-FILES_MAX]:
             old.unlink(missing_ok=True)
 
     def take(self, restore: Restore, target: Path) -> None:
-        """Move a whole file away; an OSError if it is gone."""
+        """Move a complete file out of the store. Raises OSError if it is gone."""
         self._disk.rename(self.named(restore), target)
 
     def drop(self, restore: Restore) -> None:
@@ -197,79 +193,75 @@ class FileStore:
 
 
 class IncrementalSync:
-    """Makes a growing file last in small parts, while more is written to it.
-
-    One long sync at the end would hold up those of the journal, and short ones the writer, if it
-    waited for each. So it waits for the one before: no more than two parts are not synced.
-    """
+    """Syncs a growing file in small parts, while more is written to it. One long sync at the end
+    would hold up those of the journal, and short ones the writer, if it waited for each. So it
+    waits for the one before: at most two parts are not synced."""
 
     def __init__(self, disk: Disk, path: Path) -> None:
         self._disk = disk
         self._path = path
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="sync")
+        self._thread = JobThread("sync")
         self._under_way: Future[None] | None = None
 
     def sync(self) -> None:
-        """Begin to make last what the file holds now; an OSError may be that of the last time."""
+        """Begin to sync the file. An OSError may be that of the sync before."""
         if self._under_way is not None:
             self._under_way.result()
         self._under_way = self._thread.submit(self._disk.sync_file, self._path)
 
     def finish(self) -> None:
-        """Wait for the last one, whose OSError the disk tells only once.
-
-        What was written since then is not synced.
-        """
+        """Wait for the last sync, whose OSError the kernel reports only once. Later writes are not
+        synced."""
         if self._under_way is not None:
             self._under_way.result()
         self.close()
 
     def close(self) -> None:
-        """Let the last one end, whatever becomes of it."""
+        """Wait for the last sync, and ignore its error."""
         self._thread.shutdown()
 
 
 class PartialFile:
-    """A file on its way in. `finish` or `abandon` it; else it can be resumed, if it has a name."""
+    """An incoming file. Unless it is finished or abandoned, a named one can be resumed."""
 
     def __init__(
-        self, file_store: FileStore, path: Path, received_bytes: int, *, lasting: bool = True
+        self, file_store: FileStore, path: Path, received_bytes: int, *, durable: bool = True
     ) -> None:
         self._file_store = file_store
         self.path = path
-        self._lasting = lasting
-        self._digest = file_store.read_through(path) if received_bytes else new_digest()
-        self._looked_at = 0
+        self._durable = durable
+        self._digest = file_store.digest_of(path) if received_bytes else new_digest()
+        self._check_at = 0
         self.received_bytes = received_bytes
         self._file = path.open("ab")
-        self._trickle = file_store.trickle(path)
+        self._syncer = file_store.incremental_sync(path)
 
     def write(self, data: bytes) -> None:
-        if self.received_bytes >= self._looked_at:
-            self._looked_at = self.received_bytes + SYNC_BYTES
-            self._file_store.need(self._beside_bytes + 2 * SYNC_BYTES)
-            if self._lasting:
+        if self.received_bytes >= self._check_at:
+            self._check_at = self.received_bytes + SYNC_BYTES
+            self._file_store.need(self._extra_bytes + 2 * SYNC_BYTES)
+            if self._durable:
                 self._file.flush()
-                self._trickle.sync()
+                self._syncer.sync()
         self._file_store.used(self.path.stem)
         self._file.write(data)
         self._digest.update(data)
         self.received_bytes += len(data)
 
     @property
-    def _beside_bytes(self) -> int:
-        """What will be needed beside this file for what is written anew."""
-        return 0 if self._lasting else self.received_bytes
+    def _extra_bytes(self) -> int:
+        """The space that the rewritten file will need next to this one."""
+        return 0 if self._durable else self.received_bytes
 
     def end(self) -> Restore:
-        """All is here; what it is. It has no name yet."""
+        """Close the file, and return its digest and size. It has no name yet."""
         self._file.close()
-        self._trickle.finish()
-        self._file_store.need(self._beside_bytes)
+        self._syncer.finish()
+        self._file_store.need(self._extra_bytes)
         return Restore(self._digest.digest(), self.received_bytes)
 
     def finish(self, wanted: Restore | None = None) -> Restore:
-        """Make it last under its name; OSError if it is not the one that was wanted."""
+        """Sync the file and give it its name. Raises OSError if it is not the wanted one."""
         found = self.end()
         if wanted is not None and found != wanted:
             self.path.unlink()
@@ -277,22 +269,22 @@ class PartialFile:
         try:
             self._file_store._disk.sync_file(self.path)
         except OSError:
-            self.path.unlink()  # It is told once: the next sync would succeed, and prove nothing.
+            self.path.unlink()  # The next sync would succeed, and prove nothing.
             raise
         self._file_store.settle(self.path, found)
         return found
 
     def pause(self) -> None:
-        """Keep what has come for another try, unless the disk has lost some of it."""
+        """Keep the received bytes for another try, unless the disk has lost some of them."""
         self._file.close()
         try:
-            self._trickle.finish()
+            self._syncer.finish()
         except OSError:
             self.abandon()
 
     def abandon(self) -> None:
         self._file.close()
-        self._trickle.close()
+        self._syncer.close()
         self.path.unlink(missing_ok=True)
 
 

@@ -1,5 +1,4 @@
-"""The entries VERIFY and RESTORE, and snapshots: everything that replaces or sums the whole
-database.
+"""Checksums, copies and replacements of the whole database: VERIFY, RESTORE and snapshots.
 
 VERIFY takes a read snapshot at its index, and a checksum is made of it. RESTORE names a file by its
 digest; a node without that file fetches it from another one and applies nothing until then, while
@@ -37,13 +36,13 @@ from raftsql.storage.datadir import DataDir
 log = logging.getLogger("raftsql.replica")
 
 READS_END_SECONDS: Final = 10.0
-"""Reads that are cut end within milliseconds; one that has not after so long never will."""
+"""Cancelled reads end within milliseconds; one that has not after so long never will."""
 
 COMMIT_PAUSE_SECONDS: Final = 0.05
-"""Between two looks whether what a snapshot holds is known to be committed."""
+"""The pause between two checks whether a snapshot's last entry is known to be committed."""
 
 FETCH_PAUSE_SECONDS: Final = 1.0
-"""Between two rounds of asking all nodes for a file."""
+"""The pause between two rounds of asking all nodes for a file."""
 
 CLEAN_SECONDS: Final = 15.0
 """How often a node looks for files that are of no use any more."""
@@ -53,7 +52,7 @@ COPY_PAUSE: Final = 1.0
 behind other writes of the disk, and no client waits for the copy."""
 
 _TAKEN: Final = "-restoring-"
-"""Beside the database, and followed by its digest: a file that is about to become it."""
+"""The suffix, before its digest, of a file that is about to become the database."""
 
 Answered = Callable[[Entry, bytes | None], None]
 
@@ -63,14 +62,14 @@ class FileMissing(Exception):
 
 
 class FetchedSnapshot(NamedTuple):
-    """A snapshot of a moment after the restore, from a node that has dropped the file since."""
+    """Another node's snapshot, in a file next to the database."""
 
     path: Path
     last: Position
 
 
 class DatabaseInstaller:
-    """Deals with the markers of one replica, and with whatever replaces its database."""
+    """Applies VERIFY and RESTORE entries, and copies and replaces the database's file."""
 
     def __init__(
         self,
@@ -97,38 +96,37 @@ class DatabaseInstaller:
         self.received: FetchedSnapshot | None = None
         """The last snapshot that a leader has sent."""
         self.fetch: Callable[[Restore, int], Awaitable[FetchedSnapshot | None]]
-        """Get the file of the restore at an index from another node into `file_store`, or what
-        stands in for it; FileMissing if no node has either. The node sets it."""
+        """Fetches the file of the restore at an index into `file_store`, or returns a later
+        snapshot; raises FileMissing if no node has either. The server sets it."""
         self.waits_for = ""
-        """What keeps this node from applying more; for people."""
+        """The thing that this node needs before it applies more, for its status."""
         self._cleaned_at = 0.0
         self._task: asyncio.Task[None] | None = None
-        # What an earlier process left half done, but for a file that was on its way to become the
-        # database: there may be no other.
+        # Remove the unfinished files of an earlier process, but not one that was about to become
+        # the database: there may be no other.
         self.file_store.clean()
         self.snapshots.clean()
         for leftover in ("-substitute", "-received"):
             free(sibling_path(self._stores.database, leftover))
 
     def _wait_for(self, what: str) -> None:
-        """Say what is missing, or that nothing is."""
         self.waits_for, self._node.awaits_file = what, bool(what)
 
     # VERIFY.
 
     def verify(self, entry: Entry) -> None:
-        """Take the moment after a VERIFY; called where the log is applied, before more is."""
+        """Begin the checksum of a VERIFY, before any later entry is applied."""
         gently = entry.payload[HEADER_BYTES:] == GENTLY
         self.checksums.begin(self._stores.database, entry.index, gently=gently)
 
     # RESTORE.
 
     def restore(self, entry: Entry, answered: Answered) -> None:
-        """Let the file that the entry names take the database's place, then tell the answer."""
+        """Replace the database by the file that the entry names, then call `answered`."""
         self._task = asyncio.ensure_future(self._restore(entry, answered))
 
     def cancel_restore(self) -> None:
-        """The database is repaired first: the entry is applied again after that."""
+        """Stop a restore for a repair, after which its entry is applied again."""
         if self._task is not None:
             self._task.cancel()
         self._wait_for("")
@@ -142,7 +140,7 @@ class DatabaseInstaller:
             self._fail(error)
 
     async def _answer(self, entry: Entry) -> bytes | None:
-        """Do what the entry asks for; None: a snapshot came instead, of a later moment."""
+        """Do the restore and return its answer; None if a later snapshot came instead."""
         wanted = wanted_by(entry)
         known = (
             MALFORMED if wanted is None else restore.recorded_answer(self._stores.database, entry)
@@ -153,7 +151,7 @@ class DatabaseInstaller:
         while self._stores.machine.applied.index < entry.index:
             taken = _taken(self._stores.database, wanted)
             # In a thread, as the file may have to be read.
-            if not taken.exists() and not await asyncio.to_thread(self.file_store.sound, wanted):
+            if not taken.exists() and not await asyncio.to_thread(self.file_store.verified, wanted):
                 await self._fetch(entry, wanted)
                 continue
             answer = await self._database.run(lambda: self._switch(entry, wanted))
@@ -169,9 +167,9 @@ class DatabaseInstaller:
         what = f"the file that entry {entry.index} restores"
         self._wait_for(self.waits_for or what)
         try:
-            substitute = await self.fetch(wanted, entry.index)
-            if substitute is not None:
-                await self._take_instead(substitute)
+            snapshot = await self.fetch(wanted, entry.index)
+            if snapshot is not None:
+                await self._take_instead(snapshot)
         except FileMissing as missing:
             why = f"{what}: {missing}"
             if self.waits_for != why:
@@ -179,39 +177,37 @@ class DatabaseInstaller:
                 log.warning("this node waits for %s", why)
             await asyncio.sleep(FETCH_PAUSE_SECONDS)
 
-    async def _take_instead(self, substitute: FetchedSnapshot) -> None:
-        """Stand on another node's snapshot, as soon as this node knows all of it committed."""
-        last = substitute.last
+    async def _take_instead(self, snapshot: FetchedSnapshot) -> None:
+        """Install another node's snapshot, as soon as its last entry is known to be committed."""
+        last = snapshot.last
         self._wait_for(f"entry {last.index}, which another node's snapshot holds")
         while self._node.log.committed < last.index:
             if self._stores.machine.applied.index >= last.index:
                 break
             await asyncio.sleep(COMMIT_PAUSE_SECONDS)
-        await self._database.run(lambda: self._instead(substitute))
+        await self._database.run(lambda: self._instead(snapshot))
 
-    def _instead(self, substitute: FetchedSnapshot) -> None:
-        if self._stores.machine.applied.index < substitute.last.index:
-            self.replace_database(substitute.path, substitute.last)
-            log.info("a snapshot of entry %d takes the place of a restore", substitute.last.index)
+    def _instead(self, snapshot: FetchedSnapshot) -> None:
+        if self._stores.machine.applied.index < snapshot.last.index:
+            self.replace_database(snapshot.path, snapshot.last)
+            log.info("a snapshot of entry %d takes the place of a restore", snapshot.last.index)
         else:
-            substitute.path.unlink(missing_ok=True)
+            snapshot.path.unlink(missing_ok=True)
 
     def _switch(self, entry: Entry, wanted: Restore) -> bytes | None:
-        """The one job that makes the file the database; None: look again."""
+        """Make the file the database, and return the answer; None if that is not possible now."""
         stores = self._stores
         if stores.machine.applied.index >= entry.index or not self._take(wanted):
             return None
         incoming = _taken(stores.database, wanted)
         answer = restore.prepare(incoming, stores.database, entry)
         self.replace_database(incoming, Position(entry.index, entry.term))
-        self.file_store.drop(wanted)  # It may have come again, for an entry that was passed over.
+        self.file_store.drop(wanted)  # It may have come again, for an entry that was skipped.
         return answer
 
     def _take(self, wanted: Restore) -> bool:
-        """Lay the file beside the database, if it is here, where a crash finds it again.
-
-        Once it is written to, its digest proves nothing any more: its new name has to.
-        """
+        """Move the file next to the database, if it is here. Its new name identifies it after a
+        crash, since its digest no longer does once it is written to."""
         taken = _taken(self._stores.database, wanted)
         if taken.exists():
             return True
@@ -265,13 +261,13 @@ class DatabaseInstaller:
         stores = self._stores
         stores.datadir.note_install(position)
         install(incoming, stores.database, self.disk)
-        # What a crash has left of a restore, where a snapshot of a later moment came instead.
+        # A crash may have left the file of a restore, and a later snapshot came instead.
         for left in stores.database.parent.glob(f"{stores.database.name}{_TAKEN}*"):
             self.disk.remove(left)
         self._open_database()
 
     def reopen_database(self) -> None:
-        """Open the database anew, as a restart of the node would."""
+        """Close and open the database, as a restart of the node would."""
         self._close_database()
         self._open_database()
 
@@ -283,7 +279,7 @@ class DatabaseInstaller:
         self.jobs.open()
 
     def _close_database(self) -> None:
-        """Close every connection; reads that run are cut, and their clients ask again."""
+        """Close every connection; running reads are cancelled, and their clients retry."""
         stores = self._stores
         self.jobs.close()
         self._checkpoints.close_database()
@@ -294,7 +290,7 @@ class DatabaseInstaller:
             if time.monotonic() > give_up_at:
                 raise TimeoutError("reads did not end, so the database can't be replaced")
             time.sleep(0.001)
-            stores.readers.close()  # Again: what was just beginning was neither cut nor closed.
+            stores.readers.close()  # Again: a read that was just beginning was missed.
 
     def remove_unused_files(self, *, leads: bool) -> None:
         """Remove snapshots whose fetch has ended, and files of restores that failed. A leader may
@@ -316,8 +312,7 @@ class DatabaseInstaller:
 
 
 def missing(datadir: DataDir, wanted: Restore) -> Path | None:
-    """Of a node that does not run: where the file of a restore that is still to be done has to be;
-    None when it is here."""
+    """Return the path at which a stopped node needs the file of a restore; None if it has it."""
     file_store = FileStore(datadir.restores, Disk())
     if _taken(datadir.database, wanted).exists() or file_store.held(wanted) is not None:
         return None
@@ -329,7 +324,7 @@ def _taken(database: Path, wanted: Restore) -> Path:
 
 
 def wanted_by(entry: Entry) -> Restore | None:
-    """The file that a restore names; None when it names none."""
+    """Return the file that a RESTORE entry names; None if the entry is malformed."""
     try:
         return decode_restore(memoryview(entry.payload)[HEADER_BYTES:])
     except msgspec.MsgspecError:

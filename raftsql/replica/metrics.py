@@ -38,7 +38,8 @@ class Histogram:
         return sum(self.counts)
 
     def cumulated(self) -> Iterator[tuple[float, int]]:
-        """For each bound in seconds, how many took less. The last bucket has none."""
+        """Yield each bound in seconds, and the number of durations below it. The last bucket has no
+        bound."""
         so_far = 0
         for bits, count in enumerate(self.counts[:-1]):
             so_far += count
@@ -75,11 +76,11 @@ class NodeMetrics:
             self.leader_changes += 1
 
     def proposed(self, last: int) -> None:
-        """The leader writes a batch, up to this entry."""
+        """Record that the leader saves a batch up to this entry."""
         self.uncommitted.append((last, time.perf_counter()))
 
     def committed(self, index: int) -> None:
-        """Everything up to this entry is stored by a majority."""
+        """Record that a majority has stored all entries up to this one."""
         uncommitted, now = self.uncommitted, time.perf_counter()
         while uncommitted and uncommitted[0][0] <= index:
             self.commit.add(now - uncommitted.popleft()[1])

@@ -36,33 +36,33 @@ from raftsql.sql.commands import Consistency, Failed, Why, encode
 MULTIPLIED_MAX = 10_000
 """The length of values with which `x LIKE y` takes some 20 ms at most."""
 
-IN_PLACE = Limits(ROWS_MAX, BYTES_MAX, lambda: True, MULTIPLIED_MAX)
-"""Cut at the first look at the clock, which SQLite takes after about a millisecond of work."""
+INLINE = Limits(ROWS_MAX, BYTES_MAX, lambda: True, MULTIPLIED_MAX)
+"""Cancel at the first check of the clock, which SQLite makes after about a millisecond of work."""
 
-EARLY = IN_PLACE._replace(rows_max=100, bytes_max=16 << 10)
-"""More takes longer than the answer that is waited for."""
+EARLY = INLINE._replace(rows_max=100, bytes_max=16 << 10)
+"""A larger result takes longer than the read index that it would save the wait for."""
 
 TOGETHER_MAX = 64
 """So many reads run in one turn of the loop. Then the answers leave, and heartbeats get in; clients
 ask again while the next reads run (decision 0230)."""
 
 TURN_SECONDS = 0.01
-"""They should take no longer than this: of costly ones fewer run in the next turn."""
+"""If they take longer than this, fewer run in the next turn."""
 
 READ_THREADS = 4
 """Reads that turned out long and run at a time; the others wait for a thread."""
 
 SHORT_SECONDS = 0.0005
-"""Of processor time in a thread: such a read might as well have run in place."""
+"""A read that took less processor time in a thread runs inline the next time."""
 
 LONG_TEXTS_MAX = 1000
 
 AGAIN_SECONDS = 0.002
-"""A page that another call of the same moment makes takes about so long."""
+"""The pause before a read tries again whose snapshot is busy with another page."""
 
 
 class ReadExecutor:
-    """The reads that run now."""
+    """Runs reads whose index is applied."""
 
     def __init__(
         self,
@@ -85,17 +85,17 @@ class ReadExecutor:
         self._pool = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
         self.stopped = False
         self._later: deque[deque[Read]] = deque()
-        """Those that wait for a turn of the loop: each crowd has one after the other."""
+        """The batches that wait for a turn of the loop, which they get one after another."""
         self._at_once = TOGETHER_MAX
         self._long: set[int] = set()
         """Texts that took long when they ran last, by their hashes: a text may be of any size."""
-        self._beside_now = 0
+        self._in_threads = 0
 
     def run(self, reads: list[Read]) -> None:
-        """Run reads whose moment has come; what is too many for one turn, in the turns to come."""
+        """Run reads; those that are too many for one turn, in the next turns."""
         if len(reads) > self._at_once * 3 // 2:
             if not self._later:
-                self._loop.call_soon(self._go_on)
+                self._loop.call_soon(self._run_later)
             self._later.append(deque(reads[self._at_once :]))
             reads = reads[: self._at_once]
         began = time.perf_counter()
@@ -110,7 +110,7 @@ class ReadExecutor:
                 # It waits for no thread: with other parameters it may be short.
                 hash(read.sql) in self._long
                 and read.hold is None
-                and self._beside_now < READ_THREADS
+                and self._in_threads < READ_THREADS
             ):
                 self._in_thread(read)
             else:
@@ -126,22 +126,22 @@ class ReadExecutor:
         else:
             self._at_once = min(TOGETHER_MAX, 2 * self._at_once)
 
-    def _go_on(self) -> None:
-        crowd = self._later.popleft()
-        is_last = len(crowd) <= self._at_once * 3 // 2
-        reads = [crowd.popleft() for _ in range(len(crowd) if is_last else self._at_once)]
-        if crowd:
-            self._later.append(crowd)
+    def _run_later(self) -> None:
+        batch = self._later.popleft()
+        is_last = len(batch) <= self._at_once * 3 // 2
+        reads = [batch.popleft() for _ in range(len(batch) if is_last else self._at_once)]
+        if batch:
+            self._later.append(batch)
         if self._later:
-            self._loop.call_soon(self._go_on)
+            self._loop.call_soon(self._run_later)
         self.run(reads)
         self._wake()
 
     def _together(self, reads: list[Read]) -> None:
-        """At one moment, which is cheaper; one by one if any of them is long."""
+        """Run reads on one snapshot, which is cheaper; one by one if any of them is long."""
         queries = [Query(read.sql, read.parameters, read.counters) for read in reads]
         try:
-            pages = self._stores.readers.read_many(queries, limits=IN_PLACE)
+            pages = self._stores.readers.read_many(queries, limits=INLINE)
         except (ReadCancelled, ReadBusy, ReadBroken):
             for read in reads:
                 self._alone(read)
@@ -175,7 +175,7 @@ class ReadExecutor:
         try:
             rows_max = read.page_rows
             page = read.early_answer() or self._execute(
-                read, IN_PLACE._replace(rows_max=rows_max) if rows_max else IN_PLACE
+                read, INLINE._replace(rows_max=rows_max) if rows_max else INLINE
             )
         except (SnapshotClosed, ReadBusy, ReadBroken) as error:
             self._refuse(read, error)
@@ -187,39 +187,37 @@ class ReadExecutor:
 
     def _execute(self, read: Read, limits: Limits) -> Page | Failed:
         if read.hold is not None:
-            moment = read.hold(self._stores.readers.open_snapshot(read.counters.user))
-            read.hold, read.snapshot = None, moment
+            snapshot = read.hold(self._stores.readers.open_snapshot(read.counters.user))
+            read.hold, read.snapshot = None, snapshot
         source = read.snapshot or self._stores.readers
         return source.read(read.sql, read.parameters, counters=read.counters, limits=limits)
 
     def _in_thread(self, read: Read) -> None:
         limits = Limits(read.page_rows or ROWS_MAX, BYTES_MAX, self._expired(read))
-        self._beside(read, partial(self._at_length, read, limits), Why.OVERLOADED)
+        self._submit(read, partial(self._execute_timed, read, limits), Why.OVERLOADED)
 
-    def _at_length(self, read: Read, limits: Limits) -> Page | Failed:
+    def _execute_timed(self, read: Read, limits: Limits) -> Page | Failed:
         began = time.thread_time()
         page = self._execute(read, limits)
         if time.thread_time() - began < SHORT_SECONDS:
             self._long.discard(hash(read.sql))
         return page
 
-    def _beside(
+    def _submit(
         self,
         read: Read,
         job: Callable[[], Page | Failed],
         cut: Why,
         give_up: Callable[[], None] = lambda: None,
     ) -> None:
-        """Run it in a thread, and once more if another call works at the same moment just now.
-
-        A client may ask for the next rows of one result and begin another, in one transaction.
-        """
+        """Run a job in a thread, and again if its snapshot is busy: a client may ask for the next
+        rows of one result and begin another, in one transaction."""
 
         def ran(done: asyncio.Future[Page | Failed]) -> None:
-            self._beside_now -= 1
+            self._in_threads -= 1
             if not done.cancelled() and isinstance(done.exception(), SnapshotInUse):
                 if not (self._expired(read)() or self.stopped):
-                    again = partial(self._beside, read, job, cut, give_up)
+                    again = partial(self._submit, read, job, cut, give_up)
                     self._loop.call_later(AGAIN_SECONDS, again)
                     return
                 give_up()
@@ -231,7 +229,7 @@ class ReadExecutor:
                 self._reply([read], [page])
             self._wake()  # A transaction may have waited for it.
 
-        self._beside_now += 1
+        self._in_threads += 1
         self._loop.run_in_executor(self._pool, job).add_done_callback(ran)
 
     def _expired(self, read: Read) -> Expired:
@@ -239,11 +237,10 @@ class ReadExecutor:
         return lambda: read.cancelled or 0 < deadline <= now_ms()
 
     def _refuse(self, read: Read, error: BaseException, cut: Why = Why.OVERLOADED) -> None:
-        """Tell why a read has no answer. `cut` is why it was given up when its client was not the
-        one who wished so."""
+        """Refuse a read after an error. `cut` is the reason if the node itself has cancelled it."""
         why, message = Why.SHUTTING_DOWN, "the node stops"
         match error:
-            case SnapshotClosed():  # What it belongs to has ended; asking again would not help.
+            case SnapshotClosed():  # Its cursor or transaction has ended; a retry would not help.
                 why = Why.CURSOR_GONE if read.snapshot is None else Why.TRANSACTION_GONE
                 message = str(error)
             case ReadCancelled():
@@ -263,12 +260,12 @@ class ReadExecutor:
     def next_page(self, rest: ServerCursor, read: Read) -> None:
         """Go on with a result; `read` carries the reply and the bounds of this page."""
         limits = Limits(read.page_rows or ROWS_MAX, BYTES_MAX, self._expired(read))
-        self._beside(read, partial(rest.next_page, limits), Why.CURSOR_GONE, rest.close)
+        self._submit(read, partial(rest.next_page, limits), Why.CURSOR_GONE, rest.close)
 
     def _reply(self, reads: list[Read], pages: list[Page | Failed]) -> None:
         """Give each read its page, right after they have run, with the index of the newest state
         that they can have seen: the client's next token. A stale read learns how old it may be."""
-        # Of a database that was just replaced the core has not heard yet.
+        # The core may not know yet that the database was just replaced.
         applied = self._stores.machine.applied
         index, age_ms = max(self._node.applying_index, applied.index), None
         if len(reads) > 1 or reads[0].consistency is Consistency.STALE:

@@ -5,13 +5,13 @@ until its database is right again, and it leads no longer than another voter nee
 
 | what happened | whose state is right |
 |---|---|
-| SQLite fails with an entry | this node's own, opened anew; when that fails too, any node's that has applied the entry |
-| a transaction comes to something else than on its leader (`Diverged`) | that of a majority. Nodes that stopped before the entry compare their checksums there; nodes beyond it agree with the leader of that time. Where no majority is found, the present leader's, with an alarm. A node that is known to be wrong has no say |
+| SQLite fails with an entry | this node's own, opened again; when that fails too, any node's that has applied the entry |
+| a transaction has another result than on its leader (`Diverged`) | that of a majority. Nodes that stopped before the entry compare their checksums there; nodes beyond it agree with the leader of that time. Where no majority is found, the present leader's, with an alarm. A node that is known to be wrong has no say |
 | a majority says that this node differs | that of the nodes it names |
 | the process died twice at the same entry | any voter's that has applied it. Where every voter has promised never to apply it, it failed: the leader says so in the log |
 
 Where the majority stopped before the entry, its leader was the odd one: the majority runs the
-transaction on its own rows, and tells the nodes beyond it to repair themselves (decision 0268).
+transaction on its own rows, and has the nodes beyond it repair themselves (decision 0268).
 """  # noqa: E501
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from raftsql.sql.commands import CommandKind, decode_number
 log = logging.getLogger("raftsql.replica")
 
 ROUND_SECONDS: Final = 0.5
-"""Between two rounds of asking the others."""
+"""The pause between two rounds of asking the other nodes."""
 
 MAJORITY_SECONDS: Final = 10.0
 """How long a majority is looked for before the leader's state is taken without one; or as long as
@@ -56,15 +56,15 @@ COMMITTED_SECONDS: Final = 30.0
 """How long this node may take to learn that all of a snapshot is committed."""
 
 PAUSE_SECONDS: Final = 1.0
-"""Before the second repair in a row; twice as long before each further one."""
+"""The pause before the second repair in a row; it doubles for each further one."""
 
 PAUSE_SECONDS_MAX: Final = 60.0
 
 IN_A_ROW_SECONDS: Final = 600.0
 """A repair that begins so long after the last one is the first again."""
 
-OFTEN: Final = 4
-"""Repairs in a row from which on an operator is told what to do."""
+ADVICE_AFTER: Final = 4
+"""From so many repairs in a row on, the status has advice for an operator."""
 
 ADVICE: Final = (
     "It has been repaired {tries} times in a row. If the other nodes are well, replace this one"
@@ -100,13 +100,13 @@ class Peers(Protocol):
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """Why the database can't be used as it is."""
+    """The reason why the database can't be used as it is."""
 
     reason: str
     wanted: int
     """A snapshot has to hold this entry."""
     disputed: int = 0
-    """The transaction that came to something else here; 0: none did."""
+    """The transaction that had another result here than on its leader; 0: none."""
     sound: Sequence[NodeId] = ()
     """The nodes that a majority says are right; empty: it has said nothing."""
     deadly: Entry | None = None
@@ -139,13 +139,13 @@ class Repair:
         self._loop = asyncio.get_running_loop()
         self.peers: Peers | None = None
         self.fault: Fault | None = None
-        """What is being repaired now."""
+        """The fault that is being repaired."""
         self.waits_for = ""
-        """What keeps the repair; for people."""
+        """The thing that the repair waits for, for the status."""
         self.count = 0
         """Repairs that were begun since the node's start."""
         self.without_majority = 0
-        """Those of them that took the leader's state without a majority."""
+        """Repairs that took a node's state without a majority."""
         self.tries = 0
         """Repairs in a row."""
         self.differed_at = 0
@@ -157,24 +157,24 @@ class Repair:
         self.unsure: list[NodeId] = []
         """The voters that may have applied the entry which ends processes."""
         self._began_at = self._summed_at = 0.0
-        """When this repair began, and when the own rows were summed; 0: they were not."""
+        """When this repair began, and when its own checksum was done; 0: it is not."""
         self._ended_at = 0.0
         self._installed = 0
-        """The entry of the last snapshot that a repair has put this node on."""
+        """The last entry of the snapshot that a repair has installed last."""
         self._task: asyncio.Task[None] | None = None
 
     @property
     def reason(self) -> str:
-        """Why this node answers nothing now, and what an operator can do; or nothing."""
+        """The reason why this node answers nothing now, and advice; empty outside of repairs."""
         if self.fault is None:
             return ""
         said = f"the node repairs its database: {self.fault.reason}"
         if self.waits_for:
             said += f". It waits: {self.waits_for}"
-        return said if self.tries < OFTEN else f"{said}. {ADVICE.format(tries=self.tries)}"
+        return said if self.tries < ADVICE_AFTER else f"{said}. {ADVICE.format(tries=self.tries)}"
 
     def takes_over(self, error: BaseException) -> bool:
-        """Begin a repair after an error of the state machine, if one can help."""
+        """Begin a repair after an error of the state machine; return False if none can help."""
         if isinstance(error, EndsProcesses) and self.peers is not None:
             self._begin(Fault(str(error), error.entry.index, deadly=error.entry))
             return True
@@ -188,8 +188,8 @@ class Repair:
         return True
 
     def outvoted(self, index: int, sound: Sequence[NodeId]) -> bool:
-        """A majority says that this node differed from it at `index`; whether it is repaired now.
-        What was repaired since is not done again."""
+        """Begin a repair, since a majority differed from this node at `index`; return False if none
+        is needed, as when one was done since."""
         self.differed_at = max(self.differed_at, index)
         known = [node for node in sound if node in self._node.membership.members]
         if self.fault is not None or self._replica.stopped or self.peers is None:
@@ -227,7 +227,7 @@ class Repair:
             if self.tries > 1 and fault.deadly is None:
                 pause = PAUSE_SECONDS * 2 ** min(self.tries - 2, 10)
                 await asyncio.sleep(min(pause, PAUSE_SECONDS_MAX))
-            await self._until_mended(fault)
+            await self._until_repaired(fault)
         except Exception as error:
             self._fail(error)
             return
@@ -247,7 +247,7 @@ class Repair:
         self._stores.machine.close()
         self._stores.readers.close()
 
-    async def _until_mended(self, fault: Fault) -> None:
+    async def _until_repaired(self, fault: Fault) -> None:
         """Try until the database is another, by this repair or by a snapshot of the leader's."""
         broken = self._stores.machine
         self._began_at, self._summed_at = self._loop.time(), 0.0
@@ -258,20 +258,20 @@ class Repair:
                 if fault.deadly is not None:
                     await self._agree(fault.deadly)
                 elif fault.disputed:
-                    await self._settle(fault.disputed)
+                    await self._resolve_dispute(fault.disputed)
                 elif fault.sound:
                     await self._fetch(fault.sound, fault.wanted)
                 else:
-                    await self._open_anew_or_fetch(fault)
+                    await self._reopen_or_fetch(fault)
             except FileMissing as missing:
                 if self.waits_for != str(missing):
                     self.waits_for = str(missing)
                     log.warning("the repair waits: %s", missing)
                 await asyncio.sleep(ROUND_SECONDS)
 
-    async def _open_anew_or_fetch(self, fault: Fault) -> None:
-        """What has failed may succeed when it is done again, as after a restart. Where no node has
-        applied the entry, that is all there is to do."""
+    async def _reopen_or_fetch(self, fault: Fault) -> None:
+        """Open the database again, since the entry may succeed as after a restart. After the first
+        try, prefer a snapshot of a node that has applied it."""
         if self.tries > 1:
             node = self._node
             others = [member for member in node.membership.members if member != node.id]
@@ -284,7 +284,7 @@ class Repair:
         await self._database.run(self._installer.reopen_database)
 
     async def _agree(self, entry: Entry) -> None:
-        """Find out with the others what becomes of an entry that ends processes."""
+        """Agree with the other voters on the outcome of an entry that ends processes."""
         node, index = self._node, entry.index
         if not is_clients_write(entry):
             self._stores.crashes.release()
@@ -338,34 +338,34 @@ class Repair:
         self._stores.machine.skip(entry)
         self.failed_entries += 1
 
-    async def _own_sum(self, index: int) -> bytes:
-        """The sum of this node's rows after an entry, which the others can ask for too."""
-        sums = self._installer.checksums
+    async def _own_checksum(self, index: int) -> bytes:
+        """Return the checksum of this node's rows after an entry; the others can ask for it too."""
+        checksums = self._installer.checksums
         path = self._stores.database
-        await self._database.run(lambda: sums.begin(path, index))
+        await self._database.run(lambda: checksums.begin(path, index))
         try:
-            total = (await sums.of(index)).total
+            total = (await checksums.of(index)).total
         except NoChecksum as none:
-            if sums.damage is not None:
-                raise sums.damage from none
-            raise FileMissing(f"its rows can't be summed: {none}") from none
+            if checksums.damage is not None:
+                raise checksums.damage from none
+            raise FileMissing(f"its checksum can't be made: {none}") from none
         self._summed_at = self._summed_at or self._loop.time()
         return total
 
-    async def _settle(self, disputed: int) -> None:
-        """Find out whose state is right, where a transaction came to something else here than on
-        its leader, and go on from it."""
+    async def _resolve_dispute(self, disputed: int) -> None:
+        """Find the nodes with the right rows before a disputed transaction, and go on from
+        those."""
         assert self.peers is not None, "a node without others is not repaired"
         peers = self.peers
         me, voters = self._node.id, self._node.membership.voters
-        own = self.status()._replace(checksum=await self._own_sum(disputed - 1))
+        own = self.status()._replace(checksum=await self._own_checksum(disputed - 1))
         statuses = [own, *await self._ask(voters, disputed - 1)]
         right = majority_group(statuses, voters, disputed=disputed)
         if not right:
             # The others need time to reach the transaction, and to make their checksums.
             timeout = max(MAJORITY_SECONDS, self._summed_at - self._began_at)
             if self._loop.time() - self._summed_at <= timeout:
-                raise FileMissing("no majority of the voters has come to the same yet")
+                raise FileMissing("no majority of the voters has the same rows yet")
             right = fallback_group(statuses, self._node.leader, disputed=disputed)
             if not right:
                 raise FileMissing("neither a majority nor a leader can say whose rows are right")
@@ -391,17 +391,17 @@ class Repair:
         self._stores.machine.overruled = index
 
     async def _fetch(self, nodes: Sequence[NodeId], index: int) -> None:
-        """Stand on a snapshot of one of these nodes, in which the entry is applied."""
+        """Install a snapshot of one of these nodes, in which the entry is applied."""
         assert self.peers is not None, "a node without others is not repaired"
         problems = []
         for node in nodes:
             try:
-                substitute = await self.peers.snapshot(node, index)
+                snapshot = await self.peers.snapshot(node, index)
             except FileMissing as missing:
                 problems.append(str(missing))
                 continue
-            await self._committed(substitute.last.index)
-            if await self._database.run(partial(self._stands_on, substitute)):
+            await self._committed(snapshot.last.index)
+            if await self._database.run(partial(self._install, snapshot)):
                 return
             problems.append(f"the snapshot of node {node} is older than what is applied here")
         raise FileMissing("; ".join(problems) or "there is no other node")
@@ -415,26 +415,26 @@ class Repair:
                 raise FileMissing(f"this node does not learn that entry {index} is committed")
             await asyncio.sleep(COMMIT_PAUSE_SECONDS)
 
-    def _stands_on(self, substitute: FetchedSnapshot) -> bool:
-        """Make the snapshot the database; false: it is too old. The leader may have sent one by
-        itself meanwhile, which is as good."""
+    def _install(self, snapshot: FetchedSnapshot) -> bool:
+        """Make the snapshot the database; return False if it is too old. The leader may have sent
+        one by itself meanwhile, which is as good."""
         machine = self._stores.machine
-        fits = machine.applied.index <= substitute.last.index
+        fits = machine.applied.index <= snapshot.last.index
         if machine.is_stopped and fits:
-            self._installer.replace_database(substitute.path, substitute.last)
-            self._installed = substitute.last.index
+            self._installer.replace_database(snapshot.path, snapshot.last)
+            self._installed = snapshot.last.index
         else:
-            substitute.path.unlink(missing_ok=True)
+            snapshot.path.unlink(missing_ok=True)
         return fits or not machine.is_stopped
 
 
 def is_clients_write(entry: Entry) -> bool:
-    """Whether an entry can fail: what raftsql itself writes can't."""
+    """Return whether an entry can fail, as those of raftsql itself can't."""
     return entry.kind is EntryKind.COMMAND and kind_of(entry.payload) <= CommandKind.TRANSACTION
 
 
 def failed_at(log_: Log, index: int) -> int:
-    """The entry which says that the one at `index` failed; 0: there is none in this log."""
+    """Return the index of the entry which says that the one at `index` failed; 0 if none does."""
     first = index + 1
     while first <= log_.last.index:
         for entry in log_.slice(first, log_.last.index, bytes_max=1 << 22, entries_max=1 << 14):

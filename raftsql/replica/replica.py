@@ -34,7 +34,7 @@ REMOVED = "this node was removed from the cluster"
 BATCH_ENTRIES_MAX = 8192
 
 BATCH_BYTES_MAX = 8 << 20
-"""What is proposed in one go, so that one lap never takes long."""
+"""The bounds of one proposal, so that a turn never takes long."""
 
 APPLY_TOGETHER_MS = 10
 """The time between two applies of a follower, if no client of its own waits for one."""
@@ -44,11 +44,11 @@ APPLY_TOGETHER_MAX = 64
 
 
 class NotChanged(NamedTuple):
-    """Why a membership change did not come about, as far as is known."""
+    """The reason why a membership change did not happen, as far as is known."""
 
     reason: str
     passes: bool = True
-    """Whether it may come about when it is asked for again, here or of the next leader."""
+    """Whether another try may succeed, here or with the next leader."""
 
 
 LEADERSHIP_LOST = NotChanged("the node lost leadership while the change was under way")
@@ -94,23 +94,22 @@ class ReplicaIO(Protocol):
         """Run a short read soon, and keep its answer in `early`. It is given to `query` later."""
 
     def now_ms(self) -> int:
-        """The monotonic clock that the core lives by."""
+        """Return the monotonic time that the core lives by."""
 
     def clock_ms(self) -> int:
-        """Wall-clock time, for commands."""
+        """Return the wall-clock time for commands."""
 
     def seed(self) -> int:
-        """64 random bits, for commands."""
+        """Return 64 random bits for a command."""
 
     def role_changed(self, change: RoleChange) -> None:
-        """For the log, and for clients that look for the leader."""
+        """Report a new role, term or leader."""
 
 
 class Replica:
-    """One node of the cluster, as its clients and peers meet it."""
+    """One node of the cluster, as its clients and peers see it."""
 
     def __init__(self, node: Node, io: ReplicaIO) -> None:
-        """Join a core and its surroundings; nothing happens before `lap`."""
         self.node = node
         self.io = io
         self.writes = PendingWrites()
@@ -121,7 +120,7 @@ class Replica:
         self._applied_at = 0
         """When entries were last handed to the database."""
         self.changes: list[tuple[int, int, Callable[[NotChanged | None], None]]] = []
-        """Membership changes in the log: index, term, and whom to tell."""
+        """Membership changes in the log: index, term and callback."""
         self._clock_ms = 0
         self.last_seen = 0
         """Index of the last applied entry whose changes a statement could see."""
@@ -136,14 +135,13 @@ class Replica:
 
     @property
     def is_confirmed_leader(self) -> bool:
-        """Whether this node leads, and has committed an entry as the leader: the membership may not
-        be changed before."""
+        """Whether this node leads, and has committed an entry of its term."""
         return self.leads and self.node.committed_in_term
 
     # Requests.
 
     def write(self, write: Write) -> None:
-        """Let a command into the log, if this node leads."""
+        """Queue a write for the next proposal, or refuse it."""
         if self.stopped:
             write.reply.refused(Why.SHUTTING_DOWN, "the node stops")
         elif self.suspended and self.leads:
@@ -160,22 +158,22 @@ class Replica:
         else:
             self.reads.take(read)
 
-    def change(self, change: Change, tell: Callable[[NotChanged | None], None]) -> None:
-        """Change the membership; `tell` hears None when it is committed, else why it is not."""
+    def change(self, change: Change, done: Callable[[NotChanged | None], None]) -> None:
+        """Propose a membership change; `done` gets None once it is committed, else the reason."""
         if self.stopped:
-            tell(STOPS)
+            done(STOPS)
             return
         try:
             place = self.node.change(change)
         except (ProposalRefused, ChangeRefused) as refused:
-            tell(NotChanged(str(refused), passes=isinstance(refused, ProposalRefused)))
+            done(NotChanged(str(refused), passes=isinstance(refused, ProposalRefused)))
             return
-        self.changes.append((place.first, place.term, tell))
+        self.changes.append((place.first, place.term, done))
 
     # The loop.
 
     def advance(self) -> None:
-        """Do what there is to do, until nothing is left that can be done now."""
+        """Do all work that can be done now."""
         node, writes, reads = self.node, self.writes, self.reads
         while (node.has_ready or writes.gathered or reads.has_new) and self._turn():
             pass
@@ -183,13 +181,14 @@ class Replica:
             self.io.read_early(read)  # While the others answer.
 
     def _turn(self) -> bool:
-        """Send, save, apply, answer. What is sent waits for no save that is still to come: the core
-        has held back what does, and the leader's appends leave while its own disk works."""
+        """Propose, send, save, apply and answer; return whether another round may find more work.
+        Messages leave first: the core holds back those that need a save, and the leader's appends
+        travel while its own disk works."""
         if self.writes.gathered:
             self._propose()
         if self.reads.has_new:
             self.reads.begin()
-        puts_off = self.scheduler.sealed and self.scheduler.puts_off()
+        puts_off = self.scheduler.committing and self.scheduler.puts_off()
         applies = not (self._applying or puts_off or (not self.leads and self._gathers_commits()))
         ready = self.node.ready(take_save=not self._saving, take_committed=applies)
         if ready.messages:
@@ -220,7 +219,7 @@ class Replica:
         if ready.role_change is not None:
             self._role_changed(ready.role_change)
         is_applied = bool(ready.committed) and not self._applying
-        # A read may wait for what this lap has put off, or a transaction have waited for the read.
+        # A read may wait for an apply that was put off, or a transaction have waited for the read.
         has_read = bool(ready.reads or ready.reads_refused)
         return is_saved or is_applied or has_read or ready.role_change is not None
 
@@ -239,15 +238,15 @@ class Replica:
         return node.now < due
 
     def _propose(self) -> None:
-        """What arrives while the own disk works is the next batch, not a batch each: requests that
-        come one by one would cost the peers a message each."""
+        """Propose the queued writes, unless a save is under way: writes that arrive meanwhile form
+        one batch, where each would cost the peers a message."""
         if self._saving or (self.scheduler.transactions and not self.scheduler.admits_singles()):
             return
         batch = self.writes.take(entries_max=BATCH_ENTRIES_MAX, bytes_max=BATCH_BYTES_MAX)
         _, place = self.propose(batch)
         if isinstance(place, ProposalRefused):
             for write in batch:
-                write.reply.refused(*explained(place))
+                write.reply.refused(*_client_refusal(place))
 
     def propose(self, batch: list[Write]) -> tuple[list[bytes], Proposed | ProposalRefused]:
         """Put writes into the log; return their commands and place."""
@@ -274,12 +273,12 @@ class Replica:
         return payloads, place
 
     def propose_failed(self, index: int) -> None:
-        """Say in the log that an entry failed, which no voter has applied or ever will."""
+        """Propose that an entry has failed, which no voter has applied or ever will."""
         reply = CommandReply(lambda answer, index: None)
         self.propose([Write(CommandKind.FAILED, encode(index), reply)])
 
     def next_clock(self) -> int:
-        """The clock that the next commands carry, which never goes back while this node leads."""
+        """Return the clock for the next commands, which never goes back while this node leads."""
         self._clock_ms = max(self._clock_ms, self.io.clock_ms())
         return self._clock_ms
 
@@ -287,10 +286,10 @@ class Replica:
         """Let the clock of the next commands go back: it was wrong, or another node leads."""
         self._clock_ms = 0
 
-    # What the world calls back.
+    # Callbacks of the I/O.
 
     def saved(self, save: Save) -> None:
-        """The save is durable: what waited for it leaves before anything is applied."""
+        """Send the messages that waited for this save, before anything is applied."""
         self._saving = False
         released = self.node.saved(save.number)
         if released:
@@ -299,8 +298,8 @@ class Replica:
     def applied(
         self, entries: Sequence[Entry], answers: Sequence[bytes | None], *, more: bool = False
     ) -> None:
-        """The entries are applied, with these answers (None where there is none to give). With
-        `more`, the rest of what was handed out will take a while."""
+        """Answer the requests that waited for these entries; an answer is None where there is none.
+        With `more`, further entries of the same apply are still to come."""
         self._applying = more
         if not entries:
             return
@@ -324,7 +323,7 @@ class Replica:
         self.node.installed(snapshot)
         self.last_seen = snapshot.last.index
         self.writes.skipped(snapshot.last.index)
-        self._give_up_changes(behind=snapshot.last.index)
+        self._fail_changes(behind=snapshot.last.index)
         self.reads.applied()
 
     def _role_changed(self, change: RoleChange) -> None:
@@ -336,14 +335,14 @@ class Replica:
             self.reset_clock()
             self.scheduler.leadership_lost()
             self.writes.leadership_lost(change.leader)
-            self._give_up_changes()
-        if self.node.removed:  # What they wait for will not be applied here any more.
+            self._fail_changes()
+        if self.node.removed:  # Their entries will not be applied here any more.
             self.reads.stop(REMOVED)
         self.io.role_changed(change)
 
-    def _give_up_changes(self, behind: int = 0) -> None:
-        """What is committed is told when it is applied: a leader that removes itself loses
-        leadership by it. What a snapshot has taken the place of is not applied any more."""
+    def _fail_changes(self, behind: int = 0) -> None:
+        """Fail the changes that are not committed, or that a snapshot has replaced. A committed one
+        is answered when it is applied, even by a leader that has removed itself with it."""
         committed = self.node.log.committed
         for change in [c for c in self.changes if c[0] > committed or c[0] <= behind]:
             self.changes.remove(change)
@@ -357,8 +356,8 @@ class Replica:
         self.scheduler.expire(now)
 
     def suspend(self, reason: str) -> None:
-        """The database can't be used: apply nothing and answer nothing, but go on voting, saving
-        and, until another node does, leading."""
+        """Stop applying and answering, since the database can't be used. The node goes on voting,
+        saving and, until another node does, leading."""
         self.suspended, self._applying = reason, True
         self.node.applies = False
         self.scheduler.reset(reason)
@@ -366,8 +365,7 @@ class Replica:
         self.reads.stop(reason)
 
     def resume(self) -> None:
-        """There is a sound database, which stands before or behind what was reported as applied:
-        it skips what it holds."""
+        """Go on with a repaired database, which skips the entries that it holds."""
         self.suspended, self._applying = "", False
         self.node.applies = True
         self.node.apply_again()
@@ -378,13 +376,13 @@ class Replica:
         self.scheduler.stop()
         self.writes.stop()
         self.reads.stop()
-        for _, _, tell in self.changes:
-            tell(STOPS)
+        for _, _, done in self.changes:
+            done(STOPS)
         self.changes.clear()
 
 
-def explained(refused: ProposalRefused) -> tuple[Why, str]:
-    """The core's refusal, as clients are told it."""
+def _client_refusal(refused: ProposalRefused) -> tuple[Why, str]:
+    """Return the core's refusal as a client gets it."""
     match refused.reason:
         case RefusalReason.NOT_LEADER | RefusalReason.NO_LEADER:
             return Why.NOT_LEADER, not_leader(refused.leader)

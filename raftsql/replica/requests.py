@@ -31,28 +31,27 @@ from raftsql.sql.commands import (
 
 
 class StepLimits(NamedTuple):
-    """What commands may take, in units. The leader's settings decide, and travel with each."""
+    """The step limits of commands, in units. The leader's settings decide, and travel with each."""
 
     write: int = WRITE_STEP_LIMIT
     schema: int = SCHEMA_STEP_LIMIT
 
 
 class Reply(Protocol):
-    """Where an answer goes. Called from the replica's own thread, once."""
+    """The receiver of a request's answer. One of its methods is called once, in the event loop."""
 
     def result(self, answer: bytes, index: int) -> None:
-        """A packed Answer, and where in the log it happened (0: nowhere)."""
+        """Take a packed Answer, and its index in the log (0: it has none)."""
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
-        """Rows of a read, the index of the state they are of, and how old that may be (-1: not
-        known)."""
+        """Take rows, the index of the state that they are of, and its age (-1: not known)."""
 
     def refused(self, why: Why, message: str) -> None:
-        """It was not carried out, and why."""
+        """Take the reason why the request was not carried out."""
 
 
 class CommandReply(Struct):
-    """The reply to a command of the node itself, which tells functions."""
+    """The reply to a command of the node itself, as two callbacks."""
 
     result: Callable[[bytes, int], None] = lambda answer, index: None
     refused: Callable[[Why, str], None] = lambda why, message: None
@@ -65,17 +64,16 @@ class RequestStage(Enum):
     PROPOSED = "proposed"
     COMMITTED = "committed"
     GRANTED = "granted"
-    """What a read must wait for is known."""
+    """The read index is known."""
     RUNS = "runs"
     """A read, or a transaction's statement, has its turn."""
 
 
 class RequestObserver(Protocol):
-    """Learns how far a request has come, and when. Costs nothing where there is
-    none."""
+    """Follows the stages of a request, for its trace."""
 
     def reached(self, stage: RequestStage, index: int = 0) -> None:
-        """The request is there; `index` is its place in the log, or the one it waits for."""
+        """Record a stage; `index` is the request's entry, or the one that it waits for."""
 
 
 class Write(Struct, eq=False):
@@ -90,14 +88,13 @@ class Write(Struct, eq=False):
     deadline_ms: int = 0
     """When the client stops waiting, by the replica loop's clock; 0: never."""
     cancelled: bool = False
-    """The client does not want it any more."""
     term: int = 0
     """The term in which it was proposed."""
     observer: RequestObserver | None = None
 
 
 class Read(Struct, eq=False):
-    """A query on its way to the right moment."""
+    """A query that waits for its read index, or runs."""
 
     sql: str
     parameters: Parameters
@@ -109,12 +106,12 @@ class Read(Struct, eq=False):
     page_rows: int = 0
     deadline_ms: int = 0
     index: int = 0
-    """What must be applied before it may run."""
+    """The entry that must be applied before it may run."""
     snapshot: ReadSnapshot | None = None
-    """The moment at which it runs, when that was chosen before."""
+    """The snapshot that it reads, if its transaction has one."""
     cancelled: bool = False
     hold: Callable[[ReadSnapshot], ReadSnapshot] | None = None
-    """Set when the moment at which it runs shall be kept: called with that moment."""
+    """Called with the snapshot that it opens, if its transaction keeps that."""
     observer: RequestObserver | None = None
     early: tuple[int, Page | Failed] | None = None
     """The index that was applied when it ran before its own index was known, and its answer."""
@@ -129,21 +126,21 @@ def not_leader(leader: NodeId) -> str:
 
 
 WRITER_FREE: Final = "the writer was free: database is locked"
-"""What a write waits for, with SQLite's words: programs look for them before another try."""
+"""The wait of a write, with SQLite's words: programs look for them before another try."""
 
 
 def out_of_time(before: str, *, cancelled: bool) -> tuple[Why, str]:
-    """Why a request that did nothing yet is given up when its deadline has come."""
+    """Return the refusal of a request that had no effect when its deadline came."""
     if cancelled:
         return Why.CANCELLED, f"it was cancelled before {before}"
     return Why.TIMEOUT, f"time was up before {before}"
 
 
 GATHERED_MAX = 20_000
-"""Writes that wait to be proposed; one more is told at once that the node is overloaded."""
+"""Writes that wait to be proposed; one more is refused as an overload."""
 
 GATHERED_BYTES_MAX = 64 << 20
-"""And their bytes: what bounds the memory that clients can take here."""
+"""Their bytes, which bounds the memory that clients can take here."""
 
 _NEVER = "the node lost leadership before the write was replicated"
 
@@ -162,7 +159,7 @@ class PendingWrites:
         return len(self.gathered) + len(self._by_index)
 
     def gather(self, write: Write) -> None:
-        """Let it go with the next batch, or refuse it when too much waits."""
+        """Queue a write for the next batch, or refuse it when too many wait."""
         size = len(write.body)
         full = len(self.gathered) >= GATHERED_MAX
         if full or (self._gathered_bytes + size > GATHERED_BYTES_MAX and self.gathered):
@@ -186,7 +183,7 @@ class PendingWrites:
         return batch
 
     def proposed(self, batch: Iterable[Write], place: Proposed) -> None:
-        """The batch stands in the log from this place on."""
+        """Record that the batch is in the log from this place on."""
         for index, write in enumerate(batch, place.first):
             write.term = place.term
             earlier = self._by_index.pop(index, None)
@@ -199,21 +196,21 @@ class PendingWrites:
                 self.watched.append((index, write.observer))
 
     def committed(self, upto: int) -> None:
-        """Tell those who follow a write that a majority has stored it."""
+        """Report to the observers of writes that a majority has stored them."""
         for index, observer in self.watched:
             if index <= upto:
                 observer.reached(RequestStage.COMMITTED)
         self.watched = [follows for follows in self.watched if follows[0] > upto]
 
     def answer_committed(self, index: int, answer: bytes) -> None:
-        """The answer of a committed write is known before it is applied here."""
+        """Answer a committed write before it is applied here."""
         write = self._by_index.pop(index, None)
         if write is not None:
             write.reply.result(answer, index)
 
     def answer(self, entries: Sequence[Entry], answers: Sequence[bytes | None]) -> None:
-        """These entries were applied here, with these answers; None of what a snapshot had brought
-        already, and of what is no command."""
+        """Answer the writes of applied entries. An answer is None for an entry that is no command,
+        or that came with a snapshot."""
         waiting = self._by_index
         if not waiting:
             return
@@ -234,11 +231,8 @@ class PendingWrites:
                 waiting.pop(index).reply.refused(Why.NOT_LEADER, _NEVER)
 
     def leadership_lost(self, leader: NodeId) -> None:
-        """Another node may lead: what gathered was not proposed, what was proposed may happen.
-
-        Who can ask again under the same sequence is told so at once; who can't, waits for its
-        entry's fate.
-        """
+        """Refuse the queued writes. A proposed one may still happen: a client with a session learns
+        so at once, since it can retry; any other waits for the outcome of its entry."""
         self._refuse_gathered(Why.NOT_LEADER, not_leader(leader))
         self.watched.clear()
         for index, write in list(self._by_index.items()):
@@ -247,12 +241,12 @@ class PendingWrites:
                 self._unknown(write, "the node lost leadership while the write was under way")
 
     def skipped(self, upto: int) -> None:
-        """A snapshot took the place of the log up to here: these fates can't be learnt here."""
+        """Report the writes up to here as unknown: a snapshot has replaced their entries."""
         for index in [index for index in self._by_index if index <= upto]:
             self._unknown(self._by_index.pop(index), "a snapshot took the place of the log")
 
     def expire(self, now_ms: int, *, committed: int) -> None:
-        """Answer those whose client has stopped waiting; the log is committed up to there."""
+        """Answer the writes whose deadline has passed; the log is committed up to `committed`."""
         if any(0 < write.deadline_ms <= now_ms for write in self.gathered):
             kept = [w for w in self.gathered if not 0 < w.deadline_ms <= now_ms]
             for write in self.gathered:
@@ -268,7 +262,7 @@ class PendingWrites:
             self._unknown(self._by_index.pop(index), slow)
 
     def stop(self) -> None:
-        """The node stops: nothing more will be learnt here."""
+        """Answer all writes, since the node stops."""
         self._refuse_gathered(Why.SHUTTING_DOWN, "the node stops")
         for write in self._by_index.values():
             self._unknown(write, "the node stops")
@@ -285,7 +279,7 @@ class PendingWrites:
 
 
 WAITING_MAX = 50_000
-"""Reads that wait for their moment; one more is told that the node is overloaded."""
+"""Reads that wait for an index; one more is refused as an overload."""
 
 Serve = Callable[[list[Read]], None]
 
@@ -294,19 +288,19 @@ class PendingReads:
     """The reads of this node's clients that do not run yet."""
 
     def __init__(self, node: Node, serve: Serve, now_ms: Callable[[], int]) -> None:
-        """`serve` runs reads whose moment has come; `now_ms` is the core's clock, read anew: after
-        a pause the core itself may not have looked yet."""
+        """`serve` runs reads. `now_ms` reads the core's clock, since `node.now` may be old after a
+        pause of the process."""
         self._node = node
         self._serve = serve
         self._now_ms = now_ms
         self._gathered: dict[bool, list[Read]] = {False: [], True: []}
         """By whether the leader's lease is enough."""
         self._asked: dict[int, tuple[list[Read], int]] = {}
-        """By request: who waits, and when the core was asked."""
+        """The reads of each request to the core, and the time of that request."""
         self.waiting: list[Read] = []
-        """Those that wait for their index to be applied."""
+        """The reads that wait for their index to be applied."""
         self.ready: list[Read] = []
-        """Those that wait for nothing."""
+        """The reads that can run at once."""
         self.has_new = False
         """Whether there are reads for `begin`."""
         self.follows_apply = False
@@ -318,16 +312,15 @@ class PendingReads:
         self._request = 0
         self.caught_up_at_ms: int | None = None
         """This node held at that time, by its own clock, all that was committed in the cluster."""
-        self._level_later: deque[tuple[int, int]] = deque()
-        """Indexes that are not applied yet, and the time at which all that was committed was at or
-        below them; both grow."""
+        self._caught_up_later: deque[tuple[int, int]] = deque()
+        """Read indexes that are not applied yet, and when each was asked for; both grow."""
 
     def __len__(self) -> int:
         gathered = len(self._gathered[False]) + len(self._gathered[True])
         return self._in_flight + len(self.waiting) + len(self.ready) + gathered
 
     def take(self, read: Read) -> None:
-        """A new read: let it wait for what its level promises."""
+        """Queue a new read by its consistency."""
         gathered = len(self._gathered[False]) + len(self._gathered[True])
         if self._in_flight + len(self.waiting) + gathered >= WAITING_MAX:
             read.reply.refused(Why.OVERLOADED, "too many reads wait already; try again later")
@@ -349,7 +342,7 @@ class PendingReads:
                 assert_never(read.consistency)
 
     def age_ms(self) -> int | None:
-        """At most so long ago this node held all that was committed; None: not known."""
+        """Return how long ago this node held all committed entries, at most; None if unknown."""
         if self.caught_up_at_ms is None:
             return None
         return max(0, self._now_ms() - self.caught_up_at_ms)
@@ -363,8 +356,8 @@ class PendingReads:
             self.refresh_commit_index()  # The answer brings a follower the commit index.
 
     def begin(self) -> None:
-        """Run those that wait for nothing, and put one question to the core for all others: when
-        all of a client's message was taken, or with the lap."""
+        """Run the reads that can run, and ask the core once for all others. It is called at the end
+        of a client's message, or in the turn."""
         self.has_new = False
         if self.ready:
             ready, self.ready = self.ready, []
@@ -402,7 +395,7 @@ class PendingReads:
         return None if is_bound or read.consistency is Consistency.STALE else read
 
     def granted(self, grants: Iterable[ReadGranted]) -> None:
-        """The core has said from which index on they may run."""
+        """Let reads run, or wait for their read index, which the core has found."""
         for grant in grants:
             reads, asked_at = self._asked.pop(grant.request, ([], 0))
             self._in_flight -= len(reads)
@@ -417,7 +410,7 @@ class PendingReads:
         if index <= self._node.log.applied:
             self.caught_up_at_ms = max(self.caught_up_at_ms or asked_at, asked_at)
         else:
-            later = self._level_later
+            later = self._caught_up_later
             while later and later[-1][0] >= index:
                 later.pop()  # The newer answer says more.
             later.append((index, asked_at))
@@ -425,7 +418,7 @@ class PendingReads:
         self._wait(reads)
 
     def refused(self, requests: Iterable[int]) -> None:
-        """The core could not vouch for them."""
+        """Refuse the reads for which the core found no read index."""
         for request in requests:
             reads, _ = self._asked.pop(request, ([], 0))
             self._in_flight -= len(reads)
@@ -457,10 +450,12 @@ class PendingReads:
             self._serve(now)
 
     def applied(self) -> None:
-        """More has been applied: run those that waited for it."""
-        while self._level_later and self._level_later[0][0] <= self._node.log.applied:
-            self.caught_up_at_ms = max(self.caught_up_at_ms or 0, self._level_later.popleft()[1])
-        self.follows_apply = bool(self._level_later)
+        """Run the reads whose index is applied now."""
+        while self._caught_up_later and self._caught_up_later[0][0] <= self._node.log.applied:
+            self.caught_up_at_ms = max(
+                self.caught_up_at_ms or 0, self._caught_up_later.popleft()[1]
+            )
+        self.follows_apply = bool(self._caught_up_later)
         if self.waiting:
             waiting, self.waiting = self.waiting, []
             self._wait(waiting)
@@ -490,4 +485,4 @@ class PendingReads:
 
 
 INLINE_UNITS: Final = 20
-"""What a job in the event loop may burn: 20,000 steps of SQLite's machine are 0.2 to 1 ms."""
+"""The budget of a job in the event loop: 20,000 steps of SQLite's machine are 0.2 to 1 ms."""

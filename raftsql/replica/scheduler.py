@@ -3,9 +3,9 @@
 A transaction gets the writer when everything proposed before it is applied; until it ends, no other
 write enters the log. Its COMMIT proposes all its statements as one command. Single writes and
 transactions take turns in order of arrival. While a COMMIT is on its way to the quorum, the next
-transaction already runs on top of it (`Chain` in `engine/transaction.py`). SQLite can't commit the
-lower half of that, so the leader puts off to apply what the quorum has, answers its clients, and
-commits the whole chain at once; unless something waits for it to be applied.
+transaction already runs on top of it (`Pipeline` in `engine/transaction.py`). SQLite can't commit
+the lower half of that. So the leader answers the clients of committed transactions, and later
+commits the whole pipeline at once; or earlier, if a request waits for it to be applied.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ IDLE_MS_MAX = 15_000
 """While no others wait, for so long."""
 
 READING_MS_MAX = 3_600_000
-"""How long a transaction may read one moment in any case: SQLite's WAL grows meanwhile."""
+"""How long a transaction may read one snapshot in any case: SQLite's WAL grows meanwhile."""
 
 READING_IDLE_MS_MAX = 60_000
 """A transaction that only reads keeps no other one waiting, but its read snapshot keeps the WAL
 growing."""
 
-CHAIN_MAX = 32
-"""Transactions whose commits are on their way or not applied, upon which another may begin. The
-next one has to wait for the quorum."""
+PIPELINE_MAX = 32
+"""Commits that are not applied yet, upon which another transaction may begin. The next one has to
+wait for the quorum."""
 
 PUT_OFF_MS = 50
-"""When something that the quorum has was not applied for so long, no other transaction begins upon
-it: what has begun ends, and all is committed at once."""
+"""When a committed entry was not applied for so long, no other transaction begins upon it: the open
+one ends, and all are committed at once."""
 
 PUT_OFF_MS_MAX = 200
 """After so long it is applied, whatever has begun upon it."""
@@ -63,7 +63,7 @@ GATHER_MS = 50
 """The first of them waits no longer than that."""
 
 WAITING_MAX = 4_096
-"""Transactions that wait for the writer; one more is told that the node is overloaded."""
+"""Transactions that wait for the writer; one more is refused as an overload."""
 
 
 class Hold(Struct):
@@ -72,15 +72,15 @@ class Hold(Struct):
     number: int = 0
     """Counts the transactions that this node has given the writer to."""
     since_ms: int = 0
-    looked_ms: int = 0
+    counted_ms: int = 0
     waited_ms: int = 0
     silent_ms: int = 0
     """How much of that its client has been silent for, up to now."""
 
-    def look(self, now_ms: int, *, idle_ms: int, others_wait: bool) -> None:
-        """Count the time since the last look, if others wait now."""
-        passed_ms = now_ms - self.looked_ms if others_wait else 0
-        self.looked_ms = now_ms
+    def count(self, now_ms: int, *, idle_ms: int, others_wait: bool) -> None:
+        """Count the time since the last call, if others wait now."""
+        passed_ms = now_ms - self.counted_ms if others_wait else 0
+        self.counted_ms = now_ms
         self.waited_ms += passed_ms
         self.silent_ms = min(self.silent_ms + passed_ms, idle_ms)
 
@@ -99,22 +99,23 @@ class TransactionScheduler:
         self.gather_max = GATHER_MAX
         self.timed_out = 0
         self._hold = Hold()
-        """Of the open transaction, or else of the last one."""
+        """The hold of the open transaction, or else of the last one."""
         self.waiting: deque[ClientTransaction] = deque()
         self._open: ClientTransaction | None = None
-        self.sealed: deque[ClientTransaction] = deque()
-        """Those whose commits are on their way, in the order of the log."""
+        self.committing: deque[ClientTransaction] = deque()
+        """The transactions whose commits are proposed and not applied, in the order of the log."""
         self._may_follow = False
         """Whether the newest of them may be built upon."""
         self._put_off_at: int | None = None
-        """Since when something is committed that is not applied."""
+        """Since when a committed entry waits to be applied."""
         self._answered = 0
-        """The index up to which commits that are not applied were looked at."""
+        """The index up to which commits were answered before they are applied."""
         self._singles_turn = False
         self._closed = False
-        """Leadership is being handed over: nothing new may open."""
+        """Whether leadership is being handed over, so that no transaction may open."""
         self.transactions: dict[ClientTransaction, None] = {}
-        """Those begun and not ended, in order. Without any there is nothing to decide here."""
+        """The transactions that have begun and not ended, in order. Without any, the replica does
+        not call the scheduler."""
 
     @property
     def kept_waiting(self) -> int:
@@ -131,7 +132,7 @@ class TransactionScheduler:
     @property
     def last_seen(self) -> int:
         """Index of the last entry whose changes the next transaction would see."""
-        return self.sealed[-1].place.first if self.sealed else self.replica.last_seen
+        return self.committing[-1].place.first if self.committing else self.replica.last_seen
 
     @property
     def is_busy(self) -> bool:
@@ -148,7 +149,7 @@ class TransactionScheduler:
             transaction.abort("leadership is being handed over")
 
     def reopen(self) -> None:
-        """Leadership stays after all, or another time has begun."""
+        """Begin transactions again: the transfer of leadership is over."""
         self._closed = False
         self._try_open()
 
@@ -160,8 +161,8 @@ class TransactionScheduler:
         client: str = "",
         counters: Counters = ZERO_COUNTERS,
     ) -> ClientTransaction:
-        """A new transaction; it takes the writer with its first write. `client` is how operators
-        are told of it, `past` what its connection did before."""
+        """Return a new transaction, which takes the writer with its first write. Operators see it
+        under the name `client`."""
         transaction = ClientTransaction(
             self, settings, immediate=immediate, client=client, counters=counters
         )
@@ -173,16 +174,16 @@ class TransactionScheduler:
         return transaction
 
     def admits_singles(self) -> bool:
-        """Whether writes that gathered may be proposed now."""
+        """Return whether the queued single writes may be proposed now."""
         if self._open is not None or (self.waiting and not self._singles_turn):
             return False
         self._singles_turn = False
-        if self.sealed:
+        if self.committing:
             self.replica.node.gather(0)  # The next transaction waits until they are applied.
         return True
 
     def wait(self, transaction: ClientTransaction) -> None:
-        """Queue for the writer; ends the transaction when that can't be."""
+        """Queue a transaction for the writer, or end it if that can't be."""
         if self._closed and not transaction.seen:
             transaction.abort("leadership is being handed over")
         elif len(self.waiting) >= WAITING_MAX:
@@ -193,8 +194,8 @@ class TransactionScheduler:
             self._try_open()
 
     def _try_open(self) -> None:
-        """Give the writer to the next in the queue, once all that was proposed is applied, or is
-        what it may be built upon."""
+        """Give the writer to the next in the queue, once every proposed entry is applied, or is a
+        commit upon which it may begin."""
         replica = self.replica
         if self._open is not None or not self.waiting or not replica.leads:
             return
@@ -206,7 +207,7 @@ class TransactionScheduler:
         transaction = self.waiting.popleft()
         self._open = transaction
         now_ms = replica.node.now
-        self._hold = Hold(self._hold.number + 1, since_ms=now_ms, looked_ms=now_ms)
+        self._hold = Hold(self._hold.number + 1, since_ms=now_ms, counted_ms=now_ms)
         begin = partial(
             self.io.machine.begin_transaction, transaction.settings, transaction.counters
         )
@@ -215,14 +216,14 @@ class TransactionScheduler:
 
     def _may_open(self, transaction: ClientTransaction) -> bool:
         log = self.replica.node.log
-        if not self.sealed:
+        if not self.committing:
             return log.applied == log.last.index
-        newest = self.sealed[-1]
+        newest = self.committing[-1]
         if self._put_off_at is not None and self.replica.node.now - self._put_off_at >= PUT_OFF_MS:
             return False
         return (
             self._may_follow
-            and len(self.sealed) < CHAIN_MAX
+            and len(self.committing) < PIPELINE_MAX
             and newest.settings == transaction.settings
             and newest.place.first == log.last.index
         )
@@ -242,37 +243,38 @@ class TransactionScheduler:
             return
         transaction.place = place
         self._open, self._singles_turn = None, True
-        if not self.sealed:
+        if not self.committing:
             self._put_off_at = None
-        self.sealed.append(transaction)
+        self.committing.append(transaction)
         self._may_follow = False
-        seal = partial(transaction.open.proposed, place.first, payload)
-        may_follow = self.io.on_database(seal, partial(self._was_sealed, transaction), short=True)
+        proposed = partial(transaction.open.proposed, place.first, payload)
+        may_follow = self.io.on_database(
+            proposed, partial(self._was_proposed, transaction), short=True
+        )
         if may_follow is not None:
-            self._was_sealed(transaction, may_follow)
+            self._was_proposed(transaction, may_follow)
 
-    def _was_sealed(self, transaction: ClientTransaction, may_follow: bool) -> None:
-        if self.sealed and self.sealed[-1] is transaction:
-            # What is large is not done again in the event loop.
+    def _was_proposed(self, transaction: ClientTransaction, may_follow: bool) -> None:
+        if self.committing and self.committing[-1] is transaction:
+            # A large one would not be done again in the event loop.
             self._may_follow = may_follow and transaction.is_small
             self._try_open()
 
     def puts_off(self) -> bool:
-        """Whether what is committed need not be applied yet, while commits are on their way:
-        transactions have begun upon it, and all would have to be undone and done again. Their
-        clients are answered now."""
+        """Return whether committed entries are applied later: transactions have begun upon them,
+        and would have to be undone and done again. Their clients are answered now."""
         replica = self.replica
         log = replica.node.log
         committed = min(log.committed, log.stored)
         if committed <= log.applied:
             self._put_off_at = None
             return False
-        if self._open is None and self.sealed[-1].place.first <= committed:
+        if self._open is None and self.committing[-1].place.first <= committed:
             return False  # All of them are committed together.
         if self._put_off_at is None:
             self._put_off_at = replica.node.now
         # A long statement, a read or a change of the membership may wait for an apply.
-        long = self._open is not None and self._open.long_step is not None
+        long = self._open is not None and self._open.long_request is not None
         if long or replica.reads.waiting or replica.changes:
             return False
         if replica.node.now - self._put_off_at >= PUT_OFF_MS_MAX:
@@ -282,13 +284,14 @@ class TransactionScheduler:
         return True
 
     def _answer_committed(self, committed: int) -> None:
-        """A command that its session has taken is done when it is committed, on every node."""
+        """Answer committed transactions that their session has recorded: every node will do
+        them."""
         log, proposals = self.replica.node.log, self.replica.writes
-        for transaction in self.sealed:
+        for transaction in self.committing:
             place, open_ = transaction.place, transaction.open
             if place.first <= self._answered:
                 continue
-            assert open_ is not None, "a sealed one was open"
+            assert open_ is not None, "a committing one was open"
             if (
                 place.first > committed
                 or not open_.is_recorded
@@ -302,20 +305,22 @@ class TransactionScheduler:
     def commit_or_unwind(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         """Prepare the database for committed entries; return those that are still to be applied.
 
-        SQLite commits the sealed transactions at once if all are among the entries, and no other
-        has begun upon them. Else it undoes the transactions that are open or sealed.
+        SQLite commits the pipeline at once if all its transactions are among the entries, and no
+        other has begun upon them. Else it undoes the pipeline and the open transaction.
         """
         self._put_off_at = None
-        if self._open is None and self.sealed:
-            place, open_ = self.sealed[-1].place, self.sealed[-1].open
-            assert open_ is not None, "a sealed one was open"
-            if entries[-1].index >= place.first and (len(self.sealed) == 1 or open_.is_recorded):
+        if self._open is None and self.committing:
+            place, open_ = self.committing[-1].place, self.committing[-1].open
+            assert open_ is not None, "a committing one was open"
+            if entries[-1].index >= place.first and (
+                len(self.committing) == 1 or open_.is_recorded
+            ):
                 count = place.first - entries[0].index + 1
-                sealed, rest = entries[:count], entries[count:]
-                assert sealed[-1].term == place.term, "only the leader of that term holds it open"
-                self._commit(open_, sealed, more=bool(rest))
+                own, rest = entries[:count], entries[count:]
+                assert own[-1].term == place.term, "only the leader of that term holds it open"
+                self._commit(open_, own, more=bool(rest))
                 return rest
-        if self._open is not None or self.sealed:
+        if self._open is not None or self.committing:
             machine = self.io.machine
             unwind = partial(machine.unwind, entries[-1].index)
             self.io.on_database(unwind, short=machine.pipeline.is_quick)
@@ -324,13 +329,14 @@ class TransactionScheduler:
     def _commit(self, newest: OpenTransaction, entries: Sequence[Entry], *, more: bool) -> None:
         self._may_follow = False
         applied = partial(self.replica.applied, entries, more=more)
-        short = all(transaction.is_small for transaction in self.sealed)
+        short = all(transaction.is_small for transaction in self.committing)
         answers = self.io.on_database(partial(newest.commit, entries), applied, short=short)
         if answers is not None:
             applied(answers)
 
     def ended(self, transaction: ClientTransaction) -> None:
-        """The transaction is over without a commit that is known of: let the next one go on."""
+        """Roll back a transaction that has ended without a known commit, and let the next one go
+        on."""
         if transaction in self.waiting:
             self.waiting.remove(transaction)
         if transaction is self._open and transaction.open is None:
@@ -341,8 +347,8 @@ class TransactionScheduler:
         if transaction is self._open:
             self._open = None
             self._singles_turn = True
-        elif transaction in self.sealed:
-            self.sealed.remove(transaction)
+        elif transaction in self.committing:
+            self.committing.remove(transaction)
             self._may_follow = False  # Those that are left have lost what they were built upon.
         else:
             return
@@ -350,25 +356,25 @@ class TransactionScheduler:
         self._try_open()
 
     def applied(self) -> None:
-        """Everything handed out so far is applied: the next transaction may get the writer."""
+        """End the transactions that are applied now; the next one may get the writer."""
         applied = self.replica.node.log.applied
-        while self.sealed and self.sealed[0].place.first <= applied:
-            transaction = self.sealed.popleft()
+        while self.committing and self.committing[0].place.first <= applied:
+            transaction = self.committing.popleft()
             transaction.state = State.ENDED
             self.transactions.pop(transaction, None)
         if self._open is not None:
-            self._open.go_on()
+            self._open.submit_long_request()
         self._try_open()
 
     def leadership_lost(self) -> None:
-        """Others may write now: roll back. What was proposed comes through the log, or never."""
+        """Roll back all transactions. A proposed commit comes through the log, or never."""
         self._closed = False
         for transaction in list(self.transactions):
             transaction.abort("the node lost leadership")
 
     def abort_open_transaction(self, reason: str, number: int = 0) -> Holder | None:
-        """Roll back the transaction that has the writer, unless it is another than `number`; which
-        one it was."""
+        """Roll back the transaction that has the writer, unless it is another than `number`; return
+        it."""
         holder = self.holder
         if holder is None or number not in (0, self._hold.number):
             return None
@@ -397,7 +403,7 @@ class TransactionScheduler:
 
     def _end_if_too_long(self, transaction: ClientTransaction, now_ms: int) -> None:
         hold, idle_ms = self._hold, transaction.idle_ms(now_ms)
-        hold.look(now_ms, idle_ms=idle_ms, others_wait=self.kept_waiting > 0)
+        hold.count(now_ms, idle_ms=idle_ms, others_wait=self.kept_waiting > 0)
         if transaction.commits:
             return
         if hold.waited_ms > self.hold_ms_max:
@@ -420,12 +426,12 @@ class TransactionScheduler:
             )
 
     def reset(self, reason: str) -> None:
-        """The database is lost, and every transaction with it; no job on it is answered."""
+        """End all transactions: the database is closed, and no job on it is answered."""
         self.waiting.clear()
         for transaction in list(self.transactions):
             transaction.stop(reason)
         self._open, self._may_follow = None, False
-        self.sealed.clear()
+        self.committing.clear()
         self.transactions.clear()
 
     def stop(self) -> None:

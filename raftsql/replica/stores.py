@@ -38,11 +38,11 @@ from raftsql.storage.journal import Journal
 
 
 class DatabaseBehind(StorageError):
-    """The database has lost what the journal relies on; the node must be replaced."""
+    """The database has lost entries that the journal has dropped; the node must be replaced."""
 
 
 class Stores(msgspec.Struct):
-    """What a node keeps on disk, opened and in agreement."""
+    """A node's files, opened and in agreement."""
 
     datadir: DataDir
     journal: Journal
@@ -75,7 +75,7 @@ def open_stores(datadir: DataDir, files: Files) -> Stores:
 
 
 def access_of(machine: StateMachine) -> Callable[[], Access]:
-    """Return a function that tells users and grants as of now, for each read."""
+    """Return a function that returns the current users and grants, for each read."""
     return partial(attrgetter("access"), machine)
 
 
@@ -134,7 +134,7 @@ def found_branch(folder: Path, backup: Path, files: Files) -> None:
 
 
 BRANCH_ADDRESS: Final = "127.0.0.1:4001"
-"""Until the node is started, and tells its own."""
+"""A placeholder until the node is started, and reports its own."""
 
 
 def open_node(

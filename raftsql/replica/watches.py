@@ -36,7 +36,7 @@ SHARE: Final = 0.2
 """The share of the event loop for all clients that watch."""
 
 WAIT_MS_MAX: Final = 60_000
-"""A client that hears nothing for so long gets an answer without changes."""
+"""After so long without changes, a client gets an empty answer."""
 
 WAITING_MAX: Final = 10_000
 """Clients that may wait at one node."""
@@ -44,7 +44,7 @@ WAITING_MAX: Final = 10_000
 NONE: Final = encode([])
 
 Answers = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
-"""What was found in one turn, by position, wanted tables and user."""
+"""The answers of one turn, by position, wanted tables and user."""
 
 
 class PollReply(Reply, Protocol):
@@ -63,9 +63,9 @@ class Poll(msgspec.Struct, eq=False):
     deadline_ms: int
     history: str = ""
     index: int = 0
-    """The entry up to which it was told everything."""
+    """The entry up to which its client has all changes."""
     is_new: bool = True
-    """Whether its tables are still to be looked up."""
+    """Whether its tables are still to be found up."""
     cancelled: bool = False
 
 
@@ -81,8 +81,8 @@ class Watches:
         self._loop = asyncio.get_running_loop()
         self.waiting: list[Poll] = []
         self._served = 0
-        """The newest change when they were last looked at."""
-        self._rests_until = 0.0
+        """The newest change at the time when they were last served."""
+        self._paused_until = 0.0
         self._is_due = False
 
     @property
@@ -90,8 +90,8 @@ class Watches:
         return self._stores.machine.watched
 
     def needs_leader(self, since: str | None) -> bool:
-        """Whether the log has to say that a client watches, or only the leader knows whether a
-        position exists."""
+        """Return whether the log has to say that a client watches, or only the leader knows whether
+        a position exists."""
         watched, machine = self._watched, self._stores.machine
         if since is None or watched.until_ms - machine.clock_ms < WATCHED_MS // 2:
             return True
@@ -99,7 +99,7 @@ class Watches:
         return found is not None and found[1] > self._replica.node.log.last.index
 
     def take(self, poll: Poll) -> None:
-        """Answer a client as soon as there is something to tell."""
+        """Answer a client as soon as there are changes for it."""
         if len(self.waiting) >= WAITING_MAX:
             poll.reply.refused(Why.OVERLOADED, "too many clients watch at this node")
             return
@@ -126,7 +126,7 @@ class Watches:
         self._serve_soon()
 
     def applied(self) -> None:
-        """Look whether there are new changes; called when something may have been applied."""
+        """Serve the clients soon if there are new changes."""
         if self._stores.machine.newest_change != self._served:
             self._serve_soon()
 
@@ -149,10 +149,10 @@ class Watches:
     def _serve_soon(self) -> None:
         if not self._is_due:
             self._is_due = True
-            self._loop.call_at(max(self._rests_until, self._loop.time()), self._serve)
+            self._loop.call_at(max(self._paused_until, self._loop.time()), self._serve)
 
     def _serve(self) -> None:
-        """Answer all clients for which there is something."""
+        """Answer all clients for which there are changes."""
         began = self._loop.time()
         self._is_due = False
         self._served = self._stores.machine.newest_change
@@ -168,17 +168,18 @@ class Watches:
                 poll.reply.refused(Why.SHUTTING_DOWN, "the node stops")
                 self._fail(error.reason(self._stores.database))
         now = self._loop.time()
-        self._rests_until = now + (now - began) * (1 / SHARE - 1)
+        self._paused_until = now + (now - began) * (1 / SHARE - 1)
 
     def _answer(self, poll: Poll, same: Answers) -> bool:
-        """Answer a client if there is something to tell. Equal requests share the work."""
+        """Answer a client if there are changes for it; return whether it was. Equal requests share
+        the work."""
         failed = self._ended(poll)
         if failed is None and not poll.is_new and poll.index >= self._served:
             return False
         key = poll.index, poll.wanted, poll.user, poll.is_new
         if failed is None and key not in same:
-            looked = self._stores.readers.run_internal(partial(self._look, poll))
-            same[key] = (0, looked) if isinstance(looked, Failed) else looked
+            found = self._stores.readers.run_internal(partial(self._find, poll))
+            same[key] = (0, found) if isinstance(found, Failed) else found
         upto, answer = (0, failed) if failed is not None else same[key]
         if isinstance(answer, Failed):
             poll.reply.result(encode(answer), 0)
@@ -191,7 +192,7 @@ class Watches:
             self._serve_soon()  # There is more to look through.
         return False
 
-    def _look(self, poll: Poll, connection: apsw.Connection) -> tuple[int, bytes | Failed]:
+    def _find(self, poll: Poll, connection: apsw.Connection) -> tuple[int, bytes | Failed]:
         """Return the next changes for a client, and the entry up to which they are all."""
         rights = self._stores.machine.access.rights(poll.user)
         found = changes_since(connection, poll.index, poll.wanted, rights)
@@ -202,7 +203,10 @@ class Watches:
             if failed is not None:
                 return 0, failed
         return found.upto, encode(
-            [(f"{poll.history}-{index}", clock_ms, told) for index, clock_ms, told in found.commits]
+            [
+                (f"{poll.history}-{index}", clock_ms, changes)
+                for index, clock_ms, changes in found.commits
+            ]
         )
 
     def _ended(self, poll: Poll) -> Failed | None:

@@ -12,7 +12,7 @@ import pytest
 from raftsql.net import metrics
 from raftsql.net.metrics import Kind, Outcome, RequestMetrics, client_called, text_of
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import Step
+from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Many, Statement, encode
 from raftsql_proto import frames
 from tests.net.desk import Desk, staged_alone
@@ -161,6 +161,6 @@ def test_the_text_of_a_write_is_found_in_its_body(kind: CommandKind, body: Any, 
 
 
 def test_a_long_text_is_cut_and_a_step_is_its_statements() -> None:
-    step = Step([Statement("x" * 3000, None)], 0, None)  # type: ignore[arg-type]
+    step = TransactionRequest([Statement("x" * 3000, None)], 0, None)  # type: ignore[arg-type]
     assert text_of(step) == "x" * metrics.TEXT_MAX + "…"
     assert text_of(None) == ""

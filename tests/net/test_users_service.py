@@ -17,7 +17,7 @@ from raftsql.net.dialer import PLAIN
 from raftsql.net.leader_proxy import Awaited
 from raftsql.net.secret import AnotherSecret, new_secret
 from raftsql.net.users_service import UsersService, problem_of_tables
-from raftsql.replica.transactions import Step
+from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.access import Change, Grant, RemoveUser, Role, encode
 from raftsql.sql.commands import CommandKind, Done, Failed, Refusal, Settings, Statement, of_user
 from raftsql_proto.users_pb2 import AddUser, ChangeRequest, GrantRight, ListRequest, RevokeRight
@@ -254,7 +254,7 @@ async def test_the_first_user_waits_for_no_transaction(
     monkeypatch.setattr(users_service, "CHANGE_SECONDS", 2.0)
     writer, reply = house.solo.replica_loop.replica.scheduler, Awaited()
     holds = writer.begin(Settings.FOREIGN_KEYS, immediate=True)
-    holds.execute(Step([Statement("CREATE TABLE mine(a)")], 30, reply), None)
+    holds.execute(TransactionRequest([Statement("CREATE TABLE mine(a)")], 30, reply), None)
     await reply.future
     await house.change(user="root", add=AddUser(password=WORD, role="admin"))
     assert house.authenticator.is_required

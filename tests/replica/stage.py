@@ -39,7 +39,7 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.replica import APPLY_TOGETHER_MS, Replica
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import ClientTransaction, Step
+from raftsql.replica.transactions import ClientTransaction, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,
@@ -275,7 +275,7 @@ class Stage:
         self.replica.expire()
         self.pump()
 
-    def advance_clock(self, message: Message, source: NodeId = 2) -> None:
+    def receive(self, message: Message, source: NodeId = 2) -> None:
         """A message of another node arrives."""
         self.node.step(Envelope(7, source, 1, message), self.now)
         self.pump()
@@ -285,8 +285,8 @@ class Stage:
         while not (self.replica.leads or self._campaigns()):
             self.advance(50)
         if self.peers:
-            self.advance_clock(VoteReply(self.node.term + 1, granted=True, pre=True))
-            self.advance_clock(VoteReply(self.node.term, granted=True, pre=False))
+            self.receive(VoteReply(self.node.term + 1, granted=True, pre=True))
+            self.receive(VoteReply(self.node.term, granted=True, pre=False))
         self.settle()
         assert self.replica.leads, "elected"
         assert self.node.log.applied == self.node.log.last.index, "its own entry is committed"
@@ -304,9 +304,9 @@ class Stage:
             match envelope.message:
                 case Append(term, prev, entries, _, probe):
                     match = prev.index + len(entries)
-                    self.advance_clock(AppendAccepted(term, match=match, probe=probe), source)
+                    self.receive(AppendAccepted(term, match=match, probe=probe), source)
                 case Heartbeat(term, _, probe):
-                    self.advance_clock(HeartbeatReply(term, probe=probe), source)
+                    self.receive(HeartbeatReply(term, probe=probe), source)
                 case VoteRequest() | _:
                     pass
 
@@ -315,7 +315,7 @@ class Stage:
         *_, newest = [e.message for e in self.world.sent if e.target == source]
         assert isinstance(newest, Append), "an append was sent"
         match = newest.prev.index + len(newest.entries)
-        self.advance_clock(AppendAccepted(newest.term, match=match, probe=newest.probe), source)
+        self.receive(AppendAccepted(newest.term, match=match, probe=newest.probe), source)
 
     def settle(self) -> None:
         """Everything that was said is answered by one other node, until nothing is left."""
@@ -327,14 +327,14 @@ class Stage:
     def lose_lead(self, leader: NodeId = 3) -> None:
         """Another node leads the next term."""
         term = self.node.term + 1
-        self.advance_clock(Heartbeat(term, commit=0, probe=1), leader)
+        self.receive(Heartbeat(term, commit=0, probe=1), leader)
         assert not self.replica.leads
 
     def replicate(self, *entries: Entry, leader: NodeId = 3) -> None:
         """The other leader's entries arrive, are committed, and applied after
         `APPLY_TOGETHER_MS` at the latest."""
         prev = self.node.log.position(entries[0].index - 1)
-        self.advance_clock(
+        self.receive(
             Append(self.node.term, prev, list(entries), commit=entries[-1].index, probe=9), leader
         )
         if self.node.log.applied < entries[-1].index:
@@ -402,7 +402,7 @@ class Client:
         """Run a statement, or several as one request."""
         heard = Heard()
         statements = [Statement(sql) for sql in texts]
-        self.transaction.execute(Step(statements, size, heard, deadline_ms), None)
+        self.transaction.execute(TransactionRequest(statements, size, heard, deadline_ms), None)
         if self.stage.world.has_jobs:
             self.stage.world.finish_jobs()
         return heard
@@ -411,7 +411,7 @@ class Client:
         """Run a statement that is known only to read."""
         heard = Heard()
         read = Read(sql, parameters, heard)
-        self.transaction.execute(Step([Statement(sql, parameters)], 10, heard), read)
+        self.transaction.execute(TransactionRequest([Statement(sql, parameters)], 10, heard), read)
         self.stage.settle()
         return heard
 

@@ -39,7 +39,7 @@ def test_a_closed_database_takes_no_jobs_until_it_is_opened() -> None:
 
 
 def test_a_job_that_never_ends_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftsql.replica.background_jobs.LEAVE_SECONDS", 0.01)
+    monkeypatch.setattr("raftsql.replica.background_jobs.CLOSE_SECONDS", 0.01)
     jobs = BackgroundJobs()
     with jobs.run(), pytest.raises(TimeoutError, match="still being copied"):
         jobs.close()

@@ -11,7 +11,7 @@ from raftsql.engine.restore import sibling_path
 from raftsql.engine.snapshot import Disk
 from raftsql.replica import compaction, install, loop
 from raftsql.replica.compaction import WAL_FILE_BYTES_MAX, Compactor, LogBounds
-from raftsql.replica.transactions import Step
+from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import Settings, Statement
 from raftsql.storage.journal import SEGMENT_BYTES
 from tests.replica.running import Alone, Awaited, running, until
@@ -188,11 +188,15 @@ async def test_the_wal_starts_over_while_transactions_leave_no_gap(tmp_path: Pat
             Settings.FOREIGN_KEYS, immediate=True
         )
         reply = Awaited()
-        transaction.execute(Step([Statement("INSERT INTO t VALUES (1)", None)], 10, reply), None)
+        transaction.execute(
+            TransactionRequest([Statement("INSERT INTO t VALUES (1)", None)], 10, reply), None
+        )
         await reply.future
         await until(lambda: node.replica_loop.stores.machine.wal_bytes == 0)
         again = Awaited()
-        transaction.execute(Step([Statement("SELECT count(*) FROM t", None)], 10, again), None)
+        transaction.execute(
+            TransactionRequest([Statement("SELECT count(*) FROM t", None)], 10, again), None
+        )
         assert (await again.future).rows == [[2]], "it goes on as if nothing had been"
 
 

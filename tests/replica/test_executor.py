@@ -14,7 +14,7 @@ import pytest
 from raftsql.net.leader_proxy import Awaited
 from raftsql.replica.executor import JobTakesLonger, SerialExecutor
 from raftsql.replica.requests import Read
-from raftsql.replica.transactions import Step
+from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,
@@ -174,7 +174,9 @@ async def test_a_long_statement_of_a_transaction_does_not_either(tmp_path: Path)
 
         async def execute(*texts: str) -> tuple[Any, int]:
             reply = Awaited()
-            transaction.execute(Step([Statement(text) for text in texts], 100, reply), None)
+            transaction.execute(
+                TransactionRequest([Statement(text) for text in texts], 100, reply), None
+            )
             (_, packed), turns = await turns_of(reply.future)
             return decode_answer(packed), turns
 
@@ -201,18 +203,18 @@ async def test_a_batch_in_a_transaction_keeps_nobody_waiting_and_is_run_once(
         many = Many("INSERT INTO t VALUES (?)", [[n] for n in range(ROWS)])
         body = encode(many)
 
-        async def execute(step: Step) -> tuple[Any, int]:
+        async def execute(step: TransactionRequest) -> tuple[Any, int]:
             (_, packed), turns = await turns_of(step.reply.future)  # type: ignore[attr-defined]
             return decode_answer(packed), turns
 
         before = connection.total_changes()
         for number in range(1, 3):
-            batch = Step([Batch(many, body)], len(body), Awaited())
+            batch = TransactionRequest([Batch(many, body)], len(body), Awaited())
             transaction.execute(batch, None)
             answer, turns = await execute(batch)
             assert (answer.changes, answer.last_insert_rowid) == (ROWS, number * ROWS)
             assert turns > TURNS
-        update = Step([Statement("UPDATE t SET a = a + 1")], 10, Awaited())
+        update = TransactionRequest([Statement("UPDATE t SET a = a + 1")], 10, Awaited())
         transaction.execute(update, None)
         answer, turns = await execute(update)
         assert answer.changes == 2 * ROWS
@@ -231,7 +233,7 @@ async def test_a_batch_that_nobody_waits_for_stops_with_its_transaction(tmp_path
         endless = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT ? UNION ALL SELECT i + 1 FROM n)"
         many = Many(f"{endless} SELECT max(i) FROM n", [[n] for n in range(100)])
         heard = Heard()
-        step = Step([Batch(many, encode(many))], 100, heard)
+        step = TransactionRequest([Batch(many, encode(many))], 100, heard)
         transaction.execute(step, None)
         steps = solo.replica_loop.stores.machine.steps
         await turns_until(lambda: steps.used > 10)
@@ -252,7 +254,7 @@ async def test_a_read_of_a_transaction_that_writes_stops_when_nobody_waits_for_i
         endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
         sql = f"{endless} SELECT max(i) FROM n"
         heard = Heard()
-        step = Step([Statement(sql)], 100, heard, step_limit=200_000)
+        step = TransactionRequest([Statement(sql)], 100, heard, step_limit=200_000)
         transaction.execute(step, Read(sql, None, heard))
         steps = solo.replica_loop.stores.machine.steps
         await turns_until(lambda: steps.used > 10)
@@ -275,7 +277,9 @@ async def test_a_statement_that_fails_after_a_long_one_takes_its_request_back_al
             (["SELECT a FROM t"], False),
         ):
             reply = Awaited()
-            transaction.execute(Step([Statement(text) for text in texts], 100, reply), None)
+            transaction.execute(
+                TransactionRequest([Statement(text) for text in texts], 100, reply), None
+            )
             answer = decode_answer((await reply.future)[1])
             assert isinstance(answer, Done) is not fails
         assert answer.rows == [[-1]]

@@ -128,14 +128,14 @@ def test_a_file_is_read_again_by_a_process_that_has_not_seen_it_come(
     restore = bring(file_store, b"content")
     path = file_store.held(restore)
     assert path is not None
-    assert file_store.sound(restore) == path
+    assert file_store.verified(restore) == path
     changed = path.stat()
     path.write_bytes(b"CONTENT")
     os.utime(path, ns=(changed.st_atime_ns, changed.st_mtime_ns))
-    assert file_store.sound(restore) == path, "nobody says that it was touched"
+    assert file_store.verified(restore) == path, "nobody says that it was touched"
     restarted = FileStore(tmp_path / "restores", Disk())
     assert restarted.held(restore) == path
-    assert restarted.sound(restore) is None
+    assert restarted.verified(restore) is None
     assert restarted.held(restore) is None
 
 
@@ -143,7 +143,7 @@ def test_a_file_made_here_is_named_by_what_is_in_it(file_store: FileStore) -> No
     path = file_store.place("laid-out")
     path.write_bytes(b"content")
     assert file_store.adopt(path) == named(b"content")
-    assert file_store.sound(named(b"content")) is not None
+    assert file_store.verified(named(b"content")) is not None
     assert not path.exists()
 
 
@@ -164,10 +164,10 @@ def test_files_of_restores_that_failed_are_removed_when_nobody_asks_for_them_any
     broken_off.write(b"broken")
     broken_off.pause()
     file_store.remove_unused()
-    now += replica_file_store.LEFT_SECONDS
+    now += replica_file_store.UNUSED_SECONDS
     file_store.remove_unused()
     assert file_store.held(old) is not None
-    assert file_store.sound(asked_for) is not None
+    assert file_store.verified(asked_for) is not None
     now += 1
     file_store.remove_unused()
     assert file_store.held(old) is None

@@ -18,7 +18,7 @@ from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica import loop
 from raftsql.replica.install import FetchedSnapshot
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import Step
+from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, Failed, Settings, Statement, Why
 from tests.copies import take_snapshot
 from tests.replica.running import Alone, Awaited, Refused, opened, running, until
@@ -158,7 +158,9 @@ async def test_the_transport_hears_of_a_membership_that_a_transactions_commit_ap
         )
         transaction = replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, immediate=True)
         inserted, committed = Awaited(), Awaited()
-        transaction.execute(Step([Statement("INSERT INTO t VALUES (1)")], 30, inserted), None)
+        transaction.execute(
+            TransactionRequest([Statement("INSERT INTO t VALUES (1)")], 30, inserted), None
+        )
         await inserted.future
         replica_loop.replica.change(UpdateMember(1, "moved:1"), lambda _: None)
         transaction.commit(Write(CommandKind.TRANSACTION, b"", committed))

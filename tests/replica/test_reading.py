@@ -25,7 +25,7 @@ def reply_to_reads(stage: Stage, index: int) -> None:
     asked = [e.message for e in stage.world.sent if isinstance(e.message, ReadIndexRequest)]
     stage.world.sent.clear()
     for request in asked:
-        stage.advance_clock(ReadIndexReply(stage.node.term, request.round, index), source=3)
+        stage.receive(ReadIndexReply(stage.node.term, request.round, index), source=3)
 
 
 def test_a_linearizable_read_waits_for_a_quorum(leader: Stage) -> None:
@@ -101,9 +101,7 @@ def test_a_lone_read_is_early_on_a_follower_that_lets_entries_gather(leader: Sta
     for _ in range(2):
         last = stage.node.log.last
         entry = noop(last.index + 1, stage.node.term)
-        stage.advance_clock(
-            Append(stage.node.term, last, [entry], commit=entry.index, probe=9), source=3
-        )
+        stage.receive(Append(stage.node.term, last, [entry], commit=entry.index, probe=9), source=3)
     assert stage.node.log.applied < stage.node.log.committed, "entries gather"
     stage.read(COUNT)
     stage.pump()

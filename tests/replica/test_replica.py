@@ -195,7 +195,7 @@ def test_a_removed_node_lets_no_read_wait_on(leader: Stage) -> None:
     waiting = leader.read("SELECT 1", Consistency.SESSION, token=leader.node.log.last.index + 9)
     leader.pump()
     assert waiting.times == 0
-    leader.advance_clock(Removed(leader.node.term), source=3)
+    leader.receive(Removed(leader.node.term), source=3)
     assert waiting.why is Why.SHUTTING_DOWN
     assert "removed" in waiting.messages[0]
 
@@ -206,7 +206,7 @@ def test_a_snapshot_leaves_the_writes_below_it_unknown(leader: Stage) -> None:
     index = leader.node.log.last.index
     term = leader.node.term + 1
     meta = SnapshotMeta(Position(index + 5, term), leader.node.membership.encode())
-    leader.advance_clock(InstallSnapshot(term, meta), source=3)
+    leader.receive(InstallSnapshot(term, meta), source=3)
     assert leader.world.installs == [meta]
     leader.replica.installed(meta)
     assert heard.why is Why.UNKNOWN
@@ -215,10 +215,10 @@ def test_a_snapshot_leaves_the_writes_below_it_unknown(leader: Stage) -> None:
 def test_a_snapshot_that_can_not_be_used_is_asked_for_again(leader: Stage) -> None:
     term = leader.node.term + 1
     meta = SnapshotMeta(Position(99, term), leader.node.membership.encode())
-    leader.advance_clock(InstallSnapshot(term, meta), source=3)
+    leader.receive(InstallSnapshot(term, meta), source=3)
     leader.replica.node.install_failed()
     assert leader.node.installing is None
-    leader.advance_clock(InstallSnapshot(term, meta), source=3)
+    leader.receive(InstallSnapshot(term, meta), source=3)
     assert leader.world.installs == [meta, meta]
 
 
@@ -235,7 +235,7 @@ def test_a_peer_that_the_log_does_not_reach_is_shipped_a_snapshot(leader: Stage)
                     message.term, message.prev.index, Position(0, 0), message.probe
                 )
                 leader.world.sent.clear()
-                leader.advance_clock(rejected, source=3)
+                leader.receive(rejected, source=3)
                 break
         else:
             leader.acknowledge(3)
@@ -278,7 +278,7 @@ def test_an_acknowledgement_leaves_before_what_its_append_commits_is_applied(
     follower = staged(3)
     follower.replicate(noop(2, 5))
     prev = follower.node.log.last
-    follower.advance_clock(Append(5, prev, [noop(3, 5)], commit=2, probe=9), 3)
+    follower.receive(Append(5, prev, [noop(3, 5)], commit=2, probe=9), 3)
     sent_before_apply: list[int] = []
     apply = follower.world.apply
 
@@ -289,7 +289,7 @@ def test_an_acknowledgement_leaves_before_what_its_append_commits_is_applied(
 
     idle(follower)
     follower.world.apply = watched  # type: ignore[method-assign]
-    follower.advance_clock(Append(5, follower.node.log.last, [noop(4, 5)], commit=3, probe=9), 3)
+    follower.receive(Append(5, follower.node.log.last, [noop(4, 5)], commit=3, probe=9), 3)
     assert sent_before_apply == [4]
 
 
@@ -307,7 +307,7 @@ def test_a_follower_applies_entries_of_10_ms_together(staged: Staged) -> None:
     follower.world.apply = watched  # type: ignore[method-assign]
     for index in (3, 4, 5, 6):
         prev = follower.node.log.last
-        follower.advance_clock(Append(5, prev, [noop(index, 5)], commit=index, probe=9), 3)
+        follower.receive(Append(5, prev, [noop(index, 5)], commit=index, probe=9), 3)
     assert applied == [1], "the first at once, since nothing was applied just before"
     follower.advance(APPLY_TOGETHER_MS)
     assert applied == [1, 3]
@@ -318,7 +318,7 @@ def test_a_read_does_not_wait_for_what_a_follower_lets_gather(staged: Staged) ->
     follower.replicate(noop(2, 5))
     for index in (3, 4):
         prev = follower.node.log.last
-        follower.advance_clock(Append(5, prev, [noop(index, 5)], commit=index, probe=9), 3)
+        follower.receive(Append(5, prev, [noop(index, 5)], commit=index, probe=9), 3)
     assert follower.node.log.applied < 4
     read = follower.read("SELECT 1", Consistency.SESSION, token=4)
     follower.pump()

@@ -9,7 +9,7 @@ from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Append, Envelope, HeartbeatReply
 from raftsql.replica import scheduler, transactions
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import Step
+from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, Settings, Statement, Why, encode, of_user
 from tests.replica.stage import Client, Heard, Stage, command, noop
 
@@ -129,7 +129,7 @@ def test_what_was_read_of_a_commit_that_never_happens_is_not_confirmed(leader: S
 def test_only_so_many_commits_are_on_their_way_at_once(
     leader: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "CHAIN_MAX", 2)
+    monkeypatch.setattr(scheduler, "PIPELINE_MAX", 2)
     clients = [leader.begin() for _ in range(3)]
     heard = [client.execute("INSERT INTO t (y) VALUES (1)") for client in clients]
     answers = [clients[0].commit(), clients[1].commit()]
@@ -209,7 +209,7 @@ def test_a_lost_lead_takes_the_whole_chain(leader: Stage) -> None:
 def test_nothing_is_built_upon_a_chain_that_a_stopping_node_takes_apart(
     leader: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "CHAIN_MAX", 2)
+    monkeypatch.setattr(scheduler, "PIPELINE_MAX", 2)
     first, second, third = (leader.begin() for _ in range(3))
     first.execute("INSERT INTO t (y) VALUES ('a')")
     second.execute("UPDATE t SET y = 'b'")
@@ -361,7 +361,7 @@ def test_a_commit_that_waited_for_a_read_leaves_at_once(leader: Stage) -> None:
     """Its client has sent all three together. The read is answered at the end of a lap."""
     client, heard = leader.begin(), Heard()
     read = Read("SELECT y FROM t", None, heard, Consistency.LEASE)
-    client.transaction.execute(Step([Statement(read.sql)], 10, heard), read)
+    client.transaction.execute(TransactionRequest([Statement(read.sql)], 10, heard), read)
     client.execute("INSERT INTO t (y) VALUES (1)")
     answer = client.commit()
     assert heard.rows == []

@@ -12,7 +12,7 @@ from raftsql.engine.reader import Page
 from raftsql.replica import transactions
 from raftsql.replica.requests import Read
 from raftsql.replica.scheduler import READING_IDLE_MS_MAX, READING_MS_MAX
-from raftsql.replica.transactions import Step
+from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import Batch, Failed, Many, Refusal, Statement, Why, encode
 from raftsql_proto.frames import decode_rows
 from tests.replica.stage import Heard, Stage, command
@@ -333,9 +333,9 @@ def test_a_write_behind_a_read_that_still_waits_lets_it_see_its_moment_first(
     client = leader.begin()
     reading, writing = Heard(), Heard()
     sql = Statement("SELECT count(*) FROM t")
-    client.transaction.execute(Step([sql], 1, reading), Read(sql.sql, None, reading))
+    client.transaction.execute(TransactionRequest([sql], 1, reading), Read(sql.sql, None, reading))
     insert = Statement("INSERT INTO t (y) VALUES ('a')")
-    client.transaction.execute(Step([insert], 1, writing), None)
+    client.transaction.execute(TransactionRequest([insert], 1, writing), None)
     leader.settle()
     assert reading.rows == [[0]]
     assert writing.done.changes == 1
@@ -349,10 +349,10 @@ def test_a_read_behind_a_write_that_still_waits_sees_what_was_written(leader: St
     client = leader.begin()
     before, writing, after = Heard(), Heard(), Heard()
     sql = Statement("SELECT count(*) FROM t")
-    client.transaction.execute(Step([sql], 1, before), Read(sql.sql, None, before))
+    client.transaction.execute(TransactionRequest([sql], 1, before), Read(sql.sql, None, before))
     insert = Statement("INSERT INTO t (y) VALUES ('a')")
-    client.transaction.execute(Step([insert], 1, writing), None)
-    client.transaction.execute(Step([sql], 1, after), Read(sql.sql, None, after))
+    client.transaction.execute(TransactionRequest([insert], 1, writing), None)
+    client.transaction.execute(TransactionRequest([sql], 1, after), Read(sql.sql, None, after))
     leader.settle()
     assert before.rows == [[0]]
     assert writing.done.changes == 1
@@ -364,7 +364,7 @@ def test_a_read_that_waits_for_the_writer_may_be_given_up(leader: Stage) -> None
     holder.execute("INSERT INTO t (y) VALUES ('a')")
     heard = Heard()
     sql = Statement("SELECT count(*) FROM t")
-    step = Step([sql], 1, heard)
+    step = TransactionRequest([sql], 1, heard)
     waiting.transaction.execute(step, Read(sql.sql, None, heard))
     assert waiting.state == "waiting"
     step.cancelled, step.deadline_ms = True, 1
@@ -521,7 +521,7 @@ def many(sql: str, *rows: list[Any]) -> Batch:
 def test_rows_of_one_statement_stay_up_to_the_one_that_fails(leader: Stage) -> None:
     client, heard = leader.begin(), Heard()
     rows = many("INSERT INTO t VALUES (?, ?)", [1, "a"], [2, "b"], [1, "c"], [4, "d"])
-    client.transaction.execute(Step([rows], len(rows.body), heard), None)
+    client.transaction.execute(TransactionRequest([rows], len(rows.body), heard), None)
     assert (heard.failed.refusal, heard.failed.row) == (Refusal.SQL, 2)
     assert client.execute("SELECT y FROM t").done.rows == [["a"], ["b"]]
     committed = client.commit()
@@ -538,8 +538,8 @@ def test_a_statement_for_more_rows_than_a_few_is_not_a_small_one() -> None:
     more = many(
         "INSERT INTO t VALUES (?)", *[[n] for n in range(transactions.SMALL_STATEMENTS + 1)]
     )
-    assert Step([few], 1, Heard()).is_small
-    assert not Step([more], 1, Heard()).is_small
+    assert TransactionRequest([few], 1, Heard()).is_small
+    assert not TransactionRequest([more], 1, Heard()).is_small
 
 
 def test_many_statements_of_one_request_stop_at_the_first_that_fails(alone: Stage) -> None:
@@ -564,7 +564,7 @@ def test_many_statements_of_one_request_happen_all_or_not_at_all(alone: Stage) -
 def test_many_statements_for_which_there_is_no_room_leave_nothing(
     alone: Stage, monkeypatch: pytest.MonkeyPatch, room: int
 ) -> None:
-    monkeypatch.setattr(transaction, "STATEMENTS_MAX", 1 + room)
+    monkeypatch.setattr(transaction, "LOGGED_MAX", 1 + room)
     client = alone.begin()
     client.execute("INSERT INTO t VALUES (1, 'a')")
     texts = [f"INSERT INTO t VALUES ({number}, 'b')" for number in (2, 3, 4, 5)]

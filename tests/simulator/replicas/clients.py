@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftsql.engine.reader import Page
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import ClientTransaction, Step
+from raftsql.replica.transactions import ClientTransaction, TransactionRequest
 from raftsql.sql.commands import (
     WRITE_STEP_LIMIT,
     Batch,
@@ -464,7 +464,9 @@ class OpenOne:
                 return
             sql, deadline = asking[0].sql, _now(asked) + DEADLINE_MS
             read = Read(sql, None, asked, deadline_ms=deadline) if reads else None
-            self.transaction.execute(Step(asking, len(sql), asked, deadline, step_limit), read)
+            self.transaction.execute(
+                TransactionRequest(asking, len(sql), asked, deadline, step_limit), read
+            )
 
         return (yield self.process, ask)
 
