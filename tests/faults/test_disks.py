@@ -6,13 +6,15 @@ import os
 import random
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftsql.engine.connection import ConnectionKind, open_connection
-from tests.faults.clocks import Skewed
+from raftsql.replica import loop
+from tests.faults import clocks
 from tests.faults.disks import Undo, lose
 from tests.faults.knobs import Knobs
 from tests.faults.nodes import PROJECT
@@ -168,32 +170,21 @@ def test_knobs_are_seen_by_who_else_has_them(tmp_path: Path) -> None:
     theirs.close()
 
 
-class Loop:
-    """A loop whose time is set."""
-
-    def __init__(self) -> None:
-        self.now = 100.0
-        self.calls: list[float] = []
-
-    def time(self) -> float:
-        return self.now
-
-    def call_at(self, when: float, callback: Any) -> None:
-        self.calls.append(when)
-
-
-def test_a_drifting_clock_is_ahead_by_its_drift_and_never_goes_back(tmp_path: Path) -> None:
-    loop, knobs = Loop(), Knobs(tmp_path / "knobs")
-    clock = Skewed(loop, knobs)
-    assert clock.time() == 100.0
+def test_the_clock_that_leases_live_by_drifts_with_its_knob_and_never_goes_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    knobs, true_ms = Knobs(tmp_path / "knobs"), 100_000
+    monkeypatch.setattr(loop, "_clock_ns", lambda: true_ms * 1_000_000)
+    monkeypatch.setattr(time, "time", time.time)  # The end of the test undoes `install`.
+    monkeypatch.setattr(time, "time_ns", time.time_ns)
+    clocks.install(knobs)
     knobs.steady_ppm = 100_000
-    clock.time()
-    loop.now = 110.0
-    assert clock.time() == pytest.approx(111.0)
-    clock.call_at(122.0, print)
-    assert loop.calls == [pytest.approx(120.0)]
+    assert loop.now_ms() == 100_000
+    true_ms = 110_000
+    assert loop.now_ms() == 111_000
     knobs.steady_ppm = 0
-    assert clock.time() == pytest.approx(111.0)
-    loop.now = 111.0
-    assert clock.time() == pytest.approx(112.0)
+    assert loop.now_ms() == 111_000
+    true_ms = 111_000
+    assert loop.now_ms() == 112_000
+    monkeypatch.undo()
     knobs.close()

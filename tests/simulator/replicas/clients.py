@@ -71,21 +71,21 @@ class Asked:
     done: bool = False
 
     def result(self, answer: bytes, index: int) -> None:
-        self._advance_clock(Heard(answer=decode_answer(answer), index=index))
+        self._hear(Heard(answer=decode_answer(answer), index=index))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         if page.more is not None:
             page.more.close()
-        self._advance_clock(Heard(rows=decode_rows(page.rows), index=index, age_ms=age_ms))
+        self._hear(Heard(rows=decode_rows(page.rows), index=index, age_ms=age_ms))
 
     def refused(self, why: Why, message: str) -> None:
-        self._advance_clock(Heard(why=why))
+        self._hear(Heard(why=why))
 
     def lost(self) -> None:
         """The process ended, or nothing came in time: nobody knows."""
-        self._advance_clock(Heard(why=LOST), delay_us=1)
+        self._hear(Heard(why=LOST), delay_us=1)
 
-    def _advance_clock(self, heard: Heard, delay_us: int = 0) -> None:
+    def _hear(self, heard: Heard, delay_us: int = 0) -> None:
         if self.done:
             return
         self.done = True
