@@ -43,9 +43,10 @@ from raftsql_driver.errors import (
     TransactionLost,
     WrongType,
 )
-from raftsql_driver.generators import Ask, Send, StatementResult, TransactionState
+from raftsql_driver.generators import Ask, Send, StatementResult
 from raftsql_driver.session import Session
 from raftsql_driver.statements import Control, StatementTraits, traits_of
+from raftsql_driver.transaction import RemoteTransaction
 from raftsql_proto.frames import (
     Begin,
     Column,
@@ -88,7 +89,7 @@ _SERIALIZABLE: Final = {
 Asked: TypeAlias = "tuple[str, Parameters | None, str | None, float | None]"
 """The arguments of `execute`: a statement, its parameters, the level of a read, and the timeout."""
 
-FirstTry: TypeAlias = tuple[StatementTraits, Ask, Session | TransactionState | None]
+FirstTry: TypeAlias = tuple[StatementTraits, Ask, Session | RemoteTransaction | None]
 """A statement that is sent as it is, its first try, and the session of a write or the open
 transaction."""
 
@@ -148,7 +149,7 @@ class BaseConnection(Generic[C]):
         self._last_rowid = 0
         self._changes = 0
         self._total_changes = 0
-        self._transaction: TransactionState | None = None
+        self._transaction: RemoteTransaction | None = None
         self._is_managed = False
         """A framework has begun a transaction, and only the framework ends it: no RELEASE of a
         first savepoint does, and no OR ROLLBACK."""
@@ -276,7 +277,7 @@ class BaseConnection(Generic[C]):
             raise ProgrammingError(f"timeout={seconds!r}: expected seconds, more than 0")
         return self._cluster.state.clock() + min(seconds, generators.WAIT_S_MAX)
 
-    def _abandon(self, transaction: TransactionState) -> None:
+    def _abandon(self, transaction: RemoteTransaction) -> None:
         """Roll a transaction back without waiting. If another thread is just opening it, that
         thread rolls it back when its answer arrives."""
         transaction.lost = transaction.lost or TransactionLost("its connection was closed")
@@ -404,7 +405,7 @@ class BaseConnection(Generic[C]):
         run = self._make_run(conversion.pack(sql, conversion.parameters(sql, given)), consistency)
         deadline = state.clock() + seconds
         if current is not None:
-            return traits, generators.next_statement(state, current, run, deadline), current
+            return traits, current.request(run, deadline), current
         if session is not None:
             run.session, run.sequence = session.number, session.next_sequence()
             run.acknowledged = session.acknowledged
@@ -415,7 +416,7 @@ class BaseConnection(Generic[C]):
         _, ask, owner = plain
         if type(owner) is Session:
             owner.settle(ask.frame.sequence)
-        elif type(owner) is TransactionState:
+        elif type(owner) is RemoteTransaction:
             owner.interrupted()
 
     def _finish(self, cursor: AnyCursor, plain: FirstTry, outcome: Any) -> bool:
@@ -439,8 +440,8 @@ class BaseConnection(Generic[C]):
     def _retry(self, plain: FirstTry, outcome: Any) -> Steps[StatementResult]:
         _, ask, owner = plain
         state, run, tried = self._cluster.state, ask.frame, (ask, outcome)
-        if type(owner) is TransactionState:
-            return generators.content(owner, ask, outcome)
+        if type(owner) is RemoteTransaction:
+            return owner.result_of(ask, outcome)
         if type(owner) is Session:
             return (yield from generators.write(state, run, ask.deadline, owner, tried))
         return (yield from generators.read(state, run, ask.deadline, tried))
@@ -494,16 +495,14 @@ class BaseConnection(Generic[C]):
         for run in runs:
             run.consistency = Consistency.LINEARIZABLE
         try:
-            done = yield from generators.together(
-                self._cluster.state, current, runs, deadline, reads=reads
-            )
+            done = yield from current.execute_pipeline(runs, deadline, reads=reads)
         except BaseException:
             if ends or not current.open:
                 yield from self._rollback()
             raise
-        for (cursor, traits, _), answered in zip(queue, done, strict=True):
+        for (cursor, traits, _), result in zip(queue, done, strict=True):
             cursor._reset_result()  # It may have had an earlier statement of the pipeline.
-            self._record(traits, answered, cursor)
+            self._record(traits, result, cursor)
         if ends:
             yield from self._end_block(failed=False, deadline=deadline)
 
@@ -598,8 +597,7 @@ class BaseConnection(Generic[C]):
             way = generators.read if traits.reads else generators.write
             return (yield from way(state, run, deadline))
         try:
-            steps = generators.statement(state, current, run, deadline, reads=traits.reads)
-            return (yield from steps)
+            return (yield from current.execute(run, deadline, reads=traits.reads))
         finally:
             if begin is not Begin.NO and not current.open:  # It was refused: nothing has begun.
                 self._transaction = None
@@ -618,7 +616,7 @@ class BaseConnection(Generic[C]):
             return Begin.NO
         return with_reads if traits.reads else Begin.IMMEDIATE
 
-    def _take_writer(self, current: TransactionState, deadline: float) -> Steps[None]:
+    def _take_writer(self, current: RemoteTransaction, deadline: float) -> Steps[None]:
         """Take the writer for a transaction that has only read."""
         if not current.open:
             current.begin = Begin.IMMEDIATE
@@ -627,20 +625,20 @@ class BaseConnection(Generic[C]):
                 yield from self._say(current, sql, deadline)
 
     def _say(
-        self, current: TransactionState, sql: str, deadline: float, *, reads: bool = False
+        self, current: RemoteTransaction, sql: str, deadline: float, *, reads: bool = False
     ) -> Steps[StatementResult]:
         """Run a statement that controls the transaction."""
         run = self._make_run(conversion.pack(sql, None), None)
-        return generators.statement(self._cluster.state, current, run, deadline, reads=reads)
+        return current.execute(run, deadline, reads=reads)
 
     def _record(
-        self, traits: StatementTraits, answered: StatementResult, cursor: AnyCursor | None = None
+        self, traits: StatementTraits, result: StatementResult, cursor: AnyCursor | None = None
     ) -> None:
         """Remember what SQLite remembers for a connection, and leave the result in the cursor."""
-        self._node = answered.node
-        if answered.index > self._token:
-            self._token = answered.index
-        done = answered.done
+        self._node = result.node
+        if result.index > self._token:
+            self._token = result.index
+        done = result.done
         if done is not None and traits.counts and done.changes >= 0:  # A script may change no rows.
             self._changes, added = done.counted or (done.changes, done.changes)
             self._total_changes += added
@@ -648,7 +646,7 @@ class BaseConnection(Generic[C]):
                 # Without one it changed a row that was there, or a table that has no numbers.
                 self._last_rowid = done.last_insert_rowid
         if cursor is not None:
-            cursor._set_result(traits, answered, self._last_rowid)
+            cursor._set_result(traits, result, self._last_rowid)
 
     def _execute_many(
         self, cursor: AnyCursor, sql: str, rows: Iterable[Parameters], timeout: float | None
@@ -674,8 +672,8 @@ class BaseConnection(Generic[C]):
                         steps = generators.write(self._cluster.state, run, deadline)
                     else:
                         steps = self._send(run, traits, deadline, sql, alone=False)
-                    answered = yield from self._complete(traits, steps)
-                    changed += answered.done.changes if answered.done is not None else 0
+                    result = yield from self._complete(traits, steps)
+                    changed += result.done.changes if result.done is not None else 0
                     written = end
         except Exception as error:  # Perhaps of the iterator that gives the rows.
             if isinstance(error, errors.Error) and error.row >= 0:
@@ -747,11 +745,11 @@ class BaseConnection(Generic[C]):
         else:
             yield from self._savepoint(traits, sql, deadline)
 
-    def _new_transaction(self, begin: Begin) -> TransactionState:
+    def _new_transaction(self, begin: Begin) -> RemoteTransaction:
         if self._has_conflicted:  # Or a faster client could overtake each of its retries.
             begin, self._has_conflicted = Begin.IMMEDIATE, False
         self._owner = threading.get_ident()
-        self._transaction = TransactionState(begin)
+        self._transaction = RemoteTransaction(self._cluster.state, begin)
         return self._transaction
 
     def _set_managed(self, is_managed: bool) -> None:
@@ -771,7 +769,7 @@ class BaseConnection(Generic[C]):
             except BaseException:
                 yield from self._rollback()
                 raise
-            current.untouched = True
+            current.is_empty = True
 
     def _commit(self, deadline: float) -> Steps[None]:
         if self._queue:
@@ -781,7 +779,7 @@ class BaseConnection(Generic[C]):
             return
         self._trace_statement("COMMIT")
         try:
-            index = yield from generators.commit(self._cluster.state, current, deadline)
+            index = yield from current.commit(deadline)
         except OutcomeUnknown:
             self._forget_transaction()
             raise
@@ -803,7 +801,7 @@ class BaseConnection(Generic[C]):
         self._trace_statement("ROLLBACK")
         self._has_conflicted = type(self._transaction.lost) is SerializationFailure
         try:
-            yield from generators.rollback(self._cluster.state, self._transaction)
+            yield from self._transaction.rollback()
         finally:
             self._forget_transaction()
 
@@ -854,7 +852,7 @@ class BaseConnection(Generic[C]):
         elif name != "foreign_keys" or self._transaction is None:
             settings = statements.changed(self._settings, name, value)
             current = self._transaction
-            if current is None or not current.untouched or settings == self._settings:
+            if current is None or not current.is_empty or settings == self._settings:
                 self._settings = settings
                 return
             yield from self._rollback()  # Its BEGIN IMMEDIATE was sent with the old settings.

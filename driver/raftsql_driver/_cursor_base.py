@@ -118,7 +118,7 @@ class RemainingRows:
             self._send(Release(number))
 
     def _fetch(self, timeout: float) -> Fetch:
-        return Fetch(next_id(), self.number, timeout_ms=budget_ms(timeout, 0.0))
+        return Fetch(next_id(), self.number, timeout_ms=budget_ms(timeout))
 
     def _send(self, frame: Any) -> Any:
         return self.cluster.send(Send(self.node, frame, self.serial))
@@ -279,14 +279,14 @@ class BaseCursor(Generic[K]):
             raise ProgrammingError("Cannot operate on a closed cursor; ask the connection for one.")
         self._connection._check_open()
 
-    def _set_result(self, traits: StatementTraits, answered: StatementResult, rowid: int) -> None:
+    def _set_result(self, traits: StatementTraits, result: StatementResult, rowid: int) -> None:
         """Show the result of a statement; `rowid` is the connection's last one."""
         self._lastrowid = rowid
-        page, done = answered.page, answered.done
+        page, done = result.page, result.done
         if page is not None:
             if page.cursor:
                 cluster = self._connection._cluster
-                self._unread = RemainingRows(cluster, answered.node, answered.serial, page.cursor)
+                self._unread = RemainingRows(cluster, result.node, result.serial, page.cursor)
             self._load(_decode_rows(page.rows), page.columns or [])
         elif done is not None:
             if traits.counts:

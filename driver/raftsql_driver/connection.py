@@ -118,9 +118,11 @@ class Connection(BaseConnection["Cursor"]):
         self._running.clear()
         self._cluster = cluster_of(self._address)
         self._cluster.use()
-        if self._transaction is not None and self._transaction.open:
-            self._transaction.lost = TransactionLost("the process was forked inside a transaction")
-            self._transaction.open = False
+        if (current := self._transaction) is not None:
+            current.state = self._cluster.state  # One that is not open yet goes on here.
+            if current.open:
+                current.lost = TransactionLost("the process was forked inside a transaction")
+                current.open = False
 
     def _execute_now(self, cursor: Cursor, *asked: *Asked) -> None:
         """Run a statement. A plain one with a result comes to it without a generator."""

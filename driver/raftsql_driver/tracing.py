@@ -22,7 +22,8 @@ from raftsql_proto.frames import Commit, OpenSession, Refused, Rollback, Run, Wh
 
 if TYPE_CHECKING:
     from raftsql_driver._connection_base import BaseConnection
-    from raftsql_driver.generators import Steps, TransactionState
+    from raftsql_driver.generators import Steps
+    from raftsql_driver.transaction import RemoteTransaction
 
 try:
     from opentelemetry import trace
@@ -89,7 +90,7 @@ class _Call:
         self._connection = connection
         self._mode = connection._address.tracing
         self._before = connection._transaction
-        self._within: TransactionState | None = None
+        self._within: RemoteTransaction | None = None
         self._began_ns = time.time_ns()
         self._span: Span | None = None
         self._opens = False
@@ -191,7 +192,7 @@ class _Call:
             span.set_attribute("error.type", name or type(error).__qualname__)
             span.set_status(Status(StatusCode.ERROR))
 
-    def _end_transaction(self, transaction: TransactionState, error: BaseException | None) -> None:
+    def _end_transaction(self, transaction: RemoteTransaction, error: BaseException | None) -> None:
         if transaction.span is None:
             return
         span: Span = transaction.span[0]

@@ -14,7 +14,7 @@ from msgspec import json
 
 from raftsql_driver._cursor_base import K
 from raftsql_driver.errors import WrongType
-from raftsql_driver.generators import Ask, Retries, Steps, answered, next_id
+from raftsql_driver.generators import Ask, Retries, Steps, next_id, result_of
 from raftsql_proto import frames
 
 WAIT_S: Final = 10.0
@@ -111,5 +111,5 @@ class BaseWatch(Generic[K]):
             if type(outcome) is frames.Changes:
                 return outcome
             if type(outcome) is frames.Result:
-                answered(ask, outcome)
+                result_of(ask, outcome)
             yield retries.next_pause(ask, outcome)

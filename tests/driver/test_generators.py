@@ -9,7 +9,7 @@ import pytest
 
 from raftsql_driver import errors, generators, session
 from raftsql_driver._cursor_base import RemainingRows
-from raftsql_driver.generators import TransactionState
+from raftsql_driver.transaction import RemoteTransaction
 from raftsql_proto import frames as f
 from raftsql_proto.frames import Begin, Refusal, Why
 from tests.driver.scripted import (
@@ -309,31 +309,34 @@ def test_a_session_is_kept_no_longer_than_a_node_can_say() -> None:
 
 def statement(
     script: Script,
-    current: TransactionState,
+    current: RemoteTransaction,
     *answers: Any,
     reads: bool = False,
     deadline_s: float = 10,
 ) -> Any:
     deadline = script.clock.now + deadline_s
-    steps = generators.statement(script.state, current, run(), deadline, reads=reads)
+    steps = current.execute(run(), deadline, reads=reads)
     return script.play(steps, *answers)
 
 
-def commit(script: Script, current: TransactionState, *answers: Any, deadline_s: float = 10) -> int:
-    steps = generators.commit(script.state, current, script.clock.now + deadline_s)
+def commit(
+    script: Script, current: RemoteTransaction, *answers: Any, deadline_s: float = 10
+) -> int:
+    steps = current.commit(script.clock.now + deadline_s)
     return script.play(steps, *answers)
 
 
-def begun(script: Script) -> TransactionState:
+def begun(script: Script) -> RemoteTransaction:
     script.with_session(script.state.session.number or 7)
-    current = TransactionState(Begin.DEFERRED)
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
     statement(script, current, done())
     script.asked.clear()
     return current
 
 
 def test_begin_rides_with_the_first_statement_only() -> None:
-    script, current = Script().with_session(), TransactionState(Begin.IMMEDIATE)
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.IMMEDIATE)
     statement(script, current, done())
     statement(script, current, done())
     assert [frame.begin for frame in script.frames] == [Begin.IMMEDIATE, Begin.NO]
@@ -342,7 +345,8 @@ def test_begin_rides_with_the_first_statement_only() -> None:
 
 
 def test_later_statements_stay_on_the_stream_of_the_first() -> None:
-    script, current = Script(leader="b:2").with_session(), TransactionState(Begin.DEFERRED)
+    script = Script(leader="b:2").with_session()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
     statement(script, current, done())
     script.state.routes.leader = "c:3"
     statement(script, current, done())
@@ -350,7 +354,8 @@ def test_later_statements_stay_on_the_stream_of_the_first() -> None:
 
 
 def test_the_first_statement_is_tried_elsewhere_with_a_new_number() -> None:
-    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
     statement(script, current, refused(Why.NOT_LEADER, "b:2"), LOST, done())
     numbers = [frame.transaction for frame in script.frames]
     assert script.nodes == ["a:1", "b:2", "b:2"]
@@ -360,7 +365,8 @@ def test_the_first_statement_is_tried_elsewhere_with_a_new_number() -> None:
 
 
 def test_a_first_statement_that_is_refused_leaves_nothing_begun() -> None:
-    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
     with pytest.raises(errors.OperationalError):
         statement(script, current, refusal(Refusal.SQL, 1, "no such table: t"))
     assert not current.open
@@ -368,7 +374,8 @@ def test_a_first_statement_that_is_refused_leaves_nothing_begun() -> None:
 
 
 def test_a_first_statement_that_breaks_a_constraint_leaves_the_transaction_open() -> None:
-    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
     with pytest.raises(errors.IntegrityError):
         statement(script, current, refusal(Refusal.SQL, 2067))
     assert current.open
@@ -433,7 +440,8 @@ def test_an_interrupted_statement_loses_the_transaction() -> None:
 
 
 def test_a_first_answer_that_can_not_be_read_leaves_nothing_begun() -> None:
-    script, current = Script().with_session(), TransactionState(Begin.IMMEDIATE)
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.IMMEDIATE)
     with pytest.raises(ValueError, match="truncated"):
         statement(script, current, f.Result(0, msgspec.Raw(b"")))
     assert not current.open
@@ -445,12 +453,13 @@ def test_who_gives_up_on_a_rollback_does_not_leave_the_transaction_to_the_node()
     script = Script()
     current = begun(script)
     with pytest.raises(KeyboardInterrupt):
-        script.play(generators.rollback(script.state, current), KeyboardInterrupt())
+        script.play(current.rollback(), KeyboardInterrupt())
     assert [send.frame.transaction for send in script.sent] == [current.number]
 
 
 def test_an_interrupted_first_statement_leaves_nothing_begun() -> None:
-    script, current = Script().with_session(), TransactionState(Begin.IMMEDIATE)
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.IMMEDIATE)
     with pytest.raises(KeyboardInterrupt):
         statement(script, current, KeyboardInterrupt())
     assert not current.open
@@ -472,12 +481,13 @@ def test_a_commit_that_no_other_node_takes_stays_in_doubt() -> None:
 
 def test_an_empty_transaction_costs_nothing_to_commit() -> None:
     script = Script()
-    assert commit(script, TransactionState(Begin.DEFERRED)) == 0
+    assert commit(script, RemoteTransaction(script.state, Begin.DEFERRED)) == 0
     assert script.asked == []
 
 
 def test_a_transaction_that_only_read_is_ended_without_waiting() -> None:
-    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     assert commit(script, current) == 0
     assert [type(send.frame) for send in script.sent] == [f.Rollback]
@@ -533,7 +543,8 @@ def test_an_overloaded_node_is_asked_to_commit_again_on_the_same_stream() -> Non
 
 
 def test_a_transaction_registers_before_its_first_write_takes_the_writer() -> None:
-    script, current = Script(), TransactionState(Begin.DEFERRED)
+    script = Script()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
     statement(script, current, opened(7), done())
     statement(script, current, done())
@@ -542,7 +553,8 @@ def test_a_transaction_registers_before_its_first_write_takes_the_writer() -> No
 
 
 def test_a_transaction_that_takes_the_writer_at_once_registers_before() -> None:
-    script, current = Script(), TransactionState(Begin.IMMEDIATE)
+    script = Script()
+    current = RemoteTransaction(script.state, Begin.IMMEDIATE)
     statement(script, current, opened(7), page([1]), reads=True)
     assert [type(frame) for frame in script.frames] == [f.OpenSession, f.Run]
 
@@ -550,7 +562,7 @@ def test_a_transaction_that_takes_the_writer_at_once_registers_before() -> None:
 def test_a_session_not_heard_of_for_long_is_replaced_before_a_transaction_needs_it() -> None:
     script = Script().with_session(7)
     script.clock.now += 200
-    statement(script, TransactionState(Begin.DEFERRED), opened(8), done())
+    statement(script, RemoteTransaction(script.state, Begin.DEFERRED), opened(8), done())
     assert script.state.session.number == 8
 
 
@@ -581,19 +593,21 @@ def test_a_commit_refused_by_a_constraint_leaves_the_transaction_open() -> None:
 def test_rollback_waits_for_the_node_and_is_content_with_any_answer(answer: Any) -> None:
     script = Script()
     current = begun(script)
-    script.play(generators.rollback(script.state, current), answer)
+    script.play(current.rollback(), answer)
     assert script.frames[0].transaction == current.number
 
 
 def test_what_only_read_is_rolled_back_without_waiting() -> None:
-    script, current = Script().with_session(), TransactionState(Begin.DEFERRED)
+    script = Script().with_session()
+    current = RemoteTransaction(script.state, Begin.DEFERRED)
     statement(script, current, page([1]), reads=True)
-    script.play(generators.rollback(script.state, current))
+    script.play(current.rollback())
     assert script.sent[0].frame.transaction == current.number
 
 
 def test_numbers_are_never_given_twice_in_a_process() -> None:
-    assert TransactionState(Begin.DEFERRED).number != TransactionState(Begin.DEFERRED).number
+    one, other = (RemoteTransaction(Script().state, Begin.DEFERRED) for _ in range(2))
+    assert one.number != other.number
 
 
 def unread(script: Any) -> RemainingRows:

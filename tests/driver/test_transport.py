@@ -350,6 +350,25 @@ def test_a_transaction_stays_the_parents_after_a_fork(server: FakeServer) -> Non
     assert out == "TransactionLost\n(0,)\n"
 
 
+def test_a_transaction_that_has_sent_nothing_goes_on_in_each_process(server: FakeServer) -> None:
+    out = script(
+        server,
+        """
+        connection = raftsql.connect(url, timeout=5)
+        connection.execute("CREATE TABLE t(a)")
+        connection.execute("BEGIN")
+        if child := os.fork():
+            os.waitpid(child, 0)
+        connection.execute("INSERT INTO t VALUES(1)")
+        connection.commit()
+        if not child:
+            os._exit(0)
+        print(connection.execute("SELECT count(*) FROM t").fetchone())
+        """,
+    )
+    assert out == "(2,)\n"
+
+
 def test_a_full_pool_has_room_again_in_a_forked_child(server: FakeServer) -> None:
     out = script(
         server,
