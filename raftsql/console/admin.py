@@ -1,5 +1,7 @@
-"""What an administrator does from the page: the calls of the command line, with the same
-authorization and the same audit log."""
+"""An administrator's actions on the page.
+
+They are the calls that the command line makes, with the same authorization and the same audit log.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +10,14 @@ from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from starlette.responses import Response
 
-from raftsql.console.login import ConsoleRequest, Session
+from raftsql.console.login import BrowserSession, ConsoleRequest
 from raftsql.http.errors import (
     Problem,
-    bad_request,
     busy,
 )
 from raftsql.http.messages import (
@@ -25,82 +26,122 @@ from raftsql.http.messages import (
     StreamedResponse,
     while_connected,
 )
-from raftsql.net.auth import CallRefused
+from raftsql.net.auth import Authenticator, Caller, CallRefused
 from raftsql.net.metrics import shortened
 from raftsql.server.archive import ArchiveError, LoggedWrite, format_time, newest_writes
-from raftsql.server.archiver import run_in_daemon
+from raftsql.server.archiver import Archiver, run_in_daemon
 from raftsql.server.status import on_one_line
 from raftsql_proto import admin_pb2
-
-if TYPE_CHECKING:
-    from raftsql.console.app import Console
 
 CALLS_MAX: Final = 4
 """Calls of administrators that a node works on at the same time."""
 WRITES_MAX: Final = 50
-"""Lines of the history."""
+"""Writes that the archive's history shows."""
 STATEMENT_MAX: Final = 200
 """Characters of a statement in it."""
 HISTORY_SECONDS: Final = 10.0
 """After this no further piece of the archive is read: one that names a table may be far back."""
 
 
-class Transfer(msgspec.Struct):
-    """The node that shall lead; 0 is the most up-to-date one."""
+class LocalContext:
+    """The part of gRPC's context that the admin service uses, for a call in this process."""
 
-    to: int = 0
+    problem = ""
+    handler = None
+
+    def __init__(self, peer: str, token: str, request: Any = None, method: str = "") -> None:
+        self._peer = peer
+        self._token = token
+        self.request = request
+        self.method = method
+
+    def trust(self) -> None:
+        """Do nothing: messages from the same process have no bound."""
+
+    def peer(self) -> str:
+        return self._peer
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return (("authorization", f"Bearer {self._token}"),) if self._token else ()
+
+    def time_remaining(self) -> float | None:
+        """The caller waits as long as it takes."""
+        return None
 
 
-class Add(msgspec.Struct):
-    """A member that becomes a voter or a learner; 0 is a node that is not a member yet."""
+class AdminCalls:
+    """Calls of the admin service, authorized like those of other clients. A refusal is raised as
+    CallRefused."""
 
-    node_id: int = 0
-    learner: bool = False
+    def __init__(self, service: Any, authenticator: Authenticator) -> None:
+        self._service = service
+        self._authenticator = authenticator
+        self.running = 0
+
+    @contextmanager
+    def counted(self) -> Iterator[None]:
+        if self.running >= CALLS_MAX:
+            raise busy("other actions are running: wait for them")
+        self.running += 1
+        try:
+            yield
+        finally:
+            self.running -= 1
+
+    async def call(self, name: str, message: Any, caller: Caller | None, peer: str) -> Any:
+        with self.counted():
+            context = self._context(name, message, caller, peer)
+            async with self._authenticator.authorize(context):
+                return await getattr(self._service, name)(message, context)
+
+    async def stream(
+        self, name: str, message: Any, caller: Caller | None, peer: str
+    ) -> AsyncGenerator[Any, None]:
+        context = self._context(name, message, caller, peer)
+        async with self._authenticator.authorize(context):
+            async for reply in getattr(self._service, name)(message, context):
+                yield reply
+
+    def _context(self, name: str, message: Any, caller: Caller | None, peer: str) -> Any:
+        user = self._authenticator.user_of(caller)
+        token = "" if user is None else self._authenticator.token_of(user)
+        return LocalContext(peer, token, message, f"/raftsql.v1.Admin/{name}")
 
 
-class Unlock(msgspec.Struct):
-    """The number of the transaction to roll back; 0 is the one that has the writer."""
-
-    transaction: int = 0
+class MemberBody(msgspec.Struct):
+    node_id: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
 
 
-class Remove(msgspec.Struct):
-    node_id: int
+class UnlockBody(msgspec.Struct):
+    transaction: Annotated[int, msgspec.Meta(ge=1, lt=1 << 53)]
+
+
+async def _call(request: ConsoleRequest, name: str, message: Any) -> Any:
+    return await request.console.admin.call(name, message, request.session.caller, request.peer)
 
 
 async def transfer(request: ConsoleRequest) -> Response:
-    message = admin_pb2.TransferRequest(node=_number(request.body.to))
-    reply = await _call(request, "Transfer", message)
+    reply = await _call(request, "Transfer", admin_pb2.TransferRequest(node=request.body.node_id))
     text = f"node {reply.leader} leads" if reply.leader else "leadership was transferred"
     request.console.monitor.record("transfer", f"leadership was transferred: {text}")
     return JsonResponse({"text": text})
 
 
-async def add(request: ConsoleRequest) -> Response:
-    """Make a member a voter or a learner. A new node joins by itself."""
-    given = request.body
-    if not given.node_id:
-        where = request.console.host.settings.advertise
-        raise Problem(
-            409, "conflict",
-            "a node joins by itself: start it with "
-            f"`raftsql serve --join {where}` on its machine, and it appears here",
-        )  # fmt: skip
-    message = admin_pb2.AddMemberRequest(node=_number(given.node_id), learner=given.learner)
-    await _call(request, "AddMember", message)
-    has = "has no vote" if given.learner else "has a vote"
-    return JsonResponse({"text": f"node {given.node_id} {has} now"})
+async def promote(request: ConsoleRequest) -> Response:
+    node = request.body.node_id
+    await _call(request, "AddMember", admin_pb2.AddMemberRequest(node=node))
+    return JsonResponse({"text": f"node {node} has a vote now"})
 
 
 async def remove(request: ConsoleRequest) -> Response:
-    message = admin_pb2.RemoveMemberRequest(node=_number(request.body.node_id))
-    await _call(request, "RemoveMember", message)
-    text = f"node {request.body.node_id} was removed; its number is not used again"
-    return JsonResponse({"text": text})
+    node = request.body.node_id
+    await _call(request, "RemoveMember", admin_pb2.RemoveMemberRequest(node=node))
+    return JsonResponse({"text": f"node {node} was removed; its number is not used again"})
 
 
 async def unlock(request: ConsoleRequest) -> Response:
-    message = admin_pb2.UnlockRequest(transaction=_number(request.body.transaction))
+    """Roll back the transaction that has the writer, if it still has this number."""
+    message = admin_pb2.UnlockRequest(transaction=request.body.transaction)
     reply = await _call(request, "Unlock", message)
     text = "the transaction was rolled back" if reply.json else "the transaction has already ended"
     return JsonResponse({"text": text})
@@ -162,7 +203,7 @@ async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
 
 
 async def _file(
-    first: Any, parts: AsyncGenerator[Any, None], session: Session
+    first: Any, parts: AsyncGenerator[Any, None], session: BrowserSession
 ) -> AsyncGenerator[bytes, None]:
     yield first.data
     try:
@@ -174,23 +215,22 @@ async def _file(
 
 
 async def archive(request: ConsoleRequest) -> Response:
-    """Return which moments the archive has, and the newest writes that name a table, or all."""
-    table = request.http.query_params.get("table", "")
-    with _counted(request.console):
-        found = await while_connected(request.http.receive, _history(request.console, table))
-    return JsonResponse(found)
-
-
-async def _history(console: Console, table: str) -> dict[str, Any]:
-    """Read the archive piece by piece, in threads, since a store may be slow."""
-    if console.host.archiver is None:
+    """Return the time that the archive covers, and the newest writes to a table, or to any."""
+    archiver, table = request.console.host.archiver, request.http.query_params.get("table", "")
+    if archiver is None:
         raise Problem(409, "conflict", "the cluster has no archive (the setting archive_to)")
+    with request.console.admin.counted():
+        return JsonResponse(await while_connected(request.http.receive, _history(archiver, table)))
+
+
+async def _history(archiver: Archiver, table: str) -> dict[str, Any]:
+    """Read the archive piece by piece, in threads, since a store may be slow."""
     until, is_whole = monotonic() + HISTORY_SECONDS, True
     since_ms, found = 0, list[LoggedWrite]()
     try:
-        there = await console.host.archiver.list_archive()
-        moments = await run_in_daemon(there.extent)
-        pieces = newest_writes(there, table, last=WRITES_MAX)
+        listing = await archiver.list_archive()
+        moments = await run_in_daemon(listing.extent)
+        pieces = newest_writes(listing, table, last=WRITES_MAX)
         while is_whole and (read := await run_in_daemon(next, pieces, None)):
             since_ms, found = read
             is_whole = monotonic() < until
@@ -206,31 +246,5 @@ async def _history(console: Console, table: str) -> dict[str, Any]:
         }
         for each in found
     ]
-    return {
-        "moments": moments,
-        "since": None if is_whole else format_time(since_ms),
-        "writes": writes,
-    }
-
-
-async def _call(request: ConsoleRequest, name: str, message: Any) -> Any:
-    console = request.console
-    with _counted(console):
-        return await console.admin.call(name, message, request.session.caller, request.peer)
-
-
-@contextmanager
-def _counted(console: Console) -> Iterator[None]:
-    if console.admin_calls >= CALLS_MAX:
-        raise busy("other actions are running: wait for them")
-    console.admin_calls += 1
-    try:
-        yield
-    finally:
-        console.admin_calls -= 1
-
-
-def _number(node: int) -> int:
-    if not 0 <= node < 1 << 31:
-        raise bad_request("the number of a node is a small whole number")
-    return node
+    since = None if is_whole else format_time(since_ms)
+    return {"moments": moments, "since": since, "writes": writes}

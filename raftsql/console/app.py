@@ -29,7 +29,7 @@ from raftsql.http.errors import (
     Problem,
     as_problem,
 )
-from raftsql.http.loopback import AdminCalls, LoopbackClusters
+from raftsql.http.loopback import LoopbackClusters
 from raftsql.http.messages import (
     BODY_SECONDS,
     JsonResponse,
@@ -68,7 +68,7 @@ HEADERS: Final = {
 OWN_HEADER: Final = "x-raftsql-console"
 """A header that only the console's own page can send."""
 FOLDER: Final = Path(__file__).parent / "page"
-KINDS: Final = {
+MEDIA_TYPES: Final = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
@@ -80,8 +80,8 @@ async def static(request: ConsoleRequest) -> Response:
     """Return a file of the page, never one from another folder."""
     name = request.http.path_params.get("name", "index.html")
     for path in FOLDER.iterdir():
-        if path.name == name and path.suffix in KINDS:
-            headers = {"cache-control": "no-cache", "content-type": KINDS[path.suffix]}
+        if path.name == name and path.suffix in MEDIA_TYPES:
+            headers = {"cache-control": "no-cache", "content-type": MEDIA_TYPES[path.suffix]}
             return Response(path.read_bytes(), headers=headers)
     raise Problem(404, "not_found", "no such file")
 
@@ -98,13 +98,13 @@ class Route:
     body_bytes_max: int = BODY_BYTES_MAX
 
 
-NOTHING, USER, ADMIN = None, Role.NONE, Role.ADMIN
+PUBLIC, USER, ADMIN = None, Role.NONE, Role.ADMIN
 
 ROUTES: Final = (
-    Route("GET", "/", NOTHING, static),
-    Route("GET", "/static/{name}", NOTHING, static),
-    Route("POST", "/api/login", NOTHING, login.login, login.Credentials, LOGIN_BYTES_MAX),
-    Route("GET", "/api/me", NOTHING, login.me),
+    Route("GET", "/", PUBLIC, static),
+    Route("GET", "/static/{name}", PUBLIC, static),
+    Route("POST", "/api/login", PUBLIC, login.login, login.Credentials, LOGIN_BYTES_MAX),
+    Route("GET", "/api/me", PUBLIC, login.me),
     Route("POST", "/api/logout", USER, login.logout),
     Route("GET", "/api/events", USER, monitor.events),
     Route("GET", "/api/timeline", USER, monitor.timeline),
@@ -118,17 +118,15 @@ ROUTES: Final = (
     Route("POST", "/api/plan", USER, sql.explain, sql.QueryOptions),
     Route("GET", "/api/schema", USER, schema.schema),
     Route("GET", "/api/table", USER, schema.table),
-    Route("POST", "/api/actions/transfer", ADMIN, admin.transfer, admin.Transfer),
-    Route("POST", "/api/actions/add", ADMIN, admin.add, admin.Add),
-    Route("POST", "/api/actions/promote", ADMIN, admin.add, admin.Add),
-    Route("POST", "/api/actions/remove", ADMIN, admin.remove, admin.Remove),
-    Route("POST", "/api/actions/unlock", ADMIN, admin.unlock, admin.Unlock),
+    Route("POST", "/api/actions/transfer", ADMIN, admin.transfer, admin.MemberBody),
+    Route("POST", "/api/actions/promote", ADMIN, admin.promote, admin.MemberBody),
+    Route("POST", "/api/actions/remove", ADMIN, admin.remove, admin.MemberBody),
+    Route("POST", "/api/actions/unlock", ADMIN, admin.unlock, admin.UnlockBody),
     Route("POST", "/api/actions/snapshot", ADMIN, admin.snapshot),
     Route("POST", "/api/actions/verify", ADMIN, admin.verify),
     Route("GET", "/api/backup", ADMIN, admin.backup),
     Route("GET", "/api/archive", ADMIN, admin.archive),
 )
-"""Every route of the console."""
 
 
 class Console:
@@ -140,15 +138,13 @@ class Console:
         self.throttle = Throttle(SHARE)
         self.queries = 0
         """Running queries of all sessions."""
-        self.held = 0
+        self.held_results = 0
         """Queries with a large, half-read result."""
-        self.admin_calls = 0
-        """Running calls of administrators."""
         # Cookies ignore ports, so each node's cookie has a name of its own.
-        self.cookie = f"raftsql_console_{settings.http.rpartition(':')[2]}"
-        self.admin = AdminCalls(host.admin, host.authenticator)
+        self.cookie_name = f"raftsql_console_{settings.http.rpartition(':')[2]}"
+        self.admin = admin.AdminCalls(host.admin, host.authenticator)
         self.clusters = LoopbackClusters(host.clients, "console")
-        self.sessions = login.Sessions(
+        self.sessions = login.BrowserSessions(
             host.authenticator,
             self.clusters,
             idle_seconds=settings.console_idle_seconds,
@@ -159,12 +155,14 @@ class Console:
         self._sweeper: asyncio.Task[None] | None = None
 
     def mount(self) -> routing.Mount:
-        routes = [routing.Route(p.path, endpoint(self, p), methods=[p.method]) for p in ROUTES]
+        routes = [routing.Route(r.path, endpoint(self, r), methods=[r.method]) for r in ROUTES]
 
-        async def lost(_: Request, error: Exception) -> Response:
+        async def on_error(_: Request, error: Exception) -> Response:
             return error_response(error)
 
-        app = Starlette(routes=routes, exception_handlers={404: lost, 405: lost, 500: lost})
+        app = Starlette(
+            routes=routes, exception_handlers={404: on_error, 405: on_error, 500: on_error}
+        )
         return routing.Mount("/console", app=SafeHeaders(app))
 
     def start(self) -> None:
@@ -211,8 +209,8 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
                 raise Problem(403, "csrf", "the request comes from another site")
             if changes:
                 _check_own_page(http)
-            word = http.cookies.get(console.cookie, "")
-            request = ConsoleRequest(console, http, word, console.sessions.find(word))
+            cookie = http.cookies.get(console.cookie_name, "")
+            request = ConsoleRequest(console, http, cookie, console.sessions.find(cookie))
             if route.role is not None:
                 console.host.authenticator.check_role(request.session.caller, route.role)
             if changes:

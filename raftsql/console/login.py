@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -37,17 +39,16 @@ from raftsql_proto.tokens import KEYWORDS
 
 if TYPE_CHECKING:
     from raftsql.console.app import Console
+    from raftsql.console.sql import RunningQuery
 
 SESSIONS_MAX: Final = 512
-"""For all users. The least recently used one makes room."""
+"""For all users. Beyond it the least recently used one ends."""
 SESSIONS_OF_ONE_MAX: Final = 64
 """For one user, so that no user can push out all others."""
 LIFE_SECONDS_MAX: Final = 12 * 3600.0
 """A session ends after this time even if it is used."""
 TRANSACTIONS_MAX: Final = 4
 """For one session."""
-QUERIES_MAX: Final = 16
-"""For one session at the same time."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
 """An unused transaction is rolled back after this time. The leader ends one that has written
 sooner, because other writers wait for it."""
@@ -55,11 +56,11 @@ FUNCTIONS: Final = sorted(
     {name.lower() for name in ALLOWED_FUNCTIONS - CLOCK_WORDS if name.isidentifier()}
     | {"json_each", "json_tree"}
 )
-"""Those that a page offers while SQL is typed."""
+"""The functions that a page offers while SQL is typed."""
 
 
 @dataclass(slots=True)
-class OpenTransaction:
+class PageTransaction:
     """A transaction of a page, which has a connection of its own."""
 
     name: str
@@ -69,43 +70,61 @@ class OpenTransaction:
     """The number of statements that run in it or wait."""
 
 
-class Session:
+class BrowserSession:
     def __init__(
         self, key: bytes, caller: Caller | None, cluster: LoopbackCluster, now: float
     ) -> None:
         self.key = key
-        """The hash of its name."""
+        """The hash of its cookie."""
         self.caller = caller
-        self.made = now
+        self.created = now
         self.touched = now
-        self.queries: dict[str, Any] = {}
+        self.queries: dict[str, RunningQuery] = {}
         """The running queries, by the names that the page gave them."""
-        self.transactions: dict[str, OpenTransaction] = {}
+        self.transactions: dict[str, PageTransaction] = {}
         self.bookmark = ""
         """The newest state that it has read; later reads are not older."""
         self.ended = asyncio.Event()
-        self.at_end: list[Callable[[], None]] = []
-        """Called when the session ends."""
+        self.listeners: set[asyncio.Event] = set()
+        """Set when the session ends, to wake its streams of events."""
         self._cluster = cluster
 
     def connection(self) -> AsyncConnection:
         self._check()
-        connection = AsyncConnection(self._cluster.address, self._cluster)
+        connection = self._cluster.connection()
         if self.bookmark:
             connection.bookmark = self.bookmark
         return connection
+
+    @asynccontextmanager
+    async def lend(self, transaction: str | None = None) -> AsyncGenerator[AsyncConnection, None]:
+        """Lend the connection of an open transaction, or a new one."""
+        if transaction is None:
+            connection = self.connection()
+            try:
+                yield connection
+            finally:
+                await connection.close()
+            return
+        found = self.transaction(transaction)
+        found.busy += 1
+        try:
+            yield found.connection
+        finally:
+            found.busy -= 1
+            found.touched = monotonic()
 
     def _check(self) -> None:
         """A request may have been admitted just before the session ended."""
         if self.ended.is_set():
             raise Problem(401, "expired", "log in again")
 
-    def seen(self, connection: AsyncConnection) -> None:
+    def keep_bookmark(self, connection: AsyncConnection) -> None:
         """Remember the newest state that a connection has read."""
-        if _seen(connection.bookmark) >= _seen(self.bookmark):
+        if _entry_of(connection.bookmark) >= _entry_of(self.bookmark):
             self.bookmark = connection.bookmark
 
-    def transaction(self, name: str) -> OpenTransaction:
+    def transaction(self, name: str) -> PageTransaction:
         found = self.transactions.get(name)
         if found is None:
             raise Problem(
@@ -113,13 +132,13 @@ class Session:
             )
         return found
 
-    def adopt(self, connection: AsyncConnection, now: float) -> OpenTransaction:
+    def adopt(self, connection: AsyncConnection) -> PageTransaction:
         """Keep a connection with its open transaction for later statements."""
         self._check()
         if len(self.transactions) >= TRANSACTIONS_MAX:
             raise busy(f"{TRANSACTIONS_MAX} transactions are open: end one of them first")
         name = secrets.token_urlsafe(12)
-        self.transactions[name] = OpenTransaction(name, connection, now)
+        self.transactions[name] = PageTransaction(name, connection, monotonic())
         return self.transactions[name]
 
     async def close_transaction(self, name: str) -> None:
@@ -131,15 +150,15 @@ class Session:
     async def end(self) -> None:
         """Stop running queries and roll back open transactions."""
         self.ended.set()
-        for tell in self.at_end:
-            tell()
+        for listener in self.listeners:
+            listener.set()
         for query in list(self.queries.values()):
             query.cancel()
         for name in list(self.transactions):
             await self.close_transaction(name)
 
 
-class Sessions:
+class BrowserSessions:
     def __init__(
         self,
         authenticator: Authenticator,
@@ -152,7 +171,7 @@ class Sessions:
         self._clusters = clusters
         self._clock = clock
         self.idle_seconds = idle_seconds
-        self._sessions: dict[bytes, Session] = {}
+        self._sessions: dict[bytes, BrowserSession] = {}
         """The most recently used one is last."""
 
     def __len__(self) -> int:
@@ -161,37 +180,37 @@ class Sessions:
     def callers(self) -> set[Caller | None]:
         return {session.caller for session in self._sessions.values()}
 
-    async def begin(self, caller: Caller | None) -> tuple[str, Session]:
-        """Begin a session and return its name, which is not kept."""
+    async def begin(self, caller: Caller | None) -> tuple[str, BrowserSession]:
+        """Begin a session and return its cookie, which is not kept."""
         name = caller.name if caller is not None else ""
         own = [s for s in self._sessions.values() if (s.caller.name if s.caller else "") == name]
         if len(own) >= SESSIONS_OF_ONE_MAX:
             await self.end(own[0])
         if len(self._sessions) >= SESSIONS_MAX:
             await self.end(next(iter(self._sessions.values())))
-        word = secrets.token_urlsafe(32)
-        session = Session(_hashed(word), caller, self._clusters[caller], self._clock())
+        cookie = secrets.token_urlsafe(32)
+        session = BrowserSession(_hashed(cookie), caller, self._clusters[caller], self._clock())
         self._sessions[session.key] = session
-        return word, session
+        return cookie, session
 
-    def find(self, word: str) -> Session | None:
-        """Return the session of this name and mark it as used, if it is valid."""
-        session = self._sessions.get(_hashed(word))
-        if session is None or self._is_over(session):
+    def find(self, cookie: str) -> BrowserSession | None:
+        """Return the session of this cookie and mark it as used, if it is valid."""
+        session = self._sessions.get(_hashed(cookie))
+        if session is None or self._has_expired(session):
             return None
         session.touched = self._clock()
         self._sessions[session.key] = self._sessions.pop(session.key)
         return session
 
-    def _is_over(self, session: Session) -> bool:
+    def _has_expired(self, session: BrowserSession) -> bool:
         now = self._clock()
         return (
             now - session.touched > self.idle_seconds
-            or now - session.made > LIFE_SECONDS_MAX
-            or not self.holds(session)
+            or now - session.created > LIFE_SECONDS_MAX
+            or not self.has_user(session)
         )
 
-    async def end(self, session: Session) -> None:
+    async def end(self, session: BrowserSession) -> None:
         self._sessions.pop(session.key, None)
         await session.end()
 
@@ -200,7 +219,7 @@ class Sessions:
         for session in list(self._sessions.values()):
             if session.queries:
                 session.touched = self._clock()  # The page waits for the result.
-            if self._is_over(session):
+            if self._has_expired(session):
                 await self.end(session)
                 continue
             for found in list(session.transactions.values()):
@@ -208,7 +227,7 @@ class Sessions:
                 if not found.busy and idle > TRANSACTION_IDLE_SECONDS:
                     await session.close_transaction(found.name)
 
-    def holds(self, session: Session) -> bool:
+    def has_user(self, session: BrowserSession) -> bool:
         """Whether its user still exists and has the same password."""
         # A session without a user ends when the first user is added, and the other way round.
         is_user = session.caller is not None
@@ -220,11 +239,11 @@ class Sessions:
             await self.end(session)
 
 
-def _hashed(word: str) -> bytes:
-    return hashlib.sha256(word.encode("utf-8", "surrogatepass")).digest()
+def _hashed(cookie: str) -> bytes:
+    return hashlib.sha256(cookie.encode("utf-8", "surrogatepass")).digest()
 
 
-def _seen(bookmark: str) -> int:
+def _entry_of(bookmark: str) -> int:
     """Return the log entry in a bookmark."""
     parts = bookmark.split(":")
     return int(parts[2]) if len(parts) > 2 else -1
@@ -236,17 +255,16 @@ class ConsoleRequest:
 
     console: Console
     http: Request
-    word: str
-    """The browser's cookie."""
-    found: Session | None
-    """The session that it names, if that is valid."""
+    cookie: str
+    found: BrowserSession | None
+    """The session of the cookie, if it is valid."""
     body: Any = None
 
     @property
-    def session(self) -> Session:
+    def session(self) -> BrowserSession:
         """Return the session, or raise the Problem that the user has to log in."""
         if self.found is None:
-            kind, message = ("expired", "again") if self.word else ("login", "first")
+            kind, message = ("expired", "again") if self.cookie else ("login", "first")
             raise Problem(401, kind, f"log in {message}")
         return self.found
 
@@ -270,32 +288,32 @@ async def login(request: ConsoleRequest) -> Response:
         if not authenticator.access().on:
             # Raises if the node accepts no client before the first user is added.
             await authenticator.identify("", request.peer)
-            return await _answer(request, None)
+            return await _begin_session(request, None)
         user = await authenticator.login(given.user, given.password, request.peer)
     except AuthError as denied:
         raise Problem(as_problem(denied).status, "login", str(denied)) from None
     caller = Caller(user.name, user.number, user.since)
-    before = request.console.sessions.find(request.word)
+    before = request.console.sessions.find(request.cookie)
     if before is not None and before.caller == caller:
         return JsonResponse(_describe(request, before))  # Another page of this browser logged in.
     if before is not None:
         await request.console.sessions.end(before)  # Its pages must not continue as another user.
-    return await _answer(request, caller)
+    return await _begin_session(request, caller)
 
 
-async def _answer(request: ConsoleRequest, caller: Caller | None) -> Response:
+async def _begin_session(request: ConsoleRequest, caller: Caller | None) -> Response:
     console = request.console
-    word, session = await console.sessions.begin(caller)
+    cookie, session = await console.sessions.begin(caller)
     answer = JsonResponse(_describe(request, session))
-    _set_cookie(request, answer, word)
+    _set_cookie(request, answer, cookie)
     return answer
 
 
-def _set_cookie(request: ConsoleRequest, answer: Response, word: str) -> None:
+def _set_cookie(request: ConsoleRequest, answer: Response, cookie: str) -> None:
     answer.set_cookie(
-        request.console.cookie,
-        word,
-        max_age=int(LIFE_SECONDS_MAX) if word else 0,
+        request.console.cookie_name,
+        cookie,
+        max_age=int(LIFE_SECONDS_MAX) if cookie else 0,
         path="/console",
         # The browser may use TLS with a proxy in front of the node.
         secure=request.http.headers.get("origin", request.http.url.scheme).startswith("https"),
@@ -317,11 +335,11 @@ async def logout(request: ConsoleRequest) -> Response:
 async def me(request: ConsoleRequest) -> Response:
     """Return the user. Without users, a session begins with this request."""
     if request.found is None and not request.console.host.authenticator.is_required:
-        return await _answer(request, None)
+        return await _begin_session(request, None)
     return JsonResponse(_describe(request, request.session))
 
 
-def _describe(request: ConsoleRequest, session: Session) -> dict[str, object]:
+def _describe(request: ConsoleRequest, session: BrowserSession) -> dict[str, object]:
     host = request.console.host
     user = host.authenticator.user_of(session.caller)
     return {

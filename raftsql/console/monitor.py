@@ -8,14 +8,13 @@ for alarms now and then, and keeps no connections. A page that reads slowly miss
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import re
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,7 +24,7 @@ import msgspec
 from starlette.responses import Response
 
 from raftsql.console import schema
-from raftsql.console.login import ConsoleRequest
+from raftsql.console.login import BrowserSession, ConsoleRequest
 from raftsql.http.errors import (
     as_problem,
     busy,
@@ -50,7 +49,6 @@ log = logging.getLogger("raftsql.console")
 
 if TYPE_CHECKING:
     from raftsql.console.app import Console
-    from raftsql.console.login import Session
 
 ASK_SECONDS: Final = 1.0
 """The time for an answer; a slower member is shown as it was."""
@@ -61,17 +59,17 @@ FRESH_SECONDS: Final = 2.6
 @dataclass(slots=True)
 class PolledMember:
     address: str
-    state: dict[str, Any] = field(default_factory=dict)
-    before: dict[str, Any] = field(default_factory=dict)
-    """The state before it, for rates."""
+    status: NodeStatus | None = None
+    before: NodeStatus | None = None
+    """The status before it, for rates."""
     at: float = -1e9
     before_at: float = -1e9
     latency_ms: float | None = None
-    asking: asyncio.Task[None] | None = None
+    request: asyncio.Task[None] | None = None
 
-    def answered(self, state: dict[str, Any], seconds: float | None) -> None:
-        self.before, self.before_at = self.state, self.at
-        self.state, self.at = state, monotonic()
+    def answered(self, status: NodeStatus, seconds: float | None) -> None:
+        self.before, self.before_at = self.status, self.at
+        self.status, self.at = status, monotonic()
         self.latency_ms = None if seconds is None else round(seconds * 1000, 2)
 
     @property
@@ -79,8 +77,8 @@ class PolledMember:
         return monotonic() - self.at < FRESH_SECONDS
 
     def close(self) -> None:
-        if self.asking is not None:
-            self.asking.cancel()
+        if self.request is not None:
+            self.request.cancel()
 
 
 class StatusPoller:
@@ -100,14 +98,14 @@ class StatusPoller:
         for node, member in members.items():
             known = self.members.setdefault(node, PolledMember(member.address))
             if node == replica_loop.node.id:
-                known.answered(msgspec.to_builtins(describe(self._host)), None)
-            elif known.asking is None or known.asking.done():
-                known.asking = asyncio.create_task(_ask(known, self._host.bootstrap.me.dialer))
+                known.answered(describe(self._host), None)
+            elif known.request is None or known.request.done():
+                known.request = asyncio.create_task(_ask(known, self._host.bootstrap.me.dialer))
 
-    async def settle(self, seconds: float) -> None:
-        asking = [k.asking for k in self.members.values() if k.asking and not k.asking.done()]
-        if asking:
-            await asyncio.wait(asking, timeout=seconds)
+    async def wait(self, seconds: float) -> None:
+        running = [m.request for m in self.members.values() if m.request and not m.request.done()]
+        if running:
+            await asyncio.wait(running, timeout=seconds)
 
     def disconnect(self) -> None:
         while self.members:
@@ -115,45 +113,45 @@ class StatusPoller:
 
 
 async def _ask(known: PolledMember, dialer: Dialer) -> None:
-    """Ask a node for its state. The latency does not count the time to connect."""
-    status = dialer.channel(known.address).stream_stream(
+    """Ask a node for its status. The latency does not count the time to connect."""
+    method = dialer.channel(known.address).stream_stream(
         "/raftsql.v1.Admin/Status",
         admin_pb2.StatusRequest.SerializeToString,
         admin_pb2.StatusReply.FromString,
     )
-    call = status(admin_pb2.StatusRequest(), timeout=ASK_SECONDS)
+    call = method(admin_pb2.StatusRequest(), timeout=ASK_SECONDS)
     try:
-        reply = await only_answer(call)
-        state = json.loads(reply.json)
-    except (grpc.aio.AioRpcError, ValueError):
+        status = msgspec.json.decode((await only_answer(call)).json, type=NodeStatus)
+    except (grpc.aio.AioRpcError, msgspec.DecodeError):
         return
-    known.answered(state, asyncio.get_running_loop().time() - call.made_at)
+    known.answered(status, asyncio.get_running_loop().time() - call.made_at)
 
 
-def rates(known: list[PolledMember]) -> dict[str, float | None]:
+def rates(members: Iterable[PolledMember]) -> dict[str, float | None]:
     """Return the rates and latencies of all nodes together, between their last two answers."""
     writes = reads = 0.0
-    took = [0] * BUCKETS
-    heard = False
-    for one in known:
-        now, before = one.state.get("statements"), one.before.get("statements")
-        seconds = one.at - one.before_at
-        # In containers every process may have the same number.
-        ages = [each.get("uptime_seconds", 0) for each in (one.before, one.state)]
-        same = one.state.get("pid") == one.before.get("pid") and ages[0] <= ages[1]
-        if not (one.fresh and same and now and before and 0 < seconds < 60):
+    buckets = [0] * BUCKETS
+    is_known = False
+    for member in members:
+        new, old, seconds = member.status, member.before, member.at - member.before_at
+        if not (member.fresh and new and old and 0 < seconds < 60):
             continue
-        heard = True
+        # In containers every process may have the same number.
+        has_restarted = new.pid != old.pid or new.uptime_seconds < old.uptime_seconds
+        now, before = new.statements, old.statements
+        if has_restarted or not (now and before):
+            continue
+        is_known = True
         writes += (now["writes"] - before["writes"]) / seconds
         reads += (now["reads"] - before["reads"]) / seconds
         pairs = zip(now["write_buckets"], before["write_buckets"], strict=False)
         for bits, (count, counted) in enumerate(pairs):
-            took[bits] += count - counted
+            buckets[bits] += count - counted
     return {
-        "writes": round(writes, 1) if heard else None,
-        "reads": round(reads, 1) if heard else None,
-        "write_p50_ms": quantile_ms(took, 0.5),
-        "write_p99_ms": quantile_ms(took, 0.99),
+        "writes": round(writes, 1) if is_known else None,
+        "reads": round(reads, 1) if is_known else None,
+        "write_p50_ms": quantile_ms(buckets, 0.5),
+        "write_p99_ms": quantile_ms(buckets, 0.99),
     }
 
 
@@ -172,76 +170,72 @@ def quantile_ms(counts: list[int], share: float) -> float | None:
     return None
 
 
-def cluster_state(own: NodeStatus, known: Mapping[int, PolledMember]) -> dict[str, Any]:
-    states = {node: one.state for node, one in known.items() if one.fresh and one.state}
-    states[own.node_id or NO_NODE] = msgspec.to_builtins(own)  # It is newer than the last answer.
+def cluster_state(own: NodeStatus, polled: Mapping[int, PolledMember]) -> dict[str, Any]:
+    fresh = {node: one.status for node, one in polled.items() if one.fresh and one.status}
+    fresh[own.node_id or NO_NODE] = own  # It is newer than the last answer.
     # The leader is the one of the newest known term.
-    term, leader = max((s.get("term", 0), s.get("leader") or NO_NODE) for s in states.values())
-    committed = max(state.get("commit_index", 0) for state in states.values())
+    term, leader = max((status.term, status.leader or NO_NODE) for status in fresh.values())
+    committed = max(status.commit_index for status in fresh.values())
     members = [
-        _member(m, known.get(m.node_id), states.get(m.node_id), leader, committed)
+        _member(m, polled.get(m.node_id), fresh.get(m.node_id), leader, committed)
         for m in own.members
     ]
+    holder = fresh[leader].writer_held_by if leader in fresh else None
     return {
         "leader": leader or None,
         "term": term,
         "node_id": own.node_id,
         "members": members,
-        "writer_held_by": states.get(leader, {}).get("writer_held_by"),
-        "rates": rates(list(known.values())),
-        "alarms": alarms(leader, members, states),
+        "writer_held_by": msgspec.to_builtins(holder),
+        "rates": rates(polled.values()),
+        "alarms": alarms(leader, members, fresh),
     }
 
 
 def _member(
     member: MemberStatus,
-    known: PolledMember | None,
-    newest: dict[str, Any] | None,
+    polled: PolledMember | None,
+    fresh: NodeStatus | None,
     leader: int,
     committed: int,
 ) -> dict[str, Any]:
-    """Describe a member, which is unreachable if it has no `newest` state."""
-    fresh = newest is not None
-    state = newest or (known.state if known is not None else {})
-    role = str(state.get("role", "")) if fresh else ""
+    """Describe a member. Without a `fresh` status it is unreachable, and shown as it last was."""
+    last = fresh or (polled.status if polled else None)
     if fresh and member.node_id == leader:
         role = str(RoleName.LEADER)
-    elif not role or (role == RoleName.LEADER and leader):
+    elif fresh and not (fresh.role == RoleName.LEADER and leader):
+        role = fresh.role
+    else:
         role = str(RoleName.FOLLOWER if member.voter else RoleName.LEARNER)
-    applied = state.get("applied_index")
-    sizes = [state.get(name) for name in ("database_bytes", "wal_bytes", "journal_bytes")]
     return {
         "node_id": member.node_id,
         "address": member.address,
         "role": role,
-        "voter": member.voter,
-        "term": state.get("term"),
-        "applied": applied,
-        "lag": None if applied is None or not fresh else max(0, committed - applied),
-        "latency_ms": known.latency_ms if known is not None and fresh else None,
-        "disk_bytes": None if None in sizes else sum(size for size in sizes if size is not None),
-        "memory_bytes": state.get("memory_bytes"),
-        "version": state.get("version"),
-        "reachable": fresh,
-        "ready": state.get("ready") if fresh else None,
-        "console": state.get("console"),
+        "term": last and last.term,
+        "applied": last and last.applied_index,
+        "lag": fresh and max(0, committed - fresh.applied_index),
+        "latency_ms": polled.latency_ms if polled and fresh else None,
+        "disk_bytes": last and last.database_bytes + last.wal_bytes + last.journal_bytes,
+        "memory_bytes": last and last.memory_bytes,
+        "version": last and last.version,
+        "reachable": fresh is not None,
+        "console": last and last.console,
     }
 
 
 def alarms(
-    leader: int, members: list[dict[str, Any]], states: Mapping[int, dict[str, Any]]
+    leader: int, members: list[dict[str, Any]], fresh: Mapping[int, NodeStatus]
 ) -> list[str]:
     found = [] if leader else ["no leader is known"]
     found += [f"node {m['node_id']} does not answer" for m in members if not m["reachable"]]
-    for node, state in sorted(states.items()):
-        if state.get("failure"):
-            found.append(f"node {node} has stopped: {state['failure']}")
-        elif state.get("ready") is False and leader:
-            found.append(f"node {node} is not ready: {state.get('unready_because')}")
-        verified = state.get("verified")
-        if isinstance(verified, dict) and verified.get("equal") is False:
+    for node, status in sorted(fresh.items()):
+        if status.failure:
+            found.append(f"node {node} has stopped: {status.failure}")
+        elif not status.ready and leader:
+            found.append(f"node {node} is not ready: {status.unready_because}")
+        if (status.verified or {}).get("equal") is False:
             found.append("the nodes do not hold the same: see `raftsql verify`")
-        if failure := (state.get("archive") or {}).get("failure"):
+        if failure := (status.archive or {}).get("failure"):
             found.append(f"archiving failed: {failure}")
     versions = sorted({str(m["version"]) for m in members if m["version"]})
     if len(versions) > 1:
@@ -286,19 +280,15 @@ class Monitor:
         self.listeners: set[Listener] = set()
         self._wanted = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        self._led: tuple[int, int] = (NO_NODE, 0)
-        self._counted: dict[str, int] = {}
+        self._leader = (NO_NODE, 0)
+        """The last known leader, and its term."""
         self._alarms: dict[str, str] = {}
         """The current alarms, by the part of their text that does not change."""
-        self._named = False
-        """The members at the start are known."""
+        self._knows_members = False
 
     def start(self) -> None:
         self._host.peers.observers.append(self)
-        self._tasks = [
-            asyncio.create_task(self._gather()),
-            asyncio.create_task(self._count()),
-        ]
+        self._tasks = list(map(asyncio.create_task, (self._poll(), self._watch_counters())))
 
     async def close(self) -> None:
         if self in self._host.peers.observers:
@@ -312,17 +302,17 @@ class Monitor:
         me = self._host.bootstrap.me.node
         if change.role is RoleName.CANDIDATE:
             self.record("election", f"node {me} campaigns in term {change.term}")
-        elif change.leader != NO_NODE and (change.leader, change.term) != self._led:
-            self._led = (change.leader, change.term)
+        elif change.leader != NO_NODE and (change.leader, change.term) != self._leader:
+            self._leader = (change.leader, change.term)
             self.record("election", f"node {change.leader} leads in term {change.term}")
-        elif change.leader == NO_NODE and self._led[0] != NO_NODE:
-            self.record("election", f"node {self._led[0]} is not heard any more")
-            self._led = (NO_NODE, change.term)
+        elif change.leader == NO_NODE and self._leader[0] != NO_NODE:
+            self.record("election", f"node {self._leader[0]} is not heard any more")
+            self._leader = (NO_NODE, change.term)
         self._publish()
 
     def membership_changed(self, texts: list[str]) -> None:
         """Record changes of the membership, but not the members at the start."""
-        texts, self._named = (texts if self._named else []), True
+        texts, self._knows_members = (texts if self._knows_members else []), True
         for text in texts:
             self.record("membership", text)
 
@@ -334,15 +324,16 @@ class Monitor:
             listener.happened.append(_event("happened", event))
             listener.changed.set()
 
-    async def _count(self) -> None:
+    async def _watch_counters(self) -> None:
         """Record events that the node only counts."""
+        before: dict[str, int] = {}
         while True:
             await asyncio.sleep(EVERY_SECONDS)
             replica_loop = self._host.replica_loop
             if replica_loop is None:
                 continue
-            node_metrics, before = replica_loop.node_metrics, self._counted
-            now = self._counted = {
+            node_metrics = replica_loop.node_metrics
+            now = {
                 "was put on a snapshot of the leader's": node_metrics.snapshots_installed,
                 "shipped a snapshot": node_metrics.snapshots_shipped,
                 "could not ship a snapshot": node_metrics.snapshots_failed,
@@ -351,8 +342,9 @@ class Monitor:
             for text, count in now.items():
                 if before and count > before[text]:
                     self.record("snapshot", f"node {replica_loop.node.id} {text}")
+            before = now
 
-    async def _gather(self) -> None:
+    async def _poll(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             if not self.listeners:
@@ -365,10 +357,10 @@ class Monitor:
             try:
                 self._poller.poll()
                 # Without a page there is time, and a slow connection is no alarm.
-                await self._poller.settle(SETTLE_SECONDS if self.listeners else ASK_SECONDS)
+                await self._poller.wait(SETTLE_SECONDS if self.listeners else ASK_SECONDS)
                 self._publish()
             except Exception:
-                log.exception("the members could not be looked at")
+                log.exception("the members could not be polled")
             if self.listeners:
                 await asyncio.sleep(max(EVERY_SECONDS / 10, EVERY_SECONDS - (loop.time() - began)))
 
@@ -377,7 +369,7 @@ class Monitor:
         if not self._poller.members or self._host.replica_loop is None:
             return
         shown = cluster_state(describe(self._host), self._poller.members)
-        self._compare(shown["alarms"])
+        self._record_alarms(shown["alarms"])
         packed = _event("cluster", shown)
         for_users = _event("cluster", without_names(shown))
         for listener in self.listeners:
@@ -385,17 +377,17 @@ class Monitor:
             listener.cluster = packed if is_admin else for_users
             listener.changed.set()
 
-    def _compare(self, alarms: list[str]) -> None:
-        found = {_lasting(text): text for text in alarms}
-        for lasting, text in found.items():
-            if lasting not in self._alarms:
+    def _record_alarms(self, alarms: list[str]) -> None:
+        found = {_alarm_key(text): text for text in alarms}
+        for key, text in found.items():
+            if key not in self._alarms:
                 self.record("alarm", text)
-        for lasting, text in self._alarms.items():
-            if lasting not in found:
+        for key, text in self._alarms.items():
+            if key not in found:
                 self.record("alarm", f"over: {text}")
         self._alarms = found
 
-    async def _follow(self, listener: Listener, session: Session, table: str) -> None:
+    async def _follow_table(self, listener: Listener, session: BrowserSession, table: str) -> None:
         """Send the rows of a table to a page whenever they have changed."""
 
         def send(content: dict[str, Any]) -> None:
@@ -408,14 +400,16 @@ class Monitor:
         except Exception as error:
             send({"error": as_problem(error).as_json()})
 
-    async def listen(self, session: Session, table: str = "") -> AsyncGenerator[bytes, None]:
+    async def listen(self, session: BrowserSession, table: str = "") -> AsyncGenerator[bytes, None]:
         """Yield states and events for a page while its session is valid, and a table's rows."""
         listener = Listener(session.caller)
         self.listeners.add(listener)
         self._wanted.set()
-        session.at_end.append(listener.changed.set)
+        session.listeners.add(listener.changed)
         sessions = self._console.sessions
-        following = asyncio.create_task(self._follow(listener, session, table)) if table else None
+        following = (
+            asyncio.create_task(self._follow_table(listener, session, table)) if table else None
+        )
         try:
             yield b": the console\nretry: 1000\n\n"
             while not session.ended.is_set():
@@ -426,7 +420,7 @@ class Monitor:
                     yield b": still here\n\n"
                     continue
                 listener.changed.clear()
-                if session.ended.is_set() or not sessions.holds(session):
+                if session.ended.is_set() or not sessions.has_user(session):
                     break
                 news = b"".join(listener.happened) + listener.cluster + listener.table
                 listener.happened.clear()
@@ -437,10 +431,10 @@ class Monitor:
             if following is not None:
                 following.cancel()
             self.listeners.discard(listener)
-            session.at_end.remove(listener.changed.set)
+            session.listeners.discard(listener.changed)
 
 
-def _lasting(alarm: str) -> str:
+def _alarm_key(alarm: str) -> str:
     """Return an alarm without the numbers in its reason, which change all the time."""
     what, _, why = alarm.partition(": ")
     return what + re.sub(r"\d+", "", why)
@@ -453,12 +447,12 @@ def _event(name: str, content: Any) -> bytes:
 
 async def events(request: ConsoleRequest) -> Response:
     """Send states and events to a page, and the rows of the table that is live there."""
-    watch = request.console.monitor
-    if len(request.session.at_end) >= LISTENERS_OF_ONE_MAX:
+    monitor = request.console.monitor
+    if len(request.session.listeners) >= LISTENERS_OF_ONE_MAX:
         raise busy("this login looks at the node from many pages: close some")
-    if len(watch.listeners) >= LISTENERS_MAX:
+    if len(monitor.listeners) >= LISTENERS_MAX:
         raise busy("too many pages look at this node")
-    listening = watch.listen(request.session, request.http.query_params.get("table", ""))
+    listening = monitor.listen(request.session, request.http.query_params.get("table", ""))
     return StreamedResponse(listening, "text/event-stream", until=request.session.ended)
 
 

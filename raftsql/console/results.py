@@ -1,7 +1,7 @@
 """Results for a browser: values as JSON, exact or visibly cut, and whole results as files.
 
 A number that JavaScript can't hold exactly is sent as text in an object that names its type. Long
-texts and blobs are cut, with their length beside them.
+texts and blobs are cut, and sent with their length.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Final
 from raftsql.http.messages import (
     json_line,
 )
+from raftsql_driver.connection_async import AsyncCursor
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 
 EXACT: Final = 1 << 53
@@ -41,6 +42,10 @@ WIDE: Final = 64
 def cut(text: str | None, most: int = DEFINITION_MAX) -> str | None:
     """Return the part of a definition or a name that is shown."""
     return text if text is None or len(text) <= most else f"{text[:most]}…"
+
+
+def column_names(cursor: AsyncCursor) -> list[str | None]:
+    return [cut(column[0], NAME_MAX) for column in cursor.description or ()]
 
 
 def cell(value: Any, text_max: int = TEXT_MAX) -> Any:

@@ -12,7 +12,7 @@ import msgspec
 from starlette.responses import Response
 
 from raftsql.console import results
-from raftsql.console.login import ConsoleRequest
+from raftsql.console.login import BrowserSession, ConsoleRequest
 from raftsql.console.sql import read_recent
 from raftsql.http.errors import (
     Problem,
@@ -28,10 +28,10 @@ from raftsql_driver.errors import (
     TimedOut,
     Unavailable,
 )
+from raftsql_proto.tokens import quoted
 
 if TYPE_CHECKING:
     from raftsql.console.app import Console
-    from raftsql.console.login import Session
 
 OBJECTS_MAX: Final = 5_000
 """Tables that are shown."""
@@ -68,21 +68,17 @@ INDEXES: Final = (
 
 
 async def schema(request: ConsoleRequest) -> Response:
-    connection = request.session.connection()
-    try:
+    async with request.session.lend() as connection:
         tables = await _read(connection, TABLES)
         objects = await _read(connection, OBJECTS)
         columns = await _columns(connection, tables)
         unique = dict(await _read(connection, INDEXES))
-    finally:
-        await connection.close()
 
-    def packed() -> bytes:
-        found = assembled(tables, objects, columns, unique)
-        return msgspec.json.encode({"tables": found, "truncated": len(tables) >= OBJECTS_MAX})
+    def encoded() -> bytes:
+        return msgspec.json.encode({"tables": _assemble(tables, objects, columns, unique)})
 
     # Thousands of tables would block the event loop.
-    return JsonResponse(msgspec.Raw(await request.console.run_in_thread(packed)))
+    return JsonResponse(msgspec.Raw(await request.console.run_in_thread(encoded)))
 
 
 async def _columns(connection: AsyncConnection, tables: list[Any]) -> list[Any]:
@@ -111,7 +107,7 @@ async def _read(connection: AsyncConnection, sql: str, values: Any = None) -> li
     return await (await read_recent(connection, sql, values, SECONDS)).fetchall()
 
 
-def assembled(
+def _assemble(
     tables: list[Any], objects: list[Any], columns: list[Any], unique: dict[str, int]
 ) -> list[dict[str, Any]]:
     definitions = {name: sql for kind, name, _, sql in objects if kind in ("table", "view")}
@@ -135,11 +131,7 @@ def assembled(
         if table not in found:
             continue
         if kind == "index":
-            index = {
-                "name": name,
-                "sql": results.cut(sql),
-                "unique": bool(unique.get(name)),
-            }
+            index = {"name": name, "sql": results.cut(sql), "unique": bool(unique.get(name))}
             found[table]["indexes"].append(index)
         elif kind == "trigger":
             found[table]["triggers"].append({"name": name, "sql": results.cut(sql)})
@@ -148,19 +140,15 @@ def assembled(
 
 async def table(request: ConsoleRequest) -> Response:
     name = request.http.query_params.get("name", "")  # Not in the path, where ".." has a meaning.
-    connection = request.session.connection()
-    try:
+    async with request.session.lend() as connection:
         return JsonResponse(await _first_rows(request.console, connection, name))
-    finally:
-        await connection.close()
 
 
 async def live_table(
-    console: Console, session: Session, name: str
+    console: Console, session: BrowserSession, name: str
 ) -> AsyncGenerator[dict[str, Any], None]:
     """Yield the first rows of a table, and again whenever it has changed."""
-    connection = session.connection()
-    try:
+    async with session.lend() as connection:
         await connection.watch(name).begin()
         while True:
             began = perf_counter()
@@ -174,35 +162,30 @@ async def live_table(
                 changes = connection.watch(name, since=position)
                 while not await anext(changes):
                     pass
-    finally:
-        await connection.close()
 
 
 async def _first_rows(console: Console, connection: AsyncConnection, name: str) -> dict[str, Any]:
     """Return the first rows of a table, and the number of its rows if counting is quick."""
-    quoted = '"' + name.replace('"', '""') + '"'
+    sql = f"SELECT * FROM {quoted(name)} LIMIT {FIRST_ROWS}"
     try:
-        cursor = await connection.execute(
-            f"SELECT * FROM {quoted} LIMIT {FIRST_ROWS}", consistency="session", timeout=SECONDS
-        )
-        names = [results.cut(column[0], results.NAME_MAX) for column in cursor.description or ()]
+        cursor = await connection.execute(sql, consistency="session", timeout=SECONDS)
         first = []
-        for values in await cursor.fetchmany(FIRST_ROWS):
+        for values in await cursor.fetchall():
             began = perf_counter()
             first.append(results.row(values)[0])
             await console.throttle.pause(began)
-        count = await _count(connection, quoted)
+        count = await _count(connection, name)
     except (NotSupportedError, OperationalError) as error:
         if isinstance(error, NotSupportedError) or str(error).startswith("no such table"):
             raise Problem(404, "not_found", str(error)) from error
         raise
-    return {"rows": count, "columns": names, "first": first}
+    return {"rows": count, "columns": results.column_names(cursor), "first": first}
 
 
-async def _count(connection: AsyncConnection, quoted: str) -> int | None:
+async def _count(connection: AsyncConnection, name: str) -> int | None:
     with suppress(TimedOut, Unavailable):
         cursor = await connection.execute(
-            f"SELECT count(*) FROM {quoted}", consistency="session", timeout=COUNT_SECONDS
+            f"SELECT count(*) FROM {quoted(name)}", consistency="session", timeout=COUNT_SECONDS
         )
         ((count,),) = await cursor.fetchall()
         return int(count)

@@ -8,25 +8,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
 from time import monotonic, perf_counter
-from typing import Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 from starlette.responses import Response
 
 from raftsql.console import results
-from raftsql.console.login import QUERIES_MAX, ConsoleRequest, OpenTransaction
+from raftsql.console.login import ConsoleRequest, PageTransaction
 from raftsql.http.errors import (
     Problem,
     as_problem,
     bad_request,
     busy,
 )
+from raftsql.http.loopback import release
 from raftsql.http.messages import (
     JsonResponse,
+    Parameters,
     ResponseAborted,
     StreamedResponse,
     json_line,
@@ -53,6 +55,8 @@ T = TypeVar("T")
 TIMEOUT_SECONDS: Final = 60.0
 """For a statement until its first rows, and for each further page of rows."""
 TIMEOUT_SECONDS_MAX: Final = 3600.0
+QUERIES_MAX: Final = 16
+"""For one session at the same time."""
 ALL_QUERIES_MAX: Final = 64
 """For all sessions of a node at the same time."""
 HELD_MAX: Final = 6
@@ -62,251 +66,210 @@ LONG_CHARACTERS: Final = 8 << 10
 """A longer text is parsed in a thread."""
 
 
+Seconds = Annotated[float, msgspec.Meta(gt=0, lt=1e9)]
+
+
 class QueryOptions(msgspec.Struct):
     sql: str
-    id: str = ""
-    parameters: list[Any] | dict[str, Any] | None = None
+    id: Annotated[str, msgspec.Meta(max_length=100)] = ""
+    """The name by which another request cancels the query."""
+    parameters: Parameters = None
     consistency: str | None = None
-    max_staleness: float | None = None
+    max_staleness: Seconds | None = None
     transaction: str | None = None
-    limit: int | None = None
-    timeout: float | None = None
-
-
-class Cancelled(Exception):
-    """The page cancelled the query."""
-
-
-class Running:
-    """A query that another request can cancel."""
-
-    def __init__(self) -> None:
-        self._step: asyncio.Timeout | None = None
-        self.cancelled = False
-
-    async def do(self, step: Coroutine[Any, Any, T]) -> T:
-        """Run one step; raise Cancelled if the query was cancelled."""
-        if self.cancelled:
-            step.close()
-            raise Cancelled
-        try:
-            async with asyncio.timeout(None) as self._step:
-                return await step
-        except TimeoutError:
-            if self.cancelled:
-                raise Cancelled from None
-            raise
-        finally:
-            self._step = None
-
-    def cancel(self) -> None:
-        """Cancel the query, on the node that runs it too."""
-        if self._step is not None and not self.cancelled:
-            self._step.reschedule(0.0)
-        self.cancelled = True
+    timeout: Seconds = TIMEOUT_SECONDS
 
 
 async def run(request: ConsoleRequest) -> Response:
-    query = await Query.begin(request, request.body)
+    query = await RunningQuery.begin(request)
     ended = query.session.ended
     return StreamedResponse(query.lines(), "application/x-ndjson", until=ended, done=query.close)
 
 
 async def cancel(request: ConsoleRequest) -> Response:
-    running = request.session.queries.get(str(request.http.path_params["id"]))
-    if running is None:
+    query = request.session.queries.get(request.http.path_params["id"])
+    if query is None:
         raise Problem(404, "not_found", "no such query is running")
-    running.cancel()
+    query.cancel()
     return JsonResponse({})
 
 
-class Query:
+class RunningQuery:
     """The statements of one request, and the connection that they run on."""
 
-    def __init__(self, request: ConsoleRequest, given: QueryOptions, pieces: list[Piece]) -> None:
-        self.console, self.session, self.given = request.console, request.session, given
+    def __init__(self, request: ConsoleRequest, pieces: list[Piece]) -> None:
+        self.console, self.session = request.console, request.session
+        self.options: QueryOptions = request.body
         self.pieces = pieces
-        self.running = Running()
-        self._closed = self._holds = False
-        self._ended = {"rows": 0, "changes": None, "last_row": None, "seconds": 0.0}
-        self.name = given.id or f"unnamed-{id(self)}"
-        self.open: OpenTransaction | None = None
-        self.parameters = parameters(given.parameters)
-        self.timeout = min(given.timeout or TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX)
-        if given.transaction is not None:
-            self.open = self.session.transaction(given.transaction)
-            self.open.busy += 1
-            self.connection = self.open.connection
+        self._name = self.options.id or f"unnamed-{id(self)}"
+        self._parameters = parameters(self.options.parameters)
+        self._is_cancelled = self._is_closed = self._holds_result = False
+        self._waiting: asyncio.Timeout | None = None
+        """Ends the wait for the node when the query is cancelled."""
+        self._summary: dict[str, Any] = {"rows": 0, "changes": None, "seconds": 0.0}
+        """Of the last statement."""
+        self._transaction: PageTransaction | None = None
+        if self.options.transaction is not None:
+            self._transaction = self.session.transaction(self.options.transaction)
+            self._transaction.busy += 1
+            self.connection = self._transaction.connection
         else:
             self.connection = self.session.connection()
-        self.connection.timeout = self.timeout
-        self.connection.max_staleness = given.max_staleness or 0.0
+        self.connection.timeout = self._timeout = min(self.options.timeout, TIMEOUT_SECONDS_MAX)
+        self.connection.max_staleness = self.options.max_staleness or 0.0
+        self.session.queries[self._name] = self
+        self.console.queries += 1
 
     @classmethod
-    async def begin(cls, request: ConsoleRequest, given: QueryOptions) -> Query:
+    async def begin(cls, request: ConsoleRequest) -> RunningQuery:
         """Start a query, or raise the reason why it can't run."""
-        if given.limit is not None and given.limit < 1:
-            raise bad_request("limit is a number from 1 on")
-        for value in (given.timeout, given.max_staleness):
-            if value is not None and not 0 < value < 1e9:
-                message = "timeout and max_staleness are seconds, more than 0"
-                raise bad_request(message)
-        if len(given.id) > 100:
-            raise bad_request("the id is too long")
-        pieces = await request.console.run_if_long(given.sql, _pieces)
+        options = request.body
+        pieces = await request.console.run_if_long(options.sql, _pieces)
         running = request.session.queries
         if len(running) >= QUERIES_MAX or request.console.queries >= ALL_QUERIES_MAX:
             raise busy("too many queries are running: wait for one, or cancel it")
-        if given.parameters and len(pieces) > 1:
+        if options.parameters and len(pieces) > 1:
             raise bad_request("parameters go with one statement, not with several")
-        if given.id in running:
+        if options.id in running:
             raise Problem(409, "conflict", "a query of this name is running")
-        query = cls(request, given, pieces)
-        query.session.queries[query.name] = query.running
-        query.console.queries += 1
-        return query
+        return cls(request, pieces)
 
     async def lines(self) -> AsyncGenerator[bytes, None]:
         """Yield lines of JSON for the page.
 
         Before the last line is sent, the query's name and its resources are free again.
         """
-        end = {"end": self._ended | {"transaction": self.given.transaction}}
+        end = {"end": self._summary | {"transaction": self.options.transaction}}
         for number, piece in enumerate(self.pieces):
             if number:
                 yield json_line(end)
             if len(self.pieces) > 1:
-                shown = piece.text[: results.TEXT_MAX]
-                yield json_line({"statement": number, "sql": shown})
+                yield json_line({"statement": number, "sql": piece.text[: results.TEXT_MAX]})
             try:
-                async with aclosing(self.statement(piece)) as lines:
+                async with aclosing(self._statement(piece)) as lines:
                     async for line in lines:
                         yield line
-                end = {"end": self._ended | {"transaction": await self._state()}}
+                end = {"end": self._summary | {"transaction": await self._open_transaction()}}
             except Problem as problem:
-                end = {"error": problem.as_json() | {"transaction": await self._state()}}
+                end = {"error": problem.as_json() | {"transaction": await self._open_transaction()}}
                 break
         await self.close()
         yield json_line(end)
 
-    async def statement(self, piece: Piece) -> AsyncGenerator[bytes, None]:
-        """Yield a statement's columns and rows and set `_ended`, or raise its Problem."""
+    async def _statement(self, piece: Piece) -> AsyncGenerator[bytes, None]:
+        """Yield a statement's columns and rows and set `_summary`, or raise its Problem."""
         began = perf_counter()
         cursor, count = self.connection.cursor(), 0
         try:
-            await self.execute(cursor, piece)
+            await self.execute(piece, cursor)
             if cursor.description is not None:
-                names = [results.cut(column[0], results.NAME_MAX) for column in cursor.description]
-                yield json_line({"columns": names})
-                async with aclosing(self.pages(cursor)) as pages:
-                    async for rows in pages:
-                        count += len(rows)
-                        async for line in self._encoded(rows):
-                            yield line
-        except Cancelled:
-            raise self._cancelled(piece) from None
-        except Error as error:
-            raise problem_in(piece, error) from error
+                yield json_line({"columns": results.column_names(cursor)})
+                self.hold(cursor)
+                while rows := await self.fetch(piece, cursor):
+                    count += len(rows)
+                    encoding_began = perf_counter()
+                    for line in results.chunks(rows):
+                        await self.console.throttle.pause(encoding_began)
+                        yield line
+                        encoding_began = perf_counter()
         finally:
-            await _close(cursor)
-        has_changed = cursor.rowcount >= 0
-        self._ended = {
+            await release(cursor)
+        self._summary = {
             "rows": count,
-            "changes": cursor.rowcount if has_changed else None,
-            "last_row": results.cell(cursor.lastrowid) if has_changed else None,
+            "changes": cursor.rowcount if cursor.rowcount >= 0 else None,
             "seconds": round(perf_counter() - began, 6),
         }
-        if self.given.limit is not None and count >= self.given.limit:
-            self._ended["more"] = True
 
-    async def _encoded(self, rows: list[Any]) -> AsyncGenerator[bytes, None]:
-        began = perf_counter()
-        for line in results.chunks(rows):
-            await self.console.throttle.pause(began)
-            yield line
-            began = perf_counter()
-
-    async def execute(self, cursor: AsyncCursor, piece: Piece) -> None:
+    async def execute(self, piece: Piece, cursor: AsyncCursor) -> None:
         """Run a statement. Its first rows wait in the cursor."""
         step = cursor.execute(
-            piece.text, self.parameters, consistency=self.given.consistency, timeout=self.timeout
+            piece.text,
+            self._parameters,
+            consistency=self.options.consistency,
+            timeout=self._timeout,
         )
-        await self.running.do(step)
+        await self._wait(piece, step)
 
-    async def pages(self, cursor: AsyncCursor) -> AsyncGenerator[list[Any], None]:
-        """Yield the rows in batches, up to the limit."""
-        self.hold(cursor)
-        left = self.given.limit
-        while left is None or left > 0:
-            want = results.CHUNK_ROWS if left is None else min(results.CHUNK_ROWS, left)
-            rows = await self.running.do(cursor.fetchmany(want))
-            if not rows:
-                return
-            self.session.touched = monotonic()
-            yield rows
-            left = None if left is None else left - len(rows)
+    async def fetch(self, piece: Piece, cursor: AsyncCursor) -> list[Any]:
+        """Return the next rows, or none after the last."""
+        return await self._wait(piece, cursor.fetchmany(results.CHUNK_ROWS))
 
-    def hold(self, cursor: AsyncCursor) -> None:
-        """Count a result with more rows to come, for which the node keeps a snapshot."""
-        if not cursor._has_more_pages or self._holds:
-            return
-        if self.console.held >= HELD_MAX:
-            raise busy("too many large results are being read: wait for one, or cancel it")
-        self._holds = True
-        self.console.held += 1
+    async def _wait(self, piece: Piece, step: Coroutine[Any, Any, T]) -> T:
+        """Await a call of the driver. Raise a Problem if it fails or the query is cancelled."""
+        if self._is_cancelled:
+            step.close()
+            raise self._cancelled(piece)
+        try:
+            async with asyncio.timeout(None) as self._waiting:
+                return await step
+        except Error as error:
+            raise problem_in(piece, error) from error
+        except TimeoutError:
+            if self._is_cancelled:
+                raise self._cancelled(piece) from None
+            raise
+        finally:
+            self._waiting = None
+
+    def cancel(self) -> None:
+        """Cancel the query, on the node that runs it too."""
+        if self._waiting is not None and not self._is_cancelled:
+            self._waiting.reschedule(0.0)
+        self._is_cancelled = True
 
     def _cancelled(self, piece: Piece) -> Problem:
         if self.connection.transaction_lost:
-            return Problem(409, "cancelled", "it was cancelled, and its transaction rolled back")
-        if self.connection.in_transaction:
-            return Problem(409, "cancelled", "it was cancelled; the transaction goes on")
-        if traits_of(piece.text).reads:
-            return Problem(409, "cancelled", "it was cancelled")
-        return Problem(
-            409, "cancelled",
-            "it was cancelled, and may have been carried out all the same: look at the data",
-        )  # fmt: skip
+            outcome = ", and its transaction rolled back"
+        elif self.connection.in_transaction:
+            outcome = "; the transaction goes on"
+        elif traits_of(piece.text).reads:
+            outcome = ""
+        else:
+            outcome = ", and may have been carried out all the same: look at the data"
+        return Problem(409, "cancelled", f"it was cancelled{outcome}")
 
-    async def _state(self) -> str | None:
+    def hold(self, cursor: AsyncCursor) -> None:
+        """Count a result with more rows to come, for which the node keeps a read snapshot."""
+        if not cursor._has_more_pages or self._holds_result:
+            return
+        if self.console.held_results >= HELD_MAX:
+            raise busy("too many large results are being read: wait for one, or cancel it")
+        self._holds_result = True
+        self.console.held_results += 1
+
+    async def _open_transaction(self) -> str | None:
         """Return the name of the open transaction; one that the text began gets its name here."""
         connection = self.connection
         if connection.transaction_lost or not connection.in_transaction:
-            if self.open is not None:
-                self.session.transactions.pop(self.open.name, None)
+            if self._transaction is not None:
+                self.session.transactions.pop(self._transaction.name, None)
                 if connection.transaction_lost:
                     with suppress(Error):
                         await connection.rollback()
             return None
-        if self.open is None:
+        if self._transaction is None:
             try:
-                self.open = self.session.adopt(connection, monotonic())
+                self._transaction = self.session.adopt(connection)
             except Problem:
                 await connection.rollback()
                 raise
-            self.open.busy += 1
-        return self.open.name
+            self._transaction.busy += 1
+        return self._transaction.name
 
     async def close(self) -> None:
         """Release everything except an open transaction."""
-        if self._closed:
+        if self._is_closed:
             return
-        self._closed = True
+        self._is_closed = True
         self.console.queries -= 1
-        self.console.held -= self._holds
-        self._holds = False
-        self.session.queries.pop(self.name, None)
-        self.session.seen(self.connection)
-        if self.open is not None:
-            self.open.busy -= 1
-            self.open.touched = monotonic()
-        if self.open is None or self.open.name not in self.session.transactions:
+        self.console.held_results -= self._holds_result
+        self.session.queries.pop(self._name, None)
+        self.session.keep_bookmark(self.connection)
+        if self._transaction is not None:
+            self._transaction.busy -= 1
+            self._transaction.touched = monotonic()
+        if self._transaction is None or self._transaction.name not in self.session.transactions:
             await self.connection.close()
-
-
-async def _close(cursor: AsyncCursor) -> None:
-    """Release the rest of the rows."""
-    with suppress(Error):
-        await cursor.close()
 
 
 def problem_in(piece: Piece, error: Error) -> Problem:
@@ -398,7 +361,7 @@ async def explain(request: ConsoleRequest) -> Response:
     if not values:  # A plan needs none.
         values = [None] * len(await console.run_if_long(piece.text, numbered_parameters))
     try:
-        async with _reading(request, given.transaction) as connection:
+        async with request.session.lend(given.transaction) as connection:
             cursor = await read_recent(connection, prefix + piece.text, values, PLAN_SECONDS)
             rows = await cursor.fetchmany(PLAN_ROWS_MAX)
     except Error as error:
@@ -416,31 +379,10 @@ async def explain(request: ConsoleRequest) -> Response:
     )
 
 
-@asynccontextmanager
-async def _reading(
-    request: ConsoleRequest, transaction: str | None
-) -> AsyncGenerator[AsyncConnection, None]:
-    """Lend the connection of an open transaction, or a new one."""
-    if transaction is None:
-        connection = request.session.connection()
-        try:
-            yield connection
-        finally:
-            await connection.close()
-        return
-    found = request.session.transaction(transaction)
-    found.busy += 1
-    try:
-        yield found.connection
-    finally:
-        found.busy -= 1
-        found.touched = monotonic()
-
-
 async def read_recent(
     connection: AsyncConnection, sql: str, values: Any, seconds: float
 ) -> AsyncCursor:
-    """Read what this session has last seen, or the node's own state if there is no leader."""
+    """Read with session consistency, or the node's own state if there is no leader."""
     try:
         return await connection.execute(sql, values, consistency="session", timeout=seconds)
     except (TimedOut, Unavailable):
@@ -457,7 +399,7 @@ async def begin(request: ConsoleRequest) -> Response:
     connection = request.session.connection()
     try:
         await connection.execute("BEGIN")
-        found = request.session.adopt(connection, monotonic())
+        found = request.session.adopt(connection)
     except BaseException:
         await connection.close()
         raise
@@ -466,30 +408,22 @@ async def begin(request: ConsoleRequest) -> Response:
 
 async def commit(request: ConsoleRequest) -> Response:
     """Commit a transaction. It is over then, unless a constraint keeps it open."""
-    found = _named(request)
-    found.connection.timeout = TIMEOUT_SECONDS  # The last statement may have had an hour.
-    found.busy += 1
-    try:
-        await found.connection.commit()
-    finally:
-        found.busy -= 1
-        found.touched = monotonic()
-        request.session.seen(found.connection)
-        if found.connection.transaction_lost or not found.connection.in_transaction:
-            await request.session.close_transaction(found.name)
+    session, name = request.session, request.http.path_params["id"]
+    async with session.lend(name) as connection:
+        connection.timeout = TIMEOUT_SECONDS  # The last statement may have had an hour.
+        try:
+            await connection.commit()
+        finally:
+            session.keep_bookmark(connection)
+            if connection.transaction_lost or not connection.in_transaction:
+                await session.close_transaction(name)
     return JsonResponse({"transaction": None})
 
 
 async def rollback(request: ConsoleRequest) -> Response:
-    found = _named(request)
-    with suppress(Error):
-        await found.connection.rollback()
+    found = request.session.transaction(request.http.path_params["id"])
     await request.session.close_transaction(found.name)
     return JsonResponse({"transaction": None})
-
-
-def _named(request: ConsoleRequest) -> OpenTransaction:
-    return request.session.transaction(str(request.http.path_params["id"]))
 
 
 # Exports: a whole result as a file.
@@ -498,53 +432,43 @@ FILE_KINDS: Final = {"csv": "text/csv; charset=utf-8", "json": "application/json
 
 
 class ExportOptions(QueryOptions, kw_only=True):
-    """How to export a result; `limit` is ignored."""
-
     format: Literal["csv", "json"]
 
 
 async def export(request: ConsoleRequest) -> Response:
     """Run one statement that returns rows, and send all of them as a file."""
-    given = request.body
-    given.limit = None
-    query = await Query.begin(request, given)
+    kind, query = request.body.format, await RunningQuery.begin(request)
     try:
         cursor = await while_connected(request.http.receive, _exported_cursor(query))
     except BaseException:
         await query.close()
         raise
-    headers = {"content-disposition": f'attachment; filename="result.{given.format}"'}
-    content = _file(query, cursor, given.format)
+    headers = {"content-disposition": f'attachment; filename="result.{kind}"'}
+    content = _file(query, cursor, kind)
     return StreamedResponse(
-        content, FILE_KINDS[given.format], headers, until=query.session.ended, done=query.close
+        content, FILE_KINDS[kind], headers, until=query.session.ended, done=query.close
     )
 
 
-async def _exported_cursor(query: Query) -> AsyncCursor:
+async def _exported_cursor(query: RunningQuery) -> AsyncCursor:
     """Run the statement before the file begins, so that its error can be reported."""
     if len(query.pieces) != 1:
         raise bad_request("only one statement can be exported at a time")
-    if await query.console.run_if_long(query.pieces[0].text, _only_writes):
+    if await query.console.run_if_long(query.pieces[0].text, _returns_no_rows):
         raise bad_request("the statement returns no rows to export; it was not run")
     cursor = query.connection.cursor()
-    try:
-        await query.execute(cursor, query.pieces[0])
-    except Cancelled:
-        raise Problem(409, "cancelled", "it was cancelled") from None
-    except Error as error:
-        raise problem_in(query.pieces[0], error) from error
+    await query.execute(query.pieces[0], cursor)
     if cursor.description is None:
         raise bad_request("the statement returns no rows to export")
     try:
         query.hold(cursor)
     except Problem:
-        await _close(cursor)
+        await release(cursor)
         raise
     return cursor
 
 
-def _only_writes(sql: str) -> bool:
-    """Whether a statement returns no rows for a file."""
+def _returns_no_rows(sql: str) -> bool:
     tokens = tokenize(sql)
     returns = any(token.kind is WORD and token.key == "RETURNING" for token in tokens)
     kind = statement_info(sql).kind
@@ -554,20 +478,19 @@ def _only_writes(sql: str) -> bool:
 _WITHOUT_ROWS: Final = (StatementKind.DDL, StatementKind.MAINTENANCE, StatementKind.TRANSACTION)
 
 
-async def _file(query: Query, cursor: AsyncCursor, kind: str) -> AsyncGenerator[bytes, None]:
+async def _file(query: RunningQuery, cursor: AsyncCursor, kind: str) -> AsyncGenerator[bytes, None]:
     """Yield the file. If the rows end early, so does the response, and the browser notices."""
     console = query.console
     file = results.ResultFile([column[0] for column in cursor.description or ()], kind)
     try:
-        async with aclosing(query.pages(cursor)) as pages:
-            yield file.head
-            async for rows in pages:
-                began = perf_counter()
-                part = await console.run_in_thread(partial(file.write, rows))
-                await console.throttle.pause(began)
-                yield part
-            yield file.end()
-    except (Error, Cancelled, Problem) as error:
+        yield file.head
+        while rows := await query.fetch(query.pieces[0], cursor):
+            began = perf_counter()
+            part = await console.run_in_thread(partial(file.write, rows))
+            await console.throttle.pause(began)
+            yield part
+        yield file.end()
+    except Problem as error:
         raise ResponseAborted from error
     finally:
-        await _close(cursor)
+        await release(cursor)

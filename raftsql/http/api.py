@@ -40,7 +40,6 @@ from raftsql.http.messages import (
 from raftsql.net.auth import TOKEN_SECONDS, Caller
 from raftsql.server.node import NodeServer
 from raftsql.sql.access import Role
-from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.errors import Error
 
 log = logging.getLogger("raftsql.http")
@@ -204,10 +203,6 @@ class Api:
             check_host(self._host, exchange.headers)
             if len(self._hosts) < HOSTS_MAX:
                 self._hosts.add(host)
-
-    def connection(self, caller: Caller | None) -> AsyncConnection:
-        cluster = self.clusters[caller]
-        return AsyncConnection(cluster.address, cluster)
 
     def start(self) -> None:
         self._tasks = [asyncio.create_task(self._sweep()), asyncio.create_task(self._attend())]

@@ -1,8 +1,7 @@
-"""Clients inside the node: the requests of any client, without a socket.
+"""The driver's client inside the node, for SQL over HTTP and the console.
 
-Statements of the console and of SQL over HTTP pass the same validation, user rights and replica as
-those of other clients, and calls of administrators the same authorization and audit log. But both
-run in the node's process, so frames are handed over as they are, and the caller is known already.
+Their statements pass the same admission, user rights and replica as those of other clients. But
+there is no socket: frames are handed over as they are, and the caller is known already.
 """
 
 from __future__ import annotations
@@ -10,16 +9,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Callable, Set
+from collections.abc import Callable, Set
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, cast
 
-from raftsql.net.auth import Authenticator, AuthError, Caller, CallRefused
+from raftsql.net.auth import AuthError, Caller, CallRefused
 from raftsql.net.client_service import ClientService
 from raftsql.net.client_stream import ClientStream, is_long
 from raftsql.net.responses import ResponseQueue
+from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.conninfo import ConnInfo
-from raftsql_driver.errors import AuthenticationFailed, Unavailable
+from raftsql_driver.errors import AuthenticationFailed, Error, Unavailable
 from raftsql_driver.generators import ClusterState
 from raftsql_driver.session import Routes
 from raftsql_driver.transport_async import AsyncCluster, AsyncStream
@@ -28,33 +29,7 @@ from raftsql_proto.frames import ServerFrame
 log = logging.getLogger("raftsql.server")
 
 NODE: Final = "this node"
-"""The only node for the console; it forwards requests that the leader must answer."""
-
-
-class Context:
-    """The part of gRPC's context that calls of administrators use."""
-
-    problem = ""
-    handler = None
-
-    def __init__(self, peer: str, token: str, request: Any = None, method: str = "") -> None:
-        self._peer = peer
-        self._token = token
-        self.request = request
-        self.method = method
-
-    def trust(self) -> None:
-        """Do nothing: messages from the same process have no bound."""
-
-    def peer(self) -> str:
-        return self._peer
-
-    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        return (("authorization", f"Bearer {self._token}"),) if self._token else ()
-
-    def time_remaining(self) -> float | None:
-        """The caller waits as long as it takes."""
-        return None
+"""The only node that these clients know. It forwards requests that the leader must answer."""
 
 
 class _Answers(ResponseQueue):
@@ -163,13 +138,8 @@ class _OneNode(Routes):
 class LoopbackCluster(AsyncCluster):
     """The cluster as one user sees it through this node."""
 
-    def __init__(
-        self,
-        service: ClientService,
-        caller: Caller | None,
-        client: str = "console",
-    ) -> None:
-        """`caller` is None while the cluster has no users; `client` is what logs call it."""
+    def __init__(self, service: ClientService, caller: Caller | None, client: str) -> None:
+        """`caller` is None while the cluster has no users; `client` names it in logs."""
         name = "" if caller is None else caller.name
         address = ConnInfo(
             (NODE,), user=name, application_name=f"raftsql-{client}", autocommit=True
@@ -178,6 +148,9 @@ class LoopbackCluster(AsyncCluster):
         self.state = ClusterState(_OneNode([NODE]), time.monotonic)
         self._service = service
         self._caller = caller
+
+    def connection(self) -> AsyncConnection:
+        return AsyncConnection(self.address, self)
 
     async def _handshake(self, node: str, seconds: float) -> AsyncStream:
         try:
@@ -212,29 +185,8 @@ class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
             await self.pop(unused.pop()).close()
 
 
-class AdminCalls:
-    """Calls of administrators, behind the same authorization as those of other clients."""
-
-    def __init__(self, service: Any, authenticator: Authenticator) -> None:
-        self._service = service
-        self._authenticator = authenticator
-
-    async def call(self, name: str, request: Any, caller: Caller | None, peer: str) -> Any:
-        """Make a call with one answer; CallRefused has the reason for a refusal."""
-        context = self._context(name, request, caller, peer)
-        async with self._authenticator.authorize(context):
-            return await getattr(self._service, name)(request, context)
-
-    async def stream(
-        self, name: str, request: Any, caller: Caller | None, peer: str
-    ) -> AsyncGenerator[Any, None]:
-        """Make a call with many answers; CallRefused has the reason for a refusal."""
-        context = self._context(name, request, caller, peer)
-        async with self._authenticator.authorize(context):
-            async for reply in getattr(self._service, name)(request, context):
-                yield reply
-
-    def _context(self, name: str, request: Any, caller: Caller | None, peer: str) -> Any:
-        user = self._authenticator.user_of(caller)
-        token = "" if user is None else self._authenticator.token_of(user)
-        return Context(peer, token, request, f"/raftsql.v1.Admin/{name}")
+async def release(cursor: AsyncCursor) -> None:
+    """Let the node release the rows of a result that were not fetched."""
+    if cursor._has_more_pages:
+        with suppress(Error):
+            await cursor.close()

@@ -13,7 +13,7 @@ import re
 import secrets
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from time import monotonic
 from typing import TYPE_CHECKING, Annotated, Any, Final, assert_never
 
@@ -27,6 +27,7 @@ from raftsql.http.errors import (
     error_of,
 )
 from raftsql.http.exchange import Exchange, effects
+from raftsql.http.loopback import release
 from raftsql.http.messages import (
     JsonResponse,
     StreamedResponse,
@@ -416,7 +417,7 @@ class Streams:
                 >= STREAMS_OF_ONE_MAX
             ):
                 raise busy("too many streams are open: close some of them")
-            new = Stream(self._api.connection(caller), caller)
+            new = Stream(self._api.clusters[caller].connection(), caller)
             new.remember(baton or STATELESS)
             return new
         stream = self._waiting.get(baton)
@@ -483,7 +484,7 @@ async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
     if exchange.begun is None:
         stream = streams.take(body.baton, caller)
     else:  # Too many streams are no reason to deny what has happened.
-        stream = Stream(exchange.api.connection(caller), caller)
+        stream = Stream(exchange.api.clusters[caller].connection(), caller)
     try:
         results = await _run(exchange, stream, body.requests)
     except BaseException:
@@ -523,7 +524,7 @@ async def _carry_out(exchange: Exchange, stream: Stream, request: Request) -> di
             exchange.may_write = True
             # A long one takes seconds to cut.
             for sql in await asyncio.to_thread(statements.split, stream.text(request)):
-                await _released(await stream.connection.execute(sql))
+                await release(await stream.connection.execute(sql))
         case Describe():
             return {"result": await _describe(stream, stream.text(request))}
         case StoreSql():
@@ -546,7 +547,7 @@ async def _execute(exchange: Exchange, stream: Stream, statement: Statement) -> 
         if statement.want_rows is not False:
             rows = await exchange.rows(cursor, rows_json)
     finally:
-        await _released(cursor)
+        await release(cursor)
     return _result(cursor._columns, rows, *effects(text, cursor))
 
 
@@ -602,13 +603,6 @@ async def _batch(exchange: Exchange, stream: Stream, steps: list[Step]) -> dict[
     return {"step_results": results, "step_errors": failures}
 
 
-async def _released(cursor: AsyncCursor) -> None:
-    """Close a result whose other rows the client does not want."""
-    if cursor._has_more_pages:
-        with suppress(Error):
-            await cursor.close()
-
-
 def value_json(value: Any) -> dict[str, Any]:
     """Return a value as the protocol has it. JSON gets null for an infinite number."""
     kind = type(value)
@@ -656,12 +650,12 @@ async def _describe(stream: Stream, sql: str) -> dict[str, Any]:
         if text.reads and text.keyword not in ("PRAGMA", "EXPLAIN"):
             asked = f"SELECT * FROM (\n{body}\n) LIMIT 0"
         elif not text.reads:
-            await _released(await stream.connection.execute(f"EXPLAIN {body}", nulls))
+            await release(await stream.connection.execute(f"EXPLAIN {body}", nulls))
             asked, nulls = _returned(body), []
         if asked:
             cursor = await stream.connection.execute(asked, nulls)
             columns = _columns(cursor._columns)
-            await _released(cursor)
+            await release(cursor)
     return {
         "params": [{"name": _bare(name) or None} for name in names],
         "cols": columns,
@@ -736,7 +730,7 @@ async def _step(
     text, rows = await stream.start(exchange, statement)
     api, holds = exchange.api, rows._has_more_pages
     if holds and api.held_results >= HELD_MAX:
-        await _released(rows)
+        await release(rows)
         raise busy("too many large results are being read: try again")
     api.held_results += holds
     try:
@@ -746,7 +740,7 @@ async def _step(
                 yield lines
     finally:
         api.held_results -= holds
-        await _released(rows)
+        await release(rows)
     yield json_line({"type": "step_end"} | _effects(*effects(text, rows)))
 
 

@@ -88,11 +88,8 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
             )
         if each.level is not None and isinstance(body, list):
             raise bad_request("level is for a single read, not for a transaction")
-    cluster = None if key is None else _keyed(exchange, key)
-    if cluster is None:
-        connection = exchange.api.connection(exchange.caller)
-    else:
-        connection = AsyncConnection(cluster.address, cluster)
+    cluster = exchange.api.clusters[exchange.caller] if key is None else _keyed(exchange, key)
+    connection = cluster.connection()
     try:
         if isinstance(body, Query):
             cursor = await exchange.execute(connection, body.sql, body.params, body.level)
@@ -108,7 +105,7 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
         raise Problem(500, "outcome_unknown", str(error), hint=hint) from error
     finally:
         await connection.close()
-        if cluster is not None:
+        if key is not None:
             await cluster.close()
 
 
@@ -230,7 +227,7 @@ async def watch(exchange: Exchange, _: None) -> ASGIApp:
         raise bad_request(f"{min(unknown)}: expected {', '.join(PARAMETERS)}")
     last = exchange.headers.get(b"last-event-id", b"").decode("latin-1")
     since = last or asked.get("since", [None])[0]
-    connection = exchange.api.connection(exchange.caller)
+    connection = exchange.api.clusters[exchange.caller].connection()
     changes = connection.watch(*asked.get("table", ()), since=since, columns=asked.get("column"))
     if since is None:  # What is wrong with the tables is told with a status then.
         try:

@@ -13,9 +13,9 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.ports import free_port
+from raftsql.console.admin import LocalContext
 from raftsql.console.app import Console
 from raftsql.http.api import Api
-from raftsql.http.loopback import Context
 from raftsql.server.node import NodeServer
 from raftsql.server.web import Web
 from raftsql.storage.files import Files
@@ -189,7 +189,7 @@ class Served:
     async def change(self, user: str, **what: Any) -> None:
         by = self.host.authenticator.access().users.get("root")
         token = self.host.authenticator.token_of(by) if by is not None else ""
-        context: Any = Context("unix:test", token)
+        context: Any = LocalContext("unix:test", token)
         await self.host.users.Change(users_pb2.ChangeRequest(user=user, **what), context)
 
 

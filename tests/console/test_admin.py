@@ -51,11 +51,14 @@ async def test_actions_answer_as_the_command_line_does(tmp_path: Path) -> None:
         verified = (await browser.post("/api/actions/verify")).json
         assert "all nodes are equal" in verified["text"]
         for name, body in (
-            ("transfer", {"to": 0}), ("add", {"address": "127.0.0.1:9"}), ("add", {"node_id": 9}),
+            ("transfer", {"node_id": 9}),
             ("promote", {"node_id": 9}), ("remove", {"node_id": 9}), ("remove", {"node_id": 1}),
         ):  # fmt: skip
             reply = await browser.post(f"/api/actions/{name}", body)
             assert (reply.status, reply.kind) == (409, "conflict"), (name, body)
+        assert (await browser.post("/api/actions/remove", {"node_id": -1})).kind == "bad_request"
+        after_weeks = await browser.post("/api/actions/unlock", {"transaction": 1 << 32})
+        assert "already ended" in after_weeks.json["text"]
         happened = (await browser.get("/api/timeline")).json["happened"]
         assert any(one["kind"] == "snapshot" for one in happened)
         assert any(one["kind"] == "election" and "leads" in one["text"] for one in happened)
@@ -152,10 +155,10 @@ async def test_a_slow_archive_delays_no_other_request_and_is_left_with_its_page(
         asking = asyncio.create_task(browser.open("GET", "/api/archive"))
         await until(lambda: bool(reads))
         assert await browser.rows("SELECT count(*) FROM t") == [[0]]
-        assert node.console.admin_calls == 1
+        assert node.console.admin.running == 1
         asking.cancel()
         leave_all()
-        await until(lambda: node.console.admin_calls == 0)
+        await until(lambda: node.console.admin.running == 0)
         answer.set()
 
 

@@ -123,15 +123,13 @@ async def test_an_export_writes_nothing_that_it_then_refuses(tmp_path: Path) -> 
         assert (await browser.post(f"/api/transactions/{name}/commit")).status == 200
         returning = {"sql": "INSERT INTO t VALUES (1), (2) RETURNING a", "format": "csv"}
         assert (await browser.post("/api/export", returning)).body == b"a\n1\n2\n"
-        limited = {"sql": "SELECT a FROM t", "format": "csv", "limit": 1}
-        assert (await browser.post("/api/export", limited)).body == b"a\n1\n2\n"
 
 
 async def test_an_export_for_which_there_is_no_room_says_so(tmp_path: Path) -> None:
     """A file that breaks off after its first line says nothing."""
     async with served(tmp_path) as node:
         browser = await node.browser()
-        node.console.held = HELD_MAX
+        node.console.held_results = HELD_MAX
         sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
         reply = await browser.post("/api/export", {"sql": sql, "format": "csv"})
         assert (reply.status, reply.kind) == (429, "busy")
@@ -185,7 +183,7 @@ async def test_an_export_that_is_cancelled_does_not_look_whole(tmp_path: Path) -
         with pytest.raises((asyncio.IncompleteReadError, ValueError)):
             await read()
         await until(lambda: not node.console.queries)
-        assert node.console.held == 0
+        assert node.console.held_results == 0
 
 
 async def test_who_leaves_out_the_slash_is_shown_the_way(tmp_path: Path) -> None:

@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 
 from benchmarks.ports import free_ports
+from raftsql_proto import admin_pb2
 from tests.console.browsing import Browser, leave_all
+from tests.nodes import ask
 from tests.operations.nodes import Nodes
 
 pytestmark = pytest.mark.e2e
@@ -140,12 +142,12 @@ async def test_every_node_takes_sql_and_wishes_whoever_leads(nodes: Consoles) ->
     leader = nodes.leader()
     follower = browsers[nodes.follower() - 1]
     target = next(number for number in (1, 2, 3) if number != leader)
-    reply = await follower.post("/api/actions/transfer", {"to": target})
+    reply = await follower.post("/api/actions/transfer", {"node_id": target})
     assert reply.json["text"] == f"node {target} leads", reply.body
     assert "all nodes are equal" in (await follower.post("/api/actions/verify")).json["text"]
     away = next(number for number in (1, 2, 3) if number not in (target, leader))
-    demoted = await follower.post("/api/actions/add", {"node_id": away, "learner": True})
-    assert demoted.status == 200, demoted.body
+    demotion = admin_pb2.AddMemberRequest(node=away, learner=True)
+    await asyncio.to_thread(ask, nodes.url, "AddMember", demotion)
     promoted = await follower.post("/api/actions/promote", {"node_id": away})
     assert "has a vote" in promoted.json["text"]
     removed = await browsers[target - 1].post("/api/actions/remove", {"node_id": away})

@@ -25,7 +25,6 @@ BODIES: dict[str, Any] = {
     "/api/check": {"sql": "SELECT 1"},
     "/api/plan": {"sql": "SELECT 1"},
     "/api/actions/remove": {"node_id": 9},
-    "/api/actions/add": {"node_id": 9},
     "/api/actions/promote": {"node_id": 9},
     "/api/login": {"user": "eva", "password": "a guess"},
 }
@@ -62,7 +61,7 @@ async def test_every_route_names_the_permission_that_it_needs(tmp_path: Path) ->
 async def test_nobody_gets_nowhere(tmp_path: Path) -> None:
     async with closed(tmp_path) as node:
         stranger = Browser(node.address)
-        forged = Browser(node.address, {node.console.cookie: "A" * 43})
+        forged = Browser(node.address, {node.console.cookie_name: "A" * 43})
         for point in ROUTES:
             path = path_of(point.path)
             if path in ("/", "/static/x.js"):
@@ -141,7 +140,7 @@ async def test_a_wrong_password_is_noted_and_slowed_down(
         assert "refused" in notes
         assert "127.0.0.1" in notes
         browser = await node.browser("ann")
-        secret = browser.cookies[node.console.cookie]
+        secret = browser.cookies[node.console.cookie_name]
         await browser.post("/api/logout")
         everything = audit.read_text() + caplog.text
         assert '"event": "logout"' in everything
@@ -294,7 +293,7 @@ async def test_a_name_that_others_gave_this_machine_is_refused_while_nobody_logs
 
 @pytest.mark.parametrize(
     "body",
-    [b"", b"{", b"[]", b'{"sql": 1}', b'{"sql": "x", "limit": -1}', b"\xff\xfe", b"[" * 100_000,
+    [b"", b"{", b"[]", b'{"sql": 1}', b'{"sql": "x", "timeout": 0}', b"\xff\xfe", b"[" * 100_000,
      b'{"sql": "SELECT 1", "timeout": 1e400}', b'{"sql": "SELECT 1", "id": ' + b'"x"' * 2 + b"}",
      b'{"sql":"SELECT 1","id":"' + b"x" * 200 + b'"}'],
 )  # fmt: skip

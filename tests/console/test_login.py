@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftsql.console import login as module
-from raftsql.console.login import Sessions
+from raftsql.console.login import BrowserSessions
 from raftsql.http.errors import Problem
 from raftsql.net.auth import Audit, Authenticator, Caller
 from raftsql.sql.access import Access, User
@@ -55,7 +55,7 @@ class World:
         self.authenticator.attach(lambda: Access(users=self.users))
         self.clock = Clock()
         ways: Any = defaultdict(lambda: None)
-        self.sessions = Sessions(
+        self.sessions = BrowserSessions(
             self.authenticator, ways, idle_seconds=idle_seconds, clock=self.clock
         )
 
@@ -112,21 +112,21 @@ async def test_it_ends_with_its_user() -> None:
     world = World("ann", "eva")
     _, session = await world.sessions.begin(world.caller("ann"))
     _, other = await world.sessions.begin(world.caller("eva"))
-    assert world.sessions.holds(session)
+    assert world.sessions.has_user(session)
     world.users["ann"] = User(1, "ann", b"", since=2)
-    assert not world.sessions.holds(session), "another password"
+    assert not world.sessions.has_user(session), "another password"
     await world.sessions.sweep()
     assert (session.ended.is_set(), other.ended.is_set()) == (True, False)
     del world.users["eva"]
-    assert not world.sessions.holds(other)
+    assert not world.sessions.has_user(other)
 
 
 async def test_nobodys_session_holds_while_there_are_no_users() -> None:
     world = World()
     _, session = await world.sessions.begin(None)
-    assert world.sessions.holds(session)
+    assert world.sessions.has_user(session)
     world.users["root"] = User(1, "root", b"", since=1)
-    assert not world.sessions.holds(session)
+    assert not world.sessions.has_user(session)
 
 
 async def test_there_are_only_so_many_and_one_user_can_not_push_out_others(
@@ -149,9 +149,9 @@ async def test_a_transaction_is_its_sessions_own() -> None:
     world = World()
     _, session = await world.sessions.begin(None)
     connection: Any = None
-    opened = [session.adopt(connection, 0.0) for _ in range(module.TRANSACTIONS_MAX)]
+    opened = [session.adopt(connection) for _ in range(module.TRANSACTIONS_MAX)]
     with pytest.raises(Problem) as caught:
-        session.adopt(connection, 0.0)
+        session.adopt(connection)
     assert caught.value.status == 429
     assert session.transaction(opened[0].name) is opened[0]
     _, other = await world.sessions.begin(None)
@@ -167,6 +167,6 @@ async def test_nothing_begins_in_a_session_that_has_ended_meanwhile() -> None:
     await world.sessions.end(session)
     connection: Any = None
     with pytest.raises(Problem, match="log in again"):
-        session.adopt(connection, 0.0)
+        session.adopt(connection)
     with pytest.raises(Problem, match="log in again"):
         session.connection()

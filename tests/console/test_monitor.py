@@ -30,9 +30,13 @@ def own(leader: int = 2) -> NodeStatus:
     )  # fmt: skip
 
 
-def said(seconds_ago: float = 0.0, **picture: Any) -> PolledMember:
+def status(**fields: Any) -> NodeStatus:
+    return NodeStatus(address="somewhere", **{"pid": 1, "ready": True, "version": "1"} | fields)
+
+
+def said(seconds_ago: float = 0.0, **fields: Any) -> PolledMember:
     known = PolledMember("somewhere")
-    known.answered({"pid": 1, **picture}, 0.002)
+    known.answered(status(**fields), 0.002)
     known.at = monotonic() - seconds_ago
     return known
 
@@ -83,12 +87,12 @@ def test_what_members_complain_of_is_an_alarm() -> None:
         "archiving failed: no room",
         "node 3 is not ready: it is 5 entries behind",
     ]
-    known[3].state["failure"] = "the disk is gone"
+    known[3] = said(term=5, leader=2, failure="the disk is gone")
     assert "node 3 has stopped: the disk is gone" in cluster_state(own(), known)["alarms"]
 
 
-def counted(writes: int, reads: int, buckets: list[int], pid: int = 1) -> dict[str, Any]:
-    return {"pid": pid, "statements": {"writes": writes, "reads": reads, "write_buckets": buckets}}
+def counted(writes: int, reads: int, buckets: list[int], **fields: Any) -> NodeStatus:
+    return status(statements={"writes": writes, "reads": reads, "write_buckets": buckets}, **fields)
 
 
 def test_rates_are_differences_of_two_answers_of_all_nodes() -> None:
@@ -108,8 +112,8 @@ def test_rates_are_differences_of_two_answers_of_all_nodes() -> None:
 @pytest.mark.parametrize("now", [{"pid": 2}, {"uptime_seconds": 3}])
 def test_a_node_that_was_restarted_meanwhile_does_not_count(now: dict[str, Any]) -> None:
     known = PolledMember("x")
-    known.answered(counted(100, 10, [0] * 28) | {"uptime_seconds": 900}, 0.001)
-    known.answered(counted(5, 1, [0] * 28) | {"uptime_seconds": 901} | now, 0.001)
+    known.answered(counted(100, 10, [0] * 28, uptime_seconds=900), 0.001)
+    known.answered(counted(5, 1, [0] * 28, **{"uptime_seconds": 901} | now), 0.001)
     assert rates([known]) == {
         "writes": None, "reads": None, "write_p50_ms": None, "write_p99_ms": None,
     }  # fmt: skip
@@ -243,8 +247,10 @@ async def test_an_alarm_whose_numbers_change_is_told_once(tmp_path: Path) -> Non
         watch = node.console.monitor
         for lag in range(70, 10, -1):
             behind = f"the database is {lag} entries behind what is committed"
-            watch._compare([f"node 2 is not ready: {behind}", f"node 3 is not ready: {behind}"])
-        watch._compare([])
+            watch._record_alarms(
+                [f"node 2 is not ready: {behind}", f"node 3 is not ready: {behind}"]
+            )
+        watch._record_alarms([])
         told = [one["text"][:23] for one in watch.events if one["kind"] == "alarm"]
         assert told == [
             "node 2 is not ready: th",

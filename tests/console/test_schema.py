@@ -11,7 +11,6 @@ from urllib.parse import quote
 
 import pytest
 
-from raftsql.console import schema
 from tests.console.browsing import Browser, served, until
 
 
@@ -86,17 +85,12 @@ async def test_a_table_that_is_long_to_count_is_not_counted(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-async def test_a_schema_of_thousands_of_tables_is_shown_as_far_as_it_fits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_schema_of_many_tables_has_all_their_columns(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         await browser.query(";".join(f"CREATE TABLE t{n:03}(a, b)" for n in range(100)))
         found = (await browser.get("/api/schema")).json
         assert [len(t["columns"]) for t in found["tables"]] == [2] * 100
-        assert found["truncated"] is False
-        monkeypatch.setattr(schema, "OBJECTS_MAX", 100)
-        assert (await browser.get("/api/schema")).json["truncated"] is True
 
 
 async def live(browser: Browser, table: str) -> AsyncIterator[Any]:

@@ -74,7 +74,11 @@ async def test_rights_are_the_same_at_every_node(consoles: Consoles) -> None:
             "DROP TABLE orders",
         ):
             assert "error" in (await ann.query(sql))[-1], sql
-        for path, body in (("verify", {}), ("remove", {"node_id": 3}), ("transfer", {"to": 1})):
+        for path, body in (
+            ("verify", {}),
+            ("remove", {"node_id": 3}),
+            ("transfer", {"node_id": 1}),
+        ):
             reply = await ann.post(f"/api/actions/{path}", body)
             assert (reply.status, reply.kind) == (403, "forbidden")
         root = consoles.browser(number)

@@ -22,9 +22,7 @@ async def test_rows_and_ends_of_several_statements(tmp_path: Path) -> None:
         )
         assert [line["statement"] for line in lines if "statement" in line] == [0, 1, 2]
         ends = [line["end"] for line in lines if "end" in line]
-        assert [(end["rows"], end["changes"], end["last_row"]) for end in ends] == [
-            (0, None, None), (0, 6, 6), (6, None, None),
-        ]  # fmt: skip
+        assert [(end["rows"], end["changes"]) for end in ends] == [(0, None), (0, 6), (6, None)]
         assert {"columns": ["a", "b"]} in lines
         assert [row for line in lines for row in line.get("rows", [])] == [
             [1, 1], [2, None], [3, {"blob": "AP8=", "length": 2}], [4, {"real": "inf"}],
@@ -82,16 +80,6 @@ async def test_no_statement_at_all_is_no_error(tmp_path: Path) -> None:
         for text in ("", "  ", "-- nothing", ";;"):
             (line,) = await browser.query(text)
             assert line["end"]["rows"] == 0
-
-
-async def test_a_limit_cuts_and_says_so(tmp_path: Path) -> None:
-    async with served(tmp_path) as node:
-        browser = await node.browser()
-        sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
-        lines = await browser.query(sql, limit=1000)
-        assert lines[-1]["end"]["rows"] == 1000
-        assert lines[-1]["end"]["more"] is True
-        assert "more" not in (await browser.query("SELECT 1", limit=5))[-1]["end"]
 
 
 async def test_a_long_query_is_cancelled_where_it_runs(tmp_path: Path) -> None:

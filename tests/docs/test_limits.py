@@ -75,7 +75,7 @@ CONSTANTS = {
     "backups": "raftsql.net.backup_service.BACKUPS_MAX",
     "HTTP connections": "raftsql.server.web.CONNECTIONS_MAX raftsql.server.web.PAGES_MAX",
     "pages that listen": "raftsql.console.monitor.LISTENERS_MAX",
-    "queries": "raftsql.console.sql.ALL_QUERIES_MAX raftsql.console.login.QUERIES_MAX",
+    "queries": "raftsql.console.sql.ALL_QUERIES_MAX raftsql.console.sql.QUERIES_MAX",
     "requests and answers": "raftsql.http.exchange.MEMORY_BYTES_MAX",
     "open streams": "raftsql.http.pipeline.STREAMS_MAX",
     "the log": f"{SETTINGS}.log_entries_max",

@@ -9,9 +9,9 @@ import grpc
 import pytest
 from msgspec import Raw
 
+from raftsql.console.admin import AdminCalls
 from raftsql.http.loopback import (
     NODE,
-    AdminCalls,
     LoopbackCluster,
 )
 from raftsql.net.auth import AuthError, Caller, CallRefused
@@ -26,8 +26,8 @@ from tests.server.test_node import made
 
 async def test_a_connection_inside_does_what_others_do(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
-        cluster = LoopbackCluster(node.host.clients, None)
-        connection = AsyncConnection(cluster.address, cluster)
+        cluster = LoopbackCluster(node.host.clients, None, "test")
+        connection = cluster.connection()
         await connection.execute("CREATE TABLE t(a)")
         cursor = await connection.executemany("INSERT INTO t VALUES (?)", [(n,) for n in range(9)])
         assert cursor.rowcount == 9
@@ -42,7 +42,7 @@ async def test_a_connection_inside_does_what_others_do(tmp_path: Path) -> None:
 
 async def test_a_crowd_that_waits_for_long_is_answered_as_others_are(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
-        cluster = LoopbackCluster(node.host.clients, None)
+        cluster = LoopbackCluster(node.host.clients, None, "test")
         holder, *others = (AsyncConnection(cluster.address, cluster) for _ in range(200))
         await holder.execute("CREATE TABLE t(a)")
         await holder.execute("BEGIN IMMEDIATE")
@@ -61,8 +61,8 @@ async def test_a_crowd_that_waits_for_long_is_answered_as_others_are(tmp_path: P
 
 async def test_rows_that_come_after_their_request_was_given_up_are_released(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
-        cluster = LoopbackCluster(node.host.clients, None)
-        connection = AsyncConnection(cluster.address, cluster)
+        cluster = LoopbackCluster(node.host.clients, None, "test")
+        connection = cluster.connection()
         endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
         cursor = await connection.execute(endless)
         (stream,) = node.host.clients.streams
@@ -81,8 +81,8 @@ async def test_a_user_that_is_not_one_any_more_is_refused(tmp_path: Path) -> Non
         user = node.host.authenticator.access().users["root"]
         stale = Caller("root", user.number, user.since - 1)
         for caller in (None, stale):
-            cluster = LoopbackCluster(node.host.clients, caller)
-            connection = AsyncConnection(cluster.address, cluster)
+            cluster = LoopbackCluster(node.host.clients, caller, "test")
+            connection = cluster.connection()
             with pytest.raises((Error, AuthError)):
                 await connection.execute("SELECT 1")
             await connection.close()
@@ -94,8 +94,8 @@ async def test_a_user_that_ends_is_refused_on_an_open_stream(tmp_path: Path) -> 
         await node.add("root", role="admin")
         user = node.host.authenticator.access().users["root"]
         caller = Caller("root", user.number, user.since)
-        cluster = LoopbackCluster(node.host.clients, caller)
-        connection = AsyncConnection(cluster.address, cluster)
+        cluster = LoopbackCluster(node.host.clients, caller, "test")
+        connection = cluster.connection()
         assert await (await connection.execute("SELECT 1")).fetchall() == [(1,)]
         await node.change("root", password="another word")
         with pytest.raises(AuthenticationFailed, match="another password"):
@@ -106,8 +106,8 @@ async def test_a_user_that_ends_is_refused_on_an_open_stream(tmp_path: Path) -> 
 
 async def test_a_long_request_keeps_its_place(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
-        cluster = LoopbackCluster(node.host.clients, None)
-        connection = AsyncConnection(cluster.address, cluster)
+        cluster = LoopbackCluster(node.host.clients, None, "test")
+        connection = cluster.connection()
         await connection.execute("CREATE TABLE t(a)")
         async with connection.pipeline():
             await connection.execute("INSERT INTO t VALUES (?)", ("x" * 100_000,))
@@ -125,8 +125,8 @@ async def test_a_request_at_which_the_node_fails_says_so(
         raise KeyError("secret")
 
     async with served(tmp_path) as node:
-        cluster = LoopbackCluster(node.host.clients, None)
-        connection = AsyncConnection(cluster.address, cluster)
+        cluster = LoopbackCluster(node.host.clients, None, "test")
+        connection = cluster.connection()
         await connection.execute("SELECT 1")
         monkeypatch.setattr(ClientStream, "receive", fail)
         with pytest.raises(Unavailable, match="the node failed: KeyError"):
@@ -138,8 +138,8 @@ async def test_a_request_at_which_the_node_fails_says_so(
 
 async def test_a_node_without_a_cluster_is_unavailable(tmp_path: Path) -> None:
     host = made(tmp_path)
-    cluster = LoopbackCluster(host.clients, None)
-    connection = AsyncConnection(cluster.address, cluster)
+    cluster = LoopbackCluster(host.clients, None, "test")
+    connection = cluster.connection()
     connection.timeout = 0.2
     with pytest.raises((Unavailable, AuthenticationFailed)):
         await connection.execute("SELECT 1")

@@ -13,8 +13,8 @@ from typing import Any
 import grpc
 import pytest
 
+from raftsql.console.admin import LocalContext
 from raftsql.engine.sessions import owner_of, user_nonce
-from raftsql.http.loopback import Context
 from raftsql.net import auth
 from raftsql.net.auth import (
     Audit,
@@ -278,7 +278,7 @@ async def test_a_call_that_nobody_has_thought_about_takes_an_admin(
     world: World, method: str
 ) -> None:
     token = world.authenticator.token_of(world.access.users["ann"])
-    context: Any = Context(HERE, token, request=b"", method=f"/{method}")
+    context: Any = LocalContext(HERE, token, request=b"", method=f"/{method}")
     with pytest.raises(CallRefused, match="it needs the role admin"):
         async with world.authenticator.authorize(context):
             raise AssertionError("ann is no admin")
@@ -373,7 +373,7 @@ async def refused_call(world: World, request: bytes, read: Any) -> None:
     async def arrived() -> bytes:
         return request
 
-    context: Any = Context(HERE, "", method="/raftsql.v1.Admin/RemoveMember")
+    context: Any = LocalContext(HERE, "", method="/raftsql.v1.Admin/RemoveMember")
     context.stream = SimpleNamespace(read=arrived)
     context.handler = SimpleNamespace(request_streaming=False, request_deserializer=read)
     with pytest.raises(CallRefused) as refused:

@@ -15,7 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.ports import free_port
-from raftsql.http.loopback import Context
+from raftsql.console.admin import LocalContext
 from raftsql.net.leader_proxy import propose
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
@@ -105,7 +105,7 @@ async def test_every_number_of_the_table_is_told_by_a_leader_that_has_worked(
     kept = "--archive-to", str(tmp_path / "archive")
     async with running(tmp_path, *kept) as host, served(host) as at:
         await led(host)
-        context: Any = Context("unix:test", "")
+        context: Any = LocalContext("unix:test", "")
         await host.admin.Verify(admin_pb2.VerifyRequest(), context)
         monkeypatch.setattr(host.archiver, "status", lambda: {"age_seconds": 3, "failure": None})
         ends = {"clients": datetime(2026, 11, 21, tzinfo=UTC)}
@@ -134,7 +134,7 @@ async def test_a_difference_is_an_alarm_until_somebody_verifies_again(tmp_path: 
     """Whoever led the first time: another node may have taken over since, and would not end it."""
     async with running(tmp_path) as host:
         await led(host)
-        context: Any = Context("unix:test", "")
+        context: Any = LocalContext("unix:test", "")
         await host.admin.Verify(admin_pb2.VerifyRequest(), context)
         assert "raftsql_verify_equal 1.0" in host.metrics()
         assert host.replica_loop is not None

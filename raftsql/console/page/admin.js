@@ -65,7 +65,7 @@ export class Actions {
       says: [`Node ${from} stops taking writes, waits until node ${to} has everything, and hands over. `
         + 'Writes wait for some milliseconds; none is lost. Open transactions are rolled back.'],
       confirm: `Make node ${to} the leader`,
-      act: () => act('transfer', { to }),
+      act: () => act('transfer', { node_id: to }),
     });
   }
 
@@ -88,7 +88,7 @@ export class Actions {
       says: [`Node ${node_id} has a copy and no vote. With a vote it counts for majorities: it should `
         + 'be as reliable as the others.'],
       confirm: `Give node ${node_id} a vote`,
-      act: () => act('add', { node_id }),
+      act: () => act('promote', { node_id }),
     });
   }
 
