@@ -16,16 +16,8 @@ import msgspec
 from starlette.responses import Response
 
 from raftsql.console.login import BrowserSession, ConsoleRequest
-from raftsql.http.errors import (
-    Problem,
-    busy,
-)
-from raftsql.http.messages import (
-    JsonResponse,
-    ResponseAborted,
-    StreamedResponse,
-    while_connected,
-)
+from raftsql.http.errors import Problem, busy
+from raftsql.http.messages import JsonResponse, ResponseAborted, StreamedResponse, while_connected
 from raftsql.net.auth import Authenticator, Caller, CallRefused
 from raftsql.net.metrics import shortened
 from raftsql.server.archive import ArchiveError, LoggedWrite, format_time, newest_writes

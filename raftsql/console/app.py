@@ -25,10 +25,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftsql.console import admin, login, monitor, schema, sql
 from raftsql.console.login import ConsoleRequest
-from raftsql.http.errors import (
-    Problem,
-    as_problem,
-)
+from raftsql.http.errors import Problem, as_problem
 from raftsql.http.loopback import LoopbackClusters
 from raftsql.http.messages import (
     BODY_SECONDS,

@@ -25,14 +25,8 @@ from starlette.responses import Response
 
 from raftsql.console import schema
 from raftsql.console.login import BrowserSession, ConsoleRequest
-from raftsql.http.errors import (
-    as_problem,
-    busy,
-)
-from raftsql.http.messages import (
-    JsonResponse,
-    StreamedResponse,
-)
+from raftsql.http.errors import as_problem, busy
+from raftsql.http.messages import JsonResponse, StreamedResponse
 from raftsql.net.admin_service import without_names
 from raftsql.net.auth import Caller
 from raftsql.net.dialer import Dialer

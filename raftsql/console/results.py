@@ -13,9 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from types import NoneType
 from typing import Any, Final
 
-from raftsql.http.messages import (
-    json_line,
-)
+from raftsql.http.messages import json_line
 from raftsql_driver.connection_async import AsyncCursor
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 

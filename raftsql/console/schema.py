@@ -14,12 +14,8 @@ from starlette.responses import Response
 from raftsql.console import results
 from raftsql.console.login import BrowserSession, ConsoleRequest
 from raftsql.console.sql import read_recent
-from raftsql.http.errors import (
-    Problem,
-)
-from raftsql.http.messages import (
-    JsonResponse,
-)
+from raftsql.http.errors import Problem
+from raftsql.http.messages import JsonResponse
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.errors import (
     ChangesLost,

@@ -19,12 +19,7 @@ from starlette.responses import Response
 
 from raftsql.console import results
 from raftsql.console.login import ConsoleRequest, PageTransaction
-from raftsql.http.errors import (
-    Problem,
-    as_problem,
-    bad_request,
-    busy,
-)
+from raftsql.http.errors import Problem, as_problem, bad_request, busy
 from raftsql.http.loopback import release
 from raftsql.http.messages import (
     JsonResponse,

@@ -1,4 +1,4 @@
-"""SQL over HTTP at the node's HTTP address: its routes, and what their requests share.
+"""SQL over HTTP: its routes, their authentication and their description.
 
 Like the console it is a client inside the node. A statement passes the same checks, rights and
 limits as those of other clients; passwords are checked by the same code, with the same audit log.
@@ -7,6 +7,8 @@ limits as those of other clients; passwords are checked by the same code, with t
 from __future__ import annotations
 
 import asyncio
+import base64
+import hmac
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
@@ -22,22 +24,19 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 import raftsql
 from raftsql.http import pipeline, query
-from raftsql.http.connection import Head, HttpConnection
-from raftsql.http.errors import (
-    ErrorAnswer,
-    Problem,
-    as_problem,
-    error_of,
-)
-from raftsql.http.exchange import Exchange, Gate
+from raftsql.http.errors import ErrorAnswer, Problem, as_problem, error_of
+from raftsql.http.exchange import Exchange
+from raftsql.http.fast_path import HttpConnection, KnownHeads
 from raftsql.http.loopback import LoopbackClusters
 from raftsql.http.messages import (
+    Headers,
     JsonResponse,
     Throttle,
     check_host,
     is_cross_site,
+    peer_of,
 )
-from raftsql.net.auth import TOKEN_SECONDS, Caller
+from raftsql.net.auth import TOKEN_SECONDS, Authenticator, AuthError, Caller
 from raftsql.server.node import NodeServer
 from raftsql.sql.access import Role
 from raftsql_driver.errors import Error
@@ -47,12 +46,8 @@ log = logging.getLogger("raftsql.http")
 SHARE: Final = 0.5
 """The share of the event loop for large answers."""
 SWEEP_SECONDS: Final = 1.0
-HOSTS_MAX: Final = 100
-"""Values of `Host` that are checked only once."""
-HEADS_MAX: Final = 10_000
-"""Heads of requests that are parsed only once."""
-OWN: Final = (b"expect", b"idempotency-key", b"transfer-encoding")
-"""Headers of requests that always go the usual way."""
+PASSWORDS_MAX: Final = 1_000
+"""Right passwords that are remembered. A check takes a tenth of a second on purpose."""
 
 
 class Endpoint(NamedTuple):
@@ -62,8 +57,8 @@ class Endpoint(NamedTuple):
     body: Any
     answers: tuple[Any, ...]
     about: str
-    single: Any = None
-    """The module with `statement`, `rows_json` and `answer`, for requests of one statement."""
+    codec: Any = None
+    """The module that the fast path calls, if the endpoint has one."""
     method: str = "POST"
     parameters: tuple[str, ...] = ()
     """Of the URL, where there is no body."""
@@ -80,7 +75,7 @@ ENDPOINTS: Final = {
     "/query": Endpoint(
         query.query,
         query.Query | list[query.Query],
-        (query.Result, query.Results),
+        (query.QueryResult, query.QueryResults),
         "a statement, or a list of them as one transaction",
         query,
     ),
@@ -114,18 +109,13 @@ class Api:
         self.streams = pipeline.Streams(self)
         self.keys = query.Keys()
         self._host = host
-        self._gate = Gate(host.authenticator)
-        self._hosts: set[bytes] = set()
-        """Values of `Host` that name this node."""
-        self.heads: dict[bytes, Head] = {}
-        """Heads of requests that may go the short way. They hold passwords, so the keys are keyed
-        hashes of them."""
-        self.key = secrets.token_bytes(32)
-        self.protocol = partial(HttpConnection, self)
+        self._passwords = PasswordCache(host.authenticator)
+        self.heads = KnownHeads()
         self.clusters = LoopbackClusters(host.clients, "http")
+        self.protocol = partial(HttpConnection, self.heads, self.clusters)
         self._tasks: list[asyncio.Task[None]] = []
-        self.endpoints = {path: self._endpoint(each) for path, each in ENDPOINTS.items()}
-        """The applications that carry out requests, by their path."""
+        self.endpoints = {path: partial(self._serve, each) for path, each in ENDPOINTS.items()}
+        """The ASGI applications, by their path."""
 
     @property
     def node_id(self) -> int:
@@ -136,99 +126,72 @@ class Api:
         return [*found, *(Route(path, self._index) for path in ("/", "/v2", "/v3"))]
 
     async def _index(self, _: Request) -> Response:
-        """Tell what is here. Clients ask for /v3 to learn whether it is spoken."""
+        """List the endpoints. Clients ask for /v3 to learn whether it is spoken."""
         lines = [f"{each.method:4} {path:13} {each.about}" for path, each in ENDPOINTS.items()]
         pages = ["GET  /openapi.json, /metrics, /livez, /readyz"]
         if self._host.settings.console:
             pages.append("GET  /console/")
         text = "\n".join([f"raftsql {raftsql.__version__}", *lines, *pages])
-        return Response(text + "\n", media_type="text/plain")
+        return PlainTextResponse(text + "\n")
 
     async def _openapi(self, _: Request) -> Response:
-        return Response(msgspec.json.encode(description(ENDPOINTS)), media_type="application/json")
+        return JsonResponse(description())
 
-    def _endpoint(self, found: Endpoint) -> ASGIApp:
-        """Return the application that carries out the requests for an endpoint."""
-
-        async def endpoint(scope: Scope, receive: Receive, send: Send) -> None:
-            exchange = Exchange(self, scope, receive)
-            self.running.add(exchange)
+    async def _serve(self, endpoint: Endpoint, scope: Scope, receive: Receive, send: Send) -> None:
+        exchange = Exchange(self, scope, receive)
+        self.running.add(exchange)
+        try:
             try:
-                try:
-                    answer = await self._answer(exchange, found)
-                except asyncio.CancelledError:
-                    answer = _refusal(exchange.reason(), scope["path"])
-                except Exception as error:
-                    answer = _refusal(error, scope["path"])
-                finally:
-                    self.running.discard(exchange)
-                    exchange.finish()
-                await answer(scope, receive, send)
+                answer = await self._answer(exchange, endpoint)
+            except asyncio.CancelledError:
+                answer = _error_response(exchange.abort_reason(), scope["path"])
+            except Exception as error:
+                answer = _error_response(error, scope["path"])
             finally:
-                exchange.release()
+                self.running.discard(exchange)
+                exchange.finish()
+            await answer(scope, receive, send)
+        finally:
+            exchange.release()
 
-        return endpoint
-
-    async def _answer(self, exchange: Exchange, found: Endpoint) -> ASGIApp:
-        if exchange.scope["method"] != found.method:
-            return PlainTextResponse("Method Not Allowed", 405, {"allow": found.method})
-        if exchange.begun is not None:
-            exchange.caller = exchange.begun.head.caller
-        else:
-            # A cluster without users would carry them out.
-            if is_cross_site(exchange.scope, exchange.headers):
-                message = "requests of web pages of other sites are refused"
-                raise Problem(403, "forbidden", message)
-            self._check_host(exchange)
-            exchange.caller = await self._gate.caller_of(exchange)
-            if "head" in exchange.scope["state"] and found.single is not None:
-                self._remember(exchange, found)
-        return await found.serve(exchange, await exchange.body(found.body))
-
-    def _remember(self, exchange: Exchange, found: Endpoint) -> None:
-        """Let the next request with the same head go the short way."""
-        digest, length = exchange.scope["state"]["head"]
-        caller, headers = exchange.caller, exchange.headers
-        if headers.get(b"content-length") != b"%d" % length or not headers.keys().isdisjoint(OWN):
-            return
-        if caller is None or not caller.login_ms:  # A token may end sooner.
-            while len(self.heads) >= HEADS_MAX:
-                self.heads.pop(next(iter(self.heads)))
-            decode, until = msgspec.json.Decoder(found.body).decode, monotonic() + TOKEN_SECONDS
-            self.heads[digest] = Head(found.single, decode, length, caller, until)
-
-    def _check_host(self, exchange: Exchange) -> None:
-        host = exchange.headers.get(b"host", b"")
-        if host not in self._hosts and not self._host.authenticator.is_required:
-            check_host(self._host, exchange.headers)
-            if len(self._hosts) < HOSTS_MAX:
-                self._hosts.add(host)
+    async def _answer(self, exchange: Exchange, endpoint: Endpoint) -> ASGIApp:
+        """Authenticate the caller before the body is read, and run the request."""
+        scope, headers = exchange.scope, exchange.headers
+        if scope["method"] != endpoint.method:
+            return PlainTextResponse("Method Not Allowed", 405, {"allow": endpoint.method})
+        if exchange.sent is None:  # The head of a sent statement has passed these checks.
+            if is_cross_site(scope, headers):  # A cluster without users would run it.
+                raise Problem(403, "forbidden", "requests of web pages of other sites are refused")
+            check_host(self._host, headers)
+            exchange.caller = await self._passwords.caller_of(scope, headers)
+            if "head" in scope["state"] and endpoint.codec is not None:
+                self.heads.remember(exchange, endpoint.codec, endpoint.body)
+        return await endpoint.serve(exchange, await exchange.body(endpoint.body))
 
     def start(self) -> None:
-        self._tasks = [asyncio.create_task(self._sweep()), asyncio.create_task(self._attend())]
+        self._tasks = [asyncio.create_task(self._sweep()), asyncio.create_task(self._supervise())]
         settings = self._host.settings
         log.info("SQL is served on http%s://%s", "s" if settings.tls_cert else "", settings.http)
 
-    async def _attend(self) -> None:
-        """End requests whose clients have left, or are too slow."""
+    async def _supervise(self) -> None:
+        """Abort requests whose clients have left, or are too slow."""
         while True:
             await asyncio.sleep(SWEEP_SECONDS)
             for exchange in self.running:
-                exchange.attend()
+                exchange.supervise()
 
     async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_SECONDS)
             try:
                 await self.streams.sweep()
-                await self.clusters.keep(self._existing)
+                await self.clusters.keep(self._valid_callers)
             except Exception:
                 log.exception("abandoned streams could not be closed")
 
-    def _existing(self) -> set[Caller | None]:
-        """Return the users that may still send requests."""
-        may_ask = self._host.authenticator.has_role
-        return {caller for caller in self.clusters if may_ask(caller, Role.NONE)}
+    def _valid_callers(self) -> set[Caller | None]:
+        has_role = self._host.authenticator.has_role
+        return {caller for caller in self.clusters if has_role(caller, Role.NONE)}
 
     async def close(self) -> None:
         """End running answers and open transactions."""
@@ -239,7 +202,7 @@ class Api:
         await self.clusters.keep(frozenset)
 
 
-def _refusal(error: Exception, path: str) -> ASGIApp:
+def _error_response(error: Exception, path: str) -> ASGIApp:
     """Return the answer to a request that failed as a whole."""
     problem = as_problem(error)
     found = error_of(error if isinstance(error, Error) else problem)
@@ -253,58 +216,108 @@ def _refusal(error: Exception, path: str) -> ASGIApp:
     return JsonResponse(found, problem.status, headers)
 
 
+class PasswordCache:
+    """Finds the caller of a request by its `Authorization`, and remembers right passwords."""
+
+    def __init__(self, authenticator: Authenticator) -> None:
+        self._authenticator = authenticator
+        self._key = secrets.token_bytes(32)
+        self._known: dict[bytes, tuple[Caller, float]] = {}
+        """Callers, and when their password is checked again. The key is a keyed hash of it: the
+        node keeps no password."""
+        self._checks: dict[bytes, asyncio.Task[Caller | None]] = {}
+        """Requests with the same password wait for one check."""
+
+    async def caller_of(self, scope: Scope, headers: Headers) -> Caller | None:
+        """Return the caller; None while the cluster needs no authentication. Raises AuthError."""
+        given = headers.get(b"authorization", b"")
+        if not given and not self._authenticator.is_required:
+            return None
+        credentials, peer = _credentials(given.decode("latin-1")), peer_of(scope)
+        if ":" not in credentials or not self._authenticator.is_required:
+            return self._valid(await self._authenticator.identify(credentials, peer))
+        digest = hmac.digest(self._key, credentials.encode(), "sha256")
+        caller, until = self._known.get(digest, (None, 0.0))
+        if caller is not None and monotonic() < until:
+            try:
+                return self._valid(caller)
+            except AuthError:  # The password may have been changed to this one again.
+                del self._known[digest]
+        check = self._checks.get(digest)
+        if check is None:
+            check = asyncio.create_task(self._authenticator.identify(credentials, peer))
+            self._checks[digest] = check
+            check.add_done_callback(lambda done: self._checked(digest, done))
+        return self._valid(await asyncio.shield(check))
+
+    def _checked(self, digest: bytes, done: asyncio.Task[Caller | None]) -> None:
+        """Remember a right password at once, so that no request comes between."""
+        del self._checks[digest]
+        # The error is read here, since all that waited for it may have left.
+        if done.cancelled() or done.exception() is not None:
+            return
+        caller = done.result()
+        if caller is not None:
+            while len(self._known) >= PASSWORDS_MAX:
+                self._known.pop(next(iter(self._known)))
+            self._known[digest] = caller, monotonic() + TOKEN_SECONDS
+
+    def _valid(self, caller: Caller | None) -> Caller | None:
+        """Return the caller if its user still exists. Raises AuthError."""
+        self._authenticator.user_of(caller)
+        return caller
+
+
+def _credentials(header: str) -> str:
+    scheme, _, credentials = header.strip().partition(" ")
+    credentials = credentials.strip()
+    if scheme.lower() == "bearer" or not header:
+        return credentials
+    if scheme.lower() == "basic":
+        try:
+            return base64.b64decode(credentials, validate=True).decode()
+        except ValueError:
+            pass
+    raise Problem(401, "login", "expected Authorization: Bearer TOKEN, or Basic")
+
+
 # The description of the endpoints in OpenAPI's format, made of the types that they use.
 
-REFERENCE: Final = "#/components/schemas/{name}"
 
-
-def description(endpoints: Mapping[str, Endpoint]) -> dict[str, Any]:
-    types = [kind for each in endpoints.values() for kind in (each.body, *each.answers)]
+def description() -> dict[str, Any]:
+    types = [kind for each in ENDPOINTS.values() for kind in (each.body, *each.answers)]
     types.append(ErrorAnswer)
-    schemas, components = msgspec.json.schema_components(types, ref_template=REFERENCE)
-    known = dict(zip(types, schemas, strict=True))
-    paths = {
-        path: {
-            each.method.lower(): {
-                "summary": each.about,
-                **_request(each, known),
-                "responses": {
-                    "200": _answer("done", *(known[kind] for kind in each.answers)),
-                    "default": _answer("the request failed as a whole", known[ErrorAnswer]),
-                },
-            }
-        }
-        for path, each in endpoints.items()
-    }
+    reference = "#/components/schemas/{name}"
+    schemas, components = msgspec.json.schema_components(types, ref_template=reference)
+    schema_of = dict(zip(types, schemas, strict=True))
+    schemes = {name: {"type": "http", "scheme": name} for name in ("basic", "bearer")}
     return {
         "openapi": "3.1.0",
         "info": {"title": "raftsql", "version": raftsql.__version__},
-        "paths": paths,
-        "components": {
-            "schemas": components,
-            "securitySchemes": {
-                name: {"type": "http", "scheme": name} for name in ("basic", "bearer")
-            },
+        "paths": {
+            path: {each.method.lower(): _operation(each, schema_of)}
+            for path, each in ENDPOINTS.items()
         },
+        "components": {"schemas": components, "securitySchemes": schemes},
         "security": [{"basic": []}, {"bearer": []}, {}],
     }
 
 
-def _request(endpoint: Endpoint, known: Mapping[Any, Any]) -> dict[str, Any]:
-    """Describe what an endpoint takes: a body, or else parameters in the URL."""
+def _operation(endpoint: Endpoint, schema_of: Mapping[Any, Any]) -> dict[str, Any]:
+    def content(schema: Any) -> dict[str, Any]:
+        return {"content": {"application/json": {"schema": schema}}}
+
+    def response(about: str, *kinds: Any) -> dict[str, Any]:
+        return {"description": about, **content({"anyOf": [schema_of[kind] for kind in kinds]})}
+
+    operation: dict[str, Any] = {"summary": endpoint.about}
     if endpoint.body is not None:
-        return {"requestBody": {"required": True, **_json(known[endpoint.body])}}
-    return {
-        "parameters": [
-            {"name": name, "in": "query", "schema": {"type": "string"}}
-            for name in endpoint.parameters
-        ]
+        operation["requestBody"] = {"required": True, **content(schema_of[endpoint.body])}
+    else:
+        text = {"in": "query", "schema": {"type": "string"}}
+        operation["parameters"] = [{"name": name, **text} for name in endpoint.parameters]
+    operation["responses"] = {
+        "200": response("done", *endpoint.answers),
+        "default": response("the request failed as a whole", ErrorAnswer),
     }
-
-
-def _answer(about: str, *schemas: Any) -> dict[str, Any]:
-    return {"description": about, **_json({"anyOf": schemas})}
-
-
-def _json(schema: Any) -> dict[str, Any]:
-    return {"content": {"application/json": {"schema": schema}}}
+    return operation

@@ -1,16 +1,12 @@
-"""A request of SQL over HTTP: its caller, its body, its answer, and the memory that both take.
+"""One request of SQL over HTTP, from its body to its answer.
 
-The caller is authenticated before the body is read. Answers are encoded in small parts, so that a
-large one never delays the node's event loop, and all requests of a node share one bound of memory.
+Answers are encoded in small parts, so that a large one never delays the node's event loop. The
+bodies and answers of all requests share one bound of memory.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
-import binascii
-import hmac
-import secrets
 from collections.abc import Callable
 from time import monotonic, perf_counter
 from typing import TYPE_CHECKING, Any, Final
@@ -19,19 +15,16 @@ import msgspec
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope
 
-from raftsql.http.errors import (
-    Problem,
-)
+from raftsql.http.errors import Problem, bad_request
 from raftsql.http.messages import (
     BODY_SECONDS,
     decode_body,
     disconnected,
-    peer_of,
     read_body,
     too_large,
     too_slow,
 )
-from raftsql.net.auth import TOKEN_SECONDS, Authenticator, AuthError, Caller
+from raftsql.net.auth import Caller
 from raftsql_driver import errors
 from raftsql_driver._connection_base import FirstTry
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, run
@@ -47,54 +40,55 @@ ANSWER_BYTES_MAX: Final = 16 << 20
 """The rows of one statement. More of them are read with /v3/cursor."""
 MEMORY_BYTES_MAX: Final = 128 << 20
 """Bodies and answers of all requests."""
+STATEMENTS_MAX: Final = 20_000
+"""In one body."""
 CHUNK_CELLS: Final = 4096
 """Cells that are encoded at once, which takes a millisecond or two."""
 
 
-class Begun(msgspec.Struct):
-    """A statement that was sent to the node before its request had a task."""
+class SentStatement(msgspec.Struct):
+    """A statement that the fast path has sent to the node."""
 
-    data: bytes
-    """The whole request."""
-    head: Any
+    request: bytes
+    caller: Caller | None
+    codec: Any
     body: Any
-    plain: FirstTry
+    first_try: FirstTry
     stream: AsyncStream
     outcome: Any = None
-    """The node's answer, where it is no small result."""
 
     async def result(self, connection: AsyncConnection) -> AsyncCursor:
         """Return the result in a cursor. More tries may be needed."""
         cursor = connection.cursor()
-        if not connection._finish(cursor, self.plain, self.outcome):
-            await run(connection._cluster, connection._resume(cursor, self.plain, self.outcome))
+        if not connection._finish(cursor, self.first_try, self.outcome):
+            await run(connection._cluster, connection._resume(cursor, self.first_try, self.outcome))
         return cursor
 
     def close(self) -> None:
-        """Do without an answer, or with the one that came."""
-        _, ask, session = self.plain
+        """Stop waiting: the cluster need not keep the answer any longer."""
+        _, ask, session = self.first_try
         if isinstance(session, Session):
             session.settle(ask.frame.sequence)
 
 
 class Exchange:
-    """A request that is being carried out."""
+    """A running request."""
 
     def __init__(self, api: Api, scope: Scope, receive: Receive) -> None:
         self.api, self.scope = api, scope
         self.headers: dict[bytes, bytes] = dict(scope["headers"])
-        self.caller: Caller | None = None
-        self.begun: Begun | None = scope["state"].get("begun")
+        self.sent: SentStatement | None = scope["state"].get("sent")
+        self.caller = None if self.sent is None else self.sent.caller
         self.may_write = False
-        """Whether it has begun to run what is no plain read."""
+        """Whether a statement that is not a plain read has started."""
         self._receive = receive
         self._began = monotonic()
         self._has_body = False
         self._held = 0
-        self._worked = 0.0
-        """The seconds for encoding the last rows, if they were many."""
+        self._encoding_seconds = 0.0
+        """For the last rows, if they were many."""
         self._task = asyncio.current_task()
-        self._leaving: asyncio.Task[None] | None = None
+        self._disconnect: asyncio.Task[None] | None = None
         """Waits for the end of the connection, if the request takes long."""
         self._reason: Exception | None = None
 
@@ -115,60 +109,60 @@ class Exchange:
         if announced.isdigit() and int(announced[:20]) > BODY_BYTES_MAX:
             raise too_large(BODY_BYTES_MAX)
         # A statement that was sent already must not be refused: it may have happened.
-        hold = self.hold if self.begun is None else None
+        hold = self.hold if self.sent is None else None
         content = await read_body(self._receive, BODY_BYTES_MAX, hold)
         self._has_body = True
         return None if kind is None else decode_body(content, kind)
 
-    # A timer and a task for each request would cost as much as a read. So one task looks at all
+    # A timer and a task for each request would cost as much as a read. So one task supervises all
     # that take long.
 
-    def attend(self) -> None:
-        """End the request if its body is late; from now on, also if its client leaves."""
-        if self._has_body and self._leaving is None:
-            self._leaving = asyncio.create_task(disconnected(self._receive))
-            self._leaving.add_done_callback(self._left)
+    def supervise(self) -> None:
+        """Abort the request if its body is late; from now on, also if its client leaves."""
+        if self._has_body and self._disconnect is None:
+            self._disconnect = asyncio.create_task(disconnected(self._receive))
+            self._disconnect.add_done_callback(self._on_disconnect)
         elif not self._has_body and monotonic() - self._began > BODY_SECONDS:
-            self._end(too_slow())
+            self._abort(too_slow())
 
-    def _left(self, leaving: asyncio.Task[None]) -> None:
-        if not leaving.cancelled():
-            self._end(ClientDisconnect())
+    def _on_disconnect(self, disconnect: asyncio.Task[None]) -> None:
+        if not disconnect.cancelled():
+            self._abort(ClientDisconnect())
 
-    def _end(self, reason: Exception) -> None:
+    def _abort(self, reason: Exception) -> None:
         if self._reason is None and self._task is not None:
             self._reason = reason
             self._task.cancel()
 
-    def reason(self) -> Exception:
-        """Return why the request was ended: where nothing else is known, the node stops."""
+    def abort_reason(self) -> Exception:
+        """Return why the task was cancelled: by `supervise`, or else because the node stops."""
         if self._task is not None:
             self._task.uncancel()
         if self._reason is not None:
             return self._reason
-        if not self.may_write and (self.begun is None or self.begun.plain[0].reads):
+        if not self.may_write and (self.sent is None or self.sent.first_try[0].reads):
             return Problem(503, "busy", "the node stops: ask another one")
         return errors.OutcomeUnknown(
             "the node stops before the request is done; what it writes may happen or not"
         )
 
     def finish(self) -> None:
-        """Stop attending: the answer is known."""
+        """Stop supervising: the answer is known."""
         self._task = None
-        if self.begun is not None:
-            self.begun.close()
-        if self._leaving is not None:
-            self._leaving.cancel()
+        if self.sent is not None:
+            self.sent.close()
+        if self._disconnect is not None:
+            self._disconnect.cancel()
 
     async def execute(
-        self, connection: AsyncConnection, sql: str, parameters: Any, level: str | None = None
+        self, connection: AsyncConnection, sql: str, parameters: Any, consistency: str | None = None
     ) -> AsyncCursor:
-        """Run a statement, or go on with the one that was begun."""
+        """Run a statement, or continue the one that the fast path has sent."""
         self.may_write = self.may_write or not traits_of(sql).reads
-        begun, self.begun = self.begun, None
-        if begun is not None:
-            return await begun.result(connection)
-        return await connection.execute(sql, parameters, consistency=level)
+        sent, self.sent = self.sent, None
+        if sent is not None:
+            return await sent.result(connection)
+        return await connection.execute(sql, parameters, consistency=consistency)
 
     async def rows(self, cursor: AsyncCursor, encode: Callable[[list[Any]], bytes]) -> Any:
         """Return all rows as the text of a JSON array; `encode` does it for some of them."""
@@ -176,7 +170,7 @@ class Exchange:
         size = 0
         while part := (await self.part(cursor, encode))[1:-1]:
             size += len(part)
-            if cursor.rowcount < 0:  # Nothing has happened that a refusal would deny.
+            if cursor.rowcount < 0:  # A write has happened by now, and must not be refused.
                 if size > ANSWER_BYTES_MAX:
                     raise Problem(
                         413, "answer_too_large",
@@ -188,93 +182,40 @@ class Exchange:
         return msgspec.Raw(b"[" + b",".join(parts) + b"]")
 
     async def part(self, cursor: AsyncCursor, encode: Callable[[list[Any]], bytes]) -> bytes:
-        """Return some of the rows, encoded, or nothing after the last. After many there is a
-        rest."""
+        """Return the next rows, encoded, or nothing after the last. Many rows are throttled."""
         columns = cursor._columns
         if not columns:
             return b""
-        if self._worked:
-            await self.api.throttle.pause(perf_counter() - self._worked)
+        if self._encoding_seconds:
+            await self.api.throttle.pause(perf_counter() - self._encoding_seconds)
         size = max(1, CHUNK_CELLS // len(columns))
         rows = await cursor.fetchmany(size)
         began = perf_counter()
         part = encode(rows) if rows else b""
-        self._worked = perf_counter() - began if len(rows) == size else 0.0
+        self._encoding_seconds = perf_counter() - began if len(rows) == size else 0.0
         return part
 
 
-def effects(text: StatementTraits, cursor: AsyncCursor) -> tuple[int, int | None]:
+def effects(traits: StatementTraits, cursor: AsyncCursor) -> tuple[int, int | None]:
     """Return the rows that a statement has changed, or -1, and the rowid if it has inserted one."""
     changes = cursor.rowcount
-    return changes, cursor.lastrowid if text.inserts and changes > 0 else None
+    return changes, cursor.lastrowid if traits.inserts and changes > 0 else None
 
 
-# Authentication.
-
-KNOWN_MAX: Final = 1_000
-"""Passwords that were right a moment ago. A check takes a tenth of a second on purpose."""
-
-
-class Gate:
-    """Finds the caller of a request by its `Authorization`."""
-
-    def __init__(self, authenticator: Authenticator) -> None:
-        self._authenticator = authenticator
-        self._key = secrets.token_bytes(32)
-        self._known: dict[bytes, tuple[Caller, float]] = {}
-        """Callers, and when their password is checked again. The key is a keyed hash of it: the
-        node keeps no password."""
-        self._checks: dict[bytes, asyncio.Task[Caller | None]] = {}
-        """Requests with the same password wait for one check."""
-
-    async def caller_of(self, exchange: Exchange) -> Caller | None:
-        """Return the caller; None while the cluster needs no authentication. Raises AuthError."""
-        given = exchange.headers.get(b"authorization", b"")
-        if not given and not self._authenticator.is_required:
-            return None
-        shown, peer = _credentials(given.decode("latin-1")), peer_of(exchange.scope)
-        if ":" not in shown or not self._authenticator.is_required:
-            return self._user(await self._authenticator.identify(shown, peer))
-        digest = hmac.digest(self._key, shown.encode(), "sha256")
-        caller, until = self._known.get(digest, (None, 0.0))
-        if caller is not None and monotonic() < until:
-            try:
-                return self._user(caller)
-            except AuthError:  # The password may have been changed to this one again.
-                del self._known[digest]
-        check = self._checks.get(digest)
-        if check is None:
-            check = asyncio.create_task(self._authenticator.identify(shown, peer))
-            self._checks[digest] = check
-            check.add_done_callback(lambda done: self._checked(digest, done))
-        return self._user(await asyncio.shield(check))
-
-    def _checked(self, digest: bytes, done: asyncio.Task[Caller | None]) -> None:
-        """Remember a right password at once, so that no request comes between."""
-        del self._checks[digest]
-        # The error is read here, since all that waited for it may have left.
-        if done.cancelled() or done.exception() is not None:
-            return
-        caller = done.result()
-        if caller is not None:
-            while len(self._known) >= KNOWN_MAX:
-                self._known.pop(next(iter(self._known)))
-            self._known[digest] = caller, monotonic() + TOKEN_SECONDS
-
-    def _user(self, caller: Caller | None) -> Caller | None:
-        """Return the caller if it is a user that exists."""
-        self._authenticator.user_of(caller)
-        return caller
+def traits_of_one(sql: str) -> StatementTraits:
+    """Return the traits of a text that has to be one statement."""
+    try:
+        traits = traits_of(sql)
+    except errors.WrongValue:
+        raise
+    except errors.ProgrammingError:
+        message = "the text has several statements: send them one by one"
+        raise Problem(400, "sql_many_statements", message) from None
+    if not traits.keyword:
+        raise Problem(400, "sql_parse_error", "there is no statement in the text")
+    return traits
 
 
-def _credentials(header: str) -> str:
-    scheme, _, shown = header.strip().partition(" ")
-    shown = shown.strip()
-    if scheme.lower() == "bearer" or not header:
-        return shown
-    if scheme.lower() == "basic":
-        try:
-            return base64.b64decode(shown, validate=True).decode()
-        except (binascii.Error, UnicodeDecodeError):
-            pass
-    raise Problem(401, "login", "expected Authorization: Bearer TOKEN, or Basic")
+def check_count(count: int) -> None:
+    if count > STATEMENTS_MAX:
+        raise bad_request(f"more than {STATEMENTS_MAX} statements: send several requests")

@@ -32,7 +32,7 @@ NODE: Final = "this node"
 """The only node that these clients know. It forwards requests that the leader must answer."""
 
 
-class _Answers(ResponseQueue):
+class _LoopbackResponses(ResponseQueue):
     """The answers to a client in this process, which takes them as they are."""
 
     def __init__(self, take: Callable[[list[Any]], None], service: ClientService) -> None:
@@ -40,7 +40,7 @@ class _Answers(ResponseQueue):
         self._take = take
 
     def put(self, frame: ServerFrame, size: int = 64) -> None:
-        """Hand over the answers of a lap together, after it."""
+        """Hand over the answers of a turn of the replica together, after it."""
         if not self._frames:
             self._after_turn(self.flush)
         self._frames.append(frame)
@@ -52,14 +52,14 @@ class _Answers(ResponseQueue):
         self._take(answers)
 
 
-class _Inside:
+class _LoopbackWire:
     """The node's side of a stream, in the place of a connection to it."""
 
     def __init__(self, service: ClientService, stream: ClientStream) -> None:
         self.service, self.stream = service, stream
 
     def close(self) -> None:
-        """Release what the node holds for the client."""
+        """Release the client's transactions and cursors."""
         self.service.release(self.stream)
         self.stream.over.set()
 
@@ -69,39 +69,39 @@ class _Inside:
 
 class LoopbackStream(AsyncStream):
     def __init__(self, service: ClientService, caller: Caller | None, client: str) -> None:
-        stream = service.open_in_process(caller, client, partial(_Answers, self.dispatch))
-        self._inside = wire = _Inside(service, stream)
-        self._checking: asyncio.Task[None] | None = None
-        """Takes long requests; those behind them wait."""
+        stream = service.open_in_process(caller, client, partial(_LoopbackResponses, self.dispatch))
+        self._node = wire = _LoopbackWire(service, stream)
+        self._admitting: asyncio.Task[None] | None = None
+        """Admits long requests; those behind them wait."""
         super().__init__(NODE, [service.welcome(caller)], cast(Any, wire))
 
     def submit(self, frame: Any, ticket: Any) -> None:
-        """Send a frame. The lap that handles it usually follows in the turn in which it is sent."""
+        """Send a frame, and wake the replica so that it runs right after `flush`."""
         super().submit(frame, ticket)
-        self._inside.service.replica_loop.wake()
+        self._node.service.replica_loop.wake()
 
     def flush(self) -> None:
-        if self._checking is not None or not self._waiting:
+        if self._admitting is not None or not self._waiting:
             return
         batch, self._waiting = self._waiting, []
-        node, service = self._inside.stream, self._inside.service
+        stream, service = self._node.stream, self._node.service
         if not service.admission.is_ready or any(map(is_long, batch)):
-            self._checking = self._loop.create_task(self._check(batch))
+            self._admitting = self._loop.create_task(self._admit(batch))
             return
         try:
-            node.identity.check()
-            node.receive(batch)
+            stream.identity.check()
+            stream.receive(batch)
         except Exception as error:
             self._failed(batch, error)
         service.replica_loop.wake()
 
-    async def _check(self, batch: list[Any]) -> None:
+    async def _admit(self, batch: list[Any]) -> None:
         try:
-            await self._inside.stream.take(batch)
+            await self._node.stream.take(batch)
         except Exception as error:
             self._failed(batch, error)
-        self._checking = None
-        self._inside.service.replica_loop.wake()
+        self._admitting = None
+        self._node.service.replica_loop.wake()
         self.flush()
 
     def _failed(self, batch: list[Any], error: Exception) -> None:
@@ -171,9 +171,9 @@ class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
         self._client = client
 
     def __missing__(self, caller: Caller | None) -> LoopbackCluster:
-        made = self[caller] = self.new(caller)
-        made.use()  # Otherwise it would count the time since its last connection.
-        return made
+        cluster = self[caller] = self.new(caller)
+        cluster.use()  # Otherwise it would count the time since its last connection.
+        return cluster
 
     def new(self, caller: Caller | None) -> LoopbackCluster:
         """Return a client that is not shared."""

@@ -11,6 +11,7 @@ import base64
 import ipaddress
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import aclosing
+from functools import lru_cache
 from time import perf_counter
 from types import NoneType
 from typing import Any, Final, TypeVar
@@ -65,16 +66,20 @@ def check_host(host: NodeServer, headers: Headers) -> None:
     """
     if host.authenticator.is_required:
         return
-    given = headers.get(b"host", b"").decode("latin-1").lower()
+    if not _is_own_name(headers.get(b"host", b""), host.settings.http, host.settings.advertise):
+        message = "while the cluster has no users, the node is named by its address"
+        raise Problem(403, "host", message)
+
+
+@lru_cache(maxsize=100)
+def _is_own_name(header: bytes, *addresses: str) -> bool:
+    given = header.decode("latin-1").lower()
     name = given[1:].partition("]")[0] if given.startswith("[") else given.partition(":")[0]
-    own = (host.settings.http, host.settings.advertise)
-    if name in ("localhost", *(address.rpartition(":")[0].lower() for address in own)):
-        return
     try:
         ipaddress.ip_address(name)
     except ValueError:
-        message = "while the cluster has no users, the node is named by its address"
-        raise Problem(403, "host", message) from None
+        return name in ("localhost", *(each.rpartition(":")[0].lower() for each in addresses))
+    return True
 
 
 async def read_body(

@@ -1,4 +1,4 @@
-"""The protocol of the clients for libSQL and Turso: `/v2/pipeline`, `/v3/pipeline`, `/v3/cursor`.
+"""Hrana, the protocol of libSQL and Turso: `/v2/pipeline`, `/v3/pipeline`, `/v3/cursor`.
 
 A client's requests run in order on one connection, its *stream*. While a stream has something to
 lose (a transaction, stored texts, settings) the answer names it by a *baton* of its own, with which
@@ -20,26 +20,16 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, assert_never
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.http.errors import (
-    Problem,
-    bad_request,
-    busy,
-    error_of,
-)
-from raftsql.http.exchange import Exchange, effects
+from raftsql.http.errors import Problem, bad_request, busy, error_of
+from raftsql.http.exchange import Exchange, check_count, effects, traits_of_one
 from raftsql.http.loopback import release
-from raftsql.http.messages import (
-    JsonResponse,
-    StreamedResponse,
-    decode_blob,
-    json_line,
-)
+from raftsql.http.messages import JsonResponse, StreamedResponse, decode_blob, json_line
 from raftsql.net.auth import Caller
 from raftsql_driver import statements
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.conversion import INTEGER_MAX, INTEGER_MIN
-from raftsql_driver.errors import Error, ProgrammingError, WrongValue
-from raftsql_driver.statements import StatementTraits, numbered_parameters, traits_of
+from raftsql_driver.errors import Error
+from raftsql_driver.statements import StatementTraits, numbered_parameters
 from raftsql_proto.frames import Column
 from raftsql_proto.tokens import OPERATOR, WORD, tokenize
 
@@ -47,7 +37,7 @@ if TYPE_CHECKING:
     from raftsql.http.api import Api
 
 STREAMS_MAX: Final = 1_000
-"""Streams that wait for their client's next request, of a node."""
+"""A node's streams that wait for their client's next request."""
 STREAMS_OF_ONE_MAX: Final = 500
 """Of one user, so that no user can take them all."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
@@ -58,20 +48,17 @@ IDLE_SECONDS: Final = 10.0
 STATELESS: Final = "stateless"
 """The baton of all streams that have nothing to lose. No connection is kept for it, and any node
 takes it. Without a baton Go's client takes its connection for broken."""
-STEPS_MAX: Final = 20_000
-"""Requests and steps of batches, in one body."""
 CONDITION_DEPTH_MAX: Final = 32
+STORED_MAX: Final = 1_000
 STORED_BYTES_MAX: Final = 512 << 10
 """Texts stored by one stream."""
 HELD_MAX: Final = 16
 """Large results that are sent while they are read. The node keeps 64 for all of its clients."""
 
-# What a client sends. A field that is not known is ignored.
+# The messages of a client. A field that is not known is ignored.
 
 
 class Null(msgspec.Struct, tag="null"):
-    """NULL."""
-
     def plain(self) -> None:
         return None
 
@@ -116,7 +103,7 @@ class NamedValue(msgspec.Struct):
     value: Value
 
 
-class Statement(msgspec.Struct):
+class Stmt(msgspec.Struct):
     sql: str | None = None
     sql_id: int | None = None
     args: list[Value] | None = None
@@ -124,7 +111,7 @@ class Statement(msgspec.Struct):
     want_rows: bool | None = None
 
     def check(self) -> None:
-        """Refuse what can't be a statement, before anything runs."""
+        """Refuse an invalid statement, before anything runs."""
         _check_sql(self)
         if self.args and self.named_args:
             raise bad_request("a statement has either args or named_args")
@@ -140,8 +127,8 @@ class Statement(msgspec.Struct):
         names = numbered_parameters(sql)
         for name in names:
             if _bare(name) not in values:
-                told = f"the parameter {name}" if name else "a parameter without a name"
-                raise Problem(400, "sql_input_error", f"there is no value for {told}")
+                which = f"the parameter {name}" if name else "a parameter without a name"
+                raise Problem(400, "sql_input_error", f"there is no value for {which}")
         return [values[_bare(name)] for name in names]
 
 
@@ -173,7 +160,7 @@ Condition = Ok | Failed | Not | And | Or | IsAutocommit
 
 
 class Step(msgspec.Struct):
-    stmt: Statement
+    stmt: Stmt
     condition: Condition | None = None
 
 
@@ -185,12 +172,11 @@ class Steps(msgspec.Struct):
     def check(self) -> None:
         for number, step in enumerate(self.steps):
             step.stmt.check()
-            if step.condition is not None:
-                _check_condition(step.condition, number, CONDITION_DEPTH_MAX)
+            _check_condition(step.condition, number, CONDITION_DEPTH_MAX)
 
 
 class Execute(msgspec.Struct, tag="execute"):
-    stmt: Statement
+    stmt: Stmt
 
 
 class Batch(msgspec.Struct, tag="batch"):
@@ -232,7 +218,7 @@ class PipelineBody(msgspec.Struct):
     baton: str | None = None
 
     def check(self) -> None:
-        """Refuse a body of which a part can't be carried out."""
+        """Refuse a body with an invalid part."""
         count = len(self.requests)
         for number, request in enumerate(self.requests, 1):
             match request:
@@ -260,17 +246,12 @@ class CursorBody(msgspec.Struct):
         check_count(len(self.batch.steps))
 
 
-def _check_sql(given: Statement | Script | Describe) -> None:
+def _check_sql(given: Stmt | Script | Describe) -> None:
     if (given.sql is None) == (given.sql_id is None):
         raise bad_request("expected either sql or sql_id")
 
 
-def check_count(count: int) -> None:
-    if count > STEPS_MAX:
-        raise bad_request(f"more than {STEPS_MAX} statements: send several requests")
-
-
-def _check_condition(condition: Condition, step: int, depth: int) -> None:
+def _check_condition(condition: Condition | None, step: int, depth: int) -> None:
     if not depth:
         raise bad_request("a condition is nested too deeply")
     match condition:
@@ -282,14 +263,14 @@ def _check_condition(condition: Condition, step: int, depth: int) -> None:
         case And() | Or():
             for one in condition.conds:
                 _check_condition(one, step, depth - 1)
-        case IsAutocommit():
+        case IsAutocommit() | None:
             pass
         case _:
             assert_never(condition)
 
 
 def _bare(name: str) -> str:
-    """Return a parameter's name without its first sign."""
+    """Return a parameter's name without its prefix."""
     return name[1:] if name[:1] in (":", "@", "$") else name
 
 
@@ -297,7 +278,7 @@ def _bare(name: str) -> str:
 
 
 class Stream:
-    """The connection of one client, and what it has stored there."""
+    """The connection of one client, and the texts that it has stored."""
 
     def __init__(self, connection: AsyncConnection, caller: Caller | None) -> None:
         self.connection = connection
@@ -313,13 +294,7 @@ class Stream:
         connection = self.connection
         return connection.in_transaction or bool(self.texts) or connection._settings != 1
 
-    def remember(self, baton: str) -> None:
-        """Let the counters of the connection go on from those in a baton."""
-        counters, connection = counters_in(baton), self.connection
-        if counters is not None:
-            connection._last_rowid, connection._changes, connection._total_changes = counters
-
-    def text(self, given: Statement | Script | Describe) -> str:
+    def text(self, given: Stmt | Script | Describe) -> str:
         """Return the SQL of a request, which may be stored here."""
         if given.sql is not None:
             return given.sql
@@ -330,59 +305,44 @@ class Stream:
 
     def store(self, request: StoreSql) -> None:
         others = sum(len(text) for number, text in self.texts.items() if number != request.sql_id)
-        if others + len(request.sql) > STORED_BYTES_MAX or len(self.texts) >= 1_000:
+        if others + len(request.sql) > STORED_BYTES_MAX or len(self.texts) >= STORED_MAX:
             raise Problem(400, "sql_store_full", "too many texts are stored: close some of them")
         self.texts[request.sql_id] = request.sql
 
     async def start(
-        self, exchange: Exchange, statement: Statement
+        self, exchange: Exchange, statement: Stmt
     ) -> tuple[StatementTraits, AsyncCursor]:
         """Run a statement. Its rows wait in the cursor."""
         sql = self.text(statement)
-        text = single(sql)
-        return text, await exchange.execute(self.connection, sql, statement.parameters(sql))
+        traits = traits_of_one(sql)
+        return traits, await exchange.execute(self.connection, sql, statement.parameters(sql))
 
-    def meets(self, condition: Condition, done: Sequence[bool]) -> bool:
+    def meets(self, condition: Condition | None, succeeded: Sequence[bool]) -> bool:
         """Whether a condition is true after these steps."""
         match condition:
+            case None:
+                return True
             case Ok():
-                return done[condition.step]
+                return succeeded[condition.step]
             case Failed():
-                return not done[condition.step]
+                return not succeeded[condition.step]
             case Not():
-                return not self.meets(condition.cond, done)
+                return not self.meets(condition.cond, succeeded)
             case And():
-                return all(self.meets(one, done) for one in condition.conds)
+                return all(self.meets(one, succeeded) for one in condition.conds)
             case Or():
-                return any(self.meets(one, done) for one in condition.conds)
+                return any(self.meets(one, succeeded) for one in condition.conds)
             case IsAutocommit():
                 return not self.connection.in_transaction
             case _:
                 assert_never(condition)
 
 
-def single(sql: str) -> StatementTraits:
-    """Return the properties of a text that has to be one statement."""
-    try:
-        text = traits_of(sql)
-    except WrongValue:
-        raise
-    except ProgrammingError:
-        message = "the text has several statements: send them one by one"
-        raise Problem(400, "sql_many_statements", message) from None
-    if not text.keyword:
-        raise Problem(400, "sql_parse_error", "there is no statement in the text")
-    return text
-
-
-_COUNTERS: Final = re.compile(r"changes|last_insert_rowid", re.IGNORECASE)
-
-
-def counters_in(baton: str) -> tuple[int, int, int] | None:
-    """Return the last rowid, changes and total changes that a baton carries, if it does."""
+def counters_in(baton: str) -> tuple[int, int, int]:
+    """Return the last rowid, changes and total changes that a stateless baton carries."""
     counters = baton.split(".")[1:]
     if not counters:
-        return None
+        return 0, 0, 0
     try:
         rowid, changes, total = map(int, counters)
         if max(abs(rowid), changes, total) >= 1 << 63 or min(changes, total) < 0:
@@ -417,9 +377,10 @@ class Streams:
                 >= STREAMS_OF_ONE_MAX
             ):
                 raise busy("too many streams are open: close some of them")
-            new = Stream(self._api.clusters[caller].connection(), caller)
-            new.remember(baton or STATELESS)
-            return new
+            counters = counters_in(baton or STATELESS)
+            connection = self._api.clusters[caller].connection()
+            connection._last_rowid, connection._changes, connection._total_changes = counters
+            return Stream(connection, caller)
         stream = self._waiting.get(baton)
         if baton in self._expired:
             message = "the stream has expired, and its transaction was rolled back"
@@ -478,12 +439,12 @@ class PipelineAnswer(msgspec.Struct):
 
 
 async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
-    """Carry out the requests of a client in order, each with a result or an error of its own."""
+    """Run the requests of a client in order, each with a result or an error of its own."""
     body.check()
     streams, caller = exchange.api.streams, exchange.caller
-    if exchange.begun is None:
+    if exchange.sent is None:
         stream = streams.take(body.baton, caller)
-    else:  # Too many streams are no reason to deny what has happened.
+    else:  # The statement may have happened, so too many streams must not refuse it.
         stream = Stream(exchange.api.clusters[caller].connection(), caller)
     try:
         results = await _run(exchange, stream, body.requests)
@@ -491,13 +452,13 @@ async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
         await stream.connection.close()
         raise
     is_closed = bool(body.requests) and type(body.requests[-1]) is Close
-    counted = stream.connection
-    counters = counted._last_rowid, counted._changes, counted.total_changes
-    baton = None if is_closed else stateless(*counters)
+    connection, baton = stream.connection, None
     if stream.has_state and not is_closed:
         baton = streams.keep(stream)
     else:
-        await stream.connection.close()
+        if not is_closed:
+            baton = stateless(connection._last_rowid, connection._changes, connection.total_changes)
+        await connection.close()
     return JsonResponse(PipelineAnswer(baton, None, results))
 
 
@@ -506,7 +467,7 @@ async def _run(exchange: Exchange, stream: Stream, requests: list[Request]) -> l
     for request in requests:
         kind = request.__struct_config__.tag
         try:
-            response = {"type": kind} | await _carry_out(exchange, stream, request)
+            response = {"type": kind} | await _handle(exchange, stream, request)
             result: dict[str, Any] = {"type": "ok", "response": response}
         except (Error, Problem) as error:
             result = {"type": "error", "error": error_of(error)}
@@ -514,7 +475,7 @@ async def _run(exchange: Exchange, stream: Stream, requests: list[Request]) -> l
     return results
 
 
-async def _carry_out(exchange: Exchange, stream: Stream, request: Request) -> dict[str, Any]:
+async def _handle(exchange: Exchange, stream: Stream, request: Request) -> dict[str, Any]:
     match request:
         case Execute():
             return {"result": await _execute(exchange, stream, request.stmt)}
@@ -522,7 +483,7 @@ async def _carry_out(exchange: Exchange, stream: Stream, request: Request) -> di
             return {"result": await _batch(exchange, stream, request.batch.steps)}
         case Script():
             exchange.may_write = True
-            # A long one takes seconds to cut.
+            # Splitting a long script takes seconds.
             for sql in await asyncio.to_thread(statements.split, stream.text(request)):
                 await release(await stream.connection.execute(sql))
         case Describe():
@@ -540,66 +501,31 @@ async def _carry_out(exchange: Exchange, stream: Stream, request: Request) -> di
     return {}
 
 
-async def _execute(exchange: Exchange, stream: Stream, statement: Statement) -> dict[str, Any]:
-    text, cursor = await stream.start(exchange, statement)
+async def _execute(exchange: Exchange, stream: Stream, statement: Stmt) -> dict[str, Any]:
+    traits, cursor = await stream.start(exchange, statement)
     try:
         rows = msgspec.Raw(b"[]")
         if statement.want_rows is not False:
             rows = await exchange.rows(cursor, rows_json)
     finally:
         await release(cursor)
-    return _result(cursor._columns, rows, *effects(text, cursor))
-
-
-def statement(body: PipelineBody) -> tuple[str, Any, None] | None:
-    """Return text and parameters of a request for one statement, whose stream may end with it."""
-    first, *others = body.requests or [Close()]
-    if (
-        not (body.baton or STATELESS).startswith(STATELESS)
-        or type(first) is not Execute
-        or others not in ([], [Close()])
-    ):
-        return None
-    body.check()
-    counters_in(body.baton or STATELESS)  # A wrong one is refused before anything runs.
-    given = first.stmt
-    if given.sql is None or (body.baton and _COUNTERS.search(given.sql)):
-        return None  # What asks for the counters of its stream goes the usual way.
-    return given.sql, given.parameters(given.sql), None
-
-
-def answer(
-    body: PipelineBody, columns: list[Column] | None, rows: Any, changes: int, rowid: int | None
-) -> PipelineAnswer:
-    """Return the answer to such a request."""
-    first, *others = body.requests
-    if isinstance(first, Execute) and first.stmt.want_rows is False:
-        rows = []
-    result = _result(columns, rows, changes, rowid)
-    results: list[Any] = [{"type": "ok", "response": {"type": "execute", "result": result}}]
-    if others:
-        results.append({"type": "ok", "response": {"type": "close"}})
-    baton = body.baton or STATELESS
-    if changes >= 0:
-        last, _, total = counters_in(baton) or (0, 0, 0)
-        baton = stateless(rowid or last, changes, total + changes)
-    return PipelineAnswer(None if others else baton, None, results)
+    return _result(cursor._columns, rows, *effects(traits, cursor))
 
 
 async def _batch(exchange: Exchange, stream: Stream, steps: list[Step]) -> dict[str, Any]:
     results: list[Any] = []
     failures: list[Any] = []
-    done: list[bool] = []
+    succeeded: list[bool] = []
     for step in steps:
         result = failure = None
-        if step.condition is None or stream.meets(step.condition, done):
+        if stream.meets(step.condition, succeeded):
             try:
                 result = await _execute(exchange, stream, step.stmt)
             except (Error, Problem) as error:
                 failure = error_of(error)
         results.append(result)
         failures.append(failure)
-        done.append(result is not None)
+        succeeded.append(result is not None)
     return {"step_results": results, "step_errors": failures}
 
 
@@ -640,31 +566,31 @@ def _effects(changes: int, rowid: int | None) -> dict[str, Any]:
 
 async def _describe(stream: Stream, sql: str) -> dict[str, Any]:
     """Return a statement's parameters and columns; it does not run."""
-    text = single(sql)
+    traits = traits_of_one(sql)
     names = numbered_parameters(sql)
     columns: list[dict[str, Any]] = []
-    if text.is_plain:
+    if traits.is_plain:
         nulls = [None] * len(names)
         body = statements.split(sql)[0].rstrip(";")
-        asked = sql
-        if text.reads and text.keyword not in ("PRAGMA", "EXPLAIN"):
-            asked = f"SELECT * FROM (\n{body}\n) LIMIT 0"
-        elif not text.reads:
+        query = sql
+        if traits.reads and traits.keyword not in ("PRAGMA", "EXPLAIN"):
+            query = f"SELECT * FROM (\n{body}\n) LIMIT 0"
+        elif not traits.reads:
             await release(await stream.connection.execute(f"EXPLAIN {body}", nulls))
-            asked, nulls = _returned(body), []
-        if asked:
-            cursor = await stream.connection.execute(asked, nulls)
+            query, nulls = _returning_query(body), []
+        if query:
+            cursor = await stream.connection.execute(query, nulls)
             columns = _columns(cursor._columns)
             await release(cursor)
     return {
         "params": [{"name": _bare(name) or None} for name in names],
         "cols": columns,
-        "is_explain": text.keyword == "EXPLAIN",
-        "is_readonly": text.reads,
+        "is_explain": traits.keyword == "EXPLAIN",
+        "is_readonly": traits.reads,
     }
 
 
-def _returned(sql: str) -> str:
+def _returning_query(sql: str) -> str:
     """Return a query with the columns that a write returns, or "" if it returns none."""
     tokens = tokenize(sql)
     depth, table, returning = 0, "", 0
@@ -684,6 +610,45 @@ def _returned(sql: str) -> str:
     return f"SELECT {sql[returning:]}\nFROM {table} LIMIT 0" if returning and table else ""
 
 
+# The fast path: one statement, whose stream has nothing to keep.
+
+_COUNTERS: Final = re.compile(r"changes|last_insert_rowid", re.IGNORECASE)
+
+
+def single_statement(body: PipelineBody) -> tuple[str, Any, None] | None:
+    """Return the text, parameters and consistency, or None if the request needs a stream."""
+    first, *others = body.requests or [Close()]
+    if (
+        not (body.baton or STATELESS).startswith(STATELESS)
+        or type(first) is not Execute
+        or others not in ([], [Close()])
+    ):
+        return None
+    body.check()
+    counters_in(body.baton or STATELESS)  # A wrong one is refused before anything runs.
+    given = first.stmt
+    if given.sql is None or (body.baton and _COUNTERS.search(given.sql)):
+        return None  # A statement that reads its stream's counters needs a connection.
+    return given.sql, given.parameters(given.sql), None
+
+
+def single_answer(
+    body: PipelineBody, columns: list[Column] | None, rows: Any, changes: int, rowid: int | None
+) -> PipelineAnswer:
+    first, *others = body.requests
+    if isinstance(first, Execute) and first.stmt.want_rows is False:
+        rows = []
+    result = _result(columns, rows, changes, rowid)
+    results: list[Any] = [{"type": "ok", "response": {"type": "execute", "result": result}}]
+    if others:
+        results.append({"type": "ok", "response": {"type": "close"}})
+    baton = body.baton or STATELESS
+    if changes >= 0:
+        last, _, total = counters_in(baton)
+        baton = stateless(rowid or last, changes, total + changes)
+    return PipelineAnswer(None if others else baton, None, results)
+
+
 # Cursors.
 
 
@@ -695,39 +660,39 @@ async def cursor(exchange: Exchange, body: CursorBody) -> ASGIApp:
     stream.is_busy = True
     baton = api.streams.keep(stream)  # The protocol has it before the statements run.
 
-    async def done() -> None:
+    async def drop_unfinished() -> None:
         if stream.is_busy:  # The client did not stay to the end.
             await api.streams.drop(baton)
 
     lines = _lines(exchange, stream, body.batch.steps, baton)
-    return StreamedResponse(lines, "application/x-ndjson", until=api.ended, done=done)
+    return StreamedResponse(lines, "application/x-ndjson", until=api.ended, done=drop_unfinished)
 
 
 async def _lines(
     exchange: Exchange, stream: Stream, steps: list[Step], baton: str
 ) -> AsyncGenerator[bytes, None]:
     yield json_line({"baton": baton, "base_url": None})
-    done: list[bool] = []
+    succeeded: list[bool] = []
     for number, step in enumerate(steps):
-        is_done = False
-        if step.condition is None or stream.meets(step.condition, done):
+        has_succeeded = False
+        if stream.meets(step.condition, succeeded):
             try:
                 async with aclosing(_step(exchange, stream, step.stmt, number)) as lines:
                     async for line in lines:
                         yield line
-                is_done = True
+                has_succeeded = True
             except (Error, Problem) as error:
                 failure = error_of(error)
                 yield json_line({"type": "step_error", "step": number, "error": failure})
-        done.append(is_done)
+        succeeded.append(has_succeeded)
     stream.touched, stream.is_busy = monotonic(), False
     yield json_line({"type": "replication_index", "replication_index": None})
 
 
 async def _step(
-    exchange: Exchange, stream: Stream, statement: Statement, number: int
+    exchange: Exchange, stream: Stream, statement: Stmt, number: int
 ) -> AsyncGenerator[bytes, None]:
-    text, rows = await stream.start(exchange, statement)
+    traits, rows = await stream.start(exchange, statement)
     api, holds = exchange.api, rows._has_more_pages
     if holds and api.held_results >= HELD_MAX:
         await release(rows)
@@ -741,7 +706,7 @@ async def _step(
     finally:
         api.held_results -= holds
         await release(rows)
-    yield json_line({"type": "step_end"} | _effects(*effects(text, rows)))
+    yield json_line({"type": "step_end"} | _effects(*effects(traits, rows)))
 
 
 def _row_lines(rows: list[Any]) -> bytes:

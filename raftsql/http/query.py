@@ -19,20 +19,10 @@ from urllib.parse import parse_qs
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.http.errors import (
-    Problem,
-    bad_request,
-    busy,
-    error_of,
-)
-from raftsql.http.exchange import Exchange, effects
+from raftsql.http.errors import Problem, bad_request, busy, error_of
+from raftsql.http.exchange import Exchange, check_count, effects, traits_of_one
 from raftsql.http.loopback import LoopbackCluster
-from raftsql.http.messages import (
-    JsonResponse,
-    StreamedResponse,
-    parameters,
-)
-from raftsql.http.pipeline import check_count, single
+from raftsql.http.messages import JsonResponse, StreamedResponse, parameters
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, AsyncWatch
 from raftsql_driver.errors import AnswerLost, Error, OutcomeUnknown
 from raftsql_driver.generators import ClusterState
@@ -56,8 +46,8 @@ class Query(msgspec.Struct):
     """The consistency of a read; see docs/consistency.md."""
 
 
-class Result(msgspec.Struct, omit_defaults=True):
-    """What a statement has read or changed."""
+class QueryResult(msgspec.Struct, omit_defaults=True):
+    """The rows that a statement has read, and its changes."""
 
     columns: list[str] | None = None
     rows: list[list[Any]] | None = None
@@ -65,10 +55,10 @@ class Result(msgspec.Struct, omit_defaults=True):
     last_insert_rowid: int | None = None
 
 
-class Results(msgspec.Struct):
-    """Those of a list of statements."""
+class QueryResults(msgspec.Struct):
+    """The results of a list of statements."""
 
-    results: list[Result]
+    results: list[QueryResult]
 
 
 async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
@@ -78,7 +68,7 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
     key = exchange.headers.get(b"idempotency-key")
     for each in queries:
         each.params = parameters(each.params)
-        control = single(each.sql).control
+        control = traits_of_one(each.sql).control
         if key is not None and control is Control.SETTING:
             raise bad_request("a PRAGMA has no effect in a request with a key")
         if control not in (Control.NONE, Control.SETTING):
@@ -88,7 +78,9 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
             )
         if each.level is not None and isinstance(body, list):
             raise bad_request("level is for a single read, not for a transaction")
-    cluster = exchange.api.clusters[exchange.caller] if key is None else _keyed(exchange, key)
+    cluster = (
+        exchange.api.clusters[exchange.caller] if key is None else _cluster_for_key(exchange, key)
+    )
     connection = cluster.connection()
     try:
         if isinstance(body, Query):
@@ -111,39 +103,39 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
 
 async def _transaction(
     exchange: Exchange, connection: AsyncConnection, queries: list[Query]
-) -> Results:
+) -> QueryResults:
     """Run the statements as one transaction, again after a failover: then nothing has happened."""
 
-    async def work(connection: AsyncConnection) -> list[Result]:
+    async def work(connection: AsyncConnection) -> list[QueryResult]:
         async with connection.pipeline():
             cursors = [await connection.execute(each.sql, each.params) for each in queries]
         return [await _result(exchange, *one) for one in zip(queries, cursors, strict=True)]
 
-    return Results(await connection.run_transaction(work))
+    return QueryResults(await connection.run_transaction(work))
 
 
-async def _script(connection: AsyncConnection, queries: list[Query]) -> Result:
+async def _script(connection: AsyncConnection, queries: list[Query]) -> QueryResult:
     """Run the statements as one write. It has one answer."""
     together = [Statement(each.sql, each.params) for each in queries]
     deadline = connection._deadline(None)
     await connection._run(connection._run_as_one(together, deadline))
-    return Result(changes=connection.total_changes)
+    return QueryResult(changes=connection.total_changes)
 
 
-def statement(body: Query | list[Query]) -> tuple[str, Any, str | None] | None:
-    """Return text, parameters and level of a request for one statement."""
+async def _result(exchange: Exchange, query: Query, cursor: AsyncCursor) -> QueryResult:
+    rows = await exchange.rows(cursor, rows_json)
+    return single_answer(query, cursor._columns, rows, *effects(traits_of(query.sql), cursor))
+
+
+def single_statement(body: Query | list[Query]) -> tuple[str, Any, str | None] | None:
+    """Return the text, parameters and consistency for the fast path, or None for a list."""
     return None if isinstance(body, list) else (body.sql, parameters(body.params), body.level)
 
 
-async def _result(exchange: Exchange, query: Query, cursor: AsyncCursor) -> Result:
-    rows = await exchange.rows(cursor, rows_json)
-    return answer(query, cursor._columns, rows, *effects(traits_of(query.sql), cursor))
-
-
-def answer(
+def single_answer(
     _: object, columns: list[Column] | None, rows: Any, changes: int, rowid: int | None
-) -> Result:
-    return Result(
+) -> QueryResult:
+    return QueryResult(
         None if columns is None else [column.name for column in columns],
         None if columns is None else rows,
         None if changes < 0 else changes,
@@ -162,7 +154,7 @@ def _value_json(value: Any) -> Any:
     return {"blob": base64.b64encode(value).decode()} if type(value) is bytes else value
 
 
-# Requests that happen once.
+# Requests with an `Idempotency-Key`.
 
 
 class KeyedState(ClusterState):
@@ -198,7 +190,7 @@ class Keys:
         self._taken.setdefault(nonce, now)
 
 
-def _keyed(exchange: Exchange, key: bytes) -> LoopbackCluster:
+def _cluster_for_key(exchange: Exchange, key: bytes) -> LoopbackCluster:
     """Return a client of its own for a key, with the key's session."""
     if not 0 < len(key) <= KEY_CHARACTERS_MAX:
         raise bad_request(f"a key has 1 to {KEY_CHARACTERS_MAX} characters")
@@ -222,14 +214,14 @@ QUIET_SECONDS: Final = 15.0
 
 async def watch(exchange: Exchange, _: None) -> ASGIApp:
     """Send the changes of tables from now on, or after `since` or the last event's id."""
-    asked = parse_qs(exchange.scope["query_string"].decode("latin-1"), keep_blank_values=True)
-    if unknown := asked.keys() - set(PARAMETERS):
+    given = parse_qs(exchange.scope["query_string"].decode("latin-1"), keep_blank_values=True)
+    if unknown := given.keys() - set(PARAMETERS):
         raise bad_request(f"{min(unknown)}: expected {', '.join(PARAMETERS)}")
     last = exchange.headers.get(b"last-event-id", b"").decode("latin-1")
-    since = last or asked.get("since", [None])[0]
+    since = last or given.get("since", [None])[0]
     connection = exchange.api.clusters[exchange.caller].connection()
-    changes = connection.watch(*asked.get("table", ()), since=since, columns=asked.get("column"))
-    if since is None:  # What is wrong with the tables is told with a status then.
+    changes = connection.watch(*given.get("table", ()), since=since, columns=given.get("column"))
+    if since is None:  # An error about the tables then has a status of its own.
         try:
             await changes.begin()
         except BaseException:
@@ -243,19 +235,19 @@ async def watch(exchange: Exchange, _: None) -> ASGIApp:
 async def _events(watch: AsyncWatch) -> AsyncGenerator[bytes, None]:
     if watch.position:
         yield b"id: %s\n\n" % watch.position.encode()
-    following: asyncio.Task[Changes] | None = None
+    waiting: asyncio.Task[Changes] | None = None
     try:
         while True:
-            following = following or asyncio.ensure_future(anext(watch))
-            await asyncio.wait({following}, timeout=QUIET_SECONDS)
-            if not following.done():
+            waiting = waiting or asyncio.ensure_future(anext(watch))
+            await asyncio.wait({waiting}, timeout=QUIET_SECONDS)
+            if not waiting.done():
                 yield b":\n\n"
                 continue
-            changes, following = following.result(), None
+            changes, waiting = waiting.result(), None
             data = b"data: %s\n" % changes.json() if changes else b""
             yield b"id: %s\n%s\n" % (changes.position.encode(), data)
     except Error as error:
         yield b"event: problem\ndata: %s\n\n" % msgspec.json.encode(error_of(error))
     finally:
-        if following is not None:
-            following.cancel()
+        if waiting is not None:
+            waiting.cancel()

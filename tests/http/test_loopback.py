@@ -10,10 +10,7 @@ import pytest
 from msgspec import Raw
 
 from raftsql.console.admin import AdminCalls
-from raftsql.http.loopback import (
-    NODE,
-    LoopbackCluster,
-)
+from raftsql.http.loopback import NODE, LoopbackCluster
 from raftsql.net.auth import AuthError, Caller, CallRefused
 from raftsql.net.client_stream import ClientStream
 from raftsql_driver.connection_async import AsyncConnection

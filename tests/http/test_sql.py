@@ -253,7 +253,7 @@ def test_a_transaction_goes_on_by_its_baton(client: Client) -> None:
 
 
 def test_a_stream_remembers_its_connections_counters(client: Client) -> None:
-    for number in (1, 2, 3):  # The later ones go the short way.
+    for number in (1, 2, 3):  # The later ones take the fast path.
         insert = execute("INSERT INTO t(id) VALUES (?)", number)
         first, _ = client.pipeline(insert)
         _, (counters,) = client.pipeline(execute(COUNTERS), baton=first)
@@ -264,7 +264,7 @@ def test_a_stream_remembers_its_connections_counters(client: Client) -> None:
 
 
 def test_a_wrong_baton_is_refused_before_anything_runs(client: Client) -> None:
-    """Even on the short way, which a request takes whose head is known."""
+    """Even on the fast path, which a request takes whose head is known."""
     connection = http.client.HTTPConnection(client.address, timeout=SECONDS)
     statuses = []
     for last in "111x":
@@ -281,7 +281,7 @@ def test_a_wrong_baton_is_refused_before_anything_runs(client: Client) -> None:
 
 def test_a_stream_goes_on_though_nothing_is_kept_for_it(client: Client) -> None:
     baton = None
-    for number in range(3):  # The third read goes the short way.
+    for number in range(3):  # The third read takes the fast path.
         baton, (found,) = client.pipeline(execute("SELECT count(*) FROM t"), baton=baton)
         assert baton is not None
         assert (baton.startswith(STATELESS), rows(found)) == (True, [[str(number)]])
@@ -434,7 +434,7 @@ def test_whatever_is_sent_has_an_answer_of_the_protocol(client: Client) -> None:
     kept = http.client.HTTPConnection(client.address, timeout=60)
     for seed in range(SPOILED):
         path, body = spoiled(random.Random(seed))
-        for _ in range(3):  # The last one may go the short way.
+        for _ in range(3):  # The last one may take the fast path.
             kept.request("POST", path, body)
             answer = kept.getresponse()
             status, found = answer.status, [json.loads(line) for line in answer.read().splitlines()]
@@ -481,7 +481,7 @@ def test_the_description_has_every_endpoint_and_what_it_sends(client: Client) ->
     assert (len(found["paths"]), missing) == (len(ENDPOINTS), set())
     assert schemas["Integer"]["properties"]["value"]["type"] == "string"
     answers = [
-        ("Result", client.query("INSERT INTO t VALUES (1, 1) RETURNING id")),
+        ("QueryResult", client.query("INSERT INTO t VALUES (1, 1) RETURNING id")),
         ("ErrorAnswer", client.post("/query", {"sql": "INSERT INTO t VALUES (1, 1)"})[1]),
         ("PipelineAnswer", client.post("/v3/pipeline", {"requests": []})[1]),
     ]

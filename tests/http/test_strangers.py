@@ -58,6 +58,7 @@ async def test_users_have_the_rights_that_they_have_everywhere(tmp_path: Path) -
             basic("rea", "a guess"),
             "Bearer x",
             "Basic %",
+            "Basic é",
             "Digest x",
             "rea",
         ):

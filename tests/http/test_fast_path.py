@@ -1,4 +1,4 @@
-"""Requests that follow each other on a connection: the short way answers as the usual one does."""
+"""Requests that follow each other on a connection: the fast path answers as the normal one does."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def test_a_request_has_the_same_answer_each_time(tmp_path: Path) -> None:
             assert others == 3 * [first], body
 
 
-async def test_the_short_way_needs_no_other(tmp_path: Path) -> None:
+async def test_the_fast_path_needs_no_other(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node, Kept(node) as kept:
         await kept.ask("/query", {"sql": "CREATE TABLE t(a)"})
         insert = {"sql": "INSERT INTO t VALUES (?)", "params": [7]}
@@ -136,7 +136,7 @@ async def test_a_busy_node_refuses_also_who_went_both_ways_before(
                 assert "503" in (await each.ask("/query", {"sql": "SELECT 1"}))[0][0]
 
 
-async def test_a_client_that_leaves_ends_its_statement_on_the_short_way(tmp_path: Path) -> None:
+async def test_a_client_that_leaves_ends_its_statement_on_the_fast_path(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         streams, long = node.host.clients.streams, {"sql": COUNT.format(10**9)}
         async with Kept(node) as kept:
