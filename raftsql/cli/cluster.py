@@ -44,8 +44,8 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     options = parser.parse_args(arguments)
 
     def answer() -> int:
-        found, told = ask(AdminClient(parse(options.url)), options)
-        print(json.dumps(found, indent=2) if options.json else told)
+        found, text = ask(AdminClient(parse(options.url)), options)
+        print(json.dumps(found, indent=2) if options.json else text)
         return 0
 
     return reported(name, answer)
@@ -81,7 +81,7 @@ def _watch(options: argparse.Namespace) -> int:
     return 0
 
 
-def _node(text: str) -> int:
+def _number(text: str) -> int:
     try:
         return int(whole().read(text))
     except ValueError as error:
@@ -89,7 +89,7 @@ def _node(text: str) -> int:
 
 
 Answer: TypeAlias = tuple[Any, str]
-"""An answer as JSON has it, and in words."""
+"""An answer as a JSON value, and as text."""
 
 
 def _status(admin: AdminClient, options: argparse.Namespace) -> Answer:
@@ -100,7 +100,7 @@ def _status(admin: AdminClient, options: argparse.Namespace) -> Answer:
 
 
 def _shown(value: Any) -> str:
-    """Return a value for people. Lists, such as histograms, are for programs."""
+    """Return a value as text. Nested lists, such as histograms, are only printed by --json."""
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -135,21 +135,21 @@ def _unlock(admin: AdminClient, options: argparse.Namespace) -> Answer:
     held = admin.call("Unlock", transaction=options.transaction)
     if options.transaction and not held:
         raise CommandError(f"transaction {options.transaction} does not have the writer")
-    told = f"rolled back: {describe_holder(held)}" if held else "no transaction has the writer"
-    return {"rolled_back": held}, told
+    text = f"rolled back: {describe_holder(held)}" if held else "no transaction has the writer"
+    return {"rolled_back": held}, text
 
 
 def _skip(admin: AdminClient, options: argparse.Namespace) -> Answer:
     entry = options.entry
     unsure = list(admin.call("Skip", index=entry, sure=options.yes).unsure)
     names = ", ".join(f"node {node}" for node in unsure)
-    told = f"the write of entry {entry} fails; {names} will take over that state"
+    text = f"the write of entry {entry} fails; {names} will take over that state"
     if not options.yes:
-        told = (
+        text = (
             f"{names} may have done the write of entry {entry} and told its client so: it would be"
             " undone there. Run it again with --yes to let the write fail"
         )
-    return {"entry": entry, "may_be_lost_by": unsure, "skipped": options.yes}, told
+    return {"entry": entry, "may_be_lost_by": unsure, "skipped": options.yes}, text
 
 
 def _clock(admin: AdminClient, options: argparse.Namespace) -> Answer:
@@ -165,8 +165,8 @@ def _compact(admin: AdminClient, options: argparse.Namespace) -> Answer:
     return {"dropped_upto": dropped}, f"the log begins after entry {dropped}"
 
 
-_NODE: Final[Flags] = {"node": {"type": _node, "help": "the node's number"}}
-_OPTIONAL: Final = {"type": _node, "nargs": "?", "default": 0}
+_NODE: Final[Flags] = {"node": {"type": _number, "help": "the node's number"}}
+_OPTIONAL: Final = {"type": _number, "nargs": "?", "default": 0}
 _BY_NUMBER: Final = "only this one, by its number in the leader's status; default: any"
 
 COMMANDS: Final[dict[str, tuple[Flags, Callable[[AdminClient, argparse.Namespace], Answer]]]] = {
@@ -184,7 +184,7 @@ COMMANDS: Final[dict[str, tuple[Flags, Callable[[AdminClient, argparse.Namespace
     ),
     "unlock": ({"transaction": {**_OPTIONAL, "help": _BY_NUMBER}}, _unlock),
     "skip": (
-        {"entry": {"type": _node, "help": "the write's entry in the log"}}
+        {"entry": {"type": _number, "help": "the write's entry in the log"}}
         | switch("--yes", "do it; without this it only says what may be lost"),
         _skip,
     ),
@@ -228,7 +228,7 @@ _USER: Final[dict[str, tuple[str, Flags, Callable[[argparse.Namespace], dict[str
     ),
     "list": ("list the users", JSON, lambda _: {}),
 }
-"""What can be done with users: its meaning, its arguments, and the fields of the change."""
+"""The subcommands of `user`: help, arguments, and the fields of the change."""
 
 
 def _run_user(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -246,18 +246,17 @@ def _run_user(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
         users = admin.call("List")
         if options.json:
             print(json.dumps(users))
-        for user in [] if options.json else users:
-            tables = ", ".join(
-                f"{right} {table}" for table, right in sorted(user["tables"].items())
-            )
-            print(f"{user['user']:20}{user['role']:8}{tables}".rstrip())
+            return 0
+        for user in users:
+            rights = [f"{right} {table}" for table, right in sorted(user["tables"].items())]
+            print(f"{user['user']:20}{user['role']:8}{', '.join(rights)}".rstrip())
         return 0
 
     try:
         return reported("user", change)
     except UnicodeError:
         print("raftsql user: names and passwords have to be UTF-8", file=sys.stderr)
-        return 2
+        return USAGE
 
 
 def _read_password(name: str) -> str:

@@ -151,13 +151,12 @@ def _command(arguments: list[str]) -> int:
 def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     gc.disable()  # Imports leave nothing to collect; `serve.run` enables it again.
     from raftsql.server import settings
-    from raftsql.server.settings import BadSettings
 
     settings.add_flags(parser)
     given = parser.parse_args(arguments)
     try:
         decided = settings.decide(given, os.environ)
-    except BadSettings as error:
+    except settings.BadSettings as error:
         print(f"raftsql serve: {error}", file=sys.stderr)
         return 2
     if given.print_config:
@@ -166,7 +165,3 @@ def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     from raftsql.server import serve
 
     return serve.run(decided, lambda: settings.decide(given, os.environ))
-
-
-if __name__ == "__main__":
-    sys.exit(main())

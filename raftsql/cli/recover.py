@@ -114,10 +114,10 @@ def _recover(stores: Stores, wanted: dict[int, str], *, sure: bool) -> int:
     known = newest_membership(stores)
     if me not in wanted:
         raise CommandError(f"this is the data directory of node {me}: name it in --members")
-    strangers = [node for node in wanted if node not in known.members]
-    if strangers:
+    unknown = [node for node in wanted if node not in known.members]
+    if unknown:
         raise CommandError(
-            f"node {strangers[0]} is no member of this cluster: recover with survivors only, and "
+            f"node {unknown[0]} is no member of this cluster: recover with survivors only, and "
             "let new nodes join afterwards"
         )
     dropped = [node for node in known.voters if node not in wanted]
@@ -161,8 +161,8 @@ def _rewrite(stores: Stores, known: Membership, wanted: dict[int, str]) -> None:
     )
     commands = [each.payload for each in _unapplied(stores) if each.kind is EntryKind.COMMAND]
     clock_ms = max([stores.machine.clock_ms, *(header_of(each).clock_ms for each in commands)])
-    told = encode_command(CommandKind.RECOVERED, encode(None), clock_ms=clock_ms, seed=randbits(64))
-    second = Entry(term, entry.index + 1, EntryKind.COMMAND, told)
+    body = encode_command(CommandKind.RECOVERED, encode(None), clock_ms=clock_ms, seed=randbits(64))
+    second = Entry(term, entry.index + 1, EntryKind.COMMAND, body)
     journal.save(HardState(term, 0), [entry, second])
 
 

@@ -39,7 +39,7 @@ STOPPED_SECONDS_MAX = 15.0
 POLL_SECONDS = 0.05
 
 RESTARTS_MAX = 5
-"""How often each node may be killed, on average, within the time below."""
+"""The restarts of each node, on average, that are allowed within RESTARTS_SECONDS."""
 
 RESTARTS_SECONDS = 60.0
 
@@ -80,7 +80,7 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     add_arguments(parser, FLAGS)
     options = parser.parse_args(arguments)
     offsets = [PEER_PORT_OFFSET] * options.tls + [CONSOLE_PORT_OFFSET] * options.console
-    if problem := _impossible(options, max(offsets, default=0)):
+    if problem := _port_problem(options, max(offsets, default=0)):
         print(f"raftsql up: {problem}", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, _interrupt)
@@ -102,8 +102,8 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     return 1
 
 
-def _impossible(options: argparse.Namespace, offset: int) -> str:
-    """Return what is wrong with the number of nodes or their ports, or an empty string."""
+def _port_problem(options: argparse.Namespace, offset: int) -> str:
+    """Return the problem with the number of nodes or their ports, or an empty string."""
     if options.nodes < 1:
         return "--nodes must be at least 1"
     if not 0 <= options.port <= 65536 - options.nodes:
@@ -126,14 +126,11 @@ def _run(options: argparse.Namespace, ports: list[int], nodes: Nodes) -> int:
         for number, own in enumerate(addresses, 1)
         if not (folder / f"node{number}" / "identity").exists()
     }
-    for number, own in enumerate(addresses, 1):
-        flags = []
-        if certificates is not None:
-            names = ("--tls-cert", "--tls-key", "--tls-ca")
-            flags = [f"{n}={path}" for n, path in zip(names, certificates, strict=True)]
+    for number, console in enumerate(consoles, 1):
+        flags = certificates.flags() if certificates is not None else []
         if options.console:
-            flags += ["--http", consoles[number - 1], "--console"]
-        nodes.append(_start(number, own, addresses, folder, flags))
+            flags += ["--http", console, "--console"]
+        nodes.append(_start(number, addresses, folder, flags))
     _wait_until_writable(nodes, url, folder, new)
     print(url, flush=True)
     if options.console:
@@ -141,7 +138,7 @@ def _run(options: argparse.Namespace, ports: list[int], nodes: Nodes) -> int:
         print(f"the first node's console: {scheme}://{consoles[0]}/console/", flush=True)
     if options.shell:
         return _shell(url, nodes, folder)
-    return _stay(nodes, folder, threading.Event(), sys.stderr)
+    return _supervise(nodes, folder, threading.Event(), sys.stderr)
 
 
 def _left_running(folder: Path) -> str:
@@ -173,13 +170,13 @@ def _ports(first: int, count: int, offsets: list[int]) -> list[int]:
     with ExitStack() as stack:
         # All are held until the last one is found, so that none is found twice.
         while len(found) < count:
-            port = _held(stack, 0)
-            if all(port + more <= 65_535 and _held(stack, port + more) for more in offsets):
+            port = _reserve(stack, 0)
+            if all(port + more <= 65_535 and _reserve(stack, port + more) for more in offsets):
                 found.append(port)
     return found
 
 
-def _held(stack: ExitStack, port: int) -> int:
+def _reserve(stack: ExitStack, port: int) -> int:
     """Bind a port, or any free one for 0, until the stack ends; return 0 if it is taken."""
     each = stack.enter_context(socket.socket())
     try:
@@ -195,14 +192,14 @@ def _interrupt(*_: object) -> None:
 
 
 def _start(
-    number: int, own: str, addresses: list[str], folder: Path, flags: list[str]
+    number: int, addresses: list[str], folder: Path, flags: list[str]
 ) -> subprocess.Popen[bytes]:
     folder.mkdir(parents=True, exist_ok=True)
     # -P: a folder named raftsql in the current directory is not the program.
     command = [
         sys.executable, "-P", "-m", "raftsql", "serve",
-        "--data-dir", str(folder / f"node{number}"), "--listen", own, "--node-id", str(number),
-        *flags,
+        "--data-dir", str(folder / f"node{number}"), "--listen", addresses[number - 1],
+        "--node-id", str(number), *flags,
     ]  # fmt: skip
     if number > 1 or any(folder.glob("node*/identity")):
         # The first node founds the cluster. If its folder is lost later, it must not found another
@@ -229,10 +226,10 @@ def _wait_until_writable(nodes: Nodes, url: str, folder: Path, new: set[str]) ->
     while time.monotonic() < give_up_at:
         for number, node in enumerate(nodes, 1):
             if node.poll() is not None:
-                why = _last_words(folder / f"node{number}.log")
+                why = _exit_message(folder / f"node{number}.log")
                 raise CannotStart(f"node {number} has stopped: {why}")
         try:
-            if all(_has_folder(node, folder / f"node{n}") for n, node in enumerate(nodes, 1)):
+            if all(_has_locked(node, folder / f"node{n}") for n, node in enumerate(nodes, 1)):
                 found = admin.leader()
                 voters = {member["address"] for member in found["members"] if member["voter"]}
                 if found["leader"] and new <= voters:
@@ -245,14 +242,13 @@ def _wait_until_writable(nodes: Nodes, url: str, folder: Path, new: set[str]) ->
     raise CannotStart(f"no leader within {STARTED_SECONDS_MAX:.0f} s; see {folder}/node*.log")
 
 
-def _has_folder(node: subprocess.Popen[bytes], folder: Path) -> bool:
-    """Whether a node has locked its data directory, which it does after it has its port and its
-    place."""
+def _has_locked(node: subprocess.Popen[bytes], folder: Path) -> bool:
+    """Return whether a node has locked its data directory: it has its port and its cluster then."""
     lock = folder / "lock"
     return lock.exists() and lock.read_text().strip() == str(node.pid)
 
 
-def _last_words(path: Path) -> str:
+def _exit_message(path: Path) -> str:
     """Return why a node has stopped. The advice may follow in lines of its own."""
     lines = path.read_text(errors="replace").strip().splitlines()
     for at in reversed(range(len(lines))):
@@ -264,25 +260,25 @@ def _last_words(path: Path) -> str:
 
 
 def _shell(url: str, nodes: Nodes, folder: Path) -> int:
-    """Open the prompt. What happens to the nodes meanwhile is told in a file, not in between."""
+    """Open the prompt. Events of the nodes go to a file meanwhile, not to the terminal."""
     from raftsql_shell.program import main
 
     ended = threading.Event()
     with (folder / "up.log").open("a", buffering=1) as log:
-        keeper = threading.Thread(target=_stay, args=(nodes, folder, ended, log))
-        keeper.start()
+        supervisor = threading.Thread(target=_supervise, args=(nodes, folder, ended, log))
+        supervisor.start()
         try:
             return main([url])
         finally:
             ended.set()
-            keeper.join()
+            supervisor.join()
 
 
-def _stay(nodes: Nodes, folder: Path, ended: threading.Event, out: TextIO) -> int:
+def _supervise(nodes: Nodes, folder: Path, ended: threading.Event, out: TextIO) -> int:
     """Wait until the end, or until a node fails. One that a signal has killed is started again, as
     systemd does."""
 
-    def tell(text: str) -> None:
+    def report(text: str) -> None:
         print(f"raftsql up: {text}", file=out)
 
     running, killed_at = dict(enumerate(nodes, 1)), list[float]()
@@ -292,28 +288,28 @@ def _stay(nodes: Nodes, folder: Path, ended: threading.Event, out: TextIO) -> in
             if code is None:
                 continue
             if code > 0:
-                tell(f"node {number} stopped with code {code}")
+                report(f"node {number} stopped with code {code}")
                 return 1
             if code == 0:
                 del running[number]
-                again = f"the others go on; to start it again: {_typed(node)}"
-                tell(f"node {number} was stopped, {again}")
+                again = f"the others go on; to start it again: {_command_line(node)}"
+                report(f"node {number} was stopped, {again}")
                 continue
             now = time.monotonic()
             killed_at = [*(at for at in killed_at if now - at < RESTARTS_SECONDS), now]
             if len(killed_at) > RESTARTS_MAX * len(nodes):
                 why = f"see {folder}/node*.log, and look for a lack of memory"
-                tell(f"the nodes are killed again and again: {why}")
+                report(f"the nodes are killed again and again: {why}")
                 return 1
             name = signal.Signals(-code).name
-            tell(f"node {number} was killed by {name}, and is started again")
+            report(f"node {number} was killed by {name}, and is started again")
             running[number] = nodes[number - 1] = _launch(node.args, folder / f"node{number}.log")
     if not running:
-        tell("no node is left")
+        report("no node is left")
     return 1
 
 
-def _typed(node: subprocess.Popen[bytes]) -> str:
+def _command_line(node: subprocess.Popen[bytes]) -> str:
     assert isinstance(node.args, list), "it was started with a list of words"
     arguments = node.args[node.args.index("serve") :]
     return shlex.join(["raftsql", *map(str, arguments)])
@@ -369,6 +365,10 @@ class DevelopmentCertificates(NamedTuple):
     key: Path
     authority: Path
 
+    def flags(self) -> list[str]:
+        certificate, key, authority = self
+        return [f"--tls-cert={certificate}", f"--tls-key={key}", f"--tls-ca={authority}"]
+
 
 def certificates_in(folder: Path) -> DevelopmentCertificates:
     """Return the certificates of the last start, or new ones. Raises CannotStart."""
@@ -380,12 +380,12 @@ def certificates_in(folder: Path) -> DevelopmentCertificates:
         return found
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(0o700)
-    with tempfile.TemporaryDirectory(dir=folder) as workshop:
-        _make(Path(workshop))
+    with tempfile.TemporaryDirectory(dir=folder) as scratch:
+        _make(Path(scratch))
         # The authority is replaced last, so that after an interruption all are made again.
         found.authority.unlink(missing_ok=True)
         for path in found:
-            (Path(workshop) / path.name).replace(path)
+            (Path(scratch) / path.name).replace(path)
     return found
 
 

@@ -22,7 +22,7 @@ from raftsql.http.exchange import CHUNK_CELLS, Exchange, SentStatement
 from raftsql.http.loopback import NODE, LoopbackClusters
 from raftsql.http.messages import PIECE_BYTES
 from raftsql.net.auth import TOKEN_SECONDS, Caller
-from raftsql.server.web import PromptHeads
+from raftsql.server.web import BoundedHttpProtocol
 from raftsql_driver.conninfo import LEVELS
 from raftsql_driver.conversion import pack, parameters
 from raftsql_driver.generators import next_try
@@ -73,7 +73,7 @@ class KnownHeads(dict[bytes, Head]):
             self[digest] = Head(codec, Decoder(body).decode, length, caller, until)
 
 
-class HttpConnection(PromptHeads):
+class HttpConnection(BoundedHttpProtocol):
     """A connection to a node that serves SQL. It takes the answer to its statement itself."""
 
     _sent: SentStatement | None = None
@@ -94,7 +94,7 @@ class HttpConnection(PromptHeads):
             self._pipelined += data
             self.flow.pause_reading()
             return
-        cycle, is_busy = self.cycle, self._late or self._stuck
+        cycle, is_busy = self.cycle, self._head_timer or self._unread_timer
         # A refusal does not wait for the body, which is then still to come.
         is_between = cycle is not None and cycle.response_complete and not cycle.more_body
         if not is_between or is_busy or len(data) > PIECE_BYTES:

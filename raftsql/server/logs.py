@@ -1,5 +1,4 @@
-"""The log of a node, as text or JSON on standard error, and the last message of a node that
-stopped.
+"""A node's log, as text or JSON on standard error, and its last message when it fails.
 
 Every line names the node and its term. The last message says what happened and what to do about it.
 """
@@ -35,20 +34,20 @@ class LogContext(NamedTuple):
 class LogFormatter(logging.Formatter):
     """Formats a record as JSON, or as text: a line with the time in UTC first."""
 
-    def __init__(self, style: str, place: Callable[[], LogContext]) -> None:
+    def __init__(self, style: str, context: Callable[[], LogContext]) -> None:
         super().__init__()
         self._is_json = style == "json"
-        self._place = place
+        self._context = context
 
     def format(self, record: logging.LogRecord) -> str:
-        node, term = self._place()
+        node, term = self._context()
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
-        moment, message = at.replace("+00:00", "Z"), record.getMessage()
+        stamp, message = at.replace("+00:00", "Z"), record.getMessage()
         about: dict[str, Any] = getattr(record, "about", {})
         trace = self.formatException(record.exc_info) if record.exc_info else ""
         if self._is_json:
             found = {
-                "time": moment,
+                "time": stamp,
                 "level": record.levelname.lower(),
                 "logger": record.name,
                 "node": node or None,
@@ -58,28 +57,28 @@ class LogFormatter(logging.Formatter):
                 **({"trace": trace} if trace else {}),
             }
             return json.dumps(found, ensure_ascii=False, default=str)
-        who = f"n{node}@{term}" if node else "-"
+        source = f"n{node}@{term}" if node else "-"
         # SQL of a client may contain lines that look like log lines, so all but the first are
         # indented.
         message = "\n    ".join(message.splitlines())
-        line = f"{moment} {record.levelname:<8} {who} {record.name}: {message}"
-        told = " ".join(f"{name}={value}" for name, value in about.items())
-        return line + (f" ({told})" if told else "") + (f"\n{trace}" if trace else "")
+        line = f"{stamp} {record.levelname:<8} {source} {record.name}: {message}"
+        fields = " ".join(f"{name}={value}" for name, value in about.items())
+        return line + (f" ({fields})" if fields else "") + (f"\n{trace}" if trace else "")
 
 
-def configure(level: str, style: str, place: Callable[[], LogContext]) -> None:
+def configure(level: str, style: str, context: Callable[[], LogContext]) -> None:
     """Set the level and format of the log, at the start and after a reload."""
     root = logging.getLogger()
     for old in root.handlers[:]:
         if isinstance(old.formatter, LogFormatter):
             root.removeHandler(old)
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(LogFormatter(style, place))
+    handler.setFormatter(LogFormatter(style, context))
     root.addHandler(handler)
     root.setLevel(level.upper())
 
 
-FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 BEYOND_REPAIR: Final = (
     CorruptJournal,
@@ -92,7 +91,7 @@ BEYOND_REPAIR: Final = (
 """The disk has lost data, or may have. The node has to be replaced, since no restart can repair
 it."""
 
-BARRED: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
+DENIED_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
 
 FAILED: Final = 1
 TO_BE_REPLACED: Final = 3
@@ -112,60 +111,51 @@ class ExitContext(NamedTuple):
     """Whether the settings name the node's number, which can't be used twice."""
 
 
-def exit_message(failure: BaseException, place: ExitContext) -> str:
-    if must_be_replaced(failure):
-        return f"{failure}\n{_way_out(place)}"
-    is_barred = _comes_of(failure, (apsw.ReadOnlyError, apsw.CantOpenError), BARRED)
-    if is_barred and (barred := _barred(place.folder)):
-        return f"{failure}. {_key_to(barred, place.folder)}"
-    if not is_full(failure):
+def exit_message(failure: BaseException, context: ExitContext) -> str:
+    """Return the failure with the operator's next step."""
+    if isinstance(failure, BEYOND_REPAIR):
+        return f"{failure}\n{_replacement_steps(context)}"
+    is_denied = _is_caused_by(failure, (apsw.ReadOnlyError, apsw.CantOpenError), DENIED_ERRNOS)
+    if is_denied and (path := _unwritable_path(context.folder)):
+        return f"{failure}. {_permission_advice(path, context.folder)}"
+    # The error decides, not the free space: the limit may have been a quota, or is gone again.
+    if not _is_caused_by(failure, (apsw.FullError,), FULL_ERRNOS):
         return str(failure)
     try:
-        free = shutil.disk_usage(place.folder).free
+        free = shutil.disk_usage(context.folder).free
     except OSError:
         free = 0
     return (
-        f"{failure}. The disk of {place.folder} is full ({free:,} bytes are"
+        f"{failure}. The disk of {context.folder} is full ({free:,} bytes are"
         " free): make room, and start this node again as it was. What it had acknowledged is"
-        " safe" + (", and it fetches the rest from the others" if place.others else "")
+        " safe" + (", and it fetches the rest from the others" if context.others else "")
     )
 
 
-def must_be_replaced(failure: BaseException | None) -> bool:
-    """Whether a restart would be useless or unsafe."""
-    return isinstance(failure, BEYOND_REPAIR)
-
-
 def exit_code(failure: BaseException) -> int:
-    return TO_BE_REPLACED if must_be_replaced(failure) else FAILED
+    return TO_BE_REPLACED if isinstance(failure, BEYOND_REPAIR) else FAILED
 
 
-def _way_out(place: ExitContext) -> str:
+def _replacement_steps(context: ExitContext) -> str:
     """Return the commands that replace the node, as in docs/damaged-node.md."""
-    folder, url = place.folder.absolute(), next(iter(place.others), "HOST:PORT")
+    folder, url = context.folder.absolute(), next(iter(context.others), "HOST:PORT")
     start = "start it with the settings it had"
-    if place.numbered:
+    if context.numbered:
         start += ", but without node_id: a number is not given twice"
-    if not place.join:
-        start += f", and with --join {','.join(place.others) or 'HOST:PORT'}"
+    if not context.join:
+        start += f", and with --join {','.join(context.others) or 'HOST:PORT'}"
     return (
         "To replace this node (docs/damaged-node.md):\n"
-        f"    raftsql remove {place.node or 'N'} --url {url}\n"
+        f"    raftsql remove {context.node or 'N'} --url {url}\n"
         f"    mv {folder} {folder}.damaged\n"
         f"then {start}"
     )
 
 
-def is_full(failure: BaseException | None) -> bool:
-    """Whether the journal or SQLite had no disk space, even if the error was translated. The free
-    space is not asked: the limit may have been a quota, or there is space again."""
-    return _comes_of(failure, (apsw.FullError,), FULL)
-
-
-def _comes_of(
+def _is_caused_by(
     failure: BaseException | None, errors: tuple[type[apsw.Error], ...], numbers: frozenset[int]
 ) -> bool:
-    """Whether it, or one of its causes, is an error of SQLite or the system among these."""
+    """Return whether the failure or one of its causes is one of these errors or error numbers."""
     while failure is not None:
         if isinstance(failure, errors) or getattr(failure, "errno", None) in numbers:
             return True
@@ -173,7 +163,7 @@ def _comes_of(
     return False
 
 
-def _barred(folder: Path) -> Path | None:
+def _unwritable_path(folder: Path) -> Path | None:
     """Return a path in the data directory that this user may not write, or None."""
     found = os.walk(folder)  # It skips folders without permission, where a glob fails.
     inside = [Path(each, name) for each, folders, files in found for name in (*folders, *files)]
@@ -183,8 +173,8 @@ def _barred(folder: Path) -> Path | None:
     return None
 
 
-def _key_to(path: Path, folder: Path) -> str:
-    """Return how the node gets permission again."""
+def _permission_advice(path: Path, folder: Path) -> str:
+    """Return the advice for a path that the node may not write."""
     if os.statvfs(path).f_flag & os.ST_RDONLY:
         return (
             f"The file system of {path} is read-only, as after a failure of its disk: see to that,"

@@ -44,7 +44,7 @@ class Spec(NamedTuple):
 
 
 METRICS: Final = (
-    Spec("up", GAUGE, "1 while the node has a place in a cluster and has not failed"),
+    Spec("up", GAUGE, "1 while the node belongs to a cluster and has not failed"),
     Spec("ready", GAUGE, "1 while /readyz says that the node is ready"),
     Spec("start_time_seconds", GAUGE, "when the node's process began to serve, as Unix time"),
     Spec("raft_term", GAUGE, "the term that the node is in"),
@@ -99,7 +99,7 @@ METRICS: Final = (
         "how long CURRENT_TIMESTAMP will stand still, since a clock was ahead",
     ),
     Spec("statement_seconds", HISTOGRAM, "from a request to its answer", ("kind", "outcome")),
-    Spec("statements_turned_away_total", COUNTER, "statements refused by their text"),
+    Spec("statements_rejected_total", COUNTER, "statements refused by their text"),
     Spec("statements_slow_total", COUNTER, "statements over slow_statement_ms"),
     Spec("writes_waiting", GAUGE, "writes without an answer yet"),
     Spec("reads_waiting", GAUGE, "reads that wait until they may run"),
@@ -236,6 +236,6 @@ def _of_requests(request_metrics: RequestMetrics) -> dict[str, Any]:
             for outcome in Outcome
             if request_metrics.cells[kind][outcome].count
         },
-        "statements_turned_away": request_metrics.rejected,
+        "statements_rejected": request_metrics.rejected,
         "statements_slow": request_metrics.slow,
     }

@@ -28,7 +28,7 @@ from raftsql.server import logs, tracing
 from raftsql.server.bootstrap import Bootstrap, CannotJoin
 from raftsql.server.logs import ExitContext, exit_code, exit_message
 from raftsql.server.node import SERVICES, NodeServer, tls_of
-from raftsql.server.settings import BadSettings, Configuration, ServeSettings, taken_up
+from raftsql.server.settings import BadSettings, Configuration, ServeSettings, after_reload
 from raftsql.storage.datadir import is_data_dir
 from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files
@@ -53,8 +53,8 @@ def run(configuration: Configuration, read: Callable[[], Configuration]) -> int:
     gc.enable()
     settings = configuration.settings
     logs.configure(settings.log_level, settings.log_format, logs.LogContext)
-    for doubt in configuration.doubts:
-        log.warning("%s", doubt)
+    for warning in configuration.warnings:
+        log.warning("%s", warning)
     _allow_files()
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
@@ -183,9 +183,9 @@ def reload(
     except BadSettings as error:
         log.error("the settings stay as they are: %s", error)
         return
-    for doubt in found.doubts:
-        log.warning("%s", doubt)
-    settings, changed, later = taken_up(running, found.settings)
+    for warning in found.warnings:
+        log.warning("%s", warning)
+    settings, changed, later = after_reload(running, found.settings)
     apply(settings)
     log.info("the settings were read again; changed: %s", ", ".join(changed) or "nothing")
     if later:

@@ -1,5 +1,4 @@
-"""All settings of a node: name, type, default and help, read from flags, environment and a TOML
-file.
+"""The settings of a node, with type, default and help, from flags, environment and a TOML file.
 
 Flags win over the environment, the environment over the file, the file over defaults. The command
 line, its help and docs/configuration.md are made from SETTINGS: to add a setting, add one line
@@ -26,7 +25,7 @@ T = TypeVar("T")
 
 
 def address(given: object) -> str:
-    """host:port, with both parts."""
+    """Read host:port, with both parts."""
     host, colon, port = str(given).rpartition(":")
     is_url = "/" in host  # A URL, as in RAFTSQL_URL, is no address of a node.
     if is_url or not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
@@ -54,36 +53,34 @@ class Setting(msgspec.Struct, frozen=True):
         return "RAFTSQL_" + self.name.upper()
 
 
-def _is(default: T, kind: SettingType, help: str, *, reloadable: bool = False) -> T:
+def _setting(default: T, kind: SettingType, help: str, *, reloadable: bool = False) -> T:
     """Define a setting as a field."""
     return field(default=default, metadata={"kind": kind, "help": help, "reloadable": reloadable})
 
 
-def _live(default: T, kind: SettingType, help: str) -> T:
+def _reloadable(default: T, kind: SettingType, help: str) -> T:
     """Define a setting that changes on SIGHUP."""
-    return _is(default, kind, help, reloadable=True)
+    return _setting(default, kind, help, reloadable=True)
 
 
 DATA_DIR: Final = Path("raftsql-data")
 
 
 class SettingType(msgspec.Struct, frozen=True):
-    """How a value is read; `metavar` is its name in the help."""
+    """The reader of a value, and the value's name in the help."""
 
     read: Callable[[Any], Any]
     metavar: str
 
 
 def whole(unit: str = "", *, least: int = 1, most: int = 1 << 53) -> SettingType:
-    """A whole number from `least` to `most`."""
+    """Return the type of a whole number from `least` to `most`."""
 
     def read(given: object) -> int:
-        what = f"{unit} as a whole number" if unit else "a whole number"
-        if isinstance(given, bool) or not isinstance(given, int | str):
-            raise ValueError(f"{given!r} is no whole number; write {what}")
         try:
-            number = int(given)
+            number = int(str(given))  # As text, so that neither True nor 1.5 passes.
         except ValueError:
+            what = f"{unit} as a whole number" if unit else "a whole number"
             raise ValueError(f"{given!r} is no whole number; write {what}") from None
         if number < least:
             raise ValueError(f"{number} is too little; write {least} or more")
@@ -114,7 +111,7 @@ ADDRESS: Final = SettingType(address, "HOST:PORT")
 
 
 def several_addresses(given: object) -> tuple[str, ...]:
-    """Addresses separated by commas, or a list of them."""
+    """Read addresses that are separated by commas, or a list of them."""
     parts = given if isinstance(given, list | tuple) else str(given).split(",")
     return tuple(address(str(part).strip()) for part in parts if str(part).strip())
 
@@ -125,7 +122,7 @@ FALSE: Final = ("0", "false", "no", "off", "")
 TRUE: Final = ("1", "true", "yes", "on")
 
 
-def truth(given: object) -> bool:
+def boolean(given: object) -> bool:
     if isinstance(given, bool):
         return given
     word = str(given).lower()
@@ -134,7 +131,7 @@ def truth(given: object) -> bool:
     return word in TRUE
 
 
-SWITCH: Final = SettingType(truth, "")
+SWITCH: Final = SettingType(boolean, "")
 """Its flag needs no value."""
 
 
@@ -147,112 +144,118 @@ def folder(given: object) -> Path:
 PATH: Final = SettingType(folder, "PATH")
 
 
-def words(given: object) -> str:
+def string(given: object) -> str:
     if not isinstance(given, str):
         raise ValueError(f"{given!r} is no text; write it in quotes")
     return given
 
 
-TEXT: Final = SettingType(words, "TEXT")
+TEXT: Final = SettingType(string, "TEXT")
 INTEGER: Final = whole(least=-(1 << 31), most=(1 << 31) - 1)
 
 
 @dataclass(frozen=True, slots=True)
 class ServeSettings:
-    data_dir: Path = _is(DATA_DIR, PATH, "where the node keeps everything")  # noqa: RUF009
-    listen: str = _is("127.0.0.1:4001", ADDRESS, "the one port for clients and peers")
-    advertise: str = _is("", ADDRESS, "the address that others connect to (default: listen)")
-    http: str = _is("", ADDRESS, "serve /metrics, /livez and /readyz at this address")
-    http_sql: bool = _is(False, SWITCH, "serve SQL over HTTP at the address of http")
-    console: bool = _is(False, SWITCH, "serve the console at the address of http")
-    console_idle_seconds: int = _is(
+    data_dir: Path = _setting(DATA_DIR, PATH, "where the node keeps everything")  # noqa: RUF009
+    listen: str = _setting("127.0.0.1:4001", ADDRESS, "the one port for clients and peers")
+    advertise: str = _setting("", ADDRESS, "the address that others connect to (default: listen)")
+    http: str = _setting("", ADDRESS, "serve /metrics, /livez and /readyz at this address")
+    http_sql: bool = _setting(False, SWITCH, "serve SQL over HTTP at the address of http")
+    console: bool = _setting(False, SWITCH, "serve the console at the address of http")
+    console_idle_seconds: int = _setting(
         1_800, SECONDS, "a login to the console ends after so long without use"
     )
-    node_id: int | None = _is(None, whole(), "the node's number; else the cluster gives one")
-    join: tuple[str, ...] = _is((), ADDRESSES, "nodes of the cluster; may name itself")
-    bootstrap_expect: int | None = _is(
+    node_id: int | None = _setting(None, whole(), "the node's number; else the cluster gives one")
+    join: tuple[str, ...] = _setting((), ADDRESSES, "nodes of the cluster; may name itself")
+    bootstrap_expect: int | None = _setting(
         None, whole(), "form a cluster once so many, and all of `join`, are there"
     )
-    learner: bool = _is(False, SWITCH, "join without a vote, for good")
-    priority: int = _is(0, INTEGER, "members of higher priority become leader when up to date")
-    mode: str = _is(
+    learner: bool = _setting(False, SWITCH, "join without a vote, for good")
+    priority: int = _setting(0, INTEGER, "members of higher priority become leader when up to date")
+    mode: str = _setting(
         "pinned", choice("pinned", "strict"), "how SQL with time or randomness is treated"
     )
-    write_steps_max: int = _live(
+    write_steps_max: int = _reloadable(
         WRITE_STEP_LIMIT * STEPS_PER_UNIT,
         STEPS,
         "steps of SQLite's machine for a write; 20 million are about a second",
     )
-    schema_steps_max: int = _live(
+    schema_steps_max: int = _reloadable(
         SCHEMA_STEP_LIMIT * STEPS_PER_UNIT,
         STEPS,
         "the same for a change of the schema, and for a script or transaction that has one",
     )
-    free_bytes_min: int = _live(
+    free_bytes_min: int = _reloadable(
         2 << 30,
         whole("bytes", least=0),
         "writes are refused while most nodes have less free, and less than a fifth; 0: never",
     )
-    heartbeat_ms: int = _is(75, MS, "time between two messages of a leader")
-    election_ms: int = _is(750, MS, "silence after which others campaign")
-    lease_ms: int = _is(300, MS, "how long voters defend a leader they heard")
-    drift_ms: int = _is(
+    heartbeat_ms: int = _setting(75, MS, "time between two messages of a leader")
+    election_ms: int = _setting(750, MS, "silence after which others campaign")
+    lease_ms: int = _setting(300, MS, "how long voters defend a leader they heard")
+    drift_ms: int = _setting(
         30, whole("milliseconds", least=0), "how far clocks may drift apart in a lease"
     )
-    log_entries_max: int = _live(200_000, ENTRIES, "the log is shortened when it is longer")
-    log_tail_entries: int = _live(20_000, ENTRIES, "entries that stay for slow followers")
-    log_bytes_max: int = _live(
+    log_entries_max: int = _reloadable(200_000, ENTRIES, "the log is shortened when it is longer")
+    log_tail_entries: int = _reloadable(20_000, ENTRIES, "entries that stay for slow followers")
+    log_bytes_max: int = _reloadable(
         512 << 20, BYTES, "it is shortened too when it takes more; a quarter stays"
     )
-    ship_bytes_per_second: int = _is(64 << 20, BYTES, "bound on sending a snapshot")
-    restore_bytes_per_second: int = _is(
+    ship_bytes_per_second: int = _setting(64 << 20, BYTES, "bound on sending a snapshot")
+    restore_bytes_per_second: int = _setting(
         0, whole("bytes", least=0), "bound on sending a file that is restored; 0: none"
     )
-    archive_to: str = _live(
+    archive_to: str = _reloadable(
         "", TEXT, "archive the log here, to restore any moment; a folder or s3://…"
     )
-    archive_every_seconds: int = _live(10, SECONDS, "how often new writes are sent to the archive")
-    archive_keep_days: int = _live(7, whole("days"), "how far back it goes")
-    verify_every_seconds: int = _live(
+    archive_every_seconds: int = _reloadable(
+        10, SECONDS, "how often new writes are sent to the archive"
+    )
+    archive_keep_days: int = _reloadable(7, whole("days"), "how far back it goes")
+    verify_every_seconds: int = _reloadable(
         3_600,
         whole("seconds", least=0),
         "compare the rows of all nodes so often, with a tenth of a core of each; 0: never",
     )
-    ready_lag_entries: int = _live(
+    ready_lag_entries: int = _reloadable(
         1_000, ENTRIES, "so far behind, /readyz still says that the node is ready"
     )
-    allow_fingerprint: str = _live(
+    allow_fingerprint: str = _reloadable(
         "", TEXT, "accept peers of this other fingerprint, while upgrading"
     )
-    tls_cert: str = _is("", TEXT, "this node's certificate, with those between it and its CA")
-    tls_key: str = _is("", TEXT, "the certificate's private key")
-    tls_ca: str = _is("", TEXT, "the CA of the nodes' certificates: peers must have one of it")
-    tls_client_ca: str = _is("", TEXT, "let in only clients with a certificate of this CA")
-    tls_peer_cert: str = _is("", TEXT, "another certificate for speaking with peers")
-    tls_peer_key: str = _is("", TEXT, "its private key")
-    tls_peer_ca: str = _is("", TEXT, "the CA of peers' certificates, if it is not --tls-ca")
-    peer_port_offset: int = _is(
+    tls_cert: str = _setting("", TEXT, "this node's certificate, with those between it and its CA")
+    tls_key: str = _setting("", TEXT, "the certificate's private key")
+    tls_ca: str = _setting("", TEXT, "the CA of the nodes' certificates: peers must have one of it")
+    tls_client_ca: str = _setting("", TEXT, "let in only clients with a certificate of this CA")
+    tls_peer_cert: str = _setting("", TEXT, "another certificate for speaking with peers")
+    tls_peer_key: str = _setting("", TEXT, "its private key")
+    tls_peer_ca: str = _setting("", TEXT, "the CA of peers' certificates, if it is not --tls-ca")
+    peer_port_offset: int = _setting(
         1_000, whole(), "with TLS, peers are served at the clients' port plus this"
     )
-    secret_file: str = _is(
+    secret_file: str = _setting(
         "~/.raftsql/secret", TEXT, "the cluster's secret, the same at all nodes; made if missing"
     )
-    auth: str = _is(
+    auth: str = _setting(
         "auto",
         choice("auto", "on"),
         "whether callers must be users: once there are any and beyond loopback, or always",
     )
-    audit_log: str = _live("", TEXT, "write the audit log to this file, not to the node's log")
-    insecure: bool = _is(False, SWITCH, "listen beyond loopback without TLS and users")
-    log_level: str = _live("info", choice("debug", "info", "warning", "error"), "what is logged")
-    log_format: str = _live("text", choice("text", "json"), "how it is logged")
-    tracing: bool = _is(
+    audit_log: str = _reloadable(
+        "", TEXT, "write the audit log to this file, not to the node's log"
+    )
+    insecure: bool = _setting(False, SWITCH, "listen beyond loopback without TLS and users")
+    log_level: str = _reloadable(
+        "info", choice("debug", "info", "warning", "error"), "what is logged"
+    )
+    log_format: str = _reloadable("text", choice("text", "json"), "how it is logged")
+    tracing: bool = _setting(
         False, SWITCH, "record spans of the requests whose clients do; exported by OTEL_*"
     )
-    transaction_timeout_ms: int = _live(
+    transaction_timeout_ms: int = _reloadable(
         15_000, MS, "a transaction that has the writer may keep others waiting for so long"
     )
-    slow_statement_ms: int = _live(
+    slow_statement_ms: int = _reloadable(
         1_000, whole("milliseconds", least=0), "log statements that take longer; 0: none"
     )
 
@@ -371,7 +374,7 @@ _USER_IN_URL: Final = re.compile(r"(?<=://)[^/@]*@")
 class Configuration(msgspec.Struct, frozen=True):
     settings: ServeSettings
     sources: Mapping[str, str]
-    doubts: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     """Probable mistakes, for the log."""
 
 
@@ -420,7 +423,7 @@ def decide(given: argparse.Namespace, environment: Mapping[str, str]) -> Configu
         settings = replace(settings, advertise=settings.listen)
         sources["advertise"] = "as listen"
     check(settings)
-    return Configuration(settings, sources, tuple(_doubts(environment)))
+    return Configuration(settings, sources, tuple(_misspelt_variables(environment)))
 
 
 def _read(setting: Setting, value: object, source: str) -> Any:
@@ -455,14 +458,13 @@ def _nearest(name: str, known: Iterable[str]) -> str:
     return next(iter(difflib.get_close_matches(name, known, 1, 0.8)), "")
 
 
-def _doubts(environment: Mapping[str, str]) -> Iterable[str]:
-    """Warn about variables with nearly the name of a setting. Others may belong to another program:
-    Kubernetes sets RAFTSQL_PORT and similar ones for a service with this name."""
+def _misspelt_variables(environment: Mapping[str, str]) -> Iterable[str]:
+    """Yield warnings of variables with nearly the name of a setting. Others may belong to another
+    program: Kubernetes sets RAFTSQL_PORT and similar ones for a service with this name."""
     known = [*(setting.name.upper() for setting in SETTINGS), *OTHER_VARIABLES]
     for variable in environment:
         name = variable.removeprefix("RAFTSQL_")
-        if name != variable and name not in known and _nearest(name, known):
-            near = _nearest(name, known)
+        if name != variable and name not in known and (near := _nearest(name, known)):
             yield f"{variable} in the environment is no setting; did you mean RAFTSQL_{near}?"
 
 
@@ -489,7 +491,7 @@ def as_toml(value: object) -> str:
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
-def taken_up(
+def after_reload(
     running: ServeSettings, wanted: ServeSettings
 ) -> tuple[ServeSettings, list[str], list[str]]:
     """Return the settings that a running node can use now, the names of those that have changed,

@@ -37,7 +37,7 @@ log = logging.getLogger("raftsql.server")
 STOP_SECONDS = 1
 """The time for running requests when the node stops."""
 
-KEPT_SECONDS = 60
+KEEP_ALIVE_SECONDS = 60
 """The time for an idle connection. Clients end theirs sooner, so that none sends a request on one
 that this node has just closed."""
 
@@ -106,7 +106,7 @@ class Web:
         self._services = [each for each in (self.console, self.sql) if each is not None]
         config = uvicorn.Config(
             application(host, self.console, self.sql),
-            http=PromptHeads if self.sql is None else self.sql.protocol,  # type: ignore[arg-type]
+            http=BoundedHttpProtocol if self.sql is None else self.sql.protocol,  # type: ignore[arg-type]
             ws="none",
             log_config=None,
             log_level="error",  # Any client could cause any number of warnings.
@@ -115,7 +115,7 @@ class Web:
             server_header=False,
             proxy_headers=False,  # Otherwise a client on this machine could fake its address.
             limit_concurrency=PAGES_MAX if self._services else CONNECTIONS_MAX,
-            timeout_keep_alive=KEPT_SECONDS,
+            timeout_keep_alive=KEEP_ALIVE_SECONDS,
             timeout_graceful_shutdown=STOP_SECONDS,
         )
         if self._services and host.settings.tls_cert:
@@ -173,13 +173,13 @@ UNREAD_SECONDS: Final = 60.0
 """The time in which a client has to read a part of its answer."""
 
 
-class PromptHeads(HttpToolsProtocol):
+class BoundedHttpProtocol(HttpToolsProtocol):
     """A connection that is closed if the client is too slow to send a request or to read an
     answer."""
 
-    _late: asyncio.TimerHandle | None = None
+    _head_timer: asyncio.TimerHandle | None = None
     """Runs until a request is complete."""
-    _stuck: asyncio.TimerHandle | None = None
+    _unread_timer: asyncio.TimerHandle | None = None
     """Runs while an answer waits to be read."""
     _head_bytes = 0
     """Received of a head that is not complete, after its first part."""
@@ -189,7 +189,7 @@ class PromptHeads(HttpToolsProtocol):
         # Otherwise, a few unread kilobytes would not be reported, and would keep a closed
         # connection open.
         transport.set_write_buffer_limits(high=1)  # With 0, TLS would wait for itself.
-        self._watch()
+        self._update_head_timer()
 
     def data_received(self, data: bytes) -> None:
         scope = self.scope  # It is made at the begin of a head, and given to a cycle at its end.
@@ -200,7 +200,7 @@ class PromptHeads(HttpToolsProtocol):
             self._head_bytes += len(data)
             if self._head_bytes > HEAD_BYTES_MAX:
                 self.transport.abort()
-        self._watch()
+        self._update_head_timer()
 
     def on_message_begin(self) -> None:
         if len(self.pipeline) >= PIPELINED_MAX:
@@ -211,7 +211,7 @@ class PromptHeads(HttpToolsProtocol):
         """Start the timer again if the next request has begun to arrive meanwhile."""
         super().on_response_complete()
         if self.cycle is not None and self.scope is not self.cycle.scope:
-            self._watch()
+            self._update_head_timer()
 
     def send_400_response(self, msg: str) -> None:
         """Refuse invalid data. Behind a request without an answer, that would be taken for it."""
@@ -221,38 +221,38 @@ class PromptHeads(HttpToolsProtocol):
             super().send_400_response(msg)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._unwatch()
-        self._all_read()
+        self._cancel_head_timer()
+        self._cancel_unread_timer()
         super().connection_lost(exc)
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._look(1 << 62)
+        self._check_reading(1 << 62)
 
     def resume_writing(self) -> None:
-        self._all_read()
+        self._cancel_unread_timer()
         super().resume_writing()
 
-    def _look(self, before: int) -> None:
+    def _check_reading(self, before: int) -> None:
         """Close the connection if the client has read nothing since the last check."""
         waits = self.transport.get_write_buffer_size()
         if waits < before:
-            self._stuck = self.loop.call_later(UNREAD_SECONDS, self._look, waits)
+            self._unread_timer = self.loop.call_later(UNREAD_SECONDS, self._check_reading, waits)
         else:
             self.transport.abort()
 
-    def _all_read(self) -> None:
-        if self._stuck is not None:
-            self._stuck.cancel()
-            self._stuck = None
+    def _cancel_unread_timer(self) -> None:
+        if self._unread_timer is not None:
+            self._unread_timer.cancel()
+            self._unread_timer = None
 
-    def _watch(self) -> None:
+    def _update_head_timer(self) -> None:
         if self.cycle is not None and not self.cycle.response_complete:
-            self._unwatch()
-        elif self._late is None:
-            self._late = self.loop.call_later(HEAD_SECONDS, self.transport.close)
+            self._cancel_head_timer()
+        elif self._head_timer is None:
+            self._head_timer = self.loop.call_later(HEAD_SECONDS, self.transport.close)
 
-    def _unwatch(self) -> None:
-        if self._late is not None:
-            self._late.cancel()
-            self._late = None
+    def _cancel_head_timer(self) -> None:
+        if self._head_timer is not None:
+            self._head_timer.cancel()
+            self._head_timer = None

@@ -264,9 +264,9 @@ def test_up_tells_all_that_a_node_said_last(tmp_path: Path) -> None:
     """Of a damaged one, what is wrong comes before the commands that replace it."""
     log = tmp_path / "node1.log"
     log.write_text("2026-01-01T00:00:00.000Z INFO\nraftsql serve: damaged\nTo replace it:\n  so\n")
-    assert up._last_words(log) == "raftsql serve: damaged\nTo replace it:\n  so"
+    assert up._exit_message(log) == "raftsql serve: damaged\nTo replace it:\n  so"
     log.write_text("raftsql serve: before\n2026-01-01T00:00:00.000Z INFO\nKilled\n")
-    assert up._last_words(log) == "Killed"
+    assert up._exit_message(log) == "Killed"
 
 
 def test_up_starts_a_cluster_again_whose_first_node_was_removed(tmp_path: Path) -> None:

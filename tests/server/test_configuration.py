@@ -16,11 +16,11 @@ from raftsql.server.settings import (
     BadSettings,
     Setting,
     add_flags,
+    after_reload,
     as_toml,
     is_loopback,
     printed,
     table,
-    taken_up,
 )
 from tests.server.test_settings import configured, decided, problem
 
@@ -91,15 +91,15 @@ def test_what_is_wrong_in_a_file_is_told_with_what_to_do(
 
 
 def test_a_variable_that_is_nearly_a_setting_is_doubted_and_a_strangers_is_not() -> None:
-    (doubt,) = configured(RAFTSQL_LISTNE="h:1", RAFTSQL_PORT="tcp://10.0.0.1:1").doubts
-    assert doubt.endswith("did you mean RAFTSQL_LISTEN?")
-    assert configured(RAFTSQL_URL="raftsql://h:1/").doubts == ()
+    (warning,) = configured(RAFTSQL_LISTNE="h:1", RAFTSQL_PORT="tcp://10.0.0.1:1").warnings
+    assert warning.endswith("did you mean RAFTSQL_LISTEN?")
+    assert configured(RAFTSQL_URL="raftsql://h:1/").warnings == ()
 
 
 def test_only_what_is_reloadable_is_taken_up() -> None:
     running = decided()
     wanted = decided("--log-level", "debug", "--election-ms", "900", "--archive-keep-days", "3")
-    now, changed, later = taken_up(running, wanted)
+    now, changed, later = after_reload(running, wanted)
     assert changed == ["archive_keep_days", "log_level"]
     assert (now.log_level, now.archive_keep_days, now.election_ms) == ("debug", 3, 750)
     assert later == ["election_ms"]

@@ -24,7 +24,6 @@ from raftsql.server.logs import (
     configure,
     exit_code,
     exit_message,
-    is_full,
 )
 from raftsql.storage.errors import CorruptJournal, JournalLost, JournalPoisoned
 
@@ -116,7 +115,6 @@ def translated(cause: Exception, error: type[Exception]) -> Exception:
     ],
 )
 def test_a_full_disk_is_told_with_what_to_do(failure: Exception, tmp_path: Path) -> None:
-    assert is_full(failure)
     text = exit_message(failure, ExitContext(tmp_path))
     assert text.startswith(str(failure))
     assert str(tmp_path) in text
@@ -125,7 +123,6 @@ def test_a_full_disk_is_told_with_what_to_do(failure: Exception, tmp_path: Path)
 
 def test_other_failures_are_told_as_they_are(tmp_path: Path) -> None:
     failure = translated(OSError(errno.EIO, "Input/output error"), JournalPoisoned)
-    assert not is_full(failure)
     assert exit_message(failure, ExitContext(tmp_path)) == str(failure)
 
 

@@ -21,7 +21,7 @@ from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
 from raftsql.server.metrics import METRICS
 from raftsql.server.node import NodeServer
-from raftsql.server.settings import taken_up
+from raftsql.server.settings import after_reload
 from raftsql.server.status import failure, unready_reason
 from raftsql.server.web import Web
 from raftsql.sql.commands import CommandKind
@@ -92,7 +92,7 @@ async def test_a_node_that_stops_or_lags_or_has_no_leader_is_not_ready(tmp_path:
         assert unready_reason(host) == failure(host) == ""
         node = host.replica_loop.node
         node.log.committed += 5
-        host.settings, _, _ = taken_up(host.settings, decided("--ready-lag-entries", "4"))
+        host.settings, _, _ = after_reload(host.settings, decided("--ready-lag-entries", "4"))
         assert unready_reason(host) == "the database is 5 entries behind what is committed"
         node.log.committed -= 5
         await host.transfer_leadership()
@@ -247,12 +247,12 @@ async def test_who_does_not_read_the_answer_is_not_waited_for(
     monkeypatch.setattr(web, "UNREAD_SECONDS", 0.05)
     gone = asyncio.Event()
 
-    class Watched(web.PromptHeads):
+    class Watched(web.BoundedHttpProtocol):
         def connection_lost(self, exc: Exception | None) -> None:
             super().connection_lost(exc)
             gone.set()
 
-    monkeypatch.setattr(web, "PromptHeads", Watched)
+    monkeypatch.setattr(web, "BoundedHttpProtocol", Watched)
     monkeypatch.setattr(socket, "create_server", with_little_room)
     host = made(tmp_path)
     async with served(host) as address:
