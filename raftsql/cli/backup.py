@@ -133,12 +133,13 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
         found = {"file": options.file, "index": index, "size_bytes": size, "digest": digest}
         print(json.dumps(found | {"seconds": round(seconds, 3)}))
     else:
-        size_mib = size / (1 << 20)
-        print(
-            f"{options.file}: everything up to entry {index}, {size_mib:.1f} MiB in {seconds:.1f} s"
-            f", SHA-256 {digest}"
-        )
+        amount = _amount(size, seconds)
+        print(f"{options.file}: everything up to entry {index}, {amount}, SHA-256 {digest}")
     return 0
+
+
+def _amount(size_bytes: int, seconds: float) -> str:
+    return f"{size_bytes / (1 << 20):.1f} MiB in {seconds:.1f} s"
 
 
 def _at_url(url: str, *, force: bool) -> Callable[[Path], None]:
@@ -187,27 +188,35 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError("name a file, or a moment with --at or --entry")
     if has_moment:
         archive, moment = _moment(admin, options)
-        options.file = f"that of {moment}"
+        name = f"that of {moment}"
+        if not options.yes:
+            _confirm(name)
+        with _backup_of(archive, moment, Path(gettempdir())) as path:
+            return _restore_file(admin, path, name, options)
+    with _local_path(options.file) as path:
+        check_closed(path)
+        _check_head(path, options.file)
         if not options.yes:
             _confirm(options.file)
-            options.yes = True
-        with _backup_of(archive, moment, Path(gettempdir())) as path:
-            return _restore_file(admin, path, options)
-    if "://" not in options.file:
-        return _restore_file(admin, Path(options.file), options)
-    destination, name = files.split_url(options.file)
+        return _restore_file(admin, path, options.file, options)
+
+
+@contextmanager
+def _local_path(file: str) -> Iterator[Path]:
+    """Yield the path of a file, or of its download from an object store."""
+    if "://" not in file:
+        yield Path(file)
+        return
+    destination, name = files.split_url(file)
     if isinstance(destination, files.Folder):  # Not copied: a copy would lack the file's WAL.
-        return _restore_file(admin, destination.path / name, options)
+        yield destination.path / name
+        return
     with files.unfinished(Path(gettempdir())) as fetched:
         destination.get(name, fetched)
-        return _restore_file(admin, fetched, options)
+        yield fetched
 
 
-def _restore_file(admin: AdminClient, path: Path, options: argparse.Namespace) -> int:
-    check_closed(path)
-    _check_head(path, options.file)
-    if not options.yes:
-        _confirm(options.file)
+def _restore_file(admin: AdminClient, path: Path, name: str, options: argparse.Namespace) -> int:
     started = time.monotonic()
     with (
         files.without_checksums(path) if options.changed else nullcontext(path) as source,
@@ -215,20 +224,16 @@ def _restore_file(admin: AdminClient, path: Path, options: argparse.Namespace) -
     ):
         done = send(admin, file, size or 0)
     if done.problems:
-        print(f"raftsql restore: {options.file} is refused; nothing was changed:", file=sys.stderr)
+        print(f"raftsql restore: {name} is refused; nothing was changed:", file=sys.stderr)
         for problem in done.problems:
             print(f"  {problem}", file=sys.stderr)
         return 1
     seconds, size = time.monotonic() - started, done.received_bytes
     if options.json:
-        found = {"file": options.file, "index": done.index, "size_bytes": size}
+        found = {"file": name, "index": done.index, "size_bytes": size}
         print(json.dumps(found | {"absent": [*done.absent], "seconds": round(seconds, 3)}))
         return 0
-    size_mib = size / (1 << 20)
-    print(
-        f"the database is {options.file} as of entry {done.index}: {size_mib:.1f} MiB in "
-        f"{seconds:.1f} s"
-    )
+    print(f"the database is {name} as of entry {done.index}: {_amount(size, seconds)}")
     for node in done.absent:
         print(f"node {node} could not be reached, and follows when it is back")
     return 0

@@ -1,8 +1,8 @@
-"""How a node with an empty data directory founds a cluster or joins one.
+"""The first start of a node: with an empty data directory it founds a cluster or joins one.
 
 Of several nodes that start together, the one with the lowest number founds the cluster once it has
-seen all of them, and the others join. A crash may come at any step: the
-note `beginning` keeps the node's identity until its journal exists.
+seen all of them, and the others join. A crash may come at any step: the note `beginning` keeps the
+node's identity until its journal exists.
 """
 
 from __future__ import annotations

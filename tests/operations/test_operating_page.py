@@ -80,7 +80,7 @@ async def test_every_field_of_a_status_is_on_the_page_and_the_reverse(tmp_path: 
         await led(host)
         assert host.archiver is not None
         archive = next(line for line in PAGE.splitlines() if line.startswith("| `archive` |"))
-        assert all(f"`{name}`" in archive for name in host.archiver.picture())
+        assert all(f"`{name}`" in archive for name in host.archiver.status())
 
 
 def test_the_table_of_metrics_is_the_definitions() -> None:
