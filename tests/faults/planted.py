@@ -69,7 +69,13 @@ def _never_give_up() -> None:
     """No bug: a leader that nobody hears steps down too early for some bugs to be seen."""
     from raftsql.raft.leader import Leader
 
-    Leader._proved = lambda self: self.node.now  # type: ignore[method-assign]
+    right = Leader.tick
+
+    def tick(self: Leader) -> None:
+        self.reset_timeouts()
+        right(self)
+
+    Leader.tick = tick  # type: ignore[method-assign]
 
 
 def _read_without_a_quorum() -> None:

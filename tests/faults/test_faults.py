@@ -6,14 +6,17 @@ from pathlib import Path
 
 import pytest
 
+from raftsql.raft.leader import Leader
 from tests.faults import hunt
 from tests.faults.faults import FAULTS
 from tests.faults.network import bridge, halves, one_way, ring
 from tests.faults.networks import network
+from tests.faults.planted import _never_give_up
 from tests.faults.report import text, write
 from tests.faults.run import Run
 from tests.faults.schedule import plan
 from tests.faults.workloads import WORKLOADS
+from tests.raft.acting import leading
 
 SECONDS = 12.0
 SEED = 35
@@ -45,6 +48,16 @@ def test_a_planted_bug_is_found_and_told_by_a_short_story() -> None:
     assert len(catch.violation.story) < 20
     assert catch.outcome is not None
     assert catch.violation.what in text(catch.outcome)
+
+
+def test_a_leader_under_a_planted_bug_of_reads_leads_on_without_a_quorum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Leader, "tick", Leader.tick)  # It is put back at the end.
+    _never_give_up()
+    cluster = leading(1, 2, 3)
+    cluster.advance(5_000, asleep=(2, 3))
+    assert isinstance(cluster[1].role, Leader)
 
 
 def test_a_plan_follows_from_its_seed_alone() -> None:
