@@ -46,7 +46,7 @@ class Connection(Database.Connection):
     def __init__(self, url: str | None, **options: Any) -> None:
         super().__init__(url, **options)
         self._savepoints: list[tuple[str, str]] = []
-        """Name and text of those that wait for the first write."""
+        """Name and text of the savepoints that are deferred until the first write."""
 
     def _set_autocommit(self, autocommit: bool) -> Steps[None]:
         """Django turns autocommit off for each of its transactions, and ends them itself."""
@@ -54,20 +54,20 @@ class Connection(Database.Connection):
         self._is_managed = not self._autocommit
 
     def begin(self, level: str | None) -> None:
-        """Begin a transaction at this level of the driver's; None: at that of the settings. The
-        cluster hears of it with the first write, or with the first read if it is serializable."""
+        """Begin a transaction at an isolation level of the driver's; None: that of the settings.
+        It is sent with the first write, or with the first read if it is serializable."""
         self.isolation_level = level or self._address.isolation_level
 
-    def _begins_before(self, traits: StatementTraits, level: int) -> Begin:
+    def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
         """Begin before a change of the schema too: a migration is one transaction."""
-        return super()._begins_before(traits, level) if traits.reads else Begin.IMMEDIATE
+        return super()._begins_before(traits, consistency) if traits.reads else Begin.IMMEDIATE
 
     @property
     def _has_written(self) -> bool:
         return self._transaction is not None and not self._transaction.reads_only
 
     def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
-        """Keep a savepoint that nothing was written before: it has nothing to undo yet."""
+        """Defer a savepoint before the first write: it has nothing to undo yet."""
         if self._autocommit or (self._has_written and not self._savepoints):
             yield from super()._savepoint(traits, sql, deadline)
             return
@@ -81,26 +81,26 @@ class Connection(Database.Connection):
         del waiting[places[-1] + (traits.control is Control.ROLLBACK_TO) :]
 
     def _send(
-        self, run: Run, traits: StatementTraits, deadline: float, *said: str, alone: bool
+        self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
     ) -> Steps[StatementResult]:
-        """Send the savepoints that wait ahead of the first write. The program has seen nothing of
+        """Send the deferred savepoints ahead of the first write. The program has seen nothing of
         the transaction until that is answered, so if it is lost before it begins again."""
         if alone or not self._savepoints or (traits.reads and not traits.locks):
-            return (yield from super()._send(run, traits, deadline, *said, alone=alone))
+            return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
         waiting, self._savepoints = self._savepoints, []
         began = self._transaction is None
         while True:
             try:
                 for _, sql in waiting:
                     yield from super()._savepoint(traits_of(sql), sql, deadline)
-                return (yield from super()._send(run, traits, deadline, *said, alone=alone))
+                return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
             except TransactionLost:
                 if not began or self._cluster.state.clock() >= deadline:
                     raise
                 yield from self._rollback()
 
     def _sync(self) -> Steps[None]:
-        """Send the savepoints that wait ahead of a pipeline with a write."""
+        """Send the deferred savepoints ahead of a pipeline with a write."""
         if self._savepoints and any(
             traits.locks or not traits.reads for _, traits, _ in self._queue or ()
         ):
@@ -109,10 +109,10 @@ class Connection(Database.Connection):
                 yield from super()._savepoint(traits_of(sql), sql, self._deadline(None))
         yield from super()._sync()
 
-    def _set(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
+    def _pragma(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
         """As in SQLite a transaction can't switch foreign keys. It may have begun here alone."""
         if traits.argument != "foreign_keys" or traits.value is None or not self._is_managed:
-            yield from super()._set(cursor, traits, deadline)
+            yield from super()._pragma(cursor, traits, deadline)
 
     def _commit(self, deadline: float) -> Steps[None]:
         self._savepoints.clear()
@@ -206,7 +206,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return self.connection.cursor(Cursor)
 
     def is_in_memory_db(self) -> bool:
-        """Say that closing a connection loses nothing."""
+        """Return False: closing a connection loses nothing."""
         return False
 
     def _start_transaction_under_autocommit(self) -> None:
@@ -222,7 +222,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
     @contextmanager
     def isolated(self, level: str) -> Iterator[None]:
-        """Begin transactions at this level of the driver's."""
+        """Begin transactions at this isolation level of the driver's."""
         before, self._isolation_level = self._isolation_level, level
         try:
             yield
@@ -236,7 +236,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         """Ask the connected node. The driver itself finds its way to another one."""
         try:
             self.connection.execute("SELECT 1", consistency="stale").close()
-        except TooStale:  # It was heard.
+        except TooStale:  # The node answered.
             return True
         except Database.Error:
             return False

@@ -32,7 +32,7 @@ class DatabaseCreation(BaseDatabaseCreation):
         """The clusters that were started here, by URL."""
 
     def test_db_signature(self) -> tuple[str, ...]:
-        """Tell the aliases of one test database: those with the same `TEST["NAME"]`."""
+        """Identify a test database: aliases share it if they have the same `TEST["NAME"]`."""
         settings = self.connection.settings_dict
         return settings["ENGINE"], settings["TEST"]["NAME"] or self.connection.alias
 

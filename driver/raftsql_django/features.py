@@ -1,4 +1,4 @@
-"""What Django may expect of the backend: SQLite's features, as the nodes' SQLite has them.
+"""The features of the backend: those of the nodes' SQLite.
 
 Tests of Django's own suite that can't pass are declared here, each with its reason.
 """

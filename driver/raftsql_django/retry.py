@@ -1,4 +1,4 @@
-"""Run a transaction again that did not happen.
+"""Retry a transaction of Django's after a conflict or a failover.
 
 A transaction that was lost with its leader, and one that conflicted, may run again from its
 beginning. Only the program knows that beginning: here it is a function, or a request.
@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseServerError
 
-from raftsql_driver._connection_base import RETRIES_MAX, pause
+from raftsql_driver._connection_base import RETRIES_MAX, backoff
 from raftsql_driver.connection import retry
 from raftsql_driver.errors import SerializationFailure
 
@@ -57,7 +57,7 @@ _BODY: Final = ("_stream", "_read_started", "_body", "_post", "_files")
 """The attributes of a request that its body is read into, which can be done only once."""
 
 _CHANGES: Final = "_raftsql_changes"
-"""The attribute that keeps what `_changes` said before the request."""
+"""The attribute that keeps the results of `_changes` from before the request."""
 
 
 class RetryMiddleware:
@@ -71,15 +71,15 @@ class RetryMiddleware:
         self.get_response = get_response
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
-        untouched = dict(request.__dict__)
+        original = dict(request.__dict__)
         response = self._answer(request)
         tries = 1
         while isinstance(response, _Undone):
             if tries > RETRIES_MAX:
                 raise response.error
-            time.sleep(pause(tries))
+            time.sleep(backoff(tries))
             tries += 1
-            response = self._answer(_anew(request, untouched))
+            response = self._answer(_fresh_copy(request, original))
         return response
 
     def _answer(self, request: HttpRequest) -> HttpResponse:
@@ -87,7 +87,7 @@ class RetryMiddleware:
         return self.get_response(request)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Hold back an error that another try may spare."""
+        """Hold back an error that a retry may avoid."""
         match = request.resolver_match
         exempt = getattr(match.func, "_non_atomic_requests", ()) if match else ()
         before = request.__dict__[_CHANGES]
@@ -96,7 +96,7 @@ class RetryMiddleware:
             for alias, settings in connections.settings.items()
             if not settings["ATOMIC_REQUESTS"] or alias in exempt
         }
-        # What was written there outside of a transaction would be written twice.
+        # Rows that were written there outside of a transaction would be written twice.
         is_repeatable = len(others) < len(before) and all(before[a] == _changes(a) for a in others)
         return _Undone(error) if is_repeatable and _is_undone(error) else None
 
@@ -108,10 +108,10 @@ def _changes(alias: str) -> float:
     return 0 if connection is None else getattr(connection, "total_changes", math.nan)
 
 
-def _anew(used: HttpRequest, untouched: dict[str, Any]) -> HttpRequest:
+def _fresh_copy(used: HttpRequest, original: dict[str, Any]) -> HttpRequest:
     """Return the request as it came, with the body that was read since."""
     request = object.__new__(type(used))
-    request.__dict__.update(untouched)
+    request.__dict__.update(original)
     request.__dict__.update({name: used.__dict__[name] for name in _BODY if name in used.__dict__})
     if "_files" in used.__dict__:
         for _, files in used.__dict__["_files"].lists():

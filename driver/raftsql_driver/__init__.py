@@ -1,7 +1,7 @@
 """The driver: PEP 249 for threads, and the same for asyncio. Reached as `import raftsql`.
 
-Names arrive when they are first asked for, so that importing this costs nothing, and importing an
-error class or a row factory does not load gRPC.
+Names are imported on first use, so that importing this costs nothing, and importing an error class
+or a row factory loads no transport.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from raftsql_driver.watch import Change as Change
     from raftsql_driver.watch import Changes as Changes
 
-_HOMES: Final = {
+_EXPORTS: Final = {
     "connection": "connect Connection Cursor",
     "connection_async": "connect_async AsyncConnection AsyncCursor",
     "pool": "ConnectionPool AsyncConnectionPool",
@@ -99,19 +99,19 @@ _HOMES: Final = {
     "AnswerLost SerializationFailure TransactionLost PoolTimeout PoolClosed "
     "TooManyRequests",
 }
-_HOME_OF: Final = {name: home for home, names in _HOMES.items() for name in names.split()}
+_MODULE_OF: Final = {name: module for module, names in _EXPORTS.items() for name in names.split()}
 
 if not TYPE_CHECKING:  # Else every name in the world would be there, and be Any.
     __all__ = [
         *("apilevel", "threadsafety", "paramstyle", "sqlite_version", "sqlite_version_info"),
-        *_HOME_OF,
+        *_MODULE_OF,
     ]
 
     def __getattr__(name: str) -> Any:
-        home = _HOME_OF.get(name)
-        if home is None:
+        module = _MODULE_OF.get(name)
+        if module is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = getattr(import_module(f"{__name__}.{home}"), name)
+        value = getattr(import_module(f"{__name__}.{module}"), name)
         globals()[name] = value
         return value
 

@@ -11,16 +11,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Final,
-    Generic,
-    NamedTuple,
-    NoReturn,
-    TypeAlias,
-    TypeVar,
-)
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 from raftsql_driver import conninfo, conversion, errors, generators, statements
 from raftsql_driver._cursor_base import BaseCursor, K
@@ -70,7 +61,7 @@ if TYPE_CHECKING:
     from raftsql_driver.rows import RowFactory
 
 BODY_BYTES_MAX: Final = 64 << 20
-"""The largest request that a node takes. A larger one need not travel to be refused."""
+"""The largest request that a node takes. The driver refuses a larger one unsent."""
 
 _BEGINS: Final = {
     "": Begin.DEFERRED,
@@ -78,20 +69,19 @@ _BEGINS: Final = {
     "IMMEDIATE": Begin.IMMEDIATE,
     "EXCLUSIVE": Begin.IMMEDIATE,
 }
-"""The meaning of a typed BEGIN."""
+"""The meanings of the word after BEGIN."""
 
 _SERIALIZABLE: Final = {
     "SERIALIZABLE": Begin.DEFERRED,
     "SERIALIZABLE IMMEDIATE": Begin.IMMEDIATE,
 }
-"""Levels whose transactions begin with the first statement of any kind, and how."""
+"""Isolation levels whose transactions begin with the first statement of any kind, and how."""
 
-Asked: TypeAlias = "tuple[str, Parameters | None, str | None, float | None]"
-"""The arguments of `execute`: a statement, its parameters, the level of a read, and the timeout."""
+ExecuteArguments: TypeAlias = "tuple[str, Parameters | None, str | None, float | None]"
+"""The arguments of `execute`: statement, parameters, consistency and timeout."""
 
 FirstTry: TypeAlias = tuple[StatementTraits, Ask, Session | RemoteTransaction | None]
-"""A statement that is sent as it is, its first try, and the session of a write or the open
-transaction."""
+"""A plain statement, its first request, and the session of a write or the open transaction."""
 
 _BOOKMARK: Final = "raftsql:1"
 
@@ -134,9 +124,9 @@ class BaseConnection(Generic[C]):
         self.max_staleness = address.max_staleness
         """Seconds: `stale` reads refuse data that is older. 0: no bound."""
         self.consistency = address.consistency
-        """The level of reads, unless a cursor or an execute names another."""
+        """The consistency level of reads, unless a cursor or an execute names another."""
         self.text_factory: Callable[[bytes], Any] = str
-        """Makes the texts of rows, of their bytes in UTF-8."""
+        """Converts the texts of rows, given as UTF-8 bytes."""
         self._address = address
         self._cluster = cluster
         self._detect_types = options.get("detect_types", 0)
@@ -145,7 +135,9 @@ class BaseConnection(Generic[C]):
         self._autocommit = address.autocommit
         self._isolation_level = address.isolation_level
         self._settings = 1
+        """The bits of `Settings`: at first only foreign keys are on."""
         self._token = 0
+        """The highest index of the log that this connection has seen."""
         self._last_rowid = 0
         self._changes = 0
         self._total_changes = 0
@@ -164,20 +156,20 @@ class BaseConnection(Generic[C]):
         """The request of the statement that was begun last."""
         self._trace: Callable[[str], Any] | None = None
         self._limits: dict[int, int] = {}
-        """Those that `setlimit` has lowered."""
+        """The limits that `setlimit` has lowered."""
         self._cache_size = -2000
-        """What PRAGMA cache_size answers. SQLite too takes it for a suggestion."""
+        """The answer to PRAGMA cache_size, without effect: to SQLite too it is a suggestion."""
         self._closed = True  # A subclass opens it, once the cluster counts it.
         self._traced: Callable[[Any, Steps[Any]], Steps[Any]] | None = None
         if address.tracing != "off":
-            from raftsql_driver.tracing import follow  # It needs OpenTelemetry.
+            from raftsql_driver.tracing import traced  # It needs OpenTelemetry.
 
-            self._traced = follow
+            self._traced = traced
 
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            """Tell the author of a subclass why nothing is there."""
+            """Explain the missing attributes of a subclass that skipped `__init__`."""
             if "_cluster" not in self.__dict__:
                 raise ProgrammingError("Base Connection.__init__ not called.")
             raise AttributeError(f"{errors.name_of(self)} has no attribute {name!r}")
@@ -229,7 +221,7 @@ class BaseConnection(Generic[C]):
 
     @property
     def node_id(self) -> int | None:
-        """That node's number in the cluster; None where it has not been greeted yet."""
+        """That node's number in the cluster; None before the first handshake with it."""
         return self._cluster.node_ids.get(self.node)
 
     @property
@@ -243,8 +235,7 @@ class BaseConnection(Generic[C]):
 
     @property
     def bookmark(self) -> str:
-        """The state that this connection has seen. Another one that is given it sees that state
-        too."""
+        """The state that this connection has seen; assigned to another, that one sees it too."""
         welcome = self._cluster.welcome
         return f"{_BOOKMARK}:{self._token}:{welcome.cluster if welcome else ''}"
 
@@ -317,7 +308,7 @@ class BaseConnection(Generic[C]):
                 self._cluster.send(Send(node, Interrupt(self._latest.id), stream.serial))
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
-        """Stand for what sqlite3 does with the file or the functions of its own process."""
+        """Refuse a method of sqlite3 that needs the database in this process."""
         self._check_open()
         raise NotSupportedError(
             "the database runs on other machines, which can't call functions of this process, load"
@@ -352,7 +343,7 @@ class BaseConnection(Generic[C]):
     def cursor(
         self, factory: Callable[[Any], C] | None = None, *, consistency: str | None = None
     ) -> C:
-        """Return a new cursor; `consistency` is the level of its reads."""
+        """Return a new cursor; `consistency` applies to its reads."""
         if self._closed:
             self._check_open()
         if factory is None:
@@ -367,12 +358,12 @@ class BaseConnection(Generic[C]):
 
     # Statements.
 
-    def _first_try(self, cursor: AnyCursor, *asked: *Asked) -> FirstTry | None:
+    def _first_try(self, cursor: AnyCursor, *arguments: *ExecuteArguments) -> FirstTry | None:
         """Return the request of a statement that can be sent as it is, without a generator.
 
-        None where something else has to happen first, or is wrong: `_execute` knows the rest.
+        Return None if anything must happen first, or is wrong: `_execute` handles all cases.
         """
-        sql, given, consistency, timeout = asked
+        sql, given, consistency, timeout = arguments
         seconds = self.timeout if timeout is None else timeout
         if (
             self._closed
@@ -411,17 +402,17 @@ class BaseConnection(Generic[C]):
             run.acknowledged = session.acknowledged
         return traits, generators.next_try(state, run, deadline), session
 
-    def _give_up(self, plain: FirstTry) -> None:
+    def _give_up(self, first: FirstTry) -> None:
         """Note that the caller does not wait for the answer to a first try."""
-        _, ask, owner = plain
+        _, ask, owner = first
         if type(owner) is Session:
             owner.settle(ask.frame.sequence)
         elif type(owner) is RemoteTransaction:
             owner.interrupted()
 
-    def _finish(self, cursor: AnyCursor, plain: FirstTry, outcome: Any) -> bool:
+    def _finish(self, cursor: AnyCursor, first: FirstTry, outcome: Any) -> bool:
         """Leave the result of a first try in the cursor; return whether there is one."""
-        traits, ask, owner = plain
+        traits, ask, owner = first
         page = outcome if type(outcome) is Page else None
         done: Any = decode_answer(outcome.answer) if type(outcome) is Result else None
         if page is None and type(done) is not Done:
@@ -433,12 +424,12 @@ class BaseConnection(Generic[C]):
         self._record(traits, result, cursor)
         return True
 
-    def _resume(self, cursor: AnyCursor, plain: FirstTry, outcome: Any) -> Steps[None]:
+    def _resume(self, cursor: AnyCursor, first: FirstTry, outcome: Any) -> Steps[None]:
         """Get the result of a statement whose first try had none."""
-        yield from self._complete(plain[0], self._retry(plain, outcome), cursor)
+        yield from self._complete(first[0], self._retry(first, outcome), cursor)
 
-    def _retry(self, plain: FirstTry, outcome: Any) -> Steps[StatementResult]:
-        _, ask, owner = plain
+    def _retry(self, first: FirstTry, outcome: Any) -> Steps[StatementResult]:
+        _, ask, owner = first
         state, run, tried = self._cluster.state, ask.frame, (ask, outcome)
         if type(owner) is RemoteTransaction:
             return owner.result_of(ask, outcome)
@@ -446,9 +437,9 @@ class BaseConnection(Generic[C]):
             return (yield from generators.write(state, run, ask.deadline, owner, tried))
         return (yield from generators.read(state, run, ask.deadline, tried))
 
-    def _execute(self, cursor: AnyCursor, *asked: *Asked) -> Steps[None]:
+    def _execute(self, cursor: AnyCursor, *arguments: *ExecuteArguments) -> Steps[None]:
         """Run one statement and leave its result in the cursor."""
-        sql, given, consistency, timeout = asked
+        sql, given, consistency, timeout = arguments
         cursor._check_open()
         deadline = self._deadline(timeout)
         traits = traits_of(self._checked(sql))
@@ -459,15 +450,15 @@ class BaseConnection(Generic[C]):
             yield from self._control(cursor, traits, sql, deadline)
             cursor._lastrowid = self._last_rowid
         elif traits.keyword:
-            said = sql if traits.end is None else sql[: traits.end]
+            sent = sql if traits.end is None else sql[: traits.end]
             values = conversion.parameters(sql, given)
             most = self._limits.get(SQLITE_LIMIT_VARIABLE_NUMBER)
             if most is not None and values and len(values) > most:
                 raise OperationalError("too many SQL variables")
-            run = self._make_run(conversion.pack(said, values), consistency)
+            run = self._make_run(conversion.pack(sent, values), consistency)
             if self._queue is not None and (traits.reads or traits.counts):
                 self._trace_statement(sql)
-                cursor._wait()
+                cursor._expect_result()
                 self._queue.append((cursor, traits, run))
                 return
             alone = traits.reads and consistency is not None
@@ -575,10 +566,12 @@ class BaseConnection(Generic[C]):
         return result
 
     def _send(
-        self, run: Run, traits: StatementTraits, deadline: float, *said: str, alone: bool
+        self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
     ) -> Steps[StatementResult]:
-        """Send a statement alone, in the open transaction, or as the first of a new one. `said` is
-        what a trace callback is told of it."""
+        """Send a statement alone, in the open transaction, or as the first of a new one.
+
+        `texts` are for the trace callback. With `alone` it begins no transaction.
+        """
         state = self._cluster.state
         current = self._transaction
         begin = Begin.NO
@@ -587,32 +580,32 @@ class BaseConnection(Generic[C]):
         if self._trace is not None:
             if begin is not Begin.NO:
                 self._trace_statement(f"BEGIN {self._isolation_level if self._is_legacy else ''}")
-            for sql in said:
+            for sql in texts:
                 self._trace_statement(sql)
         if begin is not Begin.NO:
             current = self._new_transaction(begin)
         elif current is not None and traits.locks:
             yield from self._take_writer(current, deadline)
         if current is None:
-            way = generators.read if traits.reads else generators.write
-            return (yield from way(state, run, deadline))
+            send = generators.read if traits.reads else generators.write
+            return (yield from send(state, run, deadline))
         try:
             return (yield from current.execute(run, deadline, reads=traits.reads))
         finally:
             if begin is not Begin.NO and not current.open:  # It was refused: nothing has begun.
                 self._transaction = None
 
-    def _begins_before(self, traits: StatementTraits, level: int) -> Begin:
-        """Return how a transaction begins by itself before a statement.
+    def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
+        """Return how a transaction begins implicitly before a statement.
 
-        As in sqlite3 it begins with the first write. That takes the writer along, so it can't
-        conflict; reads before it, and what defines tables, stand alone. SERIALIZABLE begins with
+        As in sqlite3 it begins with the first write. That takes the writer at once, so it can't
+        conflict; reads before it, and changes of the schema, stand alone. SERIALIZABLE begins with
         the first statement of any kind, except a weak read, which may see older data anyway.
         """
         if traits.counts or traits.locks:
             return Begin.IMMEDIATE
         with_reads = _SERIALIZABLE.get(self._isolation_level)
-        if with_reads is None or (traits.reads and level > Consistency.LEASE):
+        if with_reads is None or (traits.reads and consistency > Consistency.LEASE):
             return Begin.NO
         return with_reads if traits.reads else Begin.IMMEDIATE
 
@@ -622,9 +615,9 @@ class BaseConnection(Generic[C]):
             current.begin = Begin.IMMEDIATE
         elif current.reads_only:
             for sql in ("SAVEPOINT raftsql_writer", "RELEASE raftsql_writer"):
-                yield from self._say(current, sql, deadline)
+                yield from self._execute_control(current, sql, deadline)
 
-    def _say(
+    def _execute_control(
         self, current: RemoteTransaction, sql: str, deadline: float, *, reads: bool = False
     ) -> Steps[StatementResult]:
         """Run a statement that controls the transaction."""
@@ -634,7 +627,7 @@ class BaseConnection(Generic[C]):
     def _record(
         self, traits: StatementTraits, result: StatementResult, cursor: AnyCursor | None = None
     ) -> None:
-        """Remember what SQLite remembers for a connection, and leave the result in the cursor."""
+        """Update the counters that SQLite keeps for a connection, and fill the cursor."""
         self._node = result.node
         if result.index > self._token:
             self._token = result.index
@@ -698,30 +691,31 @@ class BaseConnection(Generic[C]):
         yield from self._sync()
         if self._is_legacy and not self._is_in_block:
             yield from self._commit(deadline)
-        together: list[Statement] = []
+        batch: list[Statement] = []
         for sql in statements.split(self._checked(script)):
             traits = traits_of(sql)
             if traits.control is Control.NONE:
-                together.append(Statement(sql))
+                batch.append(Statement(sql))
                 continue
-            yield from self._run_as_one(together, deadline)
-            together = []
+            yield from self._run_as_one(batch, deadline)
+            batch = []
             yield from self._control(cursor, traits, sql, deadline)
-        yield from self._run_as_one(together, deadline)
+        yield from self._run_as_one(batch, deadline)
         cursor._reset_result()
 
-    def _run_as_one(self, together: list[Statement], deadline: float) -> Steps[None]:
-        if not together:
+    def _run_as_one(self, batch: list[Statement], deadline: float) -> Steps[None]:
+        """Run statements as one command: all of them happen, or none."""
+        if not batch:
             return
         try:
-            body = encode_body(together)
+            body = encode_body(batch)
         except UnicodeEncodeError as error:
             what = "the script holds a lone surrogate, and so is no Unicode"
             raise NotUnicode(what, error) from None
         run = self._make_run(body, None, Work.SCRIPT)
         traits = StatementTraits("", reads=False, counts=True, inserts=True)
-        said = [statement.sql for statement in together] if self._trace is not None else []
-        steps = self._send(run, traits, deadline, *said, alone=self._is_legacy)
+        texts = [statement.sql for statement in batch] if self._trace is not None else []
+        steps = self._send(run, traits, deadline, *texts, alone=self._is_legacy)
         yield from self._complete(traits, steps)
 
     # Transactions.
@@ -730,7 +724,7 @@ class BaseConnection(Generic[C]):
         self, cursor: AnyCursor, traits: StatementTraits, sql: str, deadline: float
     ) -> Steps[None]:
         """Carry out a statement that changes the connection's own state."""
-        if traits.control not in (Control.COMMIT, Control.ROLLBACK):  # They say so themselves.
+        if traits.control not in (Control.COMMIT, Control.ROLLBACK):  # They trace themselves.
             self._trace_statement(sql)
         if traits.control is Control.BEGIN:
             yield from self._begin(_BEGINS[traits.argument.upper()], deadline)
@@ -741,7 +735,7 @@ class BaseConnection(Generic[C]):
             is_commit = traits.control is Control.COMMIT
             yield from self._commit(deadline) if is_commit else self._rollback()
         elif traits.control is Control.SETTING:
-            yield from self._set(cursor, traits, deadline)
+            yield from self._pragma(cursor, traits, deadline)
         else:
             yield from self._savepoint(traits, sql, deadline)
 
@@ -765,7 +759,7 @@ class BaseConnection(Generic[C]):
         current.is_block = is_block
         if begin is Begin.IMMEDIATE:
             try:
-                yield from self._say(current, "BEGIN IMMEDIATE", deadline, reads=True)
+                yield from self._execute_control(current, "BEGIN IMMEDIATE", deadline, reads=True)
             except BaseException:
                 yield from self._rollback()
                 raise
@@ -810,7 +804,7 @@ class BaseConnection(Generic[C]):
         self._settings &= ~statements.SETTINGS["defer_foreign_keys"]
 
     def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
-        """SAVEPOINT, RELEASE and ROLLBACK TO; the outermost savepoint may be the transaction."""
+        """Run SAVEPOINT, RELEASE or ROLLBACK TO; the outermost savepoint may be the transaction."""
         name = traits.argument.casefold()
         current, begins = self._transaction, self._transaction is None
         if current is None:
@@ -825,7 +819,7 @@ class BaseConnection(Generic[C]):
             return
         try:
             # A node gives it the writer: that needs a session before, and a COMMIT after it.
-            yield from self._say(current, sql, deadline)
+            yield from self._execute_control(current, sql, deadline)
         except BaseException:
             if begins:
                 yield from self._rollback()
@@ -835,22 +829,22 @@ class BaseConnection(Generic[C]):
         elif place >= 0:
             del names[place + (traits.control is Control.ROLLBACK_TO) :]
 
-    def _set(self, cursor: AnyCursor, traits: StatementTraits, deadline: float) -> Steps[None]:
+    def _pragma(self, cursor: AnyCursor, traits: StatementTraits, deadline: float) -> Steps[None]:
         """Read or change a PRAGMA that the connection keeps, and sends with each statement. For a
         transaction those of its first statement hold."""
         name, value = traits.argument, traits.value
         if name == statements.BUSY_TIMEOUT:
             if value is not None:
-                self.timeout = statements.seconds(value)
+                self.timeout = statements.pragma_timeout(value)
             cursor._load([(int(self.timeout * 1000),)], [Column("timeout", None)])
         elif value is None:
             bit = statements.SETTINGS.get(name, 0)
             now = int(bool(self._settings & bit)) if bit else self._cache_size
             cursor._load([(now,)], [Column(name, None)])
         elif name == statements.CACHE_SIZE:
-            self._cache_size = statements.integer(value)
+            self._cache_size = statements.pragma_integer(value)
         elif name != "foreign_keys" or self._transaction is None:
-            settings = statements.changed(self._settings, name, value)
+            settings = statements.with_setting(self._settings, name, value)
             current = self._transaction
             if current is None or not current.is_empty or settings == self._settings:
                 self._settings = settings
@@ -942,7 +936,7 @@ class TransactionBlock(Block[K]):
             yield from connection._begin(begin, deadline, is_block=True)
             return
         self._name = f"raftsql_{_next_savepoint()}"
-        yield from self._say(f"SAVEPOINT {self._name}", deadline)
+        yield from self._savepoint(f"SAVEPOINT {self._name}", deadline)
 
     def _exit(self, failed: bool) -> Steps[None]:
         connection = self._connection
@@ -957,14 +951,14 @@ class TransactionBlock(Block[K]):
         if connection._queue:
             yield from connection._sync()
         if not failed:
-            yield from self._say(f"RELEASE {self._name}", deadline)
+            yield from self._savepoint(f"RELEASE {self._name}", deadline)
         elif connection._transaction.lost is None:
             with suppress(errors.Error):  # If all was rolled back, the first error says why.
-                yield from self._say(f"ROLLBACK TO {self._name}", deadline)
-                yield from self._say(f"RELEASE {self._name}", deadline)
+                yield from self._savepoint(f"ROLLBACK TO {self._name}", deadline)
+                yield from self._savepoint(f"RELEASE {self._name}", deadline)
 
-    def _say(self, sql: str, deadline: float) -> Steps[None]:
-        yield from self._connection._savepoint(traits_of(sql), sql, deadline)
+    def _savepoint(self, sql: str, deadline: float) -> Steps[None]:
+        return self._connection._savepoint(traits_of(sql), sql, deadline)
 
 
 class Verdict(NamedTuple):
@@ -991,7 +985,7 @@ _PAUSE_S_MAX: Final = 1.0
 IsRetryable: TypeAlias = Callable[[Exception], bool]
 
 
-def pause(tries: int) -> float:
+def backoff(tries: int) -> float:
     """Return the seconds to wait before another try: more each time, and at random, so that clients
     which conflicted do not conflict again."""
     return random.uniform(0.5, 1.0) * min(_PAUSE_S_MAX, 0.01 * 2.0**tries)

@@ -137,10 +137,10 @@ class BaseCursor(Generic[K]):
     arraysize: int = 1
     """The number of rows that `fetchmany` returns by default."""
     consistency: str | None = None
-    """The level of this cursor's reads; None: the connection's."""
+    """The consistency level of this cursor's reads; None: the connection's."""
     _closed = False
     _is_busy = False
-    """It makes rows, or `executemany` reads what it is to write: the cursor counts as closed."""
+    """A converter runs, or the iterator of `executemany`: the cursor counts as closed."""
     _is_used = False
     """A statement was executed: the next one begins with `_reset_result`."""
     _lastrowid: int | None = None
@@ -176,7 +176,7 @@ class BaseCursor(Generic[K]):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            """Tell the author of a subclass why nothing is there."""
+            """Explain the missing attributes of a subclass that skipped `__init__`."""
             if "_connection" not in self.__dict__:
                 raise ProgrammingError("Base Cursor.__init__ not called.")
             raise AttributeError(f"{name_of(self)} has no attribute {name!r}")
@@ -204,7 +204,7 @@ class BaseCursor(Generic[K]):
     def row_factory(self, factory: RowFactory | None) -> None:
         self._row_factory = factory
         if self._columns is not None:
-            self._show_rows()
+            self._apply_row_factory()
 
     @property
     def connection(self) -> K:
@@ -220,8 +220,7 @@ class BaseCursor(Generic[K]):
 
     @property
     def rowcount(self) -> int:
-        """The number of rows that the last statement changed; -1 if it was none that changes
-        rows."""
+        """The number of rows that the last statement changed; -1 for other kinds of statements."""
         return self._rowcount
 
     @property
@@ -250,11 +249,11 @@ class BaseCursor(Generic[K]):
     def setoutputsize(self, size: int, column: int | None = None, /) -> None:
         """Do nothing: SQLite needs no such hints."""
 
-    def _wait(self) -> None:
+    def _expect_result(self) -> None:
         """Note that the statement waits in a pipeline."""
-        self._page = iter(self._refuse_early, None)
+        self._page = iter(self._raise_no_result, None)
 
-    def _refuse_early(self) -> NoReturn:
+    def _raise_no_result(self) -> NoReturn:
         raise ProgrammingError(
             "there are no results yet: they come with the pipeline's sync() or its end, unless a "
             "statement of it has failed"
@@ -280,7 +279,7 @@ class BaseCursor(Generic[K]):
         self._connection._check_open()
 
     def _set_result(self, traits: StatementTraits, result: StatementResult, rowid: int) -> None:
-        """Show the result of a statement; `rowid` is the connection's last one."""
+        """Hold the result of a statement; `rowid` is the connection's last one."""
         self._lastrowid = rowid
         page, done = result.page, result.done
         if page is not None:
@@ -295,7 +294,7 @@ class BaseCursor(Generic[K]):
                 self._load([tuple(row) for row in done.rows or ()], done.columns)
 
     def _load(self, rows: list[Values], columns: list[Column] | None = None) -> None:
-        """Show a page of rows. The first page comes with its columns."""
+        """Make a page of rows the current one. The first page comes with its columns."""
         if columns is not None:
             self._columns = columns
             if self._connection._detect_types:
@@ -307,13 +306,13 @@ class BaseCursor(Generic[K]):
         if self._converters is not None or self._connection.text_factory is not str:
             self._page = self._values = map(self._converted, self._stored)
         if self._row_factory is not None:
-            self._show_rows()
+            self._apply_row_factory()
 
     def _converted(self, values: Values) -> Values:
         with self._busy():
             return convert(values, self._converters, self._connection.text_factory)
 
-    def _show_rows(self) -> None:
+    def _apply_row_factory(self) -> None:
         factory = self._row_factory
         if factory is None or factory is tuple_row:
             self._page = self._values
@@ -352,7 +351,7 @@ class BaseCursor(Generic[K]):
         return list(islice(self._page, number))
 
 
-def given(**options: Any) -> dict[str, Any]:
+def given_options(**options: Any) -> dict[str, Any]:
     """Return the options that a caller gave: a program's class of cursors, written for sqlite3, may
     know none."""
     return {name: value for name, value in options.items() if value is not None}

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from raftsql_driver.conninfo import ConnInfo
 
 SILENCE_S: Final = 20.0
-"""A node that is silent for so long is asked for a sign of life, and `SILENCES_MAX` times in vain
-before it counts as lost. A busy one may take long to answer."""
+"""A node that is silent for so long is pinged; after `SILENCES_MAX` pings in vain it counts as
+lost. A busy one may take long to answer."""
 
 SILENCES_MAX: Final = 3
 
@@ -69,18 +69,18 @@ def call(
 def _answers(
     opened: socket.socket, state: CallState, requests: Iterator[bytes], give_up_at: float
 ) -> Iterator[bytes]:
-    silences, is_asking = 0, True
+    silences, is_sending = 0, True
     with opened:
         while state.ended is None:
             output, state.output = state.output, b""
-            if is_asking and not state.is_blocked:
+            if is_sending and not state.is_blocked:
                 request = next(requests, None)
-                is_asking = request is not None
+                is_sending = request is not None
                 output += state.finish() if request is None else state.send(request)
             try:
                 opened.settimeout(SILENCE_S * SILENCES_MAX)
                 opened.sendall(output)
-                if is_asking and not state.is_blocked:
+                if is_sending and not state.is_blocked:
                     continue
                 opened.settimeout(min(SILENCE_S, max(0.001, give_up_at - time.monotonic())))
                 messages = _received(opened, state)

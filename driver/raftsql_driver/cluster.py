@@ -1,4 +1,4 @@
-"""What a process knows of a cluster: its nodes, its session, and the streams to it.
+"""A process's view of a cluster: its nodes, its session, and the streams to it.
 
 `transport` and `transport_async` open the streams, and carry out the steps of generators.
 """
@@ -20,18 +20,17 @@ if TYPE_CHECKING:
     from raftsql_driver.protocol import BaseStream
 
 HANDSHAKE_S: Final = 3.0
-"""A node that does not greet by then is left for another one, where there is another one."""
+"""The timeout of a handshake where there are other nodes to try."""
 
 
 class BaseCluster:
-    """The streams to a cluster's nodes, with their greetings and credentials."""
+    """The streams to a cluster's nodes, and the credentials for new ones."""
 
     streams: dict[str, Any]
     """The open ones, by the node's address."""
 
     is_replaced = False
-    """Another cluster answers at one of its addresses now, and serves the connections that are
-    new."""
+    """Another cluster answers at one of its addresses, and serves new connections."""
 
     def __init__(self, address: ConnInfo) -> None:
         self.address = address
@@ -40,12 +39,24 @@ class BaseCluster:
         self._replaced: set[str] = set()
         """The addresses where another cluster answers now."""
         self.node_ids: dict[str, int] = {}
-        """The numbers of the nodes that were greeted, by address."""
+        """The ids of the nodes that have sent a welcome, by address."""
         self.cluster_id = ""
-        """The id of the last cluster: another one may be at its address now."""
+        """The cluster that the session belongs to: another one may be at its address later."""
         self.token = ""
         """Replaces the password, whose check costs a node a tenth of a second."""
         self._token_until = 0.0
+        self._users = 0
+        """The number of open connections."""
+
+    def use(self) -> None:
+        """Count one connection more."""
+        if not self._users and not self.streams:
+            self.welcome = None  # No connection is left that could mix up two clusters.
+        self._users += 1
+
+    def release(self) -> None:
+        """Count one connection less. Streams stay open, so that the next one need not wait."""
+        self._users -= 1
 
     @property
     def handshake_seconds(self) -> float:
@@ -57,7 +68,7 @@ class BaseCluster:
         return self.token if time.monotonic() < self._token_until else ""
 
     def add_stream(self, stream: BaseStream) -> Lost | None:
-        """Learn from a node's welcome, and keep its stream, unless it can't be used."""
+        """Record a node's welcome and keep its stream; return `Lost` if it can't be used."""
         node, welcome, routes = stream.node, stream.welcome, self.state.routes
         if self.welcome is not None and self.welcome.cluster != welcome.cluster:
             self.unreachable(node)
@@ -69,10 +80,8 @@ class BaseCluster:
             return Lost(reason, sent=False)
         self.welcome = welcome
         self._replaced.discard(node)
-        if (
-            self.cluster_id != welcome.cluster
-        ):  # There the session's number may belong to another client.
-            self.state.renew(self.state.session)
+        if self.cluster_id != welcome.cluster:
+            self.state.renew(self.state.session)  # Its number may be another client's there.
             self.cluster_id = welcome.cluster
         if welcome.token:
             self.token = welcome.token
@@ -81,8 +90,7 @@ class BaseCluster:
         stream.on_leader = partial(self._leader_changed, node)
         routes.reached(node)
         routes.learned(welcome.leader, welcome.members.values(), time.monotonic())
-        for leader in stream.news:
-            stream.on_leader(leader)
+        stream.dispatch(stream.early_frames)
         self.streams[node] = stream
         stream.on_close = self._stream_closed
         return None
@@ -117,10 +125,6 @@ class BaseCluster:
     # A transport provides these.
 
     _new_ticket: Callable[[], Any]
-
-    def release(self) -> None:
-        """Count one connection less."""
-        raise NotImplementedError
 
     def defer(self, call: Callable[[], None]) -> None:
         """Call a function that uses the streams, on behalf of a finalizer in any thread."""

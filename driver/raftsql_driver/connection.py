@@ -10,15 +10,15 @@ from typing import Any, Final, Self, TypeVar, Unpack
 
 from raftsql_driver._connection_base import (
     RETRIES_MAX,
-    Asked,
     BaseConnection,
+    ExecuteArguments,
     IsRetryable,
     PipelineBlock,
     TransactionBlock,
     Verdict,
-    pause,
+    backoff,
 )
-from raftsql_driver._cursor_base import BaseCursor, given
+from raftsql_driver._cursor_base import BaseCursor, given_options
 from raftsql_driver.conninfo import AddressOptions, Options, parse
 from raftsql_driver.conversion import Parameters
 from raftsql_driver.errors import (
@@ -52,10 +52,10 @@ def run(cluster: Cluster, steps: Steps[T]) -> T:
     something to cancel at the node.
     """
     resume: Callable[[Any], Step] = steps.send
-    given: Any = None
+    value: Any = None
     while True:
         try:
-            step = resume(given)
+            step = resume(value)
             while True:
                 step = steps.send(_CARRY_OUT[type(step)](cluster, step))
         except StopIteration as end:
@@ -64,7 +64,7 @@ def run(cluster: Cluster, steps: Steps[T]) -> T:
         except BaseException as error:
             if has_ended(steps):
                 raise
-            resume, given = steps.throw, error
+            resume, value = steps.throw, error
 
 
 def retry(attempt: Callable[[bool], T], retries_max: int, is_retryable: IsRetryable) -> T:
@@ -76,7 +76,7 @@ def retry(attempt: Callable[[bool], T], retries_max: int, is_retryable: IsRetrya
         except Exception as error:
             if tries > retries_max or not is_retryable(error):
                 raise
-        time.sleep(pause(tries))
+        time.sleep(backoff(tries))
         tries += 1
 
 
@@ -93,12 +93,12 @@ class Connection(BaseConnection["Cursor"]):
         """Reentrant: the rows of `executemany` may be read from this connection."""
         self._running: dict[str, int] = {}
         """The thread that runs a statement. Not a lock: Ctrl-C may come between taking one and the
-        `try`, and then the thread itself could not go on any more."""
+        `try`, and then the thread itself could never run another."""
         self._cluster = connected(address)
         self._closed = False
 
     def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
-        """Run it; `shared`: it is no part of a transaction, and another thread may be in one."""
+        """Carry out a generator. A `shared` one may run while another thread has a transaction."""
         if self._cluster.is_inherited:
             self._reattach()
         if self._traced is not None:
@@ -124,18 +124,18 @@ class Connection(BaseConnection["Cursor"]):
                 current.lost = TransactionLost("the process was forked inside a transaction")
                 current.open = False
 
-    def _execute_now(self, cursor: Cursor, *asked: *Asked) -> None:
-        """Run a statement. A plain one with a result comes to it without a generator."""
-        plain = self._first_try(cursor, *asked)
-        if plain is None:
-            return run(self._cluster, self._execute(cursor, *asked))
+    def _execute_now(self, cursor: Cursor, *arguments: *ExecuteArguments) -> None:
+        """Run a statement. A plain one that succeeds at its first try needs no generator."""
+        first = self._first_try(cursor, *arguments)
+        if first is None:
+            return run(self._cluster, self._execute(cursor, *arguments))
         try:
-            outcome = self._cluster.ask(plain[1])
+            outcome = self._cluster.ask(first[1])
         except BaseException:  # KeyboardInterrupt, or a node that refuses this client.
-            self._give_up(plain)
+            self._give_up(first)
             raise
-        if not self._finish(cursor, plain, outcome):
-            run(self._cluster, self._resume(cursor, plain, outcome))
+        if not self._finish(cursor, first, outcome):
+            run(self._cluster, self._resume(cursor, first, outcome))
         return None
 
     def _exclusively(self, work: Callable[..., Any], *args: Any) -> Any:
@@ -163,7 +163,7 @@ class Connection(BaseConnection["Cursor"]):
         self._run(self._set_autocommit(autocommit))
 
     def set_autocommit(self, autocommit: bool) -> None:
-        """The same as setting the attribute."""
+        """Set `autocommit`, as an AsyncConnection does."""
         self._run(self._set_autocommit(autocommit))
 
     @property
@@ -186,18 +186,18 @@ class Connection(BaseConnection["Cursor"]):
         """Run a statement with a new cursor, and return that."""
         if consistency is None and timeout is None:
             return self.cursor().execute(sql, parameters)
-        options = given(consistency=consistency, timeout=timeout)
+        options = given_options(consistency=consistency, timeout=timeout)
         return self.cursor().execute(sql, parameters, **options)
 
     def executemany(
         self, sql: str, rows: Iterable[Parameters], /, *, timeout: float | None = None
     ) -> Cursor:
         """Run a statement for many rows with a new cursor, and return that."""
-        return self.cursor().executemany(sql, rows, **given(timeout=timeout))
+        return self.cursor().executemany(sql, rows, **given_options(timeout=timeout))
 
     def executescript(self, script: str, /, *, timeout: float | None = None) -> Cursor:
         """Run several statements as one, and return a cursor without rows."""
-        return self.cursor().executescript(script, **given(timeout=timeout))
+        return self.cursor().executescript(script, **given_options(timeout=timeout))
 
     def interrupt(self) -> None:
         """Cancel the statement that another thread runs on this connection, which raises
@@ -205,9 +205,9 @@ class Connection(BaseConnection["Cursor"]):
         self._interrupt()
 
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:
-        """Return the statements that make the database again, as sqlite3 has them. In a transaction
-        they show one moment. `filter`, from Python 3.13 on, is a LIKE pattern of names."""
-        from sqlite3 import dump  # It asks whatever connection it is given.
+        """Return the statements that recreate the database, as sqlite3 does. In a transaction
+        they show one snapshot. `filter`, from Python 3.13 on, is a LIKE pattern of names."""
+        from sqlite3 import dump  # It works with any connection.
 
         self._check_open()
         options = {} if filter is None else {"filter": filter}
@@ -228,11 +228,11 @@ class Connection(BaseConnection["Cursor"]):
         self._run(self._rollback())
 
     def transaction(self, mode: str | None = None) -> Transaction:
-        """A `with` block that is a transaction, or a savepoint inside of one."""
+        """Return a `with` block that is a transaction, or a savepoint inside of one."""
         return Transaction(self, mode)
 
     def pipeline(self) -> Pipeline:
-        """A `with` block whose statements leave together, none waiting for an earlier answer."""
+        """Return a `with` block whose statements are sent without waiting for answers."""
         return Pipeline(self)
 
     def watch(
@@ -296,17 +296,15 @@ class Cursor(BaseCursor[Connection]):
         timeout: float | None = None,
     ) -> Self:
         """Run a statement; its rows, if it gives any, wait to be fetched."""
-        level = consistency or self.consistency
+        arguments = self, sql, parameters, consistency or self.consistency, timeout
         connection = self._connection
         try:
-            if connection._traced is not None or connection._cluster.is_inherited:
-                connection._run(connection._execute(self, sql, parameters, level, timeout))
+            if connection._traced or connection._cluster.is_inherited:
+                connection._run(connection._execute(*arguments))
             elif connection._is_free:
-                connection._execute_now(self, sql, parameters, level, timeout)
+                connection._execute_now(*arguments)
             else:
-                connection._exclusively(
-                    connection._execute_now, self, sql, parameters, level, timeout
-                )
+                connection._exclusively(connection._execute_now, *arguments)
         except Error as error:
             hide_frames(error)
             raise
@@ -442,7 +440,7 @@ def connect(
         isolation_level     None: autocommit. SERIALIZABLE: transactions begin with the first read.
                             "", DEFERRED, IMMEDIATE, EXCLUSIVE: with the first write, as in sqlite3
         timeout             seconds that a call may take, all its tries included; 30
-        connect_timeout     seconds that a node may take to greet; 10
+        connect_timeout     seconds that a node may take to answer at first; 10
         application_name    names the program in the nodes' logs
         sslmode, sslrootcert, sslcert, sslkey
         tracing             off, names, on, text: OpenTelemetry spans
@@ -452,7 +450,7 @@ def connect(
     `row_factory` makes rows, `detect_types` has values converted; `factory` and `cursor_factory`
     are classes of connections and cursors.
     """
-    own = given(
+    own = given_options(
         row_factory=row_factory, detect_types=detect_types or None, cursor_factory=cursor_factory
     )
     return factory(url, **own, **options)

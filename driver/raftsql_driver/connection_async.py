@@ -1,4 +1,4 @@
-"""Connections and cursors for asyncio. Methods without a word do what those of `connection` do."""
+"""Connections and cursors for asyncio. Methods are documented in `connection`."""
 
 # ruff: noqa: ASYNC109 - `timeout` is a keyword of the blocking forms too
 
@@ -11,15 +11,15 @@ from typing import Any, Final, Self, TypeVar, Unpack
 
 from raftsql_driver._connection_base import (
     RETRIES_MAX,
-    Asked,
     BaseConnection,
+    ExecuteArguments,
     IsRetryable,
     PipelineBlock,
     TransactionBlock,
     Verdict,
-    pause,
+    backoff,
 )
-from raftsql_driver._cursor_base import BaseCursor, given
+from raftsql_driver._cursor_base import BaseCursor, given_options
 from raftsql_driver.conninfo import ConnInfo, Options, parse
 from raftsql_driver.conversion import Parameters
 from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
@@ -46,10 +46,10 @@ async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
     A cancellation is thrown into the generator: there may be something to cancel at the node.
     """
     resume: Callable[[Any], Step] = steps.send
-    given: Any = None
+    value: Any = None
     while True:
         try:
-            step = resume(given)
+            step = resume(value)
             while True:
                 outcome = _CARRY_OUT[type(step)](cluster, step)
                 step = steps.send(outcome if type(step) is Send else await outcome)
@@ -59,7 +59,7 @@ async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
         except BaseException as error:
             if has_ended(steps):
                 raise
-            resume, given = steps.throw, error
+            resume, value = steps.throw, error
 
 
 async def retry_async(
@@ -73,7 +73,7 @@ async def retry_async(
         except Exception as error:
             if tries > retries_max or not is_retryable(error):
                 raise
-        await asyncio.sleep(pause(tries))
+        await asyncio.sleep(backoff(tries))
         tries += 1
 
 
@@ -129,7 +129,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
             cluster = cluster_of(address, asyncio.get_running_loop())
             connection = cls(address, cluster, **options)
             try:
-                await cluster.notice()
+                await cluster.poll()
                 if not cluster.streams:
                     await cluster.connect()
                 return connection
@@ -144,7 +144,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         return self._closed or self._cluster.loop.is_closed()
 
     async def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
-        """Run it; `shared`: it is no part of a transaction, and another task may be in one."""
+        """Carry out a generator. A `shared` one may run while another task uses the transaction."""
         if self._cluster.loop is not asyncio.get_running_loop():
             raise _other_loop(self._cluster.loop)
         if self._traced is not None:
@@ -158,25 +158,25 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
             hide_frames(error)
             raise
 
-    async def _execute_now(self, cursor: AsyncCursor, *asked: *Asked) -> None:
+    async def _execute_now(self, cursor: AsyncCursor, *arguments: *ExecuteArguments) -> None:
         cluster = self._cluster
-        plain = self._first_try(cursor, *asked)
-        if plain is None:
-            return await run(cluster, self._execute(cursor, *asked))
-        future = cluster.begin(plain[1])
+        first = self._first_try(cursor, *arguments)
+        if first is None:
+            return await run(cluster, self._execute(cursor, *arguments))
+        future = cluster.begin(first[1])
         try:
             if future is None:
-                outcome = await cluster.ask(plain[1])
+                outcome = await cluster.ask(first[1])
             else:
                 outcome = await future
                 del cluster.awaited[future]
         except BaseException:  # Cancelled, or a node that refuses this client.
             if future is not None:
                 cluster.give_up(future)
-            self._give_up(plain)
+            self._give_up(first)
             raise
-        if not self._finish(cursor, plain, outcome):
-            await run(cluster, self._resume(cursor, plain, outcome))
+        if not self._finish(cursor, first, outcome):
+            await run(cluster, self._resume(cursor, first, outcome))
         return None
 
     async def set_autocommit(self, autocommit: bool) -> None:
@@ -184,7 +184,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         await self._run(self._set_autocommit(autocommit))
 
     async def set_isolation_level(self, level: str | None) -> None:
-        """How transactions begin, as in sqlite3, or SERIALIZABLE; None means autocommit."""
+        """Set how transactions begin, as in sqlite3, or SERIALIZABLE; None means autocommit."""
         await self._run(self._set_isolation_level(level))
 
     def execute(
@@ -195,18 +195,18 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> Closing[AsyncCursor]:
-        options = given(consistency=consistency, timeout=timeout)
+        options = given_options(consistency=consistency, timeout=timeout)
         return Closing(self.cursor().execute(sql, parameters, **options))
 
     def executemany(
         self, sql: str, rows: Iterable[Parameters], /, *, timeout: float | None = None
     ) -> Closing[AsyncCursor]:
-        return Closing(self.cursor().executemany(sql, rows, **given(timeout=timeout)))
+        return Closing(self.cursor().executemany(sql, rows, **given_options(timeout=timeout)))
 
     def executescript(
         self, script: str, /, *, timeout: float | None = None
     ) -> Closing[AsyncCursor]:
-        return Closing(self.cursor().executescript(script, **given(timeout=timeout)))
+        return Closing(self.cursor().executescript(script, **given_options(timeout=timeout)))
 
     async def execute_fetchall(self, sql: str, parameters: Parameters | None = (), /) -> list[Any]:
         """Run a statement, and return all its rows."""
@@ -270,7 +270,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
 
 
 def _other_loop(loop: asyncio.AbstractEventLoop) -> ProgrammingError:
-    """Streams end with their event loop. SQLAlchemy looks for the word "closed"."""
+    """Return the error for a call from another event loop. SQLAlchemy looks for "closed"."""
     if loop.is_closed():
         return ProgrammingError(
             "Cannot operate on a closed database: the event loop that connected has ended; "
@@ -293,19 +293,16 @@ class AsyncCursor(BaseCursor[AsyncConnection]):
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> Self:
-        level = consistency or self.consistency
+        arguments = self, sql, parameters, consistency or self.consistency, timeout
         connection = self._connection
         try:
-            if (
-                connection._traced is not None
-                or connection._cluster.loop is not asyncio.get_running_loop()
-            ):
-                await connection._run(connection._execute(self, sql, parameters, level, timeout))
+            if connection._traced or connection._cluster.loop is not asyncio.get_running_loop():
+                await connection._run(connection._execute(*arguments))
             elif connection._is_free:
-                await connection._execute_now(self, sql, parameters, level, timeout)
+                await connection._execute_now(*arguments)
             else:
                 async with connection._lock:
-                    await connection._execute_now(self, sql, parameters, level, timeout)
+                    await connection._execute_now(*arguments)
         except Error as error:
             hide_frames(error)
             raise
@@ -387,7 +384,7 @@ class AsyncWatch(BaseWatch[AsyncConnection]):
     """`async for changes in connection.watch(table):` - waits for the next transaction."""
 
     async def begin(self) -> None:
-        """Have a position now: the first step tells what is committed from here on."""
+        """Take a position now, so that the first step reports the commits from here on."""
         await self._connection._run(self._begin(), shared=True)
 
     def __aiter__(self) -> Self:

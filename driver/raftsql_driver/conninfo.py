@@ -45,7 +45,7 @@ class _Levels(dict[str, int]):
 
 
 LEVELS: Final = _Levels(linearizable=0, lease=1, session=2, stale=3)
-"""The numbers that the levels of consistency have on the wire."""
+"""The numbers of the consistency levels on the wire."""
 
 _ISOLATION_LEVELS: Final = frozenset(
     {"", "DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE", "SERIALIZABLE IMMEDIATE"}
@@ -92,7 +92,7 @@ class Options(AddressOptions, Generic[C], total=False):
     cursor_factory: type[C] | None
 
 
-_OF_PROGRAMS: Final = {"row_factory", "detect_types", "cursor_factory"}
+_KEYWORDS_ONLY: Final = {"row_factory", "detect_types", "cursor_factory"}
 """The options that no URL can have."""
 
 
@@ -118,7 +118,7 @@ class ConnInfo:
     check_same_thread: bool = True
     cached_statements: int = 0
     uri: bool = False
-    """This one and the one before it are sqlite3's, and change nothing here."""
+    """`cached_statements` and `uri` are sqlite3's, and have no effect."""
 
     @property
     def key(self) -> tuple[Any, ...]:
@@ -139,7 +139,7 @@ class ConnInfo:
 
 
 def parse(url: str | None, options: Mapping[str, Any] | None = None) -> ConnInfo:
-    """Read a URL, or RAFTSQL_URL, or the default; `options` win over what the URL says."""
+    """Read a URL, or RAFTSQL_URL, or the default; `options` override the URL's."""
     text = url if url is not None else os.environ.get("RAFTSQL_URL", "")
     if not isinstance(text, str):
         raise ProgrammingError(f"a URL is a str, not {kind_of(text)}")
@@ -148,7 +148,7 @@ def parse(url: str | None, options: Mapping[str, Any] | None = None) -> ConnInfo
     if "isolation_level" in given and given["isolation_level"] is None:
         address = replace(address, autocommit=True)
     for name, value in given.items():
-        if value is not None and name not in _OF_PROGRAMS:
+        if value is not None and name not in _KEYWORDS_ONLY:
             address = _with(address, name, value)
     return _checked(address)
 
@@ -185,7 +185,7 @@ def _parsed(text: str) -> ConnInfo:
 
 
 _FILE: Final = re.compile(r"^[./~]|^file:|^:memory:$|\.(db|db3|sqlite|sqlite3)$", re.IGNORECASE)
-"""What programs for sqlite3 connect to."""
+"""The file names that programs for sqlite3 connect to."""
 
 _HOST: Final = re.compile(r"\A(?:\[([0-9A-Fa-f:.%]+)\]|([^\[\]:/@\s?#]+))(?::(\d+))?\Z")
 
@@ -222,7 +222,7 @@ def _positive(value: Any) -> float:
     raise ValueError("seconds, more than 0")
 
 
-def _wait(value: Any) -> float:
+def _timeout(value: Any) -> float:
     """Return a timeout. sqlite3 takes 0 for no wait; an answer from a network takes its time."""
     return _seconds(value) or 1.0
 
@@ -236,7 +236,7 @@ def _boolean(value: Any) -> bool:
 
 
 def _autocommit(value: Any) -> bool:
-    """sqlite3's LEGACY_TRANSACTION_CONTROL is -1, and what happens here without autocommit."""
+    """Return a boolean. sqlite3's LEGACY_TRANSACTION_CONTROL is -1, and means no autocommit."""
     return str(value) != "-1" and _boolean(value)
 
 
@@ -274,7 +274,7 @@ _OPTIONS: Final[dict[str, Callable[[Any], Any]]] = {
     **dict.fromkeys(_TEXTS, str),
     "host": _nodes,
     "consistency": _one_of(*LEVELS),
-    "timeout": _wait,
+    "timeout": _timeout,
     "connect_timeout": _positive,
     "max_staleness": _seconds,
     "autocommit": _autocommit,
@@ -291,7 +291,7 @@ _INSTEAD: Final = {
     "database": "a cluster has just one database, without a name",
     "dbname": "a cluster has just one database, without a name",
 }
-"""The names that other drivers have for our options."""
+"""Advice for options of other drivers."""
 
 
 def _with(address: ConnInfo, name: str, value: Any) -> ConnInfo:

@@ -46,7 +46,7 @@ _KINDS: Final[frozenset[type]] = frozenset({int, str, float, bytes, bool, type(N
 """SQLite has these kinds of values itself."""
 
 _unadapted: set[type] = set(_KINDS)
-"""Those without an adapter: nearly always all."""
+"""The kinds without an adapter: nearly always all."""
 
 _UINT64: Final = b"\xcf"
 """The byte that begins a msgpack integer above INTEGER_MAX (it may stand for other things too)."""
@@ -59,7 +59,7 @@ PARSE_COLNAMES: Final = 2
 
 
 class PrepareProtocol:
-    """What a `__conform__` method is asked for, as in sqlite3."""
+    """The protocol that `__conform__` methods are called with, as in sqlite3."""
 
 
 adapters: Final[dict[tuple[type, Any], Adapter]] = {}
@@ -136,17 +136,17 @@ def _named(given: Mapping[str, Any], name: str) -> Any:
 
 
 def adapted_rows(sql: str, given: list[Any], first: int = 0) -> list[Any]:
-    """The same for many rows at once, quickly where all of them are plain.
+    """Check and adapt many rows of parameters, quickly where none needs an adapter.
 
     `first` is the number of the first of them, for errors.
     """
     kinds = set(map(type, given))
     if kinds <= {tuple, list} and _unadapted.issuperset(map(type, chain.from_iterable(given))):
         return given
-    return _one_by_one(sql, given, first)
+    return _check_rows(sql, given, first)
 
 
-def _one_by_one(sql: str, given: list[Any], first: int) -> list[Any]:
+def _check_rows(sql: str, given: list[Any], first: int) -> list[Any]:
     checked = []
     for number, row in enumerate(given, first):
         try:
@@ -159,8 +159,8 @@ def _one_by_one(sql: str, given: list[Any], first: int) -> list[Any]:
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def pack(sql: str, packed: Any, *, suspect: bool = False, first: int = 0) -> bytes:
-    """The body of a request. `suspect`: rows, whose integers have not been looked at one by one."""
+def pack(sql: str, packed: Any, *, unchecked_rows: bool = False, first: int = 0) -> bytes:
+    """Return a request's body. `unchecked_rows`: the range of their integers is not checked yet."""
     try:
         body = _encode((sql, packed))
     except UnicodeEncodeError as error:
@@ -170,11 +170,11 @@ def pack(sql: str, packed: Any, *, suspect: bool = False, first: int = 0) -> byt
             error,
         ) from None
     except OverflowError as error:
-        if suspect:
-            _one_by_one(sql, packed, first)
+        if unchecked_rows:
+            _check_rows(sql, packed, first)
         raise OutOfRange(f"an integer does not fit into SQLite's 64 bits: {error}") from error
-    if suspect and _UINT64 in body:
-        _one_by_one(sql, packed, first)
+    if unchecked_rows and _UINT64 in body:
+        _check_rows(sql, packed, first)
     return body
 
 
@@ -214,7 +214,7 @@ Python's: booleans, integers, floats and texts."""
 
 
 def as_bytes(value: Any) -> bytes:
-    """What a converter is given: the value as sqlite3 would hand it on."""
+    """Return a value as sqlite3 passes it to a converter."""
     if type(value) is bytes:
         return value
     return (value if type(value) is str else repr(value)).encode()
@@ -234,22 +234,22 @@ register_converter("timestamp", lambda value: Timestamp.fromisoformat(value.deco
 
 
 def DateFromTicks(ticks: float) -> datetime.date:
-    """The local day of a moment given in seconds since 1970."""
+    """Return the local day of a time in seconds since 1970."""
     return datetime.date(*time.localtime(ticks)[:3])
 
 
 def TimeFromTicks(ticks: float) -> datetime.time:
-    """The local time of day of a moment given in seconds since 1970."""
+    """Return the local time of day of a time in seconds since 1970."""
     return datetime.time(*time.localtime(ticks)[3:6])
 
 
 def TimestampFromTicks(ticks: float) -> datetime.datetime:
-    """The local date and time of a moment given in seconds since 1970."""
+    """Return the local date and time of a time in seconds since 1970."""
     return datetime.datetime(*time.localtime(ticks)[:6])
 
 
 def Binary(value: bytes | bytearray | memoryview | Iterable[int]) -> bytes:
-    """A value for a BLOB."""
+    """Return a value for a BLOB."""
     return bytes(value)
 
 
@@ -291,12 +291,11 @@ CHUNK_BYTES_MAX: Final = 1 << 20
 """Their size: a command is one entry of the log, and one message."""
 
 FIRST_CHUNK_ROWS: Final = 500
-"""So many rows tell how large the others may be."""
+"""The size of so many rows determines the number in the next chunk."""
 
 
 def chunks(sql: str, rows: Iterator[Any]) -> Iterator[tuple[int, bytes]]:
-    """Bodies for many rows, each under the bounds, with how many rows there are up to its end; the
-    first body tells how many rows fit."""
+    """Yield the body of each chunk, after the number of rows up to its end."""
     number, before = FIRST_CHUNK_ROWS, 0
     while taken := list(islice(rows, number)):
         checked = adapted_rows(sql, taken, before)
@@ -308,7 +307,7 @@ def chunks(sql: str, rows: Iterator[Any]) -> Iterator[tuple[int, bytes]]:
 
 
 def _halved(sql: str, rows: list[Any], first: int) -> Iterator[tuple[int, bytes]]:
-    body = pack(sql, rows, suspect=True, first=first)
+    body = pack(sql, rows, unchecked_rows=True, first=first)
     if len(body) <= CHUNK_BYTES_MAX or len(rows) == 1:
         yield first + len(rows), body
         return

@@ -56,22 +56,21 @@ class Error(sqlite3.Error):
     """The row of `executemany` that failed inside a transaction, counted from 0: those before it
     were written and stay until a rollback. -1 elsewhere."""
     index: int = 0
-    """The index of the state that it shows: a caller that is told of a duplicate has seen the
-    row."""
+    """The log index that it reveals: a caller that hears of a duplicate has seen the row."""
 
     _has_ended = False
-    """It has ended the transaction that it happened in."""
+    """The error has ended its transaction."""
 
     def __reduce__(self) -> Any:
         return type(self), self.args, self.__dict__
 
 
 class InterfaceError(Error, sqlite3.InterfaceError):
-    """The driver, or a server that speaks another protocol."""
+    """An error of the driver itself, or a server that speaks another protocol."""
 
 
 class DatabaseError(Error, sqlite3.DatabaseError):
-    """The database."""
+    """The base of all errors of the database."""
 
 
 class DataError(DatabaseError, sqlite3.DataError):
@@ -83,11 +82,11 @@ class OperationalError(DatabaseError, sqlite3.OperationalError):
 
 
 class IntegrityError(DatabaseError, sqlite3.IntegrityError):
-    """A constraint said no."""
+    """A constraint is violated."""
 
 
 class InternalError(DatabaseError, sqlite3.InternalError):
-    """The database is not in order."""
+    """SQLite reports an internal error."""
 
 
 class ProgrammingError(DatabaseError, sqlite3.ProgrammingError):
@@ -130,15 +129,15 @@ class TimedOut(OperationalError, TimeoutError):
 
 
 class QueryCancelled(OperationalError):
-    """Stopped because the caller wished so. Nothing happened."""
+    """The caller cancelled the statement. Nothing happened."""
 
 
 class TooStale(OperationalError):
-    """The node's data is older than `max_staleness` allows: ask at another level."""
+    """The node's data is older than `max_staleness` allows: read at another consistency."""
 
 
 class ChangesLost(OperationalError):
-    """Changes after the position can't be had. Read the tables again, and go on from there."""
+    """The changes after the position are gone. Read the tables again, and watch from there."""
 
 
 class AuthenticationFailed(OperationalError):
@@ -201,7 +200,7 @@ OF_REFUSAL: Final[dict[int, type[Error]]] = {
     Refusal.SQL: DatabaseError,  # `from_sqlite` chooses by the code.
     Refusal.DETERMINISM: NotSupportedError,
     Refusal.STEP_LIMIT: OperationalError,
-    Refusal.SESSION_UNKNOWN: OperationalError,  # Never seen by programs: the flows act.
+    Refusal.SESSION_UNKNOWN: OperationalError,  # Programs never see it: the driver retries.
     Refusal.SEQUENCE_FORGOTTEN: OutcomeUnknown,
     Refusal.ANSWER_DROPPED: AnswerLost,
     Refusal.ACCESS: ProgrammingError,
@@ -258,7 +257,7 @@ _OTHER_NAMES: Final = (
     " certificate with this one"
 )
 
-_ENCRYPTED: Final = (
+_TLS_HINTS: Final = (
     (
         "WRONG_VERSION_NUMBER",
         "the node does not use TLS: leave sslrootcert and sslmode out of the URL",
@@ -270,9 +269,12 @@ _ENCRYPTED: Final = (
     ("CERTIFICATE_VERIFY_FAILED", "sslrootcert has to name the CA of the node's certificate"),
 )
 
-_PLAIN: Final = (("without a greeting", "if the node uses TLS, name its CA: ?sslrootcert=FILE"),)
+_PLAIN_HINTS: Final = (
+    ("without a greeting", "if the node uses TLS, name its CA: ?sslrootcert=FILE"),
+)
 
 
 def hint(details: str, *, tls: bool) -> str:
     """Return the probable mistake behind a failed first call; empty if there is none."""
-    return next((told for mark, told in (_ENCRYPTED if tls else _PLAIN) if mark in details), "")
+    hints = _TLS_HINTS if tls else _PLAIN_HINTS
+    return next((advice for mark, advice in hints if mark in details), "")

@@ -85,10 +85,10 @@ class _Pool(Generic[C, R]):
                 "requests_waiting": len(self._waiting),
             }
 
-    def _queue(self, turn: Turn) -> None:
-        """Set the turn at once if there is room, else when a connection comes back."""
+    def _enqueue(self, turn: Turn) -> None:
+        """Set the turn at once if `max_size` allows, else when a connection comes back."""
         with self._lock:
-            self._must_be_open()
+            self._check_open()
             if self.max_size is None or self._in_use < self.max_size:
                 self._in_use += 1
                 turn.set()
@@ -103,7 +103,7 @@ class _Pool(Generic[C, R]):
     def _take_idle(self, turn: Turn) -> C | None:
         """Return a connection for this turn; None if the caller has to make one."""
         with self._lock:
-            self._must_be_open()
+            self._check_open()
             if not turn.is_set():
                 raise PoolTimeout(
                     f"no connection of the pool {self.name!r} was free in time; "
@@ -115,12 +115,12 @@ class _Pool(Generic[C, R]):
                     return connection
             return None
 
-    def _must_be_open(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise PoolClosed(f"the pool {self.name!r} is not open; call open(), or use `with`")
 
-    def _end(self, turn: Turn) -> None:
-        """Leave the queue, or give the room of this turn to the next caller."""
+    def _give_up(self, turn: Turn) -> None:
+        """Leave the queue, or give this turn's slot to the next caller."""
         with self._lock:
             if turn in self._waiting:
                 self._waiting.remove(turn)
@@ -133,7 +133,8 @@ class _Pool(Generic[C, R]):
         else:
             self._in_use -= 1
 
-    def _take_back(self, connection: C) -> None:
+    def _end_loan(self, connection: C) -> None:
+        """Check that the connection is borrowed from this pool, and mark it as returned."""
         with self._lock:
             pool, forks = connection._loan or (None, 0)
             if pool is not self:
@@ -146,18 +147,18 @@ class _Pool(Generic[C, R]):
                 self._in_use += 1  # `_keep` ends a loan that this process has not counted.
 
     def _keep(self, connection: C) -> bool:
-        """Take back a connection; False if it has to be closed."""
+        """Free a connection's slot and keep it idle; return False if it has to be closed."""
         with self._lock:
             self._free()
             if not self._closed and not connection.closed:
                 self._idle.append(connection)
             return not self._closed
 
-    def _shut(self) -> list[C]:
-        """Close the pool, wake its callers to tell them, and return the idle connections."""
+    def _close(self) -> list[C]:
+        """Close the pool, wake the waiting callers, and return the idle connections."""
         with self._lock:
             self._closed = True
-            self._in_use += len(self._waiting)  # Each gives its room back when it wakes.
+            self._in_use += len(self._waiting)  # Each frees its slot when it wakes.
             while self._waiting:
                 self._waiting.popleft().set()
             idle, self._idle = self._idle, []
@@ -208,7 +209,7 @@ class ConnectionPool(_Pool[Connection, None]):
     def getconn(self, timeout: float | None = None) -> Connection:
         """Borrow a connection; give it back with `putconn`."""
         turn, connection = threading.Event(), None
-        self._queue(turn)
+        self._enqueue(turn)
         try:
             turn.wait(min(self.timeout if timeout is None else timeout, WAIT_S_MAX))
             connection = self._take_idle(turn)
@@ -216,19 +217,19 @@ class ConnectionPool(_Pool[Connection, None]):
                 options: dict[str, Any] = {"check_same_thread": False} | self.kwargs
                 connection = Connection(self.conninfo, **options)
                 if self._configure is not None:
-                    with connection:  # What a callback begins ends with it.
+                    with connection:  # A transaction of the callback ends with it.
                         self._configure(connection)
             connection._loan = self, self._forks
             return connection
         except BaseException:
             if connection is not None:
                 connection.close()
-            self._end(turn)
+            self._give_up(turn)
             raise
 
     def putconn(self, connection: Connection) -> None:
-        """Give a connection back; what is open on it is rolled back."""
-        self._take_back(connection)
+        """Give a connection back; an open transaction is rolled back."""
+        self._end_loan(connection)
         try:
             connection.rollback()
             if self._reset is not None:
@@ -244,7 +245,7 @@ class ConnectionPool(_Pool[Connection, None]):
 
     def close(self) -> None:
         """Close the idle connections now, and the others when they come back."""
-        for connection in self._shut():
+        for connection in self._close():
             connection.close()
 
     def __enter__(self) -> Self:
@@ -279,7 +280,7 @@ class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
 
     async def getconn(self, timeout: float | None = None) -> AsyncConnection:
         turn, connection = asyncio.Event(), None
-        self._queue(turn)
+        self._enqueue(turn)
         try:
             if not turn.is_set():
                 with suppress(TimeoutError):
@@ -289,18 +290,18 @@ class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
             if connection is None:
                 connection = await AsyncConnection.connect(self.conninfo, **self.kwargs)
                 if self._configure is not None:
-                    async with connection:  # What a callback begins ends with it.
+                    async with connection:  # A transaction of the callback ends with it.
                         await self._configure(connection)
             connection._loan = self, self._forks
             return connection
         except BaseException:
             if connection is not None:
                 await connection.close()
-            self._end(turn)
+            self._give_up(turn)
             raise
 
     async def putconn(self, connection: AsyncConnection) -> None:
-        self._take_back(connection)
+        self._end_loan(connection)
         try:
             await connection.rollback()
             if self._reset is not None:
@@ -315,7 +316,7 @@ class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
                 await connection.close()
 
     async def close(self) -> None:
-        for connection in self._shut():
+        for connection in self._close():
             await connection.close()
 
     async def __aenter__(self) -> Self:

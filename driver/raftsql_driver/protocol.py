@@ -1,8 +1,8 @@
 """A client's stream to a node, without sockets, threads and event loops.
 
-`BaseStream` keeps the requests of all connections of a process. Those that wait leave in one
-message, and each answer goes to its ticket. The threads that call drive both in `transport`, and an
-event loop in `transport_async`.
+`BaseStream` keeps the requests of all connections of a process. Waiting requests are sent in one
+message, and each answer goes to its ticket. In `transport` the calling threads drive the handshake
+and the stream, in `transport_async` an event loop.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Login:
         try:
             proof, self._signature = scram.prove(self._password, salt, cost, block, message)
         except ValueError as error:
-            raise AuthenticationFailed(f"the login was given up: {error}") from error
+            raise AuthenticationFailed(f"the login was aborted: {error}") from error
         return proof
 
     def check(self, signature: bytes) -> None:
@@ -179,13 +179,13 @@ def status_text(ended: tuple[Status, str]) -> str:
 # The stream.
 
 SILENCE_S: Final = 1.5
-"""A node that has requests and sends nothing for so long is asked for a sign of life; after as long
-again it counts as lost. A stopped process or a cut cable ends no stream by itself."""
+"""A node that has requests and sends nothing for so long is probed; after as long again it
+counts as lost. A stopped process or a cut cable ends no stream by itself."""
 
 LONG_BYTES: Final = 64 << 10
 
 SLOW_BYTES_S: Final = 128 << 10
-"""A longer message may need so much time after it was written: the kernel holds megabytes."""
+"""A message above `LONG_BYTES` may travel so slowly once written: the kernel holds megabytes."""
 
 _next_serial: Final = count(1).__next__
 
@@ -201,18 +201,15 @@ class Ticket(Protocol):
 class BaseStream:
     """The requests of an open stream, without the means to send them."""
 
-    given_up: tuple[type[Exception], ...] = ()
-    """What a ticket raises whose caller does not wait any more."""
+    cancelled_errors: tuple[type[Exception], ...] = ()
+    """The errors that a cancelled ticket raises from `set_result`."""
 
     def __init__(self, node: str, frames: list[Any]) -> None:
-        """`frames` came with the greeting."""
         self.node = node
         self.serial = _next_serial()
         """Distinguishes this stream from earlier and later ones to the same node."""
         self.welcome: Welcome
-        self.news: list[Leader]
-        """Frames that came with the welcome."""
-        self.welcome, *self.news = frames
+        self.welcome, *self.early_frames = frames
         self.closed = ""
         """The reason for which it is closed; empty while it is open."""
         self.on_leader: Callable[[Leader], None] = lambda leader: None
@@ -221,9 +218,9 @@ class BaseStream:
         self._waiting: list[Any] = []
         """Requests that were not sent yet. Threads only append; the sender takes from the front."""
         self._is_probed = False
-        """The node was asked for a sign of life, and has sent nothing since."""
+        """The node was probed, and has sent nothing since."""
         self._grace_s = 0.0
-        """The time that a long message may need."""
+        """Further silence that is tolerated, because long messages are on their way."""
 
     def submit(self, frame: Any, ticket: Ticket | None) -> None:
         """Send a frame without waiting; its answer goes to the ticket."""
@@ -240,19 +237,19 @@ class BaseStream:
         return to_message(batch)
 
     def dispatch(self, frames: list[Any]) -> None:
-        """Take frames of the node, and give each answer to its ticket."""
+        """Give each of the node's answers to its ticket."""
         for frame in frames:
             if isinstance(frame, Leader):
                 self.on_leader(frame)
                 continue
-            assert not isinstance(frame, Welcome | Challenge), "a stream is greeted once"
+            assert not isinstance(frame, Welcome | Challenge), "a stream has one handshake"
             ticket = self._pending.pop(frame.id, None)
             if ticket is None:
                 self.discard(frame)
                 continue
             try:
                 ticket.set_result(frame)
-            except self.given_up:
+            except self.cancelled_errors:
                 self.discard(frame)
 
     def discard(self, answer: Any) -> None:
@@ -261,8 +258,7 @@ class BaseStream:
             self._waiting.append(Release(answer.cursor))
 
     def on_silence(self) -> None:
-        """Answers have been missing for `SILENCE_S`, and nothing has come: ask the node for a sign
-        of life, and the next time give it up."""
+        """Probe a node that owes answers and was silent for `SILENCE_S`; the next time, close."""
         if self._grace_s > 0:
             self._grace_s -= SILENCE_S
         elif self._is_probed:

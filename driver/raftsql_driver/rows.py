@@ -49,7 +49,7 @@ class Row:
         self._values = tuple(values)
 
     def keys(self) -> list[str]:
-        """The names of the columns."""
+        """Return the names of the columns."""
         return list(self._names)
 
     def __getitem__(self, key: int | str | slice) -> Any:
@@ -100,19 +100,19 @@ def _folded(name: str) -> bytes:
 
 
 def tuple_row(cursor: HasDescription, values: Values) -> Values:
-    """The row as a tuple: what happens without a factory."""
+    """Return the row as a tuple, as without a factory."""
     return values
 
 
 def dict_row(cursor: HasDescription, values: Values) -> dict[str, Any]:
-    """The row as a dict from column names to values."""
+    """Return the row as a dict from column names to values."""
     return {
         column[0]: value for column, value in zip(cursor.description or (), values, strict=True)
     }
 
 
 def namedtuple_row(cursor: HasDescription, values: Values) -> Any:
-    """The row as a named tuple; a name that Python can't use becomes `_1`, `_2`, ..."""
+    """Return the row as a named tuple; a name that Python can't use becomes `_1`, `_2`, ..."""
     return _named(tuple(column[0] for column in cursor.description or ()))._make(values)
 
 
@@ -132,7 +132,7 @@ def class_row(kind: Callable[..., T]) -> Callable[[HasDescription, Values], T]:
 
 
 def scalar_row(cursor: HasDescription, values: Values) -> Any:
-    """The first value of the row, alone."""
+    """Return the row's first value."""
     return values[0]
 
 
@@ -162,8 +162,6 @@ def describe(columns: list[Column], first: Values | None, detect_types: int) -> 
 
 def converters(columns: list[Column], detect_types: int) -> list[Converter | None] | None:
     """Return a converter for each column; None if no column has one."""
-    if not detect_types:
-        return None
     found = [_converter(column, detect_types) for column in columns]
     return found if any(found) else None
 
@@ -177,13 +175,13 @@ def _converter(column: Column, detect_types: int) -> Converter | None:
 
 
 def convert(
-    values: Values, with_: list[Converter | None] | None, text_factory: Callable[[bytes], Any]
+    values: Values, converters: list[Converter | None] | None, text_factory: Callable[[bytes], Any]
 ) -> Values:
     """Apply converters to a row, and the text factory to texts without one. NULL stays None, and an
     empty BLOB becomes it, as in sqlite3."""
     converted = list(values)
     for place, value in enumerate(values):
-        converter = with_[place] if with_ is not None else None
+        converter = converters[place] if converters is not None else None
         if converter is not None:
             empty = value is None or value == b""
             converted[place] = None if empty else converter(as_bytes(value))

@@ -40,8 +40,7 @@ class Session:
     """Reentrant: the handler of a signal may write while its thread settles a write."""
 
     def is_ready(self, now: float) -> bool:
-        """Return whether the cluster still knows it for certain, and it has room for one more
-        write."""
+        """Return whether the cluster certainly still knows it, and can keep one more answer."""
         return (
             self.number != 0
             and now - self.heard_at <= KEEP_MS / 2000
@@ -81,6 +80,7 @@ class Routes:
         """The nodes of the URL, then the other members."""
         self.leader = ""
         self.home = self.nodes[0]
+        """The node for weak reads, and for all requests while no leader is known."""
         self._avoided: dict[str, float] = {}
         """The time until which a node is avoided. Replaced and never changed, since threads share
         it."""
@@ -91,10 +91,10 @@ class Routes:
         return leader if leader and self._avoided.get(leader, 0.0) <= now else self.home
 
     def learned(self, leader: str, members: Iterable[str], now: float) -> None:
-        """Note what a node said of the leader and the members.
+        """Note a node's report of the leader and the members.
 
-        One that knows no leader is not believed against another's word: it may be cut off. Nor is
-        one that names a node which could not be reached a moment ago.
+        A node that knows no leader does not override another's report: it may be cut off. Nor
+        does one that names a node which has just been unreachable.
         """
         if leader and (self._may_work(leader, now) or not self.leader):
             self.leader = leader
@@ -119,7 +119,7 @@ class Routes:
         if self.leader == node:
             self.leader = ""
         if self.home == node:
-            self._move_on(now)
+            self._next_home(now)
 
     def not_leader(self, node: str, leader: str, now: float) -> None:
         """Note that this node does not lead. It may know the leader."""
@@ -128,12 +128,12 @@ class Routes:
         if leader != node:
             self.learned(leader, [leader], now)
         if self.writer(now) == node:
-            self._move_on(now)
+            self._next_home(now)
 
     def _may_work(self, node: str, now: float) -> bool:
         return self._avoided.get(node, 0.0) <= now
 
-    def _move_on(self, now: float) -> None:
+    def _next_home(self, now: float) -> None:
         """Choose the next node in the list, if possible one that may work."""
         at = self.nodes.index(self.home) if self.home in self.nodes else -1
         others = self.nodes[at + 1 :] + self.nodes[: at + 1]

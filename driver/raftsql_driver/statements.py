@@ -1,4 +1,4 @@
-"""Classifies a statement before it is sent.
+"""The traits of a statement that the driver needs before it sends it.
 
 The driver has to know whether a statement certainly only reads, controls a transaction or a setting
 of the connection, or counts rows. The server judges everything else. Results are cached.
@@ -32,17 +32,17 @@ from raftsql_proto.tokens import Control as Control
 
 
 class StatementTraits(NamedTuple):
-    """The properties of a statement that matter to the driver."""
+    """The traits of a statement that matter to the driver."""
 
     keyword: str
     """The first word in capitals, or the sign that stands in its place; empty where there is no
     statement at all."""
     reads: bool
-    """It changes nothing for certain, and so may be sent again."""
+    """The statement certainly changes nothing, and so may be retried."""
     counts: bool
-    """It sets `rowcount`."""
+    """The statement sets `rowcount`."""
     inserts: bool
-    """It sets `lastrowid`."""
+    """The statement sets `lastrowid`."""
     control: Control = Control.NONE
     argument: str = ""
     """The kind of BEGIN, a savepoint's name, or a setting's name."""
@@ -50,7 +50,6 @@ class StatementTraits(NamedTuple):
     """The new value of a setting; None where it is only read."""
     end: int | None = None
     """The end of a query without its FOR UPDATE, which nodes don't know."""
-
     is_plain: bool = False
     """A node runs it as it is: it controls nothing of the connection."""
 
@@ -71,8 +70,8 @@ _PARAMETER: Final = re.compile(
     r"""|(\?\d*|(?:[:@]|(?<![\w$])\$)(?:[\w$]|::)++(?:\([^\s)]{0,100}\))?)""",
     re.DOTALL,
 )
-"""Parameters, and the strings, quoted names and comments in which there are none. Tokens do not
-tell those of a row of literals."""
+"""Parameters, and the strings, quoted names and comments in which there are none. The tokenizer
+can't find them: it skips the rows of VALUES."""
 
 
 def numbered_parameters(sql: str) -> list[str]:
@@ -120,7 +119,7 @@ memory."""
 
 
 def traits_of(sql: str) -> StatementTraits:
-    """Return the properties of a statement."""
+    """Return the traits of a statement."""
     return cached_traits(sql) if len(sql) <= CACHED_LENGTH_MAX else _traits_of(sql)
 
 
@@ -206,7 +205,7 @@ cached_traits: Final = lru_cache(maxsize=2048)(_traits_of)
 """`traits_of` for statements of at most `CACHED_LENGTH_MAX` characters."""
 
 
-def integer(value: str) -> int:
+def pragma_integer(value: str) -> int:
     """Return the number that SQLite sees in a PRAGMA's value; 0 where there is none."""
     try:
         return int(value)
@@ -214,14 +213,14 @@ def integer(value: str) -> int:
         return 0
 
 
-def seconds(value: str) -> float:
+def pragma_timeout(value: str) -> float:
     """Return the timeout of a PRAGMA busy_timeout. It is a second at least, since an answer from a
     network takes its time."""
     number = _NUMBER.match(value)
     return max(1.0, int(number[1]) / 1000 if number else 0.0)
 
 
-def changed(settings: int, name: str, value: str) -> int:
+def with_setting(settings: int, name: str, value: str) -> int:
     """Return the settings after a PRAGMA. As in SQLite, 0 and unknown words mean off."""
     bit = SETTINGS[name]
     number = _NUMBER.match(value)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def one_node(folder: Path) -> Iterator[str]:
-    """Run a cluster of one node in this folder; gives its URL."""
+    """Run a cluster of one node in this folder, and yield its URL."""
     command = [
         sys.executable, "-P", "-m", "raftsql", "up",
         "--nodes", "1", "--port", "0", "--data-dir", str(folder),
@@ -42,12 +42,12 @@ def one_node(folder: Path) -> Iterator[str]:
 CLEAN_SECONDS_MAX: Final = 300.0
 """SQLite reads the schema again after each of hundreds of tables."""
 
-_MADE: Final = "FROM sqlite_schema WHERE name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
+_USER_OBJECTS: Final = "FROM sqlite_schema WHERE name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
 
 
 def is_clean(connection: Connection) -> bool:
-    """Whether the database has no tables."""
-    return connection.execute(f"SELECT 1 {_MADE}").fetchone() is None
+    """Return whether the database has no tables."""
+    return connection.execute(f"SELECT 1 {_USER_OBJECTS}").fetchone() is None
 
 
 def clean(connection: Connection) -> None:
@@ -56,7 +56,7 @@ def clean(connection: Connection) -> None:
     # A virtual table takes its other tables along, and a table its indexes and triggers.
     for kind in ("type = 'view'", "sql LIKE 'CREATE VIRTUAL%'", "type = 'table'"):
         found = connection.execute(
-            f"SELECT type, replace(name, '\"', '\"\"') {_MADE} AND {kind}"
+            f"SELECT type, replace(name, '\"', '\"\"') {_USER_OBJECTS} AND {kind}"
         ).fetchall()
         script = "".join(f'DROP {type_} "{name}";' for type_, name in found)
         connection.executescript(script, timeout=CLEAN_SECONDS_MAX)

@@ -60,66 +60,66 @@ _many: Final = msgspec.msgpack.Decoder(_Rows).decode
 _script: Final = msgspec.msgpack.Decoder(list[_Sql]).decode
 
 
-def follow(connection: BaseConnection[Any], steps: Steps[T]) -> Steps[T]:
-    """The same flow, step by step, with its span."""
+def traced(connection: BaseConnection[Any], steps: Steps[T]) -> Steps[T]:
+    """Yield a generator's steps, and record them in a span."""
     call = _Call(connection)
     try:
         step = next(steps)
         while True:
-            call.asks(step)
+            call.on_step(step)
             try:
                 outcome = yield step
             except BaseException as error:
                 step = steps.throw(error)
             else:
-                call.hears(outcome)
+                call.on_outcome(outcome)
                 step = steps.send(outcome)
-    except StopIteration as end:
-        call.ends(None)
-        result: T = end.value
+    except StopIteration as stop:
+        call.end(None)
+        result: T = stop.value
         return result
     except BaseException as error:
-        call.ends(error)
+        call.end(error)
         raise
 
 
 class _Call:
-    """One call of a program: from nothing to at most one span."""
+    """One call of a program, which has at most one span."""
 
     def __init__(self, connection: BaseConnection[Any]) -> None:
         self._connection = connection
         self._mode = connection._address.tracing
-        self._before = connection._transaction
-        self._within: RemoteTransaction | None = None
+        self._transaction_before = connection._transaction
+        self._transaction: RemoteTransaction | None = None
         self._began_ns = time.time_ns()
         self._span: Span | None = None
-        self._opens = False
-        """It has asked for a session, which belongs to what is to follow."""
+        self._opens_session = False
+        """It has asked for a session: a failure gets a span, though no statement was sent."""
         self._header = ""
         self._frame: Any = None
         self._size = 0
         self._tries = 0
         self._reason = ""
-        """Why the last try came to nothing."""
+        """The reason for which the last try failed."""
         self._node = ""
 
-    def asks(self, step: Any) -> None:
+    def on_step(self, step: Any) -> None:
         if type(step) is not Ask and type(step) is not Send:
             return
         frame = step.frame
         if type(frame) is Run:
-            self._sends(step, frame)
+            self._on_request(step, frame)
             frame.trace = self._header
         elif type(frame) is Commit:
-            self._sends(step, frame)
+            self._on_request(step, frame)
             step.frame = msgspec.structs.replace(frame, trace=self._header)
         elif type(frame) is Rollback:
             if self._span is None:
-                self._sends(step, frame)
+                self._on_request(step, frame)
         else:
-            self._opens |= type(frame) is OpenSession
+            self._opens_session |= type(frame) is OpenSession
 
-    def _sends(self, step: Ask | Send, frame: Any) -> None:
+    def _on_request(self, step: Ask | Send, frame: Any) -> None:
         self._node = step.node
         is_retry = frame is self._frame or (type(frame) is Commit and type(self._frame) is Commit)
         self._frame = frame
@@ -129,10 +129,10 @@ class _Call:
             self._tries += 1
             self._span.add_event("retry", {"raftsql.reason": self._reason, "node": step.node})
         else:
-            self._size += _described(frame, self._mode)[1]
+            self._size += _attributes(frame, self._mode)[1]
 
     def _begin(self, frame: Any) -> None:
-        attributes, self._size = _described(frame, self._mode)
+        attributes, self._size = _attributes(frame, self._mode)
         context, links = self._parent()
         self._span = _tracer.start_span(
             attributes["db.query.summary"], context, SpanKind.CLIENT, attributes, links,
@@ -141,42 +141,45 @@ class _Call:
         self._header = header_of(self._span.get_span_context())
 
     def _parent(self) -> tuple[Context | None, list[Link]]:
-        """The transaction's span, or the program's own where it has opened one since."""
-        within = self._within = self._connection._transaction
-        if within is None:
+        """Return the transaction's span, or the program's own if it has opened one since."""
+        transaction = self._transaction = self._connection._transaction
+        if transaction is None:
             return None, []
-        outside = trace.get_current_span()
-        if within.span is None:
+        current = trace.get_current_span()
+        if transaction.span is None:
             span = _tracer.start_span(
                 "transaction", kind=SpanKind.INTERNAL, start_time=self._began_ns,
                 attributes={"db.system.name": "raftsql"},
             )  # fmt: skip
-            within.span = span, outside
-        span, began_in = within.span
-        if began_in is outside:
+            transaction.span = span, current
+        span, began_in = transaction.span
+        if began_in is current:
             return trace.set_span_in_context(span), []
         return None, [Link(span.get_span_context())]
 
-    def hears(self, outcome: Any) -> None:
+    def on_outcome(self, outcome: Any) -> None:
         if type(outcome) is Lost:
             self._reason = "lost"
         elif type(outcome) is Refused:
             self._reason = Why(outcome.why).name.lower()
 
-    def ends(self, error: BaseException | None) -> None:
-        if self._span is None and self._opens:
+    def end(self, error: BaseException | None) -> None:
+        if self._span is None and self._opens_session:
             self._span = _tracer.start_span(
                 "raftsql", kind=SpanKind.CLIENT, start_time=self._began_ns,
                 attributes={"db.system.name": "raftsql"},
             )  # fmt: skip
         if self._span is not None:
-            self._tell(self._span, error)
+            self._annotate(self._span, error)
             self._span.end()
-        for transaction in {self._before, self._within} - {None, self._connection._transaction}:
+        for transaction in {self._transaction_before, self._transaction} - {
+            None,
+            self._connection._transaction,
+        }:
             assert transaction is not None, "it was taken out"
             self._end_transaction(transaction, error)
 
-    def _tell(self, span: Span, error: BaseException | None) -> None:
+    def _annotate(self, span: Span, error: BaseException | None) -> None:
         host, _, port = self._node.rpartition(":")
         if host:
             span.set_attribute("server.address", host.strip("[]"))
@@ -197,21 +200,23 @@ class _Call:
             return
         span: Span = transaction.span[0]
         if isinstance(error, OutcomeUnknown):
-            word = "unknown"
+            outcome = "unknown"
         elif transaction.reads_only:
-            word = "read only"
+            outcome = "read only"
         else:
-            word = "committed" if type(self._frame) is Commit and error is None else "rolled back"
-        span.set_attribute("raftsql.outcome", word)
+            outcome = (
+                "committed" if type(self._frame) is Commit and error is None else "rolled back"
+            )
+        span.set_attribute("raftsql.outcome", outcome)
         span.end()
         transaction.span = None
 
 
 _SHOWN_MAX: Final = 20
-"""Statements of a script that are told; a longer one is cut."""
+"""The statements of a script that a span shows."""
 
 
-def _described(frame: Any, mode: str) -> tuple[dict[str, str], int]:
+def _attributes(frame: Any, mode: str) -> tuple[dict[str, str], int]:
     """Return a span's attributes for a frame, and how many statements or rows that has."""
     size = 1
     if type(frame) is not Run:
@@ -242,7 +247,7 @@ def _described(frame: Any, mode: str) -> tuple[dict[str, str], int]:
 
 
 TEXT_MAX: Final = 4_000
-"""Characters of a statement that are looked at: a span is no place for more."""
+"""Characters of a statement that a span shows."""
 
 TARGETS_MAX: Final = 3
 """Tables that a summary names."""
@@ -283,13 +288,13 @@ class Caption(NamedTuple):
 
 
 def caption(sql: str) -> Caption:
-    """Look at a statement, or at as much of a long one as a span could show."""
-    return _of_shown(shortened(sql))
+    """Return the caption of a statement, or of the part of a long one that a span shows."""
+    return _cached_caption(shortened(sql))
 
 
 @lru_cache(maxsize=2048)
-def _of_shown(text: str) -> Caption:
-    """Kept by what is shown: whole texts, values and all, would fill any memory."""
+def _cached_caption(text: str) -> Caption:
+    """Return a caption. The key is the shortened text: whole ones would fill any memory."""
     masked = _TOKEN.sub(_without_values, text).strip()
     found = (match[1] for match in _TARGET.finditer(masked))
     targets = tuple(dict.fromkeys(found))[:TARGETS_MAX]
@@ -298,7 +303,7 @@ def _of_shown(text: str) -> Caption:
 
 
 def shortened(sql: str) -> str:
-    """As much of a text as a span shows."""
+    """Return as much of a text as a span shows."""
     return sql if len(sql) <= TEXT_MAX else sql[:TEXT_MAX] + "…"
 
 

@@ -1,12 +1,12 @@
 """Streams that the calling threads drive themselves, and the cluster behind them.
 
 A thread sends its request and waits for the answer at the socket. Where several wait, one of them
-reads for all and the others sleep; when it leaves, it wakes the next one. So a program with one
-thread has one thread.
+reads for all and the others sleep; when it has its answer, it wakes the next one. So the driver
+starts no thread.
 
-Sending and taking answers are short steps under a lock, and nothing waits there. A Ctrl-C almost
-always comes while a thread waits, and then the stream stays as it is. One that breaks off a step
-closes the stream, since half a message may be lost: requests are sent again under their sequence.
+Sending and receiving are short steps under a lock, and never block. A Ctrl-C almost always comes
+while a thread waits, and leaves the stream intact. One that interrupts a step closes the stream,
+since half a message may be lost: requests are then retried under their sequence numbers.
 """
 
 from __future__ import annotations
@@ -41,25 +41,25 @@ WAIT_SLICE_S: Final = 0.5
 """A thread waits for at most so long at a time: a Ctrl-C just before does not wake it."""
 
 POLL_S: Final = 0.02
-"""How often a pausing thread looks for news that another one may have read."""
+"""How often a pausing thread checks whether another one has learned of a leader."""
 
 IDLE_S: Final = 1.0
 """A stream that has been silent for longer is read before it is used: it may have been closed."""
 
 RECEIVE_BYTES: Final = 64 << 10
 
-TOGETHER_MAX: Final = 32
+BATCH_MAX: Final = 32
 """So many waiting requests are sent at once, so that the node works while other threads ask."""
 
 IDLE_TURNS_MAX: Final = 2
-"""After so many turns without another request, those that wait are sent."""
+"""After so many turns without another request, the waiting ones are sent."""
 
 
 class ThreadTicket:
     """A future for one thread."""
 
     outcome: Any = None
-    bell: LockType | None = None
+    wakeup: LockType | None = None
     """Wakes the thread; None while it has not slept."""
 
     def done(self) -> bool:
@@ -70,13 +70,13 @@ class ThreadTicket:
 
     def set_result(self, outcome: Any, /) -> None:
         self.outcome = outcome
-        if self.bell is not None:
-            self.ring()
+        if self.wakeup is not None:
+            self.wake()
 
-    def ring(self) -> None:
-        assert self.bell is not None, "it sleeps, or has slept"
+    def wake(self) -> None:
+        assert self.wakeup is not None, "it sleeps, or has slept"
         with suppress(RuntimeError):  # It is awake already.
-            self.bell.release()
+            self.wakeup.release()
 
 
 class Stream(BaseStream):
@@ -94,14 +94,14 @@ class Stream(BaseStream):
         """Returns the number of bytes that TLS has ready, of which the kernel knows nothing."""
         self._would_block = _would_block(opened)
         self._unsent = bytearray()
-        """Bytes for which the kernel had no room."""
+        """Bytes that did not fit into the socket's buffer."""
         self._lock = threading.RLock()
-        self._inside = 0
-        """The thread that sends or takes answers. A finalizer or a signal's handler may come back
-        here in the same thread, which the lock lets in."""
+        self._exchanging = 0
+        """The thread that sends or receives. A finalizer or a signal handler may re-enter in the
+        same thread, which the lock allows."""
         self._reader: ThreadTicket | None = None
-        """Its thread waits at the socket, and the others leave the reading to it: the kernel would
-        not wake it for an answer that another thread has taken."""
+        """The ticket of the thread that waits at the socket. No other thread may read: the kernel
+        would not wake this one for an answer that another has received."""
         self._sleepers: dict[ThreadTicket, None] = {}
         self._silent_s = 0.0
         """The time for which threads have waited at the socket in vain."""
@@ -114,13 +114,11 @@ class Stream(BaseStream):
 
     def ask(self, frame: Any, deadline: float, ticket: ThreadTicket | None = None) -> Any:
         """Send a request and return the answer, or `Lost`. With a ticket, it was sent before."""
-        if self._inside == get_ident():
-            return self._ask_in_passing(frame)
+        if self._exchanging == get_ident():
+            return self._ask_reentrantly(frame)
         try:
-            if ticket is None:
-                ticket = self._pending[frame.id] = (
-                    ThreadTicket()
-                )  # First: its answer may come at once.
+            if ticket is None:  # The ticket comes first: another thread may send the frame at once.
+                ticket = self._pending[frame.id] = ThreadTicket()
                 self._waiting.append(frame)
             if self._waiting and (self._expected == 0 or self._gather()):
                 self.exchange()
@@ -141,7 +139,7 @@ class Stream(BaseStream):
                 self._wake_reader()
 
     def enqueue(self, frame: Any, ticket: ThreadTicket) -> None:
-        """Let a request leave with the next message; the ticket gets the answer."""
+        """Queue a request for the next message; its answer goes to the ticket."""
         self._pending[frame.id] = ticket
         self._waiting.append(frame)
 
@@ -153,9 +151,8 @@ class Stream(BaseStream):
         self._waiting.append(frame)
         self.exchange()
 
-    def _ask_in_passing(self, frame: Any) -> Lost:
-        """Answer a finalizer, or a signal's handler, that has interrupted this thread in the middle
-        of a message: to wait here would be to wait for ever."""
+    def _ask_reentrantly(self, frame: Any) -> Lost:
+        """Serve a finalizer or signal handler that interrupted `exchange`, and so can't wait."""
         if type(frame) is not Rollback:
             raise InterfaceError(
                 "this thread was interrupted while it sent or received. A finalizer or a signal's "
@@ -176,19 +173,18 @@ class Stream(BaseStream):
     # Several threads.
 
     def _listen(self, ticket: ThreadTicket, seconds: float) -> None:
-        """Wait at the socket, and take what comes for all threads; beside a reader only until there
-        is room for what was not sent."""
+        """Wait at the socket and receive for all threads; if another reads, only wait to send."""
         reads = self._reader is None
         if reads:
             self._reader = ticket
         try:
-            with self._lock:  # Another thread may be taking the answer at this moment.
+            with self._lock:  # Another thread may be receiving the answer at this moment.
                 if ticket.outcome is not None:
                     return
             events = select.POLLIN if reads else select.POLLOUT
-            socket_ = select.poll()
-            socket_.register(self._fileno, events | select.POLLOUT if self._unsent else events)
-            if not socket_.poll(seconds * 1000) and reads:
+            poller = select.poll()
+            poller.register(self._fileno, events | select.POLLOUT if self._unsent else events)
+            if not poller.poll(seconds * 1000) and reads:
                 self._silent_s += seconds
             self.exchange(reads=reads)
         finally:
@@ -197,16 +193,16 @@ class Stream(BaseStream):
 
     def _sleep(self, ticket: ThreadTicket, seconds: float) -> None:
         """Sleep until the answer is here, or this thread is to read."""
-        if ticket.bell is None:
-            bell = allocate_lock()
-            bell.acquire()
-            ticket.bell = bell
+        if ticket.wakeup is None:
+            wakeup = allocate_lock()
+            wakeup.acquire()
+            ticket.wakeup = wakeup
         self._sleepers[ticket] = None
         # The reader may have left, or brought the answer, before it could see this sleeper.
         if (
             self._reader is not None
             and ticket.outcome is None
-            and not ticket.bell.acquire(timeout=seconds)
+            and not ticket.wakeup.acquire(timeout=seconds)
         ):
             self.exchange(reads=True)  # So no lost wake-up could ever stop a program.
         self._sleepers.pop(ticket, None)
@@ -219,15 +215,15 @@ class Stream(BaseStream):
             except KeyError:
                 return
             if ticket.outcome is None:
-                ticket.ring()
+                ticket.wake()
                 return
 
     def _gather(self) -> bool:
         """Collect the next requests of threads that were answered together. Returns False where
         another thread does that, and sends this one's too.
 
-        Threads wake one after the other, and each would send a message of its own. This gives way
-        to threads that are ready, and waits for none.
+        Threads wake one after the other, and each would send a message of its own. This yields to
+        threads that are ready, and waits for none.
         """
         self._expected -= 1
         if self._is_gathering:
@@ -235,9 +231,7 @@ class Stream(BaseStream):
         self._is_gathering = True
         try:
             idle = 0
-            while (
-                self._expected > 0 and idle < IDLE_TURNS_MAX and len(self._waiting) < TOGETHER_MAX
-            ):
+            while self._expected > 0 and idle < IDLE_TURNS_MAX and len(self._waiting) < BATCH_MAX:
                 before = self._expected
                 time.sleep(0)
                 idle = 0 if self._expected < before else idle + 1
@@ -251,7 +245,7 @@ class Stream(BaseStream):
         return self._reader is not None
 
     def poll(self) -> None:
-        """Take what has arrived, unless a thread waits for it."""
+        """Receive without waiting, unless a thread waits at the socket."""
         with self._lock:
             if not self.has_reader:
                 self.exchange(reads=True)
@@ -259,12 +253,12 @@ class Stream(BaseStream):
     # Steps under the lock.
 
     def exchange(self, *, reads: bool = False) -> None:
-        """Send what waits; before that, with `reads`, take what has arrived."""
+        """Send the waiting requests; with `reads`, receive first."""
         while True:
             with self._lock:
-                if self._inside:
+                if self._exchanging:
                     return  # This very thread was interrupted in the loop below, which goes on.
-                self._inside = get_ident()
+                self._exchanging = get_ident()
                 try:
                     if reads and not self.closed:
                         self._receive()
@@ -278,7 +272,7 @@ class Stream(BaseStream):
                     self.end("a call was interrupted in the middle of a message")
                     raise
                 finally:
-                    self._inside = 0
+                    self._exchanging = 0
             if not self._waiting or self._unsent or self._call.is_blocked:
                 return
             reads = False  # A finalizer or another thread has added a frame since.
@@ -354,7 +348,7 @@ class Stream(BaseStream):
 
 
 def _would_block(opened: socket.socket) -> tuple[type[OSError], ...]:
-    """Return the errors of a socket that has nothing to read, or no room."""
+    """Return the errors of a socket that has nothing to read, or a full buffer."""
     if not hasattr(opened, "pending"):
         return (BlockingIOError,)
     import ssl
@@ -378,8 +372,7 @@ def open_socket(node: str, context: ssl.SSLContext | None, give_up_at: float) ->
 
 
 def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> Stream:
-    """Connect to a node and log in, with the token of an earlier welcome or else by a proof.
-    Raises Unavailable if the node can't be reached."""
+    """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
     give_up_at = time.monotonic() + seconds
     handshake = Handshake(node, address, token)
     call = handshake.call
@@ -422,24 +415,19 @@ class Cluster(BaseCluster):
         self.streams: dict[str, Stream] = {}
         self._opening: dict[str, _Opening] = {}
         self._lock = threading.RLock()
-        self._users = 0
-        self._leader_news = 0
-        """How often there was news of a leader."""
+        self._leader_reports = 0
+        """Counts the reports of a leader, which end pauses."""
         _all_clusters.add(self)
 
     def use(self) -> None:
-        """Count one connection more."""
         with self._lock:
             for stream in list(self.streams.values()):
                 stream.poll()  # It may have been closed while no thread called.
-            if not self._users and not self.streams:
-                self.welcome = None  # No connection is left that could mix up two clusters.
-            self._users += 1
+            super().use()
 
     def release(self) -> None:
-        """Count one connection less. Streams stay open, so that the next one need not wait."""
         with self._lock:
-            self._users -= 1
+            super().release()
 
     def defer(self, call: Callable[[], None]) -> None:
         call()
@@ -467,7 +455,6 @@ class Cluster(BaseCluster):
 
     def open(self, node: str, deadline: float) -> Stream | Lost:
         """Return the stream to a node, which another thread may be opening already."""
-        late = Lost(f"{node} could not be reached in time", sent=False)
         while (left := deadline - time.monotonic()) > 0:
             stream = self.streams.get(node)
             if stream is not None:
@@ -478,9 +465,8 @@ class Cluster(BaseCluster):
                 if opening is mine:
                     opening.outcome = self._open(node, deadline)
                 elif opening.thread == mine.thread:
-                    return Lost(
-                        f"a signal's handler interrupted the greeting of {node}", sent=False
-                    )
+                    reason = f"a signal handler interrupted the handshake with {node}"
+                    return Lost(reason, sent=False)
                 else:
                     opening.done.wait(min(left, WAIT_SLICE_S))
                 if opening.outcome is not None:
@@ -489,7 +475,7 @@ class Cluster(BaseCluster):
                 if self._opening.get(node) is mine:
                     del self._opening[node]
                     mine.done.set()
-        return late
+        return Lost(f"{node} could not be reached in time", sent=False)
 
     def _open(self, node: str, deadline: float) -> Stream | Lost | None:
         seconds = min(deadline - time.monotonic(), self.handshake_seconds)
@@ -510,11 +496,11 @@ class Cluster(BaseCluster):
             try:
                 return open_stream(node, self.address, seconds, token)
             except AuthenticationFailed:
-                self.token = ""  # The password may be another now, and this one the right one.
+                self.token = ""  # A new password ends all tokens, and this client may have it.
         return open_stream(node, self.address, seconds)
 
     def end_pauses(self) -> None:
-        self._leader_news += 1
+        self._leader_reports += 1
 
     # Steps of generators.
 
@@ -548,15 +534,15 @@ class Cluster(BaseCluster):
         return stream.ask(step.frame, step.deadline, step.ticket)
 
     def pause(self, step: Pause) -> None:
-        """Carry out a `Pause`: read meanwhile, since there may be news of a leader."""
-        until, before = time.monotonic() + step.seconds, self._leader_news
-        while self._leader_news == before and (left := until - time.monotonic()) > 0:
+        """Carry out a `Pause`, and read meanwhile: a node may report a leader."""
+        until, before = time.monotonic() + step.seconds, self._leader_reports
+        while self._leader_reports == before and (left := until - time.monotonic()) > 0:
             streams = [each for each in list(self.streams.values()) if not each.has_reader]
-            sockets = select.poll()
+            poller = select.poll()
             for stream in streams:
-                sockets.register(stream, select.POLLIN)
-            nap = WAIT_SLICE_S if len(streams) == len(self.streams) else POLL_S
-            if sockets.poll(min(left, nap) * 1000):
+                poller.register(stream, select.POLLIN)
+            seconds = WAIT_SLICE_S if len(streams) == len(self.streams) else POLL_S
+            if poller.poll(min(left, seconds) * 1000):
                 for stream in streams:
                     stream.poll()
 
@@ -604,7 +590,7 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 @atexit.register
 def _end_sessions() -> None:
-    """Let the cluster forget this process, of which it would keep answers for minutes."""
+    """Close this process's sessions, whose answers the cluster would keep for minutes."""
     for cluster in _clusters.values():
         session, routes = cluster.state.session, cluster.state.routes
         stream = cluster.streams.get(routes.leader)

@@ -1,7 +1,7 @@
 """Streams that an event loop drives, and the cluster behind them.
 
-All connections of a loop share them. Requests of one turn of the loop leave in one message. Streams
-stay open for a time after the last connection, so that the next one need not wait.
+All connections of a loop share them. Requests of one turn of the loop are sent in one message.
+Streams stay open for a time after the last connection, so that the next one need not wait.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ Writes that arrive together are one batch, so there may be more of them (decisio
 
 COARSE_S: Final = 1.0
 """A request with more time than this has no timer of its own: a timer costs as much as the request.
-One for all of them looks every `CHECK_S`. The node itself ends a request in time."""
+One timer checks all of them every `CHECK_S`. The node itself ends a request in time."""
 
 CHECK_S: Final = 0.25
 
 POLLED_S: Final = 0.1
-"""No node is replaced by another one in less."""
+"""`poll` skips its work for so long: no node is replaced by another one in less."""
 
 LINGER_S: Final = 30.0
 """How long streams that no connection uses stay open."""
@@ -49,7 +49,7 @@ LINGER_S: Final = 30.0
 class AsyncStream(BaseStream):
     """An open stream, for the tasks of one event loop."""
 
-    given_up = (asyncio.InvalidStateError,)
+    cancelled_errors = (asyncio.InvalidStateError,)
 
     def __init__(self, node: str, frames: list[Any], wire: _Connection) -> None:
         super().__init__(node, frames)
@@ -58,8 +58,8 @@ class AsyncStream(BaseStream):
         self._waiting_max = READS_MAX
         """So many waiting requests are sent at once."""
         self._has_heard = True
-        """The node has sent something since the last look."""
-        self._watch: asyncio.TimerHandle | None = None
+        """The node has sent something since the last check."""
+        self._silence_timer: asyncio.TimerHandle | None = None
         """Runs while there are requests without an answer."""
         self._task = self._loop.create_task(self._close_with_loop())
         self._task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -80,9 +80,9 @@ class AsyncStream(BaseStream):
             return
         if ticket is not None:
             self._pending[frame.id] = ticket
-            if self._watch is None:
+            if self._silence_timer is None:
                 self._has_heard = True
-                self._watch = self._loop.call_later(SILENCE_S, self._check_silence)
+                self._silence_timer = self._loop.call_later(SILENCE_S, self._check_silence)
         elif type(frame) is Cancel:
             self._pending.pop(frame.id, None)
         waiting = self._waiting
@@ -95,13 +95,13 @@ class AsyncStream(BaseStream):
             self.flush()
 
     def flush(self) -> None:
-        """Send what waits, as far as the node has room for it."""
+        """Send the waiting requests, as far as flow control allows."""
         while self._waiting and not self._wire.is_blocked:
             self._wire.send(self.next_message())
             self._waiting_max = READS_MAX
 
     def received(self, messages: list[bytes]) -> None:
-        """Take messages of the node; none, while one has arrived only in part."""
+        """Dispatch the node's messages; there are none while one has arrived only in part."""
         self._has_heard, self._is_probed = True, False
         for message in messages:
             self.dispatch(decode_server_frames(from_message(message)))
@@ -111,8 +111,8 @@ class AsyncStream(BaseStream):
         self._loop.call_soon(self.flush)  # There may be no other request to go with.
 
     def _check_silence(self) -> None:
-        """Ask a silent node for a sign of life, or give it up."""
-        self._watch = None
+        """Probe a silent node, or close its stream."""
+        self._silence_timer = None
         if not self._pending:
             return
         if not self._has_heard:
@@ -120,15 +120,15 @@ class AsyncStream(BaseStream):
             self.flush()
         self._has_heard = False
         if not self.closed:
-            self._watch = self._loop.call_later(SILENCE_S, self._check_silence)
+            self._silence_timer = self._loop.call_later(SILENCE_S, self._check_silence)
 
     def end(self, reason: str) -> None:
         """Close the stream without waiting for that."""
         if not self.closed:
             super().end(reason)
             self._wire.close()
-            if self._watch is not None:
-                self._watch.cancel()
+            if self._silence_timer is not None:
+                self._silence_timer.cancel()
 
     async def close(self, reason: str = "the connection was closed") -> None:
         """Close the stream. Requests without an answer get `Lost`."""
@@ -234,29 +234,25 @@ class AsyncCluster(BaseCluster):
         self.loop = loop
         self._new_ticket = loop.create_future
         self.streams: dict[str, AsyncStream] = {}
-        self._leader_news = asyncio.Event()
+        self._leader_reported = asyncio.Event()
         """Ends the pauses of requests before their next try."""
         self.awaited: dict[asyncio.Future[Any], tuple[float, AsyncStream, int]] = {}
         """Answers that tasks wait for: the deadline, the stream and the number of the request."""
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._opening: dict[str, asyncio.Task[AsyncStream | Lost]] = {}
-        self._users = 0
         self._closer: asyncio.TimerHandle | None = None
         self._polled_at = 0.0
         self._closing: asyncio.Task[None] | None = None
 
     def use(self) -> None:
-        """Count one connection more."""
-        if not self._users and not self.streams:
-            self.welcome = None  # No connection is left that could mix up two clusters.
-        self._users += 1
+        super().use()
         if self._closer is not None:
             self._closer.cancel()
             self._closer = None
 
     def release(self) -> None:
         """Count one connection less; `LINGER_S` after the last one the streams close."""
-        self._users -= 1
+        super().release()
         if not self._users and not self.loop.is_closed():
             self._closer = self.loop.call_later(LINGER_S, self._close_soon)
 
@@ -275,17 +271,17 @@ class AsyncCluster(BaseCluster):
         for stream in list(self.streams.values()):
             await stream.close()
 
-    async def notice(self) -> None:
+    async def poll(self) -> None:
         """Let the loop find out which streams were closed while the program kept it busy."""
         if self.loop.time() - self._polled_at > POLLED_S:
-            for _ in range(3):  # It looks at the sockets, reads, and ends the stream.
+            for _ in range(3):  # The loop polls the sockets, reads, and ends the stream.
                 await asyncio.sleep(0)
         self._polled_at = self.loop.time()
 
     async def connect(self) -> None:
         reasons = []
         for node in list(self.state.routes.nodes):
-            stream = self.streams.get(node) or await self.open(node)
+            stream = await self.open(node)
             if not isinstance(stream, Lost):
                 self.state.routes.home = node
                 return
@@ -300,10 +296,10 @@ class AsyncCluster(BaseCluster):
         task = self._opening.get(node)
         if task is None:
             task = self._opening[node] = self.loop.create_task(self._open(node))
-            task.add_done_callback(partial(self._tried, node))
+            task.add_done_callback(partial(self._forget_opening, node))
         return await asyncio.shield(task)
 
-    def _tried(self, node: str, task: asyncio.Task[AsyncStream | Lost]) -> None:
+    def _forget_opening(self, node: str, task: asyncio.Task[AsyncStream | Lost]) -> None:
         if self._opening.get(node) is task:
             del self._opening[node]
 
@@ -323,17 +319,17 @@ class AsyncCluster(BaseCluster):
             try:
                 return await open_stream(node, self.address, seconds, token)
             except AuthenticationFailed:
-                self.token = ""  # The password may be another now, and this one the right one.
+                self.token = ""  # A new password ends all tokens, and this client may have it.
         return await open_stream(node, self.address, seconds)
 
     def end_pauses(self) -> None:
-        self._leader_news.set()
-        self._leader_news = asyncio.Event()
+        self._leader_reported.set()
+        self._leader_reported = asyncio.Event()
 
     async def pause(self, step: Pause) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(step.seconds):
-                await self._leader_news.wait()
+                await self._leader_reported.wait()
 
     def begin(self, step: Ask) -> asyncio.Future[Any] | None:
         """Send the request of an `Ask`, and return a future for its answer; None where the stream
@@ -399,7 +395,7 @@ class AsyncCluster(BaseCluster):
             future.set_result(Lost("no answer in time", sent=True, late=True))
 
     def _check_deadlines(self) -> None:
-        """End the waits that have become too long, and look again while there are others."""
+        """End the waits that have become too long, and check again while there are others."""
         now = time.monotonic()
         for future, (deadline, _, _) in self.awaited.items():
             if deadline <= now:
@@ -420,8 +416,8 @@ class AsyncCluster(BaseCluster):
 _clusters: dict[asyncio.AbstractEventLoop, dict[Any, AsyncCluster]] = {}
 
 _sessions: dict[Any, tuple[str, Session]] = {}
-"""The cluster's id and the session of loops that are closed, by address: the next loop goes on with
-it. A program may run one for each of its jobs, and the cluster remembers only so many sessions."""
+"""The cluster's id and the session of closed loops, by address: the next loop inherits them. A
+program may run a loop for each job, and the cluster remembers only so many sessions."""
 
 
 def cluster_of(address: ConnInfo, loop: asyncio.AbstractEventLoop) -> AsyncCluster:

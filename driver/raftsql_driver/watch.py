@@ -1,7 +1,7 @@
 """The changes of tables, as they were committed: the part of a watch that does no I/O.
 
 A node answers when there are changes after a position. The position is the whole state of a watch:
-another node can go on from it, and so can another process that has stored it.
+another node can resume from it, and so can another process that has stored it.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ class Changes(list[Change]):
     def __init__(self, position: str, time: datetime | None, changes: list[Any]) -> None:
         super().__init__(Change(*change) for change in changes)
         self.position = position
-        """Where to go on after them: `watch(..., since=position)`."""
+        """The position to resume from: `watch(..., since=position)`."""
         self.time = time
         """When they were made, by the cluster's clock; None without changes."""
 
     def json(self) -> bytes:
         """Return them as a JSON object of one line. Blobs are `{"blob": base64}`."""
         changes = [
-            {"kind": kind, "table": table, "old": _plain(old), "new": _plain(new)}
+            {"kind": kind, "table": table, "old": _json_row(old), "new": _json_row(new)}
             for kind, table, old, new in self
         ]
         return json.encode({"position": self.position, "time": self.time, "changes": changes})
 
 
-def _plain(row: dict[str, Any] | None) -> dict[str, Any] | None:
+def _json_row(row: dict[str, Any] | None) -> dict[str, Any] | None:
     return row and {
         name: {"blob": value} if type(value) is bytes else value for name, value in row.items()
     }
@@ -75,26 +75,26 @@ class BaseWatch(Generic[K]):
         self._connection = connection
         self._tables = list(tables)
         self._columns = list(columns or ())
-        self._ahead: deque[Changes] = deque()
+        self._buffered: deque[Changes] = deque()
 
     def _next(self) -> Steps[Changes]:
         """Return the changes of the next transaction."""
-        while not self._ahead:
+        while not self._buffered:
             before = self.position
             found = yield from self._ask()
             for position, clock_ms, changes in frames.decode_commits(found.commits):
                 time = datetime.fromtimestamp(clock_ms / 1000, UTC)
-                self._ahead.append(Changes(position, time, changes))
-            if not self._ahead and before is None:
+                self._buffered.append(Changes(position, time, changes))
+            if not self._buffered and before is None:
                 self.position = found.position
-            elif not self._ahead and found.position != before:
-                self._ahead.append(Changes(found.position, None, []))
-        changes = self._ahead.popleft()
+            elif not self._buffered and found.position != before:
+                self._buffered.append(Changes(found.position, None, []))
+        changes = self._buffered.popleft()
         self.position = changes.position
         return changes
 
     def _begin(self) -> Steps[None]:
-        """Have a position: whatever is committed from now on will be told."""
+        """Take a position: all later commits will be reported."""
         self.position = (yield from self._ask()).position
 
     def _ask(self) -> Steps[frames.Changes]:

@@ -12,7 +12,7 @@ import pytest
 import raftsql
 from raftsql_driver import _connection_base as connection_module
 from raftsql_driver import errors, rows
-from raftsql_driver._connection_base import RETRIES_MAX, pause
+from raftsql_driver._connection_base import RETRIES_MAX, backoff
 from raftsql_driver.connection import Connection, Cursor, connect
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.generators import StatementResult
@@ -732,8 +732,8 @@ async def _in_the_way(_: AsyncConnection) -> None:
 
 
 def test_pauses_grow_and_are_bounded() -> None:
-    assert pause(1) <= 0.02
-    assert 0.5 <= pause(RETRIES_MAX) <= 1.0
+    assert backoff(1) <= 0.02
+    assert 0.5 <= backoff(RETRIES_MAX) <= 1.0
 
 
 def test_a_verdict_has_names_for_what_it_says(server: FakeServer) -> None:

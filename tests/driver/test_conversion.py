@@ -85,12 +85,12 @@ def test_an_integer_beyond_64_bits_is_refused(value: int) -> None:
         conversion.parameters("", (1, value))
     rows = conversion.adapted_rows("", [(1,), (value,)])
     with pytest.raises(DataError, match="64"):
-        conversion.pack("INSERT", rows, suspect=True)
+        conversion.pack("INSERT", rows, unchecked_rows=True)
 
 
 def test_small_integers_that_look_like_large_ones_pass() -> None:
     rows = conversion.adapted_rows("", [(b"\xcf",), ("\u03cf",)])
-    assert conversion.pack("INSERT", rows, suspect=True)
+    assert conversion.pack("INSERT", rows, unchecked_rows=True)
 
 
 @pytest.mark.parametrize("value", [object(), [1], {"a": 1}, {1}, 1j, range(3)])

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftsql_driver import statements
 from raftsql_driver.errors import NotSupportedError, ProgrammingError
-from raftsql_driver.statements import Control, changed, split, traits_of
+from raftsql_driver.statements import Control, split, traits_of, with_setting
 
 
 @pytest.mark.parametrize(
@@ -117,9 +117,9 @@ def test_settings_of_the_connection_are_seen(sql: str, name: str, value: str | N
 
 
 def test_settings_are_switched_one_by_one() -> None:
-    assert changed(1, "foreign_keys", "off") == 0
-    assert changed(1, "recursive_triggers", "1") == 5
-    assert changed(5, "foreign_keys", "nonsense") == 4
+    assert with_setting(1, "foreign_keys", "off") == 0
+    assert with_setting(1, "recursive_triggers", "1") == 5
+    assert with_setting(5, "foreign_keys", "nonsense") == 4
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ def test_a_setting_is_on_where_sqlite_has_it_on(value: str) -> None:
             sqlite.execute(sql)
             text = traits_of(sql)
             assert text.value is not None
-            after = changed(before, text.argument, text.value)
+            after = with_setting(before, text.argument, text.value)
             assert (after,) == sqlite.execute("PRAGMA foreign_keys").fetchone()
 
 

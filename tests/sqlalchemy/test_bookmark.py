@@ -41,27 +41,27 @@ class Record:
 def test_a_connection_gets_what_others_brought_back() -> None:
     bookmark = Bookmark()
     first, second = Record(Seen(5)), Record(Seen(3))
-    bookmark.given(object(), second, None)
+    bookmark.on_checkout(object(), second, None)
     assert second.driver_connection.index == 3
-    bookmark.taken(object(), first)
-    bookmark.given(object(), second, None)
+    bookmark.on_checkin(object(), first)
+    bookmark.on_checkout(object(), second, None)
     assert second.driver_connection.index == 5
 
 
 def test_whoever_comes_back_last_does_not_set_it_back() -> None:
     bookmark = Bookmark()
     for index in (5, 9, 7):
-        bookmark.taken(object(), Record(Seen(index)))
+        bookmark.on_checkin(object(), Record(Seen(index)))
     fresh = Record(Seen(0))
-    bookmark.given(object(), fresh, None)
+    bookmark.on_checkout(object(), fresh, None)
     assert fresh.driver_connection.index == 9
 
 
 def test_a_connection_that_was_lost_brings_nothing() -> None:
     bookmark = Bookmark()
-    bookmark.taken(None, Record(Seen(9)))
+    bookmark.on_checkin(None, Record(Seen(9)))
     fresh = Record(Seen(0))
-    bookmark.given(object(), fresh, None)
+    bookmark.on_checkout(object(), fresh, None)
     assert fresh.driver_connection.index == 0
 
 
@@ -81,13 +81,13 @@ class SlowlySeen(Seen):
 
 def test_a_child_forked_while_a_thread_returns_a_connection_can_return_its_own() -> None:
     bookmark, slow = Bookmark(), SlowlySeen()
-    thread = threading.Thread(target=bookmark.taken, args=(object(), Record(slow)))
+    thread = threading.Thread(target=bookmark.on_checkin, args=(object(), Record(slow)))
     thread.start()
     assert slow.is_asked.wait(30)
     child = os.fork()
     if child == 0:
         signal.alarm(10)  # Ends a child that waits for the parent's thread.
-        bookmark.taken(object(), Record(Seen(2)))
+        bookmark.on_checkin(object(), Record(Seen(2)))
         os._exit(0)
     slow.may_answer.set()
     thread.join()

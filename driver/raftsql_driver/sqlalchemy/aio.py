@@ -35,7 +35,7 @@ class AdaptedConnection(AsyncAdapt_terminate, AsyncAdapt_dbapi_connection):
 
     @property
     def isolation_level(self) -> str | None:
-        """As the driver has it: DEFERRED, IMMEDIATE, EXCLUSIVE, or None for autocommit."""
+        """The driver's isolation level; None for autocommit."""
         level: str | None = self._connection.isolation_level
         return level
 

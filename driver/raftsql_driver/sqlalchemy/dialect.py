@@ -21,7 +21,7 @@ from sqlalchemy.engine.url import URL
 import raftsql_driver
 from raftsql_driver.errors import ProgrammingError, TooStale, TransactionLost, Unavailable
 
-_LEVELS: Final[dict[str, str | None]] = {
+_ISOLATION_LEVELS: Final[dict[str, str | None]] = {
     "READ COMMITTED": "",
     "SERIALIZABLE": "SERIALIZABLE",
     "IMMEDIATE": "SERIALIZABLE IMMEDIATE",
@@ -50,7 +50,7 @@ class AsyncRaftsqlPool(RaftsqlPool, pool.AsyncAdaptedQueuePool):
 
 
 class RaftsqlCompiler(SQLiteCompiler):
-    """SQLite's SQL, without what no node could do, and with FOR UPDATE, which the driver knows."""
+    """SQLite's SQL with FOR UPDATE, which the driver knows."""
 
     _locks = False
     """A query of the statement is to lock what it reads."""
@@ -65,8 +65,8 @@ class RaftsqlCompiler(SQLiteCompiler):
         return f"{text} FOR UPDATE" if self._locks and not self.stack else text
 
 
-def _read_at(cursor: Any, level: str) -> None:
-    """Set the level of a cursor's reads. For asyncio SQLAlchemy wraps the driver's cursor."""
+def _set_consistency(cursor: Any, level: str) -> None:
+    """Set a cursor's consistency. For asyncio SQLAlchemy wraps the driver's cursor."""
     getattr(cursor, "_cursor", cursor).consistency = level
 
 
@@ -79,7 +79,7 @@ class RaftsqlExecutionContext(SQLiteExecutionContext):
     def _with_consistency(self, cursor: Any) -> Any:
         level = self.execution_options.get("consistency")
         if level is not None:
-            _read_at(cursor, level)
+            _set_consistency(cursor, level)
         return cursor
 
 
@@ -111,8 +111,8 @@ class RaftsqlDialect(SQLiteDialect):
     def engine_created(cls, engine: Any) -> None:
         bookmark = Bookmark()  # All its connections share one.
         event.listen(engine, "checkout", _replace_closed)
-        event.listen(engine, "checkout", bookmark.given)
-        event.listen(engine, "checkin", bookmark.taken)
+        event.listen(engine, "checkout", bookmark.on_checkout)
+        event.listen(engine, "checkin", bookmark.on_checkin)
 
     def create_connect_args(self, url: URL) -> Any:
         """Return the driver's URL; where this one names no host, RAFTSQL_URL counts."""
@@ -131,7 +131,7 @@ class RaftsqlDialect(SQLiteDialect):
         return [], options
 
     def _get_server_version_info(self, connection: Any) -> tuple[int, ...]:
-        # Of the connected node, however old its data: it is none of a transaction's business.
+        # Of the connected node, however old its data: this must not begin a transaction.
         here = {"consistency": "session"}
         version = connection.exec_driver_sql(
             "SELECT sqlite_version()", execution_options=here
@@ -139,18 +139,20 @@ class RaftsqlDialect(SQLiteDialect):
         return tuple(int(part) for part in version.split("."))
 
     def get_schema_names(self, connection: Any, **kw: Any) -> list[str]:
-        """A cluster has the one database."""
+        """Return the one database that a cluster has."""
         return ["main"]
 
     def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
-        return list(_LEVELS)
+        return list(_ISOLATION_LEVELS)
 
     def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
-        dbapi_connection.isolation_level = _LEVELS[level]
+        dbapi_connection.isolation_level = _ISOLATION_LEVELS[level]
 
     def get_isolation_level(self, dbapi_connection: Any) -> Any:
         mode = dbapi_connection.isolation_level
-        return next((name for name, each in _LEVELS.items() if each == mode), "READ COMMITTED")
+        return next(
+            (name for name, each in _ISOLATION_LEVELS.items() if each == mode), "READ COMMITTED"
+        )
 
     def do_begin(self, dbapi_connection: Any) -> None:
         self.get_driver_connection(dbapi_connection)._set_managed(True)
@@ -177,16 +179,16 @@ class RaftsqlDialect(SQLiteDialect):
         """Ask the connected node, with a read that involves no other and begins nothing."""
         cursor = dbapi_connection.cursor()
         try:
-            _read_at(cursor, "stale")
+            _set_consistency(cursor, "stale")
             cursor.execute("SELECT 1")
-        except TooStale:  # It was heard; and stricter reads are answered elsewhere.
+        except TooStale:  # The node answered, and stricter reads are answered elsewhere.
             pass
         finally:
             cursor.close()
         return True
 
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
-        """Whether what the connection held at the cluster is gone.
+        """Return whether the connection's state at the cluster is gone.
 
         The driver itself finds its way to another node. But a transaction that was lost with its
         leader can't go on, not even to an outer savepoint, and SQLAlchemy knows that only of a
@@ -198,7 +200,7 @@ class RaftsqlDialect(SQLiteDialect):
 
 
 class Bookmark:
-    """How much of the log an engine's connections have seen together."""
+    """The position in the log that an engine's connections have seen together."""
 
     _lock = RLock()
     """One for all engines. Reentrant: the garbage collector may return a connection meanwhile."""
@@ -206,16 +208,16 @@ class Bookmark:
     def __init__(self) -> None:
         self._seen = ""
 
-    def given(self, connection: Any, record: Any, proxy: Any) -> None:
+    def on_checkout(self, connection: Any, record: Any, proxy: Any) -> None:
         if self._seen:
             with suppress(ProgrammingError):  # Another cluster is at the address now.
                 record.driver_connection.bookmark = self._seen
 
-    def taken(self, connection: Any, record: Any) -> None:
-        """A connection comes back, or was lost meanwhile."""
+    def on_checkin(self, connection: Any, record: Any) -> None:
+        """Remember the position of a returned connection; None is one that was lost."""
         if connection is not None:
             with Bookmark._lock:
-                self.given(connection, record, None)
+                self.on_checkout(connection, record, None)
                 self._seen = record.driver_connection.bookmark
 
 
@@ -228,7 +230,6 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def _replace_closed(connection: Any, record: Any, proxy: Any) -> None:
-    """Have the pool connect anew where a connection's event loop has ended: a program may run a
-    loop for each of its tasks or tests."""
+    """Have the pool reconnect if a connection's event loop has ended: a program may run many."""
     if record.driver_connection.closed:
         raise exc.DisconnectionError("the connection is closed")
