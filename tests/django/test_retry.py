@@ -11,7 +11,7 @@ pytest.importorskip("django")
 
 import raftsql
 from raftsql_django import run_transaction
-from raftsql_django.retry import _anew
+from raftsql_django.retry import _fresh_copy
 from tests.django import models
 from tests.django.conftest import connected
 from tests.nodes import Nodes
@@ -128,4 +128,4 @@ def test_a_request_without_a_form_can_be_answered_again() -> None:
     for used in (RequestFactory().get("/"), RequestFactory().post("/", {}, "application/json")):
         untouched = dict(used.__dict__)
         body = used.body
-        assert _anew(used, untouched).body == body
+        assert _fresh_copy(used, untouched).body == body
