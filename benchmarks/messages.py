@@ -24,7 +24,7 @@ from raftsql_wire.server import Server
 
 MESSAGE = b"x" * 100
 TURNS = 5
-BOUNDS, KEEPALIVE = ConnectionLimits(), Keepalive(every_s=60.0, timeout_s=60.0)
+LIMITS, KEEPALIVE = ConnectionLimits(), Keepalive(every_s=60.0, timeout_s=60.0)
 
 
 async def echo(_: object, context: Any) -> None:
@@ -45,7 +45,7 @@ async def serve(kind: str, port: int) -> None:
         server = grpc.aio.server()
         server.add_insecure_port(f"127.0.0.1:{port}")
     else:
-        server = Server(bounds=BOUNDS, keepalive=KEEPALIVE)
+        server = Server(limits=LIMITS, keepalive=KEEPALIVE)
         server.listen("127.0.0.1", port)
     answer = echo if kind == "grpcio" else echo_as_it_comes
     handlers = {"Echo": grpc.stream_stream_rpc_method_handler(answer)}
@@ -59,7 +59,7 @@ async def ask(kind: str, port: int, seconds: float) -> tuple[int, float]:
     channel: Any = (
         grpc.aio.insecure_channel(f"127.0.0.1:{port}")
         if kind == "grpcio"
-        else Channel("127.0.0.1", port, bounds=BOUNDS, keepalive=KEEPALIVE)
+        else Channel("127.0.0.1", port, limits=LIMITS, keepalive=KEEPALIVE)
     )
     async with channel:
         call = channel.stream_stream("/Bench/Echo")()

@@ -270,7 +270,7 @@ _TLS_HINTS: Final = (
 )
 
 _PLAIN_HINTS: Final = (
-    ("without a greeting", "if the node uses TLS, name its CA: ?sslrootcert=FILE"),
+    ("before the handshake", "if the node uses TLS, name its CA: ?sslrootcert=FILE"),
 )
 
 

@@ -18,13 +18,13 @@ import grpc.aio
 
 from raftsql_wire import dial, http2
 from raftsql_wire.call import CallState
-from raftsql_wire.connection import STATUS_OF, ConnectionLimits, Inbox, Keepalive, Link
+from raftsql_wire.connection import STATUS_OF, ConnectionLimits, Inbox, Keepalive, KeepaliveProtocol
 from raftsql_wire.http2 import Metadata, ProtocolError
 
 _NOTHING: Final = object()
 
 
-class Call(Link, Inbox):
+class Call(KeepaliveProtocol, Inbox):
     """A call; with `only` given, its request is that single message."""
 
     def __init__(
@@ -36,10 +36,10 @@ class Call(Link, Inbox):
         only: Any = _NOTHING,
         *,
         timeout: float | None = None,
-        metadata: Metadata | None = None,
+        metadata: Metadata = (),
     ) -> None:
-        """Begin the call. What is sent before there is a connection leaves with the greeting."""
-        Link.__init__(self, channel.keepalive)
+        """Begin the call. A message sent before there is a connection leaves with the preface."""
+        KeepaliveProtocol.__init__(self, channel.keepalive)
         Inbox.__init__(self)
         self.code: grpc.StatusCode | None = None
         """None until the call has ended."""
@@ -49,7 +49,7 @@ class Call(Link, Inbox):
         self.state = channel.begin(path, timeout, metadata)
         self._deadline: asyncio.TimerHandle | None = None
         if timeout is not None:
-            self._deadline = self._loop.call_later(timeout, self._too_late)
+            self._deadline = self._loop.call_later(timeout, self._deadline_exceeded)
         if only is not _NOTHING:
             self.state.output += self.state.send(pack(only)) + self.state.finish()
         self._opening = self._loop.create_task(self._open(channel))
@@ -59,7 +59,7 @@ class Call(Link, Inbox):
 
     async def _open(self, channel: Channel) -> None:
         try:
-            await dial.connect_protocol(lambda: self, *channel.place, channel.secured)
+            await dial.connect_protocol(lambda: self, *channel.address, channel.tls)
         except (OSError, ValueError) as error:
             self.stop(grpc.StatusCode.UNAVAILABLE, dial.reason(error))
 
@@ -77,7 +77,7 @@ class Call(Link, Inbox):
         self.put(output)
 
     def data_received(self, data: bytes) -> None:
-        """Hand on the messages, and go on with those that waited for room."""
+        """Deliver the received messages, and send those that waited for a window update."""
         self._heard_at = self._loop.time()
         state, messages = self.state, self._messages
         try:
@@ -99,7 +99,7 @@ class Call(Link, Inbox):
     def all_read(self) -> None:
         """Let the other side send more."""
         self.state.holds_back = False
-        self.state.report()
+        self.state.credit_now()
         if self.state.output:
             self._flush()
 
@@ -124,7 +124,7 @@ class Call(Link, Inbox):
         self._wake()
         self.close()
 
-    def _too_late(self) -> None:
+    def _deadline_exceeded(self) -> None:
         self.stop(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time")
 
     def cancel(self) -> None:
@@ -134,7 +134,7 @@ class Call(Link, Inbox):
     # Messages.
 
     def offer(self, message: bytes) -> bool:
-        """Send a message, as far as the other side has room; return whether all of it has left.
+        """Send a message, as far as the window allows; return whether all of it has left.
         The rest follows by itself: wait for `drained` before the next one."""
         if self.code is None:
             frames = self.state.send(message)
@@ -153,7 +153,7 @@ class Call(Link, Inbox):
         self._check()
 
     async def write(self, message: Any) -> None:
-        """Send a message; waits only while the other side has no room."""
+        """Send a message; wait only while the window is full."""
         if not self.offer(self._pack(message)):
             await self.drained()
 
@@ -179,9 +179,9 @@ class Call(Link, Inbox):
         await super().each(lambda data: take(unpack(data)))
         self._check()
 
-    async def greeted(self) -> None:
+    async def wait_for_settings(self) -> None:
         """Wait until the server has sent its settings; raise AioRpcError if the call failed."""
-        while not self.state.is_greeted:
+        while not self.state.has_settings:
             self._check()
             await self.changed()
 
@@ -214,18 +214,18 @@ class Channel:
         self,
         host: str,
         port: int,
-        secured: ssl.SSLContext | None = None,
+        tls: ssl.SSLContext | None = None,
         *,
-        bounds: ConnectionLimits,
+        limits: ConnectionLimits,
         keepalive: Keepalive,
         metadata: Metadata = (),
     ) -> None:
         """`metadata` goes with every call."""
-        self.place = (host, port)
-        self.secured = secured
+        self.address = (host, port)
+        self.tls = tls
         self.keepalive = keepalive
-        self._bounds = bounds
-        self._own_fields = http2.from_metadata(metadata)
+        self._limits = limits
+        self._metadata = tuple(metadata)
         self.calls: WeakSet[Call] = WeakSet()
         self.is_closed = False
 
@@ -235,34 +235,34 @@ class Channel:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def begin(self, path: str, timeout: float | None, metadata: Metadata | None) -> CallState:
-        host, port = self.place
-        fields = self._own_fields + http2.from_metadata(metadata)
+    def begin(self, path: str, timeout: float | None, metadata: Metadata) -> CallState:
+        host, port = self.address
+        fields = [*self._metadata, *metadata]
         if timeout is not None:
             fields.append(("grpc-timeout", http2.timeout_field(timeout)))
         return CallState(
             f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
             path,
-            encrypted=self.secured is not None,
+            encrypted=self.tls is not None,
             fields=fields,
-            answer_bytes_max=self._bounds.message_bytes_max,
+            answer_bytes_max=self._limits.message_bytes_max,
         )
 
     async def channel_ready(self) -> None:
         """Wait until the server has sent its settings; raise AioRpcError if it can't be reached."""
         call = self.stream_stream("/")()  # There is no such method.
         try:
-            await call.greeted()
+            await call.wait_for_settings()
         finally:
             call.cancel()
 
-    async def close(self, grace: float | None = None) -> None:
+    async def close(self) -> None:
         """End all calls, after the written messages have left."""
         self.is_closed, calls = True, list(self.calls)
         for call in calls:
             call.stop(grpc.StatusCode.CANCELLED, "the channel was closed")
         for call in calls:
-            await call.gone()
+            await call.wait_closed()
 
     # Methods, as generated stubs ask for them.
 

@@ -1,9 +1,9 @@
 """The connections of a server, and the messages of their calls in both directions.
 
-A message that fits into one frame, and for which the other side has room, is written in one step
-and without waiting. A received message waits here until it is read; meanwhile the other side gets
-no more room. So all that the other side can make this one keep is bounded: headers, unread
-messages, streams, and answers to its pings.
+A message that fits into one frame and into the flow-control windows is written in one step, without
+waiting. A received message waits here until it is read; meanwhile the client gets no window update.
+So everything that a client can make the server keep is bounded: headers, unread messages, streams,
+and answers to its pings.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from raftsql_wire.http2 import (
     LIST_BYTES_MAX,
     MESSAGE_HEAD,
     PREFIX_BYTES,
+    ErrorCode,
     Fields,
     ProtocolError,
-    Reason,
     Setting,
     Unpacker,
 )
 
 STATUS_OF: Final = {code.value[0]: code for code in grpc.StatusCode}
 
-# One call.
+# One stream.
 
 STREAM_WINDOW: Final = 4 << 20
 """The bytes that may arrive unread on one stream: enough to fill a link to another continent."""
 
-Failed = Callable[[grpc.StatusCode, str], None]
+OnFailure = Callable[[grpc.StatusCode, str], None]
 Taker = Callable[[bytes], Awaitable[None] | None]
 """Takes a message, and may return an awaitable that must end before the next one."""
 
@@ -47,10 +47,10 @@ Taker = Callable[[bytes], Awaitable[None] | None]
 class Inbox:
     """The received messages of a call, in their order, for one reader."""
 
-    __slots__ = ("_messages", "_reader", "_taker", "is_read_out")
+    __slots__ = ("_messages", "_reader", "_taker", "is_receive_closed")
 
     def __init__(self) -> None:
-        self.is_read_out = False
+        self.is_receive_closed = False
         """The other side has ended its messages."""
         self._messages: deque[bytes] = deque()
         self._reader: asyncio.Future[Awaitable[None] | None] | None = None
@@ -83,14 +83,14 @@ class Inbox:
         """No message is left: the other side may send more."""
 
     def end(self) -> None:
-        self.is_read_out = True
+        self.is_receive_closed = True
         if self._reader is not None and not self._reader.done():
             self._reader.set_result(None)
 
     async def read(self) -> bytes | None:
         """Return the next message, or None at the end."""
         while not self._messages:
-            if self.is_read_out:
+            if self.is_receive_closed:
                 return None
             await self._more()
         return self._next()
@@ -102,7 +102,7 @@ class Inbox:
             work = None
             if self._messages:
                 work = take(self._next())
-            elif self.is_read_out:
+            elif self.is_receive_closed:
                 return
             else:
                 self._taker = take
@@ -133,32 +133,30 @@ class Stream(Inbox):
     """One call on a connection, in both directions."""
 
     __slots__ = (
-        "_assembled", "_assembled_bytes", "_turn", "_uncredited", "ahead", "connection",
-        "is_closed", "is_writing", "number", "on_failure", "says_no_more", "window",
+        "_partial", "_uncredited", "_writer", "connection", "deferred", "id", "is_closed",
+        "is_send_closed", "is_writing", "on_failure", "window",
     )  # fmt: skip
 
-    def __init__(self, connection: Connection, number: int, on_failure: Failed) -> None:
-        """`on_failure` is called when the call fails."""
+    def __init__(self, connection: Connection, stream_id: int, on_failure: OnFailure) -> None:
         super().__init__()
-        self.number = number
+        self.id = stream_id
         self.window = connection.stream_window
-        """The bytes for which the other side has room."""
-        self.ahead = b""
+        """The send window."""
+        self.deferred = b""
         """Frames that leave together with the next one."""
         self.on_failure = on_failure
-        self.says_no_more = False
+        self.is_send_closed = False
         """This side has ended its messages."""
         self.is_closed = False
         self.connection = connection
-        self._assembled: list[bytes] = []
-        """The beginning of a message, or of several."""
-        self._assembled_bytes = 0
+        self._partial = bytearray()
+        """The beginning of a message."""
         self._uncredited = 0
-        """Received bytes that were not reported as read."""
+        """Received bytes that no window update has covered yet."""
         self.is_writing = False
         """A message is leaving in parts."""
-        self._turn: asyncio.Future[None] | None = None
-        """The future that the rest of it waits for."""
+        self._writer: asyncio.Future[None] | None = None
+        """The future that the rest of that message waits for."""
 
     # Receiving.
 
@@ -166,9 +164,9 @@ class Stream(Inbox):
         size = len(data)
         self._uncredited += size
         if self._uncredited > STREAM_WINDOW:
-            raise ProtocolError(Reason.FLOW_CONTROL_ERROR, "more was sent than there was room for")
+            raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "the window was exceeded")
         if (
-            not self._assembled_bytes
+            not self._partial
             and size >= PREFIX_BYTES
             and not data[0]
             and int.from_bytes(data[1:PREFIX_BYTES], "big") + PREFIX_BYTES == size
@@ -177,86 +175,58 @@ class Stream(Inbox):
         else:
             self._assemble(data)
         self.deliver()
-        if self._uncredited >= self.connection.portion and (
+        if self._uncredited >= self.connection.credit_bytes and (
             self._reader is not None or not self._messages
         ):
             self._credit()
 
     def _assemble(self, data: bytes) -> None:
-        """Add to the beginning of a message, and take out the complete ones."""
-        parts = self._assembled
-        parts.append(data)
-        self._assembled_bytes += len(data)
-        if len(parts[0]) < PREFIX_BYTES:
-            parts[:] = [b"".join(parts)]
-        if self._assembled_bytes >= PREFIX_BYTES and not self._is_fine(parts[0], 0):
+        """Add to the partial message, and queue the messages that are complete then."""
+        connection, waiting = self.connection, len(self._messages)
+        self._partial += data
+        limit = connection.limits.message_bytes_max
+        failure = http2.move_messages(self._partial, self._messages, limit)
+        if failure is not None:
+            self.on_failure(STATUS_OF[failure[0]], failure[1])
             return
-        if self._assembled_bytes < PREFIX_BYTES or self._assembled_bytes < _size(parts[0], 0):
-            self.connection.unfinished.hold(self, self._assembled_bytes)
-            return
-        whole, at = b"".join(parts), 0
-        self.drop_unfinished()
-        while len(whole) - at >= PREFIX_BYTES:
-            if not self._is_fine(whole, at):
-                return
-            end = at + _size(whole, at)
-            if end > len(whole):
-                break
-            self._messages.append(whole[at + PREFIX_BYTES : end])
-            at = end
-        if at < len(whole):
-            parts.append(whole[at:])
-            self._assembled_bytes = len(whole) - at
-            self.connection.unfinished.hold(self, self._assembled_bytes)
+        if len(self._messages) > waiting:  # The next message has its own time to arrive.
+            connection.unfinished.release(self)
+        if self._partial:
+            connection.unfinished.hold(self, len(self._partial))
 
     def drop_unfinished(self) -> None:
         self.connection.unfinished.release(self)
-        self._assembled_bytes = 0
-        self._assembled.clear()
+        self._partial.clear()
 
     @property
-    def is_torn(self) -> bool:
+    def has_partial(self) -> bool:
         """Whether a message has arrived only in part."""
-        return self._assembled_bytes > 0
-
-    def _is_fine(self, data: bytes, at: int) -> bool:
-        """Return whether the message that begins there can be taken; else end the call."""
-        size, most = _size(data, at) - PREFIX_BYTES, self.connection.bounds.message_bytes_max
-        if data[at]:
-            self.on_failure(
-                grpc.StatusCode.UNIMPLEMENTED, "compressed messages are not understood here"
-            )
-        elif size > most:
-            self.on_failure(
-                grpc.StatusCode.RESOURCE_EXHAUSTED,
-                f"a message of {size} bytes is too large: at most {most} are taken",
-            )
-        return not data[at] and size <= most
+        return bool(self._partial)
 
     def _credit(self) -> None:
-        if self._assembled_bytes and not self.connection.is_trusted:
-            return  # A stranger gets no more room before a message is complete.
-        self.connection.credit(0 if self.is_read_out else self.number, self.taken_back())
+        if self._partial and not self.connection.is_trusted:
+            return  # An unauthenticated client gets no window update before a message is complete.
+        self.connection.credit(0 if self.is_receive_closed else self.id, self.take_uncredited())
 
-    def report(self) -> None:
-        """Report the bytes read, however few."""
+    def credit_now(self) -> None:
+        """Credit the bytes read, however few."""
         if self._uncredited and not self._messages:
             self._credit()
 
-    def taken_back(self) -> int:
-        """Return the number of unreported bytes, which count as reported from now on."""
+    def take_uncredited(self) -> int:
+        """Return the number of uncredited bytes, which count as credited from now on."""
         size, self._uncredited = self._uncredited, 0
         return size
 
     def all_read(self) -> None:
-        if self._uncredited >= self.connection.portion:
+        if self._uncredited >= self.connection.credit_bytes:
             self._credit()
 
     # Sending.
 
-    def offer(self, message: bytes, *, ahead: bool = False) -> bool:
-        """Send a message now if the other side has room for it; return whether it left. With
-        `ahead` it leaves together with the next frames."""
+    def offer(self, message: bytes, *, defer: bool = False) -> bool:
+        """Send a message now if it fits into the windows; return whether it left. With `defer` it
+        leaves together with the next frames."""
         connection, size = self.connection, len(message) + PREFIX_BYTES
         if (
             size > self.window
@@ -264,26 +234,24 @@ class Stream(Inbox):
             or size > connection.frame_bytes_max
             or not connection.is_writable
             or self.is_writing
-            or self.says_no_more
+            or self.is_send_closed
         ):
             return False
         self.window -= size
         connection.window -= size
-        head = MESSAGE_HEAD.pack(size >> 8, size & 0xFF, DATA, 0, self.number, 0, len(message))
-        frames, self.ahead = self.ahead + head + message, b""
-        if ahead:
-            self.ahead = frames
+        head = MESSAGE_HEAD.pack(size >> 8, size & 0xFF, DATA, 0, self.id, 0, len(message))
+        frames, self.deferred = self.deferred + head + message, b""
+        if defer:
+            self.deferred = frames
         else:
             connection.put(frames)
         return True
 
     async def write(self, message: bytes) -> None:
-        """Send a message; waits only while the other side has no room."""
-        if not self.offer(message):
-            await self._write_later(message)
-
-    async def _write_later(self, message: bytes) -> None:
-        if self.says_no_more:
+        """Send a message; wait only while a window is full."""
+        if self.offer(message):
+            return
+        if self.is_send_closed:
             raise asyncio.InvalidStateError("the call has ended")
         assert not self.is_writing, "one writes at a time"
         self.is_writing = True
@@ -291,7 +259,7 @@ class Stream(Inbox):
             await self._write_in_parts(message)
         finally:
             self.is_writing = False
-            self.connection.pass_on()
+            self.connection.wake_next_writer()
 
     async def _write_in_parts(self, message: bytes) -> None:
         connection = self.connection
@@ -300,101 +268,96 @@ class Stream(Inbox):
         total = len(rest)
         try:
             while rest:
-                room = min(self.window, connection.window, connection.frame_bytes_max)
-                if room <= 0 or not connection.is_writable:
-                    await self._room()
+                size_max = min(self.window, connection.window, connection.frame_bytes_max)
+                if size_max <= 0 or not connection.is_writable:
+                    await self._wait_for_window()
                     continue
-                part, rest = rest[:room], rest[room:]
+                part, rest = rest[:size_max], rest[size_max:]
                 self.window -= len(part)
                 connection.window -= len(part)
-                connection.put(http2.frame(http2.DATA, 0, self.number, bytes(part)))
-                connection.pass_on()
+                connection.put(http2.frame(http2.DATA, 0, self.id, bytes(part)))
+                connection.wake_next_writer()
         except asyncio.CancelledError:
             if len(rest) < total:
                 # Half a message can't be taken back, and nothing could follow it.
-                connection.reset(self, Reason.CANCEL)
+                connection.reset(self, ErrorCode.CANCEL)
             raise
 
-    async def _room(self) -> None:
+    async def _wait_for_window(self) -> None:
         """Wait until more of a message may leave."""
         if self.window > 0:
             self.connection.queue(self)
         else:
-            self.connection.pass_on()  # It may have been this one's turn.
-        self._turn = asyncio.get_running_loop().create_future()
+            self.connection.wake_next_writer()  # It may have been this one's turn.
+        self._writer = asyncio.get_running_loop().create_future()
         try:
-            await self._turn
+            await self._writer
         finally:
-            self._turn = None
-        if self.says_no_more:
+            self._writer = None
+        if self.is_send_closed:
             raise asyncio.InvalidStateError("the call has ended")
 
-    def go_on(self) -> bool:
-        """Wake a waiting writer, for room or the end of the call; return whether there was one."""
-        if self._turn is None or self._turn.done():
+    def wake_writer(self) -> bool:
+        """Wake a waiting writer, for a window update or the end of the call; return whether there
+        was one."""
+        if self._writer is None or self._writer.done():
             return False
-        self._turn.set_result(None)
+        self._writer.set_result(None)
         return True
 
-    def widen(self, more: int) -> None:
-        """Change the room that the other side has on this stream."""
+    def grow_window(self, more: int) -> None:
         had_none = self.window <= 0
         self.window += more
         if self.window > http2.WINDOW_MAX:
-            raise ProtocolError(Reason.FLOW_CONTROL_ERROR, "more room than there can be")
+            raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "the window is too large")
         if had_none and self.window > 0:
-            self.go_on()
+            self.wake_writer()
 
     def flush(self) -> None:
         """Send the frames that would leave with the next message."""
-        if self.ahead and not self.connection.is_lost:
-            ahead, self.ahead = self.ahead, b""
-            self.connection.put(ahead)
+        if self.deferred and not self.connection.is_lost:
+            deferred, self.deferred = self.deferred, b""
+            self.connection.put(deferred)
 
     def finish(self, frames: bytes) -> None:
         """End this side of the call with these frames."""
-        if self.says_no_more:
+        if self.is_send_closed:
             return
-        self.says_no_more = True
-        self.go_on()
-        ahead, self.ahead = self.ahead, b""
-        self.connection.put(ahead + frames)
-        self.connection.settle(self)
+        self.is_send_closed = True
+        self.wake_writer()
+        deferred, self.deferred = self.deferred, b""
+        self.connection.put(deferred + frames)
+        self.connection.forget_if_closed(self)
 
-    def break_off(self) -> None:
-        """The connection or the other side has ended the call."""
+    def abort(self) -> None:
+        """End the call in both directions, without a status."""
         self.drop_unfinished()
-        self.is_closed = self.says_no_more = True
-        self.go_on()
+        self.is_closed = self.is_send_closed = True
+        self.wake_writer()
         self.end()
-
-
-def _size(data: bytes, at: int) -> int:
-    """Return the bytes of the message that begins there, with its prefix."""
-    return int.from_bytes(data[at + 1 : at + PREFIX_BYTES], "big") + PREFIX_BYTES
 
 
 # One connection.
 
 CONNECTION_WINDOW: Final = 16 << 20
 """The bytes that may arrive unread on all streams of a connection."""
-ROOM_SHORT: Final = CONNECTION_WINDOW // 2
-"""With less room than this left, all read bytes are reported at once."""
+WINDOW_LOW: Final = CONNECTION_WINDOW // 2
+"""With less of the receive window left, all read bytes are credited at once."""
 CREDIT_BYTES: Final = 1 << 20
-"""Otherwise read bytes are reported in such portions: a quarter of a stream's window."""
+"""Otherwise read bytes are credited in such portions: a quarter of a stream's window."""
 FRAME_BYTES: Final = 64 << 10
 """The largest frame that is taken: few enough for a large message, small enough to copy."""
-SENT_BYTES: Final = 256 << 10
+SENT_FRAME_BYTES_MAX: Final = 256 << 10
 """The largest frame that is sent, so that answers to pings need not wait behind more."""
 UNFINISHED_SECONDS: Final = 60.0
 """The time in which a message that has begun must be complete."""
-LEAVE_SECONDS: Final = 1.0
+CLOSE_SECONDS: Final = 1.0
 """The time for the other side to read the last frames."""
 UNSENT_BYTES_MAX: Final = 4 << 20
 """Unread answers to control frames; above it the connection is cut."""
 HEADERS_FRAMES_MAX: Final = 64
 """Frames of one call's headers."""
-BOTHER_SECONDS: Final = 10.0
+RATE_SECONDS: Final = 10.0
 SETTINGS_MAX: Final = 1_000
 """Changes of settings in that time: each may concern every call."""
 
@@ -416,7 +379,7 @@ class Keepalive(msgspec.Struct, frozen=True):
     every_s: float
     timeout_s: float
     while_open: bool = True
-    """False: only a connection that closes is asked, and the kernel looks after the others. A
+    """False: only a closing connection is pinged, and TCP keepalive watches the others. A
     client's threads read the connection only while they wait for an answer."""
 
 
@@ -451,9 +414,9 @@ class UnfinishedMessages:
         of_callers: Counter[Connection] = Counter()
         for stream, (size, _) in self._held.items():
             of_callers[stream.connection] += size
-        ((most, _),) = of_callers.most_common(1)
+        ((largest, _),) = of_callers.most_common(1)
         longest = max(
-            (stream for stream in self._held if stream.connection is most),
+            (stream for stream in self._held if stream.connection is largest),
             key=lambda stream: self._held[stream][0],
         )
         self._end(longest, grpc.StatusCode.RESOURCE_EXHAUSTED, "too many large messages at once")
@@ -478,22 +441,22 @@ class UnfinishedMessages:
 class RateLimit:
     """Limits frames that cost this side more than the other, in a period of time."""
 
-    def __init__(self, what: str, most: int) -> None:
+    def __init__(self, what: str, limit: int) -> None:
         self._what = what
-        self._most = most
+        self._limit = limit
         self._count = 0
         self._since = 0.0
 
-    def again(self, now: float) -> None:
-        if now - self._since > BOTHER_SECONDS:
+    def count(self, now: float) -> None:
+        if now - self._since > RATE_SECONDS:
             self._count, self._since = 0, now
         self._count += 1
-        if self._count > self._most:
-            raise ProtocolError(Reason.ENHANCE_YOUR_CALM, self._what)
+        if self._count > self._limit:
+            raise ProtocolError(ErrorCode.ENHANCE_YOUR_CALM, self._what)
 
 
-class Link(asyncio.Protocol):
-    """A connection that is given up when the other side has vanished."""
+class KeepaliveProtocol(asyncio.Protocol):
+    """A connection that pings a silent other side, and is aborted when that has vanished."""
 
     def __init__(self, keepalive: Keepalive) -> None:
         self.is_writable = True
@@ -501,7 +464,7 @@ class Link(asyncio.Protocol):
         self.is_lost = False
         self.problem = ""
         """The reason for which the connection was lost."""
-        self.put: Callable[[bytes], None] = _unheard
+        self.put: Callable[[bytes], None] = _discard
         """Gives bytes to the kernel: the transport's own method, while there is a connection."""
         self._loop = asyncio.get_running_loop()
         self._keepalive = keepalive
@@ -509,7 +472,7 @@ class Link(asyncio.Protocol):
         self._waiting: list[asyncio.Future[None]] = []
         self.made_at = 0.0
         self._heard_at = 0.0
-        self._asked_at = 0.0
+        self._pinged_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: Any) -> None:
@@ -519,7 +482,7 @@ class Link(asyncio.Protocol):
         transport.set_write_buffer_limits(high=1)
         self.put = transport.write
         self.made_at = self._heard_at = self._loop.time()
-        self._timer = self._loop.call_later(self._keepalive.every_s, self._look)
+        self._timer = self._loop.call_later(self._keepalive.every_s, self._check_alive)
 
     def pause_writing(self) -> None:
         self.is_writable = False
@@ -529,7 +492,7 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self.is_lost = True
-        self.put = _unheard
+        self.put = _discard
         if self._timer is not None:
             self._timer.cancel()
         self._wake()
@@ -540,18 +503,18 @@ class Link(asyncio.Protocol):
         if self._transport is not None:
             self._transport.close()
 
-    async def gone(self) -> None:
+    async def wait_closed(self) -> None:
         """Close the connection and wait for that, but only a short time for a side that does not
         read."""
         self.close()
         try:
-            async with asyncio.timeout(LEAVE_SECONDS):
+            async with asyncio.timeout(CLOSE_SECONDS):
                 while self._transport is not None and not self.is_lost:
                     await self.changed()
         except TimeoutError:
-            self._cut_off("the last frames are not read")
+            self._abort("the last frames are not read")
 
-    def _cut_off(self, problem: str) -> None:
+    def _abort(self, problem: str) -> None:
         self.problem = self.problem or problem
         self._transport.abort()
 
@@ -567,68 +530,68 @@ class Link(asyncio.Protocol):
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _look(self) -> None:
-        """Ask a silent connection whether it lives; give up on one that did not answer."""
+    def _check_alive(self) -> None:
+        """Ping a silent connection; abort one that did not answer."""
         keepalive, now = self._keepalive, self._loop.time()
         wait_s = self._heard_at + keepalive.every_s - now
-        if self._asked_at > self._heard_at:
-            self._cut_off(f"nothing was heard for {now - self._heard_at:.1f} s")
+        if self._pinged_at > self._heard_at:
+            self._abort(f"nothing was heard for {now - self._heard_at:.1f} s")
             return
         if wait_s <= 0:
             wait_s = keepalive.every_s
             # A closing connection waits for the other side to read the written bytes.
             if keepalive.while_open or self._transport.is_closing():
-                self._asked_at, wait_s = now, keepalive.timeout_s
+                self._pinged_at, wait_s = now, keepalive.timeout_s
                 self.put(http2.frame(http2.PING, 0, 0, b"are you?"))
-        self._timer = self._loop.call_later(wait_s, self._look)
+        self._timer = self._loop.call_later(wait_s, self._check_alive)
 
 
-GREETING_SECONDS: Final = 10.0
+PREFACE_SECONDS: Final = 10.0
 """The time for a new connection to send the preface of HTTP/2 and its settings."""
 FILES_KEPT: Final = 256
 """Files that the process may open and that connections may not use up: the node's own work needs
 them."""
 
-Began = Callable[["Connection", int, Fields, bool], None]
-"""Takes a new call: its number and its fields, and whether its messages have ended already."""
+OnCall = Callable[["Connection", int, Fields, bool], None]
+"""Takes a new call: its stream's id and its fields, and whether its messages have ended already."""
 
 
-class Connection(Link):
+class Connection(KeepaliveProtocol):
     """A client's connection, with all its calls."""
 
     def __init__(
         self,
-        bounds: ConnectionLimits,
+        limits: ConnectionLimits,
         keepalive: Keepalive,
-        began: Began,
-        all_there_are: set[Connection],
-        unfinished: UnfinishedMessages | None = None,
+        on_call: OnCall,
+        connections: set[Connection],
+        unfinished: UnfinishedMessages,
         *,
-        is_trusted: bool = True,
+        is_trusted: bool,
     ) -> None:
         """The connection is in the set while it lasts. Those of one server share `unfinished`. An
         untrusted one keeps the small windows with which HTTP/2 begins, so the other side can fill
         no more than 64 KiB."""
         super().__init__(keepalive)
-        self.bounds = bounds
-        self.unfinished = unfinished or UnfinishedMessages(bounds.unfinished_bytes_max)
+        self.limits = limits
+        self.unfinished = unfinished
         self.is_trusted = is_trusted
         self.peer = ""
         """The caller's address as gRPC writes it."""
         self.streams: dict[int, Stream] = {}
-        self.window = http2.WINDOW_USUAL
-        """The bytes for which the other side has room, on all streams."""
-        self.stream_window = http2.WINDOW_USUAL
-        """And on each new one."""
-        self.frame_bytes_max = http2.FRAME_BYTES_USUAL
-        self._is_greeted = False
+        self.window = http2.WINDOW_DEFAULT
+        """The send window of the connection."""
+        self.stream_window = http2.WINDOW_DEFAULT
+        """The send window of each new stream."""
+        self.frame_bytes_max = http2.FRAME_BYTES_DEFAULT
+        self._has_settings = False
         """The other side has sent its settings: it speaks HTTP/2, and listens."""
-        self._greeting_timer: asyncio.TimerHandle | None = None
-        self._began = began
-        self._others = all_there_are
-        self._leaves = False
+        self._preface_timer: asyncio.TimerHandle | None = None
+        self._on_call = on_call
+        self._connections = connections
+        self._goes_away = False
         self._last = 0
-        """The number of the newest stream."""
+        """The id of the newest stream."""
         self._preface = http2.PREFACE
         """The part of the other side's first bytes that has not arrived yet."""
         self._rest = b""
@@ -638,83 +601,85 @@ class Connection(Link):
         self._settings = RateLimit("settings change all the time", SETTINGS_MAX)
         # A client that cancels a full set of calls, again and again, makes this side work for
         # nothing.
-        self._resets = RateLimit("calls are begun only to be cancelled", bounds.streams_max)
+        self._resets = RateLimit("calls are begun only to be cancelled", limits.streams_max)
         self._unpacker = Unpacker()
         self._writers: OrderedDict[int, Stream] = OrderedDict()
-        """Streams that wait for room on the connection, in order."""
+        """Streams that wait for the connection's window, in order."""
         self._read_bytes = 0
-        """Read bytes that were not reported yet."""
-        self._room = CONNECTION_WINDOW if is_trusted else http2.WINDOW_USUAL
+        """Read bytes that were not credited yet."""
+        self._receive_window = CONNECTION_WINDOW if is_trusted else http2.WINDOW_DEFAULT
         """The bytes that the other side may still send, on all streams."""
-        self.portion = CREDIT_BYTES
-        """The read bytes after which they are reported."""
+        self.credit_bytes = CREDIT_BYTES
+        """The read bytes after which they are credited."""
 
     # The transport.
 
     def connection_made(self, transport: Any) -> None:
-        """Send the settings, start the timer for the greeting, and refuse the connection when files
+        """Send the settings, start the timer for the preface, and refuse the connection when files
         run out."""
         super().connection_made(transport)
-        self.peer = _place(transport.get_extra_info("peername"))
-        self._others.add(self)
-        self._greeting_timer = self._loop.call_later(GREETING_SECONDS, self._greeting_is_late)
-        told = {
+        self.peer = _peer_of(transport.get_extra_info("peername"))
+        self._connections.add(self)
+        self._preface_timer = self._loop.call_later(PREFACE_SECONDS, self._preface_is_late)
+        settings = {
             Setting.MAX_FRAME_SIZE: FRAME_BYTES,
             Setting.MAX_HEADER_LIST_SIZE: LIST_BYTES_MAX,
-            Setting.MAX_CONCURRENT_STREAMS: self.bounds.streams_max,
+            Setting.MAX_CONCURRENT_STREAMS: self.limits.streams_max,
         }
         if self.is_trusted:
-            told[Setting.INITIAL_WINDOW_SIZE] = STREAM_WINDOW
-        self.put(http2.settings(told) + (_MORE_ROOM if self.is_trusted else b""))
+            settings[Setting.INITIAL_WINDOW_SIZE] = STREAM_WINDOW
+        self.put(http2.settings(settings) + (_WIDE_WINDOW if self.is_trusted else b""))
         if _is_crowded(transport):
-            strangers = (each for each in self._others if not each.is_trusted and each is not self)
-            # Else strangers could keep everybody out by connections that say nothing.
-            next(strangers, self)._cut_off("the process can't open many more files")
+            untrusted = (
+                each for each in self._connections if not each.is_trusted and each is not self
+            )
+            # Else silent connections without authentication could keep all clients out.
+            next(untrusted, self)._abort("the process can't open many more files")
 
-    def _greeting_is_late(self) -> None:
-        if not self._is_greeted:
-            self._cut_off("no greeting")
+    def _preface_is_late(self) -> None:
+        if not self._has_settings:
+            self._abort("no preface")
 
-    def leave(self) -> None:
+    def go_away(self) -> None:
         """Take no more calls."""
         if not self.is_lost:
-            self._leaves = True
-            self.put(http2.goaway(self._last, Reason.NO_ERROR, "the server is about to stop"))
+            self._goes_away = True
+            self.put(http2.goaway(self._last, ErrorCode.NO_ERROR, "the server is about to stop"))
 
     def trust(self) -> None:
-        """Give the other side the room for large messages: it has authenticated."""
+        """Open the windows for large messages: the client has authenticated."""
         if self.is_trusted or self.is_lost:
             return
         self.is_trusted = True
-        self._room += CONNECTION_WINDOW - http2.WINDOW_USUAL
-        self.put(http2.settings({Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW}) + _MORE_ROOM)
+        self._receive_window += CONNECTION_WINDOW - http2.WINDOW_DEFAULT
+        self.put(http2.settings({Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW}) + _WIDE_WINDOW)
         for stream in list(self.streams.values()):
-            stream.report()
+            stream.credit_now()
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self.pass_on()
+        self.wake_next_writer()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._others.discard(self)
-        if self._greeting_timer is not None:
-            self._greeting_timer.cancel()
+        self._connections.discard(self)
+        if self._preface_timer is not None:
+            self._preface_timer.cancel()
         self.problem = self.problem or str(error or "the connection was closed by the other side")
         streams, self.streams = self.streams, {}
         super().connection_lost(error)
         for stream in streams.values():
-            stream.break_off()
+            stream.abort()
             stream.on_failure(grpc.StatusCode.UNAVAILABLE, self.problem)
 
     def queue(self, stream: Stream) -> None:
-        """Let a stream go on when it is its turn."""
-        self._writers[stream.number] = stream
+        """Let a stream wait for the connection's window."""
+        self._writers[stream.id] = stream
 
-    def pass_on(self) -> None:
-        """Let the next one write, if there is room. One at a time: a byte of room may not wake
+    def wake_next_writer(self) -> None:
+        """Wake the next stream that can write. One at a time: an update of one byte must not wake
         thousands."""
         while self._writers and self.window > 0 and self.is_writable:
-            if self._writers.popitem(last=False)[1].go_on():
+            if self._writers.popitem(last=False)[1].wake_writer():
                 return
 
     # Receiving.
@@ -729,32 +694,32 @@ class Connection(Link):
             while len(data) - at >= HEAD_BYTES:
                 length = data[at] << 16 | data[at + 1] << 8 | data[at + 2]
                 if length > FRAME_BYTES:
-                    raise ProtocolError(Reason.FRAME_SIZE_ERROR, f"a frame of {length} bytes")
+                    raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes")
                 end = at + HEAD_BYTES + length
                 if end > len(data):
                     break
                 kind, flags = data[at + 3], data[at + 4]
-                number = int.from_bytes(data[at + 5 : at + 9], "big") & 0x7FFF_FFFF
+                stream_id = int.from_bytes(data[at + 5 : at + 9], "big") & 0x7FFF_FFFF
                 content = data[at + HEAD_BYTES : end]
                 at = end
                 if self._headers is not None and kind != http2.CONTINUATION:
-                    raise ProtocolError(Reason.PROTOCOL_ERROR, "headers were interrupted")
+                    raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "headers were interrupted")
                 if kind != DATA:
-                    self._other(kind, number, flags, content)
+                    self._control(kind, stream_id, flags, content)
                     continue
-                self._room -= length
-                if self._room < ROOM_SHORT:
-                    self._run_short()
-                stream = self.streams.get(number)
-                if stream is None or stream.is_read_out:
-                    if number > self._last or not number % 2:
-                        said = "data for a stream that was not opened"
-                        raise ProtocolError(Reason.PROTOCOL_ERROR, said)
+                self._receive_window -= length
+                if self._receive_window < WINDOW_LOW:
+                    self._credit_all()
+                stream = self.streams.get(stream_id)
+                if stream is None or stream.is_receive_closed:
+                    if stream_id > self._last or not stream_id % 2:
+                        text = "data for a stream that was not opened"
+                        raise ProtocolError(ErrorCode.PROTOCOL_ERROR, text)
                     self.credit(0, length)
                     continue
                 if flags & http2.PADDED:
                     content = http2.unpadded(flags, content)
-                    self.credit(number, length - len(content))
+                    self.credit(stream_id, length - len(content))
                 if content:
                     stream.take(content)
                 if flags & http2.END_STREAM:
@@ -765,166 +730,166 @@ class Connection(Link):
             self.put(http2.goaway(self._last, violation.reason, str(violation)))
             self._transport.close()
         if not self.is_writable and self._transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
-            self._cut_off("answers are not read")
+            self._abort("answers are not read")
 
     def _without_preface(self, data: bytes) -> bytes:
         """Check the first bytes of the other side, and return what follows them."""
-        expected, said = self._preface[: len(data)], data[: len(self._preface)]
-        if said != expected:
+        expected, text = self._preface[: len(data)], data[: len(self._preface)]
+        if text != expected:
             self.close("that is not HTTP/2")
             return b""
-        self._preface = self._preface[len(said) :]
-        return data[len(said) :]
+        self._preface = self._preface[len(text) :]
+        return data[len(text) :]
 
     def _ended(self, stream: Stream) -> None:
-        if stream.is_torn:
+        if stream.has_partial:
             stream.on_failure(grpc.StatusCode.INTERNAL, "the last message is not whole")
             return
         stream.end()
-        self.settle(stream)
+        self.forget_if_closed(stream)
 
-    def settle(self, stream: Stream) -> None:
-        if stream.is_read_out and stream.says_no_more:
+    def forget_if_closed(self, stream: Stream) -> None:
+        if stream.is_receive_closed and stream.is_send_closed:
             self.forget(stream)
 
     def forget(self, stream: Stream) -> None:
         stream.is_closed = True
         stream.drop_unfinished()
-        self.streams.pop(stream.number, None)
-        self._writers.pop(stream.number, None)
-        self.credit(0, stream.taken_back())
+        self.streams.pop(stream.id, None)
+        self._writers.pop(stream.id, None)
+        self.credit(0, stream.take_uncredited())
 
-    def credit(self, number: int, size: int) -> None:
-        """Report read bytes, of a stream or of none: the other side may send as many again."""
+    def credit(self, stream_id: int, size: int) -> None:
+        """Send window updates for read bytes, of a stream or (0) of the connection alone."""
         self._read_bytes += size
-        frames = http2.window_update(number, size) if number and size else b""
-        if self._read_bytes >= self.portion:
+        frames = http2.window_update(stream_id, size) if stream_id and size else b""
+        if self._read_bytes >= self.credit_bytes:
             frames += http2.window_update(0, self._read_bytes)
-            self._room += self._read_bytes
+            self._receive_window += self._read_bytes
             self._read_bytes = 0
-            if self._room > ROOM_SHORT + CREDIT_BYTES:
-                self.portion = CREDIT_BYTES
+            if self._receive_window > WINDOW_LOW + CREDIT_BYTES:
+                self.credit_bytes = CREDIT_BYTES
         if frames:
             self.put(frames)
 
-    def _run_short(self) -> None:
-        """Report the bytes of all streams: each may have too few to report, while together they
-        hold the room that any of them needs to go on."""
-        if self._room < 0:
-            raise ProtocolError(Reason.FLOW_CONTROL_ERROR, "more was sent than there was room for")
-        if self.portion == CREDIT_BYTES:
+    def _credit_all(self) -> None:
+        """Credit the bytes of all streams: each may have too few for an update, while together they
+        hold the window that any of them needs."""
+        if self._receive_window < 0:
+            raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "the window was exceeded")
+        if self.credit_bytes == CREDIT_BYTES:
             for stream in list(self.streams.values()):
-                stream.report()
-            self.portion = 1
+                stream.credit_now()
+            self.credit_bytes = 1
             self.credit(0, 0)
 
-    def _other(self, kind: int, number: int, flags: int, content: bytes) -> None:
+    def _control(self, kind: int, stream_id: int, flags: int, content: bytes) -> None:
         if len(content) != http2.LENGTHS.get(kind, len(content)):
-            raise ProtocolError(Reason.FRAME_SIZE_ERROR, "a frame is too short, or too long")
+            raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "a frame is too short, or too long")
         if kind == http2.WINDOW_UPDATE:
-            self._more_room(number, http2.number_in(content) & 0x7FFF_FFFF)
+            self._window_update(stream_id, http2.number_in(content) & 0x7FFF_FFFF)
         elif kind == http2.HEADERS:
-            self._block(number, flags, [http2.unpadded(flags, content)])
+            self._header_block(stream_id, flags, [http2.unpadded(flags, content)])
         elif kind == http2.CONTINUATION:
-            if self._headers is None or self._headers[0] != number:
-                raise ProtocolError(Reason.PROTOCOL_ERROR, "headers go on that did not begin")
+            if self._headers is None or self._headers[0] != stream_id:
+                raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "headers go on that did not begin")
             _, first, begun = self._headers
-            self._block(number, first | flags & http2.END_HEADERS, [*begun, content])
+            self._header_block(stream_id, first | flags & http2.END_HEADERS, [*begun, content])
         elif kind == http2.PING and not flags & http2.ACK:
             self.put(http2.frame(http2.PING, http2.ACK, 0, content))
         elif kind == http2.SETTINGS and not flags & http2.ACK:
-            self._agree(http2.settings_in(content))
+            self._apply_settings(http2.settings_in(content))
         elif kind == http2.RST_STREAM:
-            self._reset_by_other(number, http2.number_in(content))
+            self._reset_by_other(stream_id, http2.number_in(content))
         elif kind == http2.PUSH_PROMISE:
-            raise ProtocolError(Reason.PROTOCOL_ERROR, "a push, which was switched off")
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "a push, which was switched off")
 
-    def _more_room(self, number: int, more: int) -> None:
+    def _window_update(self, stream_id: int, more: int) -> None:
         if not more:
-            raise ProtocolError(Reason.PROTOCOL_ERROR, "a window update of 0 bytes")
-        if number == 0:
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "a window update of 0 bytes")
+        if stream_id == 0:
             self.window += more
             if self.window > http2.WINDOW_MAX:
-                raise ProtocolError(Reason.FLOW_CONTROL_ERROR, "more room than there can be")
-            self.pass_on()
-        elif (stream := self.streams.get(number)) is not None:
-            stream.widen(more)
+                raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "the window is too large")
+            self.wake_next_writer()
+        elif (stream := self.streams.get(stream_id)) is not None:
+            stream.grow_window(more)
 
-    def _agree(self, settings: dict[int, int]) -> None:
-        self._settings.again(self._heard_at)
+    def _apply_settings(self, settings: dict[int, int]) -> None:
+        self._settings.count(self._heard_at)
         for name, value in settings.items():
             if name == Setting.INITIAL_WINDOW_SIZE:
                 for stream in self.streams.values():
-                    stream.widen(value - self.stream_window)
+                    stream.grow_window(value - self.stream_window)
                 self.stream_window = value
             elif name == Setting.MAX_FRAME_SIZE:
-                self.frame_bytes_max = min(value, SENT_BYTES)
-        self._is_greeted = True
+                self.frame_bytes_max = min(value, SENT_FRAME_BYTES_MAX)
+        self._has_settings = True
         self.put(http2.frame(http2.SETTINGS, http2.ACK, 0))
 
-    def _block(self, number: int, flags: int, parts: list[bytes]) -> None:
+    def _header_block(self, stream_id: int, flags: int, parts: list[bytes]) -> None:
         """Process headers, or keep an incomplete block."""
         if len(parts) > HEADERS_FRAMES_MAX or sum(map(len, parts)) > LIST_BYTES_MAX:
-            raise ProtocolError(Reason.ENHANCE_YOUR_CALM, "headers without end")
+            raise ProtocolError(ErrorCode.ENHANCE_YOUR_CALM, "the headers are too long")
         if not flags & http2.END_HEADERS:
-            self._headers = (number, flags, parts)
+            self._headers = (stream_id, flags, parts)
             return
         self._headers = None
         fields = self._unpacker.fields(b"".join(parts))
-        self._fields(number, fields, ends=bool(flags & http2.END_STREAM))
+        self._fields(stream_id, fields, ends=bool(flags & http2.END_STREAM))
 
-    def _fields(self, number: int, fields: Fields, *, ends: bool) -> None:
+    def _fields(self, stream_id: int, fields: Fields, *, ends: bool) -> None:
         """Begin a call, or end one's messages."""
-        stream = self.streams.get(number)
-        if number > self._last and number % 2:
-            self._last = number
-            if self._leaves or len(self.streams) >= self.bounds.streams_max:
-                self.put(http2.reset(number, Reason.REFUSED_STREAM))
+        stream = self.streams.get(stream_id)
+        if stream_id > self._last and stream_id % 2:
+            self._last = stream_id
+            if self._goes_away or len(self.streams) >= self.limits.streams_max:
+                self.put(http2.reset(stream_id, ErrorCode.REFUSED_STREAM))
                 return
-            self._began(self, number, fields, ends)
+            self._on_call(self, stream_id, fields, ends)
         elif stream is not None and ends:
             self._ended(stream)
-        elif stream is not None or number > self._last or not number % 2:
+        elif stream is not None or stream_id > self._last or not stream_id % 2:
             raise ProtocolError(
-                Reason.PROTOCOL_ERROR, "headers for a call that has ended or can't begin"
+                ErrorCode.PROTOCOL_ERROR, "headers for a call that has ended or can't begin"
             )
 
     # Ends of streams.
 
-    def reset(self, stream: Stream, reason: Reason) -> None:
+    def reset(self, stream: Stream, reason: ErrorCode) -> None:
         """End a call without a status."""
         if not stream.is_closed:
-            stream.break_off()
+            stream.abort()
             self.forget(stream)
-            self.put(http2.reset(stream.number, reason))
+            self.put(http2.reset(stream.id, reason))
 
-    def _reset_by_other(self, number: int, reason: int) -> None:
-        stream = self.streams.get(number)
+    def _reset_by_other(self, stream_id: int, reason: int) -> None:
+        stream = self.streams.get(stream_id)
         if stream is not None:
-            self._resets.again(self._heard_at)
-            stream.break_off()
+            self._resets.count(self._heard_at)
+            stream.abort()
             self.forget(stream)
             code, details = http2.reset_status(reason)
             stream.on_failure(STATUS_OF[code], details)
 
 
-_MORE_ROOM: Final = http2.window_update(0, CONNECTION_WINDOW - http2.WINDOW_USUAL)
+_WIDE_WINDOW: Final = http2.window_update(0, CONNECTION_WINDOW - http2.WINDOW_DEFAULT)
 
 
-def _unheard(_: bytes) -> None:
+def _discard(_: bytes) -> None:
     """Drop bytes for a lost connection, whose calls have failed already."""
 
 
 def _is_crowded(transport: Any) -> bool:
     """Return whether open files run out: a new one gets the lowest free number."""
     opened = transport.get_extra_info("socket")
-    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if opened is None or most == resource.RLIM_INFINITY:
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if opened is None or limit == resource.RLIM_INFINITY:
         return False
-    return bool(opened.fileno() >= most - min(FILES_KEPT, most // 2))
+    return bool(opened.fileno() >= limit - min(FILES_KEPT, limit // 2))
 
 
-def _place(peername: Any) -> str:
+def _peer_of(peername: Any) -> str:
     if not isinstance(peername, tuple):
         return f"unix:{peername or ''}"
     host, port = peername[:2]

@@ -27,7 +27,7 @@ _NO_ADDRESS: Final = "the name has no address"
 
 def _numeric_addresses(host: str, port: int) -> Any:
     """Return the address that `host` spells out, which needs no lookup; None for a name."""
-    # As bytes: for text Python loads all that names in other scripts need.
+    # As bytes: for text, Python would load the IDNA codec.
     name = host.encode() if host.isascii() else host
     try:
         return socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
@@ -41,13 +41,13 @@ def connect(host: str, port: int, seconds: float = CONNECT_SECONDS) -> socket.so
     found = _numeric_addresses(host, port)
     if found is None:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    places = list(dict.fromkeys((family, place) for family, _, _, _, place in found))
+    addresses = list(dict.fromkeys((family, address) for family, _, _, _, address in found))
     problem = OSError(_NO_ADDRESS)
-    for left, (family, place) in zip(range(len(places), 0, -1), places, strict=True):
+    for left, (family, address) in zip(range(len(addresses), 0, -1), addresses, strict=True):
         opened = socket.socket(family, socket.SOCK_STREAM)
         try:
             opened.settimeout(max(0.001, (give_up_at - time.monotonic()) / left))
-            opened.connect(place)
+            opened.connect(address)
         except OSError as error:
             opened.close()
             problem = error
@@ -61,27 +61,27 @@ def connect(host: str, port: int, seconds: float = CONNECT_SECONDS) -> socket.so
 
 
 async def connect_protocol(
-    make: Callable[[], P], host: str, port: int, secured: ssl.SSLContext | None
+    make: Callable[[], P], host: str, port: int, tls: ssl.SSLContext | None
 ) -> P:
     """Return an asyncio protocol that is connected to the first address that answers."""
     import asyncio  # Here, since a program of threads alone need not load it.
     import ssl
 
     more: dict[str, Any] = {}
-    if secured is not None:
-        more = {"ssl": secured, "server_hostname": host}
+    if tls is not None:
+        more = {"ssl": tls, "server_hostname": host}
     loop = asyncio.get_running_loop()
     give_up_at = loop.time() + CONNECT_SECONDS
     found = _numeric_addresses(host, port)
     if found is None:
         async with asyncio.timeout_at(give_up_at):
             found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    places = list(dict.fromkeys(place for *_, place in found))
+    addresses = list(dict.fromkeys(address for *_, address in found))
     problem = OSError(_NO_ADDRESS)
-    for left, place in zip(range(len(places), 0, -1), places, strict=True):
+    for left, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
         try:
             async with asyncio.timeout((give_up_at - loop.time()) / left):
-                _, protocol = await loop.create_connection(make, *_as_text(place), **more)
+                _, protocol = await loop.create_connection(make, *_as_text(address), **more)
             return protocol
         except ssl.SSLError:
             raise
@@ -90,20 +90,20 @@ async def connect_protocol(
     raise problem
 
 
-def _as_text(place: Any) -> tuple[str, int]:
+def _as_text(address: Any) -> tuple[str, int]:
     """Return an address as text, with the scope of an IPv6 address."""
-    scope = f"%{place[3]}" if len(place) == 4 and place[3] else ""
-    return f"{place[0]}{scope}", place[1]
+    scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""
+    return f"{address[0]}{scope}", address[1]
 
 
 def reason(error: Exception) -> str:
-    """Return the reason of a failed connection in plain words."""
+    """Return the reason of a failed connection."""
     if type(error).__module__ == "ssl":
         words = [getattr(error, "reason", "") or str(error), getattr(error, "verify_message", "")]
         return "TLS failed: " + ": ".join(filter(None, words))
     if isinstance(error, socket.gaierror):
         return error.strerror or "there is no such name"
-    # asyncio puts the kernel's word into a sentence, or the words for several addresses into one.
+    # asyncio wraps the kernel's error, or those of several addresses, in a sentence of its own.
     number = getattr(error, "errno", None) or _NUMBER.search(str(error))
     if number:
         return os.strerror(int(number if isinstance(number, int) else number[1]))

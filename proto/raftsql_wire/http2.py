@@ -1,14 +1,14 @@
 """HTTP/2 frames and gRPC headers as bytes, as far as gRPC needs them.
 
-Frames follow RFC 9113, chapters 4 and 6; headers are packed by HPACK (RFC 7541). Sent headers use
-none of HPACK's memory, so they can be made ahead and compared. Received headers may use all of it,
-and are bounded, since a few bytes can stand for many.
+Frames follow RFC 9113, chapters 4 and 6; headers are packed by HPACK (RFC 7541). Sent headers don't
+use HPACK's dynamic table, so they can be packed in advance. Received headers may use it, and are
+bounded, since a few bytes can stand for many.
 """
 
 from __future__ import annotations
 
 import re
-from base64 import b64decode, b64encode
+from collections import deque
 from collections.abc import Iterable
 from enum import IntEnum
 from struct import Struct
@@ -43,9 +43,9 @@ LENGTHS: Final = {RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
 
 HEAD_BYTES: Final = 9
 FRAME_BYTES_MAX: Final = (1 << 24) - 1
-FRAME_BYTES_USUAL: Final = 16_384
+FRAME_BYTES_DEFAULT: Final = 16_384
 """The longest frame that a side takes until it has announced more."""
-WINDOW_USUAL: Final = 65_535
+WINDOW_DEFAULT: Final = 65_535
 WINDOW_MAX: Final = (1 << 31) - 1
 STREAM_MAX: Final = (1 << 31) - 1
 """The highest number of a stream."""
@@ -59,7 +59,7 @@ class Setting(IntEnum):
     MAX_HEADER_LIST_SIZE = 6
 
 
-class Reason(IntEnum):
+class ErrorCode(IntEnum):
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
     INTERNAL_ERROR = 2
@@ -96,7 +96,7 @@ class Status(IntEnum):
 class ProtocolError(Exception):
     """The other side breaks HTTP/2's rules or a limit: the connection is closed."""
 
-    def __init__(self, reason: Reason, text: str) -> None:
+    def __init__(self, reason: ErrorCode, text: str) -> None:
         super().__init__(text)
         self.reason = reason
 
@@ -117,13 +117,13 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 def headers(flags: int, stream: int, block: bytes) -> bytes:
     """Return a header block, in several frames where one would be too long."""
-    if len(block) <= FRAME_BYTES_USUAL:
+    if len(block) <= FRAME_BYTES_DEFAULT:
         return frame(HEADERS, flags | END_HEADERS, stream, block)
-    first, rest = block[:FRAME_BYTES_USUAL], block[FRAME_BYTES_USUAL:]
+    first, rest = block[:FRAME_BYTES_DEFAULT], block[FRAME_BYTES_DEFAULT:]
     frames = [frame(HEADERS, flags, stream, first)]
-    while len(rest) > FRAME_BYTES_USUAL:
-        frames.append(frame(CONTINUATION, 0, stream, rest[:FRAME_BYTES_USUAL]))
-        rest = rest[FRAME_BYTES_USUAL:]
+    while len(rest) > FRAME_BYTES_DEFAULT:
+        frames.append(frame(CONTINUATION, 0, stream, rest[:FRAME_BYTES_DEFAULT]))
+        rest = rest[FRAME_BYTES_DEFAULT:]
     return b"".join(frames) + frame(CONTINUATION, END_HEADERS, stream, rest)
 
 
@@ -134,13 +134,13 @@ def settings(values: dict[Setting, int]) -> bytes:
 def settings_in(payload: bytes) -> dict[int, int]:
     """Return the settings in a frame; of a repeated one, the last value."""
     if len(payload) % _SETTING.size:
-        raise ProtocolError(Reason.FRAME_SIZE_ERROR, "settings of an odd length")
+        raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "settings of an odd length")
     found: dict[int, int] = dict(_SETTING.iter_unpack(payload))
     if found.get(Setting.INITIAL_WINDOW_SIZE, 0) > WINDOW_MAX:
-        raise ProtocolError(Reason.FLOW_CONTROL_ERROR, "more room than there can be")
-    longest = found.get(Setting.MAX_FRAME_SIZE, FRAME_BYTES_USUAL)
-    if not FRAME_BYTES_USUAL <= longest <= FRAME_BYTES_MAX:
-        raise ProtocolError(Reason.PROTOCOL_ERROR, f"frames of {longest} bytes")
+        raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "the window is too large")
+    longest = found.get(Setting.MAX_FRAME_SIZE, FRAME_BYTES_DEFAULT)
+    if not FRAME_BYTES_DEFAULT <= longest <= FRAME_BYTES_MAX:
+        raise ProtocolError(ErrorCode.PROTOCOL_ERROR, f"frames of {longest} bytes")
     return found
 
 
@@ -149,19 +149,19 @@ def window_update(stream: int, more: int) -> bytes:
     return frame(WINDOW_UPDATE, 0, stream, _NUMBER.pack(more))
 
 
-def reset(stream: int, reason: Reason) -> bytes:
+def reset(stream: int, reason: ErrorCode) -> bytes:
     return frame(RST_STREAM, 0, stream, _NUMBER.pack(reason))
 
 
-def goaway(last: int, reason: Reason, text: str = "") -> bytes:
+def goaway(last: int, reason: ErrorCode, text: str = "") -> bytes:
     """Return the frame that refuses new streams; those up to `last` go on."""
     return frame(GOAWAY, 0, 0, _NUMBER.pack(last) + _NUMBER.pack(reason) + text.encode())
 
 
-def number_in(payload: bytes, at: int = 0) -> int:
-    if len(payload) < at + 4:
-        raise ProtocolError(Reason.FRAME_SIZE_ERROR, "a frame is too short")
-    return int(_NUMBER.unpack_from(payload, at)[0])
+def number_in(payload: bytes) -> int:
+    if len(payload) < 4:
+        raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "a frame is too short")
+    return int(_NUMBER.unpack_from(payload)[0])
 
 
 def unpadded(flags: int, payload: bytes) -> bytes:
@@ -172,32 +172,56 @@ def unpadded(flags: int, payload: bytes) -> bytes:
     if flags & PRIORITY:
         begin += 5
     if begin > end:
-        raise ProtocolError(Reason.PROTOCOL_ERROR, "more padding than frame")
+        raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "more padding than frame")
     return payload[begin:end]
+
+
+def move_messages(
+    received: bytearray, messages: list[bytes] | deque[bytes], bytes_max: int
+) -> tuple[Status, str] | None:
+    """Move the complete gRPC messages from the front of `received` to `messages`. Return the status
+    that ends the call if the next message is compressed or too large, even before it is
+    complete."""
+    while len(received) >= PREFIX_BYTES:
+        if received[0]:
+            return Status.UNIMPLEMENTED, "compressed messages are not understood here"
+        size = int.from_bytes(received[1:PREFIX_BYTES], "big")
+        if size > bytes_max:
+            details = f"a message of {size} bytes is too large: at most {bytes_max} are taken"
+            return Status.RESOURCE_EXHAUSTED, details
+        end = PREFIX_BYTES + size
+        if end > len(received):
+            break
+        with memoryview(received) as view:  # A slice of the array itself would be a second copy.
+            messages.append(bytes(view[PREFIX_BYTES:end]))
+        del received[:end]
+    return None
 
 
 # Headers.
 
 Fields = list[tuple[str, str]]
-Metadata = Iterable[tuple[str, str | bytes]]
+Metadata = Iterable[tuple[str, str]]
+"""Names in lower case, and values of text: raftsql has no binary metadata."""
 
 LIST_BYTES_MAX: Final = 64 << 10
 """The largest header list, unpacked."""
 DETAILS_BYTES_MAX: Final = 2 << 10
 """The longest details of a status in UTF-8, where a byte may become three: grpcio refuses longer
 trailers."""
-_SIZES_CHANGE: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
-"""More changes of HPACK's memory than a block may begin with (RFC 7541, 4.2): each costs time."""
-_FORGET_ALL: Final = b"\x20"
-"""HPACK: the sender's memory is empty from here on, whatever size the reader allows."""
+_SIZE_UPDATES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
+"""More size updates of HPACK's table than a block may begin with (RFC 7541, 4.2): each costs
+time."""
+_EMPTY_TABLE: Final = b"\x20"
+"""HPACK: the sender's table is empty from here on, whatever size the reader allows."""
 _UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _TIMEOUT: Final = re.compile(r"(\d{1,8})([HMSmun])")
 _TIMEOUT_MS_MAX: Final = 99_999_999
 
 
 def packed(fields: Iterable[tuple[str, str]]) -> bytes:
-    """Pack fields as a block that uses no memory of HPACK."""
-    return _FORGET_ALL + b"".join(
+    """Pack fields as a block that does not use HPACK's dynamic table."""
+    return _EMPTY_TABLE + b"".join(
         b"\x00" + _text(name.encode("ascii")) + _text(value.encode("latin-1"))
         for name, value in fields
     )
@@ -226,39 +250,24 @@ class Unpacker:
         self._error = hpack.HPACKError
 
     def fields(self, block: bytes) -> Fields:
-        if _SIZES_CHANGE.match(block):
-            raise ProtocolError(Reason.COMPRESSION_ERROR, "unreadable headers: sizes without end")
+        if _SIZE_UPDATES.match(block):
+            raise ProtocolError(ErrorCode.COMPRESSION_ERROR, "unreadable headers: too many sizes")
         try:
             found = self._decode(block, raw=True)
         except self._error as error:
-            raise ProtocolError(Reason.COMPRESSION_ERROR, f"unreadable headers: {error}") from error
+            raise ProtocolError(
+                ErrorCode.COMPRESSION_ERROR, f"unreadable headers: {error}"
+            ) from error
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in found]
 
 
-def from_metadata(metadata: Metadata | None) -> Fields:
-    return [(name.lower(), _encoded(value)) for name, value in metadata or ()]
-
-
-def _encoded(value: str | bytes) -> str:
-    return b64encode(value).decode().rstrip("=") if isinstance(value, bytes) else value
-
-
-def to_metadata(fields: Fields) -> tuple[tuple[str, str | bytes], ...]:
+def to_metadata(fields: Fields) -> Fields:
     """Return the metadata among fields: all but those of HTTP/2 and gRPC."""
-    return tuple((name, _decoded(name, value)) for name, value in fields if _is_metadata(name))
-
-
-def _is_metadata(name: str) -> bool:
-    return not name.startswith((":", "grpc-")) and name not in ("te", "content-type")
-
-
-def _decoded(name: str, value: str) -> str | bytes:
-    if not name.endswith("-bin"):
-        return value
-    try:
-        return b64decode(value + "=" * (-len(value) % 4))
-    except ValueError:
-        return b""
+    return [
+        (name, value)
+        for name, value in fields
+        if not name.startswith((":", "grpc-")) and name not in ("te", "content-type")
+    ]
 
 
 def timeout_field(seconds: float) -> str:
@@ -279,11 +288,11 @@ def trailers(code: int, details: str = "") -> Fields:
 
 
 def _escaped(text: str) -> str:
-    said = text.encode(errors="replace")
-    if len(said) > DETAILS_BYTES_MAX:
-        said = said[:DETAILS_BYTES_MAX].decode(errors="ignore").encode() + b" ..."
+    data = text.encode(errors="replace")
+    if len(data) > DETAILS_BYTES_MAX:
+        data = data[:DETAILS_BYTES_MAX].decode(errors="ignore").encode() + b" ..."
     return "".join(
-        chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}" for byte in said
+        chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}" for byte in data
     )
 
 
@@ -294,7 +303,7 @@ def ending(fields: Fields) -> tuple[Status, str]:
     if not status.isdecimal():
         http = found.get(":status", "none")
         if http == "200" and found.get("content-type", "").startswith("application/grpc"):
-            return _RESET[Reason.NO_ERROR]
+            return _RESET[ErrorCode.NO_ERROR]
         return _HTTP.get(http, Status.UNKNOWN), f"no gRPC there: HTTP status {http}"
     code = Status(int(status)) if int(status) < len(Status) else Status.UNKNOWN
     return code, unquote(found.get("grpc-message", ""))
@@ -304,7 +313,7 @@ _HTTP: Final = {
     "400": Status.INTERNAL,
     "401": Status.UNAUTHENTICATED,
     "403": Status.PERMISSION_DENIED,
-    "404": Status.UNAVAILABLE,  # A proxy that knows no such place: another may.
+    "404": Status.UNAVAILABLE,  # A proxy without this route: another node may answer.
     "429": Status.UNAVAILABLE,
     "502": Status.UNAVAILABLE,
     "503": Status.UNAVAILABLE,
@@ -313,11 +322,11 @@ _HTTP: Final = {
 
 _CANCELLED: Final = (Status.CANCELLED, "the other side cancelled the call")
 _RESET: Final[dict[int, tuple[Status, str]]] = {
-    Reason.NO_ERROR: (Status.INTERNAL, "the call was ended without a status"),
-    Reason.REFUSED_STREAM: (Status.UNAVAILABLE, "the call was not taken: try again"),
-    Reason.ENHANCE_YOUR_CALM: (Status.RESOURCE_EXHAUSTED, "too much was asked"),
-    Reason.INTERNAL_ERROR: (Status.INTERNAL, "the other side failed"),
-    Reason.PROTOCOL_ERROR: (Status.INTERNAL, "the other side did not understand"),
+    ErrorCode.NO_ERROR: (Status.INTERNAL, "the call was ended without a status"),
+    ErrorCode.REFUSED_STREAM: (Status.UNAVAILABLE, "the call was not taken: try again"),
+    ErrorCode.ENHANCE_YOUR_CALM: (Status.RESOURCE_EXHAUSTED, "too much was asked"),
+    ErrorCode.INTERNAL_ERROR: (Status.INTERNAL, "the other side failed"),
+    ErrorCode.PROTOCOL_ERROR: (Status.INTERNAL, "the other side did not understand"),
 }
 
 

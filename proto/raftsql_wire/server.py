@@ -21,23 +21,23 @@ from raftsql_wire.connection import (
     Stream,
     UnfinishedMessages,
 )
-from raftsql_wire.http2 import Fields, Reason
+from raftsql_wire.http2 import ErrorCode, Fields
 
 # A call, as the service sees it.
 
-_HEAD: Final = http2.packed([(":status", "200"), ("content-type", "application/grpc")])
-_HEAD_ALONE: Final = [(":status", "200"), ("content-type", "application/grpc")]
-_WELL: Final = http2.packed(http2.trailers(http2.Status.OK))
+_HEAD_FIELDS: Final = [(":status", "200"), ("content-type", "application/grpc")]
+_HEAD: Final = http2.packed(_HEAD_FIELDS)
+_OK: Final = http2.packed(http2.trailers(http2.Status.OK))
 
 
 class CallRefused(Exception):
     """A service or a check raises it to end the call with this status."""
 
-    usual = grpc.StatusCode.FAILED_PRECONDITION
+    default_status = grpc.StatusCode.FAILED_PRECONDITION
 
     def __init__(self, message: str, status: grpc.StatusCode | None = None) -> None:
         super().__init__(message)
-        self.status = status or self.usual
+        self.status = status or self.default_status
 
 
 def unpacked(read: Callable[[bytes], Any] | None, data: bytes) -> Any:
@@ -55,13 +55,13 @@ def unpacked(read: Callable[[bytes], Any] | None, data: bytes) -> Any:
 class Context:
     """A call as its service sees it: the context of grpc.aio."""
 
-    def __init__(self, connection: Connection, number: int, fields: Fields, ends: bool) -> None:
+    def __init__(self, connection: Connection, stream_id: int, fields: Fields, ends: bool) -> None:
         """`ends`: the caller sends no messages."""
         self.method = dict(fields).get(":path", "")
         self.task: asyncio.Task[None] | None = None
         """The task that answers the call."""
-        self.stream = connection.streams[number] = Stream(connection, number, self._failed)
-        self.stream.ahead = http2.headers(0, number, _HEAD)
+        self.stream = connection.streams[stream_id] = Stream(connection, stream_id, self._failed)
+        self.stream.deferred = http2.headers(0, stream_id, _HEAD)
         if ends:
             self.stream.end()
         self.handler: Any = None
@@ -69,20 +69,20 @@ class Context:
         self.request: Any = None
         """The request of a method that takes a single one, once it is read."""
         self.problem = ""
-        """The reason for which the call was broken off."""
+        """The reason for which the call was aborted."""
         self._connection = connection
         self._fields = fields
         timeout = http2.seconds_in(dict(fields).get("grpc-timeout", ""))
         loop = asyncio.get_running_loop()
         self._ends_at = None if timeout is None else loop.time() + timeout
-        self._timer = None if timeout is None else loop.call_later(timeout, self._too_late)
+        self._timer = None if timeout is None else loop.call_later(timeout, self._deadline_exceeded)
 
     # For services.
 
     def peer(self) -> str:
         return self._connection.peer
 
-    def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
+    def invocation_metadata(self) -> Fields:
         return http2.to_metadata(self._fields)
 
     def time_remaining(self) -> float | None:
@@ -124,36 +124,36 @@ class Context:
     # The end.
 
     def finish(self) -> None:
-        self._end(_WELL)
+        self._end(_OK)
 
     async def reply(self, message: Any) -> None:
         """Send the only message together with the end."""
         data = self._packed(message)
-        if not self.stream.offer(data, ahead=True):
+        if not self.stream.offer(data, defer=True):
             await self.stream.write(data)
         self.finish()
 
     def refuse(self, code: grpc.StatusCode, details: str) -> None:
         fields = http2.trailers(code.value[0], details)
-        if self.stream.ahead:  # No message has left yet: one block is enough.
-            self.stream.ahead = b""
-            fields = _HEAD_ALONE + fields
+        if self.stream.deferred:  # No message has left yet: one block is enough.
+            self.stream.deferred = b""
+            fields = _HEAD_FIELDS + fields
         self._end(http2.packed(fields))
 
     def _end(self, block: bytes) -> None:
         stream = self.stream
         if self._timer is not None:
             self._timer.cancel()
-        if stream.is_closed or stream.says_no_more:
+        if stream.is_closed or stream.is_send_closed:
             return
         if stream.is_writing:
             # Half a message has left: no status can follow it.
-            self._connection.reset(stream, Reason.CANCEL)
+            self._connection.reset(stream, ErrorCode.CANCEL)
             return
-        frames = http2.headers(http2.END_STREAM, stream.number, block)
-        if not stream.is_read_out:
+        frames = http2.headers(http2.END_STREAM, stream.id, block)
+        if not stream.is_receive_closed:
             # The caller need not send the rest, which has no reader.
-            frames += http2.reset(stream.number, Reason.NO_ERROR)
+            frames += http2.reset(stream.id, ErrorCode.NO_ERROR)
             stream.end()
         stream.finish(frames)
 
@@ -164,7 +164,7 @@ class Context:
         if self.task is not None:
             self.task.cancel()
 
-    def _too_late(self) -> None:
+    def _deadline_exceeded(self) -> None:
         self._failed(grpc.StatusCode.DEADLINE_EXCEEDED, "the caller waits no longer")
 
 
@@ -180,9 +180,9 @@ PROBES: Final = {
     "TCP_KEEPINTVL": 1,
     "TCP_KEEPCNT": 3,
 }
-"""The kernel asks a silent client's kernel after 10 s, and gives it up 3 s later."""
+"""TCP keepalive: the kernel probes a silent client after 10 s, and drops it 3 s later."""
 
-Secured = Callable[[], ssl.SSLContext]
+TlsSource = Callable[[], ssl.SSLContext]
 """Returns the TLS context; called at each handshake, since the files may have changed."""
 
 Guard = Callable[["Context"], AbstractAsyncContextManager[Any]]
@@ -195,19 +195,19 @@ class Server:
         self,
         guard: Guard = nullcontext,
         *,
-        bounds: ConnectionLimits,
+        limits: ConnectionLimits,
         keepalive: Keepalive,
         authenticates: bool = False,
     ) -> None:
         """Each call is served within its `guard`, which may refuse it. With `authenticates`, a
         connection may hold 64 KiB until a service or the guard calls `Context.trust`."""
         self._guard = guard
-        self._bounds = bounds
+        self._limits = limits
         self._keepalive = keepalive
         self._authenticates = authenticates
-        self._unfinished = UnfinishedMessages(bounds.unfinished_bytes_max)
+        self._unfinished = UnfinishedMessages(limits.unfinished_bytes_max)
         self._services: list[Any] = []
-        self._sockets: list[tuple[socket.socket, Secured | None]] = []
+        self._sockets: list[tuple[socket.socket, TlsSource | None]] = []
         self._listening: list[asyncio.Server] = []
         self._connections: set[Connection] = set()
         self._answering: set[asyncio.Task[None]] = set()
@@ -220,29 +220,29 @@ class Server:
     def add_registered_method_handlers(self, service: str, handlers: Any) -> None:
         """Do nothing: generated code adds the service again for a quicker way of grpcio."""
 
-    def listen(self, host: str, port: int, secured: Secured | None = None) -> int:
+    def listen(self, host: str, port: int, tls: TlsSource | None = None) -> int:
         """Bind a port and return its number; raise OSError if it is taken or not of this
         machine."""
-        places = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         taken: list[socket.socket] = []
         try:
-            for family, _, _, _, place in dict.fromkeys(places):
+            for family, _, _, _, address in dict.fromkeys(addresses):
                 number = taken[0].getsockname()[1] if taken else port
-                taken.append(_bound(family, (place[0], number, *place[2:])))
+                taken.append(_bound(family, (address[0], number, *address[2:])))
         except OSError:
             for each in taken:
                 each.close()
             raise
-        self._sockets += [(each, secured) for each in taken]
+        self._sockets += [(each, tls) for each in taken]
         return int(taken[0].getsockname()[1])
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
-        for bound, secured in self._sockets:
+        for bound, tls in self._sockets:
             more: dict[str, Any] = {}
-            if secured is not None:
+            if tls is not None:
                 more = {
-                    "ssl": reloading_context(secured),
+                    "ssl": reloading_context(tls),
                     "ssl_handshake_timeout": HANDSHAKE_SECONDS,
                 }
             self._listening.append(
@@ -251,7 +251,7 @@ class Server:
 
     def _connected(self) -> Connection:
         return Connection(
-            self._bounds, self._keepalive, self._began, self._connections, self._unfinished,
+            self._limits, self._keepalive, self._on_call, self._connections, self._unfinished,
             is_trusted=not self._authenticates,
         )  # fmt: skip
 
@@ -264,20 +264,20 @@ class Server:
             for bound, _ in self._sockets:
                 bound.close()
         for connection in list(self._connections):
-            connection.leave()
+            connection.go_away()
         if self._answering and grace:
             await asyncio.wait(self._answering, timeout=grace)
         answering = list(self._answering)
         for task in answering:
             task.cancel()
         await asyncio.gather(*answering, return_exceptions=True)
-        await asyncio.gather(*(connection.gone() for connection in self._connections))
+        await asyncio.gather(*(connection.wait_closed() for connection in self._connections))
 
     # Calls.
 
-    def _began(self, *call: Any) -> None:
-        context = Context(*call)
-        if self._is_stopped:  # Its connection was not yet made when the others were told.
+    def _on_call(self, connection: Connection, stream_id: int, fields: Fields, ends: bool) -> None:
+        context = Context(connection, stream_id, fields, ends)
+        if self._is_stopped:  # Its connection was not yet made when the others got GOAWAY.
             context.refuse(grpc.StatusCode.UNAVAILABLE, "the server takes no calls any more")
             return
         task = context.task = asyncio.get_running_loop().create_task(self._answer(context))
@@ -291,7 +291,7 @@ class Server:
             context.refuse(refused.status, str(refused))
         except asyncio.CancelledError:
             # The caller has cancelled it, or the server stops.
-            context.refuse(grpc.StatusCode.UNAVAILABLE, "the server has broken off the call")
+            context.refuse(grpc.StatusCode.UNAVAILABLE, "the server has aborted the call")
         except Exception as error:
             log.exception("the call %s failed", context.method)
             context.refuse(grpc.StatusCode.UNKNOWN, f"the server failed: {type(error).__name__}")
@@ -331,7 +331,7 @@ async def _stream(serve: Any, request: Any, context: Context) -> None:
             await context.write(answer)
 
 
-def _bound(family: int, place: Any) -> socket.socket:
+def _bound(family: int, address: Any) -> socket.socket:
     found = socket.socket(family, socket.SOCK_STREAM)
     try:
         found.setblocking(False)
@@ -342,9 +342,9 @@ def _bound(family: int, place: Any) -> socket.socket:
         for option, value in PROBES.items():
             found.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
         if family == socket.AF_INET6:
-            every = place[0] == "::"
+            every = address[0] == "::"
             found.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(not every))
-        found.bind(place)
+        found.bind(address)
         # At once: until one of them listens, two may be bound to a port, and uvloop says nothing
         # when the second finds it taken. It would run without ever being reached.
         found.listen(BACKLOG)
@@ -354,12 +354,12 @@ def _bound(family: int, place: Any) -> socket.socket:
     return found
 
 
-def reloading_context(secured: Secured) -> ssl.SSLContext:
+def reloading_context(tls: TlsSource) -> ssl.SSLContext:
     """Return a context that each handshake replaces by the current one."""
-    context = secured()
+    context = tls()
 
     def choose(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
-        connection.context = secured()
+        connection.context = tls()
 
     context.sni_callback = choose
     return context

@@ -57,7 +57,7 @@ WRONG: Final = "the user or the password is wrong"
 
 
 class AuthError(CallRefused):
-    usual = grpc.StatusCode.UNAUTHENTICATED
+    default_status = grpc.StatusCode.UNAUTHENTICATED
 
 
 @dataclass(frozen=True, slots=True)

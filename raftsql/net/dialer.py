@@ -18,7 +18,7 @@ from raftsql.net.tls import Certificates
 from raftsql_proto.peers_pb2_grpc import PeersStub
 from raftsql_wire.client import Channel
 from raftsql_wire.connection import ConnectionLimits, Keepalive
-from raftsql_wire.server import Guard, Secured, Server
+from raftsql_wire.server import Guard, Server, TlsSource
 
 MESSAGE_BYTES_MAX = 72 << 20
 """The largest message. An entry may have the core's limit for uncommitted entries, 64 MiB. Clients
@@ -29,7 +29,7 @@ CONNECT_SECONDS = 1.0
 
 PORT_MAX = 65_535
 
-BOUNDS: Final = ConnectionLimits(message_bytes_max=MESSAGE_BYTES_MAX)
+LIMITS: Final = ConnectionLimits(message_bytes_max=MESSAGE_BYTES_MAX)
 
 TO_CALLERS: Final = Keepalive(every_s=10.0, timeout_s=3.0, while_open=False)
 """The kernels of both sides notice a vanished machine, as fast (see `raftsql_wire.server`), and a
@@ -40,13 +40,13 @@ TO_PEERS: Final = Keepalive(every_s=2.0, timeout_s=3.0)
 
 def new_server(guard: Guard = nullcontext) -> Server:
     """Return a server without services and ports; the guard checks every call."""
-    return Server(guard, bounds=BOUNDS, keepalive=TO_CALLERS, authenticates=True)
+    return Server(guard, limits=LIMITS, keepalive=TO_CALLERS, authenticates=True)
 
 
-def listen(to: Server, address: str, secured: Secured | None = None) -> int:
+def listen(to: Server, address: str, tls: TlsSource | None = None) -> int:
     """Bind host:port and return the port. Raises OSError if it is taken or not on this machine."""
     try:
-        return to.listen(*host_and_port(address), secured)
+        return to.listen(*host_and_port(address), tls)
     except OSError as error:
         why = "the port is taken" if error.errno == errno.EADDRINUSE else error.strerror
         raise OSError(f"can't listen on {address}: {why}") from error
@@ -74,9 +74,9 @@ class Dialer:
         """Open a new connection to another node, so that bulk data does not delay heartbeats."""
         host, port = host_and_port(self.peer_address(address))
         # Read now, so that a connection after a rotation uses the new certificate.
-        secured = None if self.certificates is None else self.certificates.client_context()
+        tls = None if self.certificates is None else self.certificates.client_context()
         shown = () if self.secret is None else (("authorization", f"Bearer {self.secret.proof}"),)
-        return Channel(host, port, secured, bounds=BOUNDS, keepalive=TO_PEERS, metadata=shown)
+        return Channel(host, port, tls, limits=LIMITS, keepalive=TO_PEERS, metadata=shown)
 
     async def call(self, address: str, method: str, request: Any, seconds: float) -> Any:
         """Return the answer of a method of the service `Peers`. Raises Unreachable."""

@@ -168,7 +168,9 @@ class Upstream:
             name = "a node of the cluster"
             hello = frames.Hello(frames.PROTOCOL, name, forwarded=True, node=self._node)
             await call.write(client_pb2.Frames(batch=frames.encode([hello])))
-            await call.greeted()  # Until then no request leaves, so none may have happened.
+            await (
+                call.wait_for_settings()
+            )  # Until then no request leaves, so none may have happened.
             writer = asyncio.create_task(self._write(call))
             try:
                 await call.each(self._take)

@@ -54,7 +54,7 @@ CONSTANTS = {
     "the time that `verify`": "raftsql.net.backup_service.VERIFY_SECONDS",
     "client processes": "raftsql.net.client_service.STREAMS_MAX",
     "connections": "raftsql_wire.connection.FILES_KEPT",
-    "bytes before": "raftsql_wire.http2.WINDOW_USUAL",
+    "bytes before": "raftsql_wire.http2.WINDOW_DEFAULT",
     "open requests": "raftsql.net.client_stream.OPEN_REQUESTS_MAX",
     "open transactions": "raftsql.net.client_stream.TRANSACTIONS_MAX",
     "transactions that hold": "",

@@ -109,7 +109,7 @@ def test_a_refusal_by_the_driver_of_sqlite_without_a_code_is_a_database_error() 
 @pytest.mark.parametrize(
     ("details", "tls", "told"),
     [
-        ("the other side closed the connection without a greeting", False, "?sslrootcert=FILE"),
+        ("the other side closed the connection before the handshake", False, "?sslrootcert=FILE"),
         ("Tls handshake failed: SSL_ERROR_SSL: WRONG_VERSION_NUMBER", True, "leave sslrootcert"),
         ("CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate", True, "name the CA"),
         ("CERTIFICATE_VERIFY_FAILED: certificate has expired", True, "has expired"),

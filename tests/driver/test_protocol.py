@@ -9,12 +9,12 @@ import pytest
 from raftsql_proto.client_pb2 import Frames
 from raftsql_proto.frames import from_message, to_message
 from raftsql_wire import http2
-from raftsql_wire.call import FRAME_BYTES, NUMBER, CallState
+from raftsql_wire.call import FRAME_BYTES, STREAM_ID, CallState
 from raftsql_wire.http2 import ProtocolError, Setting, Status
 
 
 def data(content: bytes, flags: int = 0) -> bytes:
-    return http2.frame(http2.DATA, flags, NUMBER, content)
+    return http2.frame(http2.DATA, flags, STREAM_ID, content)
 
 
 def message(content: bytes) -> bytes:
@@ -37,8 +37,8 @@ def test_messages_are_the_same_however_their_bytes_are_cut(seed: int) -> None:
             data(stream[at : at + FRAME_BYTES]) for at in range(0, len(stream), FRAME_BYTES)
         )
     ending = http2.packed(http2.trailers(Status.UNAVAILABLE, "bye"))
-    whole = http2.settings({}) + http2.headers(0, NUMBER, http2.packed([(":status", "200")]))
-    whole += frames + http2.headers(http2.END_STREAM, NUMBER, ending)
+    whole = http2.settings({}) + http2.headers(0, STREAM_ID, http2.packed([(":status", "200")]))
+    whole += frames + http2.headers(http2.END_STREAM, STREAM_ID, ending)
     call = CallState("db:1", "/a/b", encrypted=False)
     assert [each for part in cut(whole, chance) for each in call.receive(part)] == sent
     assert call.ended == (Status.UNAVAILABLE, "bye")
@@ -66,10 +66,10 @@ def test_a_long_message_leaves_as_the_node_has_room() -> None:
 @pytest.mark.parametrize(
     ("said", "status", "details"),
     [
-        (http2.reset(NUMBER, http2.Reason.REFUSED_STREAM), Status.UNAVAILABLE, "not taken"),
-        (http2.goaway(0, http2.Reason.NO_ERROR, "about to stop"), Status.UNAVAILABLE, "to stop"),
+        (http2.reset(STREAM_ID, http2.ErrorCode.REFUSED_STREAM), Status.UNAVAILABLE, "not taken"),
+        (http2.goaway(0, http2.ErrorCode.NO_ERROR, "about to stop"), Status.UNAVAILABLE, "to stop"),
         (
-            http2.headers(0, NUMBER, http2.packed([(":status", "404")])) + data(b"<html>no", 1),
+            http2.headers(0, STREAM_ID, http2.packed([(":status", "404")])) + data(b"<html>no", 1),
             Status.UNAVAILABLE,
             "HTTP status 404",
         ),

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import cache
 
 from raftsql_wire import http2
-from raftsql_wire.http2 import Reason
+from raftsql_wire.http2 import ErrorCode
 
 
 @cache
@@ -65,7 +65,7 @@ class Raw:
                 if found == kind and stream in (None, number):
                     return flags, content
 
-    async def goodbye(self) -> Reason | None:
+    async def goodbye(self) -> ErrorCode | None:
         """Until the connection is closed: the reason that was given for it, if any."""
         reason = None
         try:
@@ -73,7 +73,7 @@ class Raw:
                 while True:
                     kind, _, _, content = await self.frame()
                     if kind == http2.GOAWAY:
-                        reason = Reason(http2.number_in(content, 4))
+                        reason = ErrorCode(http2.number_in(content[4:]))
         except (asyncio.IncompleteReadError, ConnectionError):
             return reason
 

@@ -14,7 +14,7 @@ from raftsql_wire.client import Channel
 from raftsql_wire.connection import ConnectionLimits, Keepalive
 from raftsql_wire.server import Server
 
-BOUNDS = ConnectionLimits(message_bytes_max=32 << 20)
+LIMITS = ConnectionLimits(message_bytes_max=32 << 20)
 STEADY = Keepalive(every_s=20.0, timeout_s=20.0)
 """No test lasts so long: nothing is asked of a silent side."""
 NO_BOUND = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
@@ -100,10 +100,10 @@ UNARY = ("same", "told", "refuse", "fail", "patient")
 
 @asynccontextmanager
 async def ours(
-    talk: Talk, *, bounds: ConnectionLimits = BOUNDS, keepalive: Keepalive = STEADY
+    talk: Talk, *, limits: ConnectionLimits = LIMITS, keepalive: Keepalive = STEADY
 ) -> AsyncIterator[int]:
     """The port of this repository's server."""
-    server = Server(bounds=bounds, keepalive=keepalive)
+    server = Server(limits=limits, keepalive=keepalive)
     server.add_generic_rpc_handlers((talk.handlers(),))
     port = server.listen("127.0.0.1", 0)
     await server.start()
@@ -129,9 +129,9 @@ async def grpcios(talk: Talk) -> AsyncIterator[int]:
 def channel_to(
     port: int,
     *,
-    bounds: ConnectionLimits = BOUNDS,
+    limits: ConnectionLimits = LIMITS,
     keepalive: Keepalive = STEADY,
-    secured: Any = None,
+    tls: Any = None,
 ) -> Channel:
     """This repository's channel to a port of this machine."""
-    return Channel("127.0.0.1", port, secured, bounds=bounds, keepalive=keepalive)
+    return Channel("127.0.0.1", port, tls, limits=limits, keepalive=keepalive)

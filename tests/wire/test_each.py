@@ -13,7 +13,7 @@ import pytest
 
 from raftsql_wire.client import Call, Channel
 from raftsql_wire.server import Server
-from tests.wire.talking import BOUNDS, STEADY
+from tests.wire.talking import LIMITS, STEADY
 
 Take = Callable[[bytes], Awaitable[None] | None]
 
@@ -21,12 +21,12 @@ Take = Callable[[bytes], Awaitable[None] | None]
 @asynccontextmanager
 async def heard_by(serve: Callable[[Any, Any], Awaitable[None]]) -> AsyncIterator[Call]:
     """An open call to a service that is this function."""
-    server = Server(bounds=BOUNDS, keepalive=STEADY)
+    server = Server(limits=LIMITS, keepalive=STEADY)
     handlers = {"Listen": grpc.stream_stream_rpc_method_handler(serve)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Ear", handlers),))
     port = server.listen("127.0.0.1", 0)
     await server.start()
-    async with Channel("127.0.0.1", port, bounds=BOUNDS, keepalive=STEADY) as channel:
+    async with Channel("127.0.0.1", port, limits=LIMITS, keepalive=STEADY) as channel:
         yield channel.stream_stream("/Ear/Listen")()
     await server.stop(None)
 

@@ -11,12 +11,12 @@ import grpc.aio
 import pytest
 
 from raftsql_wire import http2
-from raftsql_wire.http2 import Reason, Setting, Unpacker
+from raftsql_wire.http2 import ErrorCode, Setting, Unpacker
 from raftsql_wire.server import Server
 from tests.wire.callers import OnAsyncio, caller, read_all
 from tests.wire.raw import GREETING, call, raw
 from tests.wire.strict import framed
-from tests.wire.talking import BOUNDS, STEADY, Talk, channel_to, ours
+from tests.wire.talking import LIMITS, STEADY, Talk, channel_to, ours
 
 CLIENTS = pytest.mark.parametrize("client", ["ours", "aio"])
 
@@ -73,7 +73,7 @@ async def test_a_call_without_its_request_is_refused(talk: Talk) -> None:
 
 
 async def offered(talk: Talk) -> tuple[Server, int]:
-    server = Server(bounds=BOUNDS, keepalive=STEADY)
+    server = Server(limits=LIMITS, keepalive=STEADY)
     server.add_generic_rpc_handlers((talk.handlers(),))
     port = server.listen("127.0.0.1", 0)
     await server.start()
@@ -122,7 +122,7 @@ async def _asked(channel: Any, method: str) -> Any:
 
 async def test_a_server_may_stop_that_never_started(talk: Talk) -> None:
     running, port = await offered(talk)
-    server = Server(bounds=BOUNDS, keepalive=STEADY)
+    server = Server(limits=LIMITS, keepalive=STEADY)
     with pytest.raises(OSError, match="in use"):
         server.listen("127.0.0.1", port)
     await running.stop(None)
@@ -181,7 +181,7 @@ async def test_a_write_that_is_given_up_half_way_ends_the_call(
     monkeypatch.setattr(talk, "first_only", serve)
     async with ours(talk) as port, raw(port, GREETING, call(1, "first_only")) as peer:
         _, reason = await peer.until(http2.RST_STREAM)
-        assert http2.number_in(reason) == Reason.CANCEL
+        assert http2.number_in(reason) == ErrorCode.CANCEL
         await ended.wait()
 
 
@@ -198,7 +198,7 @@ async def test_a_long_refusal_is_cut_so_that_it_can_be_heard(talk: Talk, client:
 
 
 async def test_a_port_is_taken_before_its_server_has_started() -> None:
-    first, second = (Server(bounds=BOUNDS, keepalive=STEADY) for _ in range(2))
+    first, second = (Server(limits=LIMITS, keepalive=STEADY) for _ in range(2))
     port = first.listen("127.0.0.1", 0)
     with pytest.raises(OSError, match="in use"):
         second.listen("127.0.0.1", port)

@@ -12,7 +12,7 @@ import pytest
 
 from raftsql_wire import connection, http2
 from raftsql_wire.connection import ConnectionLimits
-from raftsql_wire.http2 import Reason, Setting, Unpacker
+from raftsql_wire.http2 import ErrorCode, Setting, Unpacker
 from tests.wire.raw import GREETING, call, message, raw
 from tests.wire.talking import Talk, channel_to, ours
 
@@ -24,8 +24,8 @@ CHANGES = http2.settings({Setting.INITIAL_WINDOW_SIZE: 1}) + http2.settings({})
 @pytest.fixture
 async def port(talk: Talk) -> AsyncIterator[int]:
     """A server that answers an honest client after all that has happened."""
-    bounds = ConnectionLimits(MIB, streams_max=200, unfinished_bytes_max=20 * MIB)
-    async with ours(talk, bounds=bounds) as port:
+    limits = ConnectionLimits(MIB, streams_max=200, unfinished_bytes_max=20 * MIB)
+    async with ours(talk, limits=limits) as port:
         yield port
         async with channel_to(port) as honest:
             assert await honest.unary_unary("/Talk/same")(b"x") == b"x"
@@ -73,22 +73,22 @@ async def test_who_asks_and_does_not_listen_is_cut_off(
 
 async def test_settings_do_not_change_all_the_time(port: int) -> None:
     async with raw(port, GREETING, CHANGES * 2_000) as peer:
-        assert await peer.goodbye() in (Reason.ENHANCE_YOUR_CALM, None)
+        assert await peer.goodbye() in (ErrorCode.ENHANCE_YOUR_CALM, None)
 
 
 async def test_calls_are_not_begun_only_to_be_cancelled(port: int) -> None:
     begun = (
-        call(number, "endless") + message(number, b"") + http2.reset(number, Reason.CANCEL)
+        call(number, "endless") + message(number, b"") + http2.reset(number, ErrorCode.CANCEL)
         for number in range(1, 10_001, 2)
     )
     async with raw(port, GREETING, *begun) as peer:
-        assert await peer.goodbye() in (Reason.ENHANCE_YOUR_CALM, None)
+        assert await peer.goodbye() in (ErrorCode.ENHANCE_YOUR_CALM, None)
 
 
 async def test_all_calls_may_be_cancelled_together(port: int) -> None:
     numbers = range(1, 401, 2)
     begun = (call(number, "endless") + message(number, b"") for number in numbers)
-    ended = (http2.reset(number, Reason.CANCEL) for number in numbers)
+    ended = (http2.reset(number, ErrorCode.CANCEL) for number in numbers)
     async with raw(port, GREETING, *begun, *ended, call(999), message(999, b"x", 1)) as peer:
         await peer.until(http2.DATA, 999)
 
@@ -98,7 +98,7 @@ async def test_calls_beyond_the_bound_are_not_taken(port: int) -> None:
     async with raw(port, GREETING, *begun) as peer:
         for number in (401, 403):
             _, reason = await peer.until(http2.RST_STREAM, number)
-            assert http2.number_in(reason) == Reason.REFUSED_STREAM
+            assert http2.number_in(reason) == ErrorCode.REFUSED_STREAM
 
 
 async def test_beginnings_of_large_messages_are_bounded_together(port: int) -> None:

@@ -11,7 +11,7 @@ import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from raftsql_wire.server import Server
-from tests.wire.talking import BOUNDS, STEADY, channel_to
+from tests.wire.talking import LIMITS, STEADY, channel_to
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -24,7 +24,7 @@ async def vitals() -> health.aio.HealthServicer:
 
 @pytest.fixture
 async def port(vitals: health.aio.HealthServicer) -> AsyncIterator[int]:
-    server = Server(bounds=BOUNDS, keepalive=STEADY)
+    server = Server(limits=LIMITS, keepalive=STEADY)
     health_pb2_grpc.add_HealthServicer_to_server(vitals, server)
     port = server.listen("127.0.0.1", 0)
     await server.start()

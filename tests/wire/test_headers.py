@@ -7,11 +7,6 @@ import pytest
 from raftsql_wire import http2
 
 
-def test_bytes_that_are_none_are_empty() -> None:
-    """Anybody may send them, without a login."""
-    assert http2.to_metadata([("x-bin", "é"), ("y-bin", "A")]) == (("x-bin", b""), ("y-bin", b""))
-
-
 @pytest.mark.parametrize("details", ["plain", "100 % ä\n𝄞", "%41"])
 def test_the_words_of_a_refusal_come_as_they_were(details: str) -> None:
     fields = http2.trailers(http2.Status.ABORTED, details)

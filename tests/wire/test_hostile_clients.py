@@ -12,7 +12,7 @@ from hpack import Encoder
 
 from raftsql_wire import connection, http2
 from raftsql_wire.connection import ConnectionLimits
-from raftsql_wire.http2 import Reason, Unpacker
+from raftsql_wire.http2 import ErrorCode, Unpacker
 from raftsql_wire.server import Server
 from tests.wire.raw import GREETING, call, head, message, raw
 from tests.wire.talking import STEADY, Talk, channel_to, ours
@@ -26,8 +26,8 @@ HEAD = head("same")
 @pytest.fixture
 async def port(talk: Talk) -> AsyncIterator[int]:
     """A server that also has an honest client, whose call goes on whatever others do."""
-    bounds = ConnectionLimits(message_bytes_max=8 * MIB, streams_max=100)
-    async with ours(talk, bounds=bounds) as port, channel_to(port) as honest:
+    limits = ConnectionLimits(message_bytes_max=8 * MIB, streams_max=100)
+    async with ours(talk, limits=limits) as port, channel_to(port) as honest:
         call = honest.stream_stream("/Talk/each")()
         await call.write(b"before")
         assert await call.read() == b"before"
@@ -46,7 +46,7 @@ async def test_who_does_not_speak_http2_is_not_heard(port: int, said: bytes) -> 
 async def test_who_does_not_finish_the_greeting_is_cut_off(
     talk: Talk, said: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "GREETING_SECONDS", 0.05)
+    monkeypatch.setattr(connection, "PREFACE_SECONDS", 0.05)
     async with ours(talk) as port, raw(port, said) as peer:
         assert await peer.goodbye() is None
 
@@ -67,67 +67,72 @@ def headers_of(size: int) -> bytes:
 
 
 BROKEN = {
-    "a frame longer than allowed": (b"\xff\xff\xff\0\0\0\0\0\x01", Reason.FRAME_SIZE_ERROR),
-    "data on the connection": (message(0, b"x"), Reason.PROTOCOL_ERROR),
-    "data on a stream that is not open": (message(7, b"x"), Reason.PROTOCOL_ERROR),
-    "data on an even stream": (call(5) + message(4, b"x"), Reason.PROTOCOL_ERROR),
-    "a call on stream 0": (call(0), Reason.PROTOCOL_ERROR),
-    "a call on an even stream": (call(2), Reason.PROTOCOL_ERROR),
-    "a call that begins twice": (call(1) + call(1), Reason.PROTOCOL_ERROR),
-    "a promise": (http2.frame(http2.PUSH_PROMISE, END, 1, HEAD), Reason.PROTOCOL_ERROR),
+    "a frame longer than allowed": (b"\xff\xff\xff\0\0\0\0\0\x01", ErrorCode.FRAME_SIZE_ERROR),
+    "data on the connection": (message(0, b"x"), ErrorCode.PROTOCOL_ERROR),
+    "data on a stream that is not open": (message(7, b"x"), ErrorCode.PROTOCOL_ERROR),
+    "data on an even stream": (call(5) + message(4, b"x"), ErrorCode.PROTOCOL_ERROR),
+    "a call on stream 0": (call(0), ErrorCode.PROTOCOL_ERROR),
+    "a call on an even stream": (call(2), ErrorCode.PROTOCOL_ERROR),
+    "a call that begins twice": (call(1) + call(1), ErrorCode.PROTOCOL_ERROR),
+    "a promise": (http2.frame(http2.PUSH_PROMISE, END, 1, HEAD), ErrorCode.PROTOCOL_ERROR),
     "headers that are interrupted": (
-        http2.frame(HEADERS, 0, 1, HEAD) + message(1, b"x"), Reason.PROTOCOL_ERROR,
+        http2.frame(HEADERS, 0, 1, HEAD) + message(1, b"x"), ErrorCode.PROTOCOL_ERROR,
     ),
     "headers that go on elsewhere": (
-        http2.frame(HEADERS, 0, 1, HEAD) + http2.frame(CONTINUATION, END, 3), Reason.PROTOCOL_ERROR,
+        http2.frame(HEADERS, 0, 1, HEAD) + http2.frame(CONTINUATION, END, 3),
+        ErrorCode.PROTOCOL_ERROR,
     ),
     "headers that go on without a beginning": (
-        http2.frame(CONTINUATION, END, 1, HEAD), Reason.PROTOCOL_ERROR,
+        http2.frame(CONTINUATION, END, 1, HEAD), ErrorCode.PROTOCOL_ERROR,
     ),
     "headers without end": (
         http2.frame(HEADERS, 0, 1, HEAD) + http2.frame(CONTINUATION, 0, 1, b"\0" * 16_000) * 9,
-        Reason.ENHANCE_YOUR_CALM,
+        ErrorCode.ENHANCE_YOUR_CALM,
     ),
     "headers that go on by nothing": (
         http2.frame(HEADERS, 0, 1, HEAD) + http2.frame(CONTINUATION, 0, 1) * 100,
-        Reason.ENHANCE_YOUR_CALM,
+        ErrorCode.ENHANCE_YOUR_CALM,
     ),
-    "a bomb of headers": (http2.frame(HEADERS, END, 1, headers_of(500)), Reason.COMPRESSION_ERROR),
+    "a bomb of headers": (
+        http2.frame(HEADERS, END, 1, headers_of(500)), ErrorCode.COMPRESSION_ERROR,
+    ),
     "headers that mean nothing": (
-        http2.frame(HEADERS, END, 1, b"\xff\xff\xff\xff\xff\xff"), Reason.COMPRESSION_ERROR,
+        http2.frame(HEADERS, END, 1, b"\xff\xff\xff\xff\xff\xff"), ErrorCode.COMPRESSION_ERROR,
     ),
     "more padding than frame": (
-        call(1) + http2.frame(DATA, http2.PADDED, 1, b"\xff123"), Reason.PROTOCOL_ERROR,
+        call(1) + http2.frame(DATA, http2.PADDED, 1, b"\xff123"), ErrorCode.PROTOCOL_ERROR,
     ),
     "padding without a length": (
-        call(1) + http2.frame(DATA, http2.PADDED, 1), Reason.PROTOCOL_ERROR,
+        call(1) + http2.frame(DATA, http2.PADDED, 1), ErrorCode.PROTOCOL_ERROR,
     ),
     "headers that change their memory all the time": (
-        http2.frame(HEADERS, END, 1, b"\x20" * 60_000 + HEAD), Reason.COMPRESSION_ERROR,
+        http2.frame(HEADERS, END, 1, b"\x20" * 60_000 + HEAD), ErrorCode.COMPRESSION_ERROR,
     ),
-    "no more room": (http2.window_update(0, 0), Reason.PROTOCOL_ERROR),
+    "no more room": (http2.window_update(0, 0), ErrorCode.PROTOCOL_ERROR),
     "no more room for a call": (
-        call(1) + http2.window_update(1, 0), Reason.PROTOCOL_ERROR,
+        call(1) + http2.window_update(1, 0), ErrorCode.PROTOCOL_ERROR,
     ),
     "more room than there is": (
-        http2.window_update(0, http2.WINDOW_MAX), Reason.FLOW_CONTROL_ERROR,
+        http2.window_update(0, http2.WINDOW_MAX), ErrorCode.FLOW_CONTROL_ERROR,
     ),
     "more room for a call than there is": (
-        call(1) + http2.window_update(1, http2.WINDOW_MAX), Reason.FLOW_CONTROL_ERROR,
+        call(1) + http2.window_update(1, http2.WINDOW_MAX), ErrorCode.FLOW_CONTROL_ERROR,
     ),
     "windows larger than there are": (
-        http2.settings({http2.Setting.INITIAL_WINDOW_SIZE: 1 << 31}), Reason.FLOW_CONTROL_ERROR,
+        http2.settings({http2.Setting.INITIAL_WINDOW_SIZE: 1 << 31}), ErrorCode.FLOW_CONTROL_ERROR,
     ),
     "frames of no length": (
-        http2.settings({http2.Setting.MAX_FRAME_SIZE: 0}), Reason.PROTOCOL_ERROR,
+        http2.settings({http2.Setting.MAX_FRAME_SIZE: 0}), ErrorCode.PROTOCOL_ERROR,
     ),
     "settings of an odd length": (
-        http2.frame(http2.SETTINGS, 0, 0, b"12345"), Reason.FRAME_SIZE_ERROR,
+        http2.frame(http2.SETTINGS, 0, 0, b"12345"), ErrorCode.FRAME_SIZE_ERROR,
     ),
     "a ping that is too long": (
-        http2.frame(http2.PING, 0, 0, b"x" * 16_000), Reason.FRAME_SIZE_ERROR,
+        http2.frame(http2.PING, 0, 0, b"x" * 16_000), ErrorCode.FRAME_SIZE_ERROR,
     ),
-    "a frame that is too short": (http2.frame(http2.WINDOW_UPDATE, 0, 0), Reason.FRAME_SIZE_ERROR),
+    "a frame that is too short": (
+        http2.frame(http2.WINDOW_UPDATE, 0, 0), ErrorCode.FRAME_SIZE_ERROR,
+    ),
 }  # fmt: skip
 
 
@@ -146,7 +151,7 @@ async def test_numbers_do_not_go_backwards(port: int) -> None:
         assert content.endswith(b"y")
 
 
-TOO_MUCH = (Reason.FLOW_CONTROL_ERROR, None)
+TOO_MUCH = (ErrorCode.FLOW_CONTROL_ERROR, None)
 """The reason is lost where the kernel answers what came after it."""
 
 
@@ -194,7 +199,7 @@ async def test_half_a_message_is_none(port: int) -> None:
 async def test_an_unreadable_message_is_refused_and_fills_no_log(
     method: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = Server(bounds=ConnectionLimits(message_bytes_max=MIB), keepalive=STEADY)
+    server = Server(limits=ConnectionLimits(message_bytes_max=MIB), keepalive=STEADY)
     server.add_generic_rpc_handlers((numbers(),))
     port = server.listen("127.0.0.1", 0)
     await server.start()
@@ -238,8 +243,8 @@ class Guarded:
 @pytest.fixture
 async def guarded() -> AsyncIterator[int]:
     """A server that authenticates its callers."""
-    bounds = ConnectionLimits(message_bytes_max=8 * MIB, streams_max=100)
-    server = Server(bounds=bounds, keepalive=STEADY, authenticates=True)
+    limits = ConnectionLimits(message_bytes_max=8 * MIB, streams_max=100)
+    server = Server(limits=limits, keepalive=STEADY, authenticates=True)
     methods: dict[str, Any] = {"each": grpc.stream_stream_rpc_method_handler(Guarded().each)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Talk", methods),))
     port = server.listen("127.0.0.1", 0)

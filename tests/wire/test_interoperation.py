@@ -58,7 +58,7 @@ async def test_hundreds_of_calls_run_at_once(someone: Caller) -> None:
 
 
 async def test_metadata_arrive(someone: Caller) -> None:
-    said = (("x-text", "a value, with = and ;"), ("x-raw-bin", b"\0\xff\n%"), ("x-text", "again"))
+    said = (("x-text", "a value, with = and ;"), ("x-other", "100 %"), ("x-text", "again"))
     told = await someone.ask("told", b"", metadata=said)
     assert told == repr(sorted(said)).encode()
 

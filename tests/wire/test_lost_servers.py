@@ -35,7 +35,7 @@ async def test_nobody_listens() -> None:
 
 async def test_the_name_is_unknown() -> None:
     async with channel_to(free_port()) as channel:
-        channel.place = ("no-such-name.invalid", 1)
+        channel.address = ("no-such-name.invalid", 1)
         with pytest.raises(grpc.RpcError) as unknown:
             await channel.unary_unary("/Talk/same")(b"")
         assert unknown.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -69,7 +69,7 @@ async def test_the_next_call_opens_another_connection(talk: Talk) -> None:
             await channel.unary_unary("/Talk/same")(b"2")
         assert lost.value.code() is grpc.StatusCode.UNAVAILABLE
         async with raw_server() as (port, come):
-            channel.place = ("127.0.0.1", port)
+            channel.address = ("127.0.0.1", port)
             asked = asyncio.create_task(channel.unary_unary("/Talk/same")(b"3"))
             peer = await come.get()
             await peer.until(http2.DATA)
@@ -100,7 +100,7 @@ async def test_a_call_that_is_cancelled_while_it_connects_leaves_nothing_behind(
             for _ in range(turns):
                 await asyncio.sleep(0)
             call.cancel()
-            await call.gone()
+            await call.wait_closed()
             assert call._timer is None or call._timer.cancelled()
 
 

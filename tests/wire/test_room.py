@@ -23,7 +23,7 @@ def whole(number: int) -> bytes:
 async def test_room_for_all_calls_goes_from_one_to_the_next(talk: Talk, step: int) -> None:
     numbers = range(1, 2 * CALLS, 2)
     got = dict.fromkeys(numbers, b"")
-    left = http2.WINDOW_USUAL
+    left = http2.WINDOW_DEFAULT
     async with ours(talk) as port, raw(port, GREETING, *map(whole, numbers)) as peer:
         while any(len(answer) < SIZE + http2.PREFIX_BYTES for answer in got.values()):
             if not left:

@@ -10,7 +10,13 @@ import hypothesis.strategies as st
 from hypothesis import given, settings
 
 from raftsql_wire import http2
-from raftsql_wire.connection import Connection, ConnectionLimits, Keepalive
+from raftsql_wire.connection import (
+    Connection,
+    ConnectionLimits,
+    Keepalive,
+    OnCall,
+    UnfinishedMessages,
+)
 from raftsql_wire.http2 import Unpacker, packed
 from raftsql_wire.server import Context
 from tests.wire.raw import GREETING, call
@@ -20,6 +26,12 @@ MESSAGES = st.lists(st.binary(max_size=40) | st.just(b"x" * 9_000), max_size=7)
 """Together they fit into the 64 KiB that a caller may send ahead."""
 NAMES = st.text("abcxyz-", min_size=1, max_size=20)
 TEXTS = st.binary(max_size=300).map(lambda value: value.decode("latin-1"))
+
+
+def trusted(on_call: OnCall) -> Connection:
+    limits = ConnectionLimits()
+    unfinished = UnfinishedMessages(limits.unfinished_bytes_max)
+    return Connection(limits, Keepalive(60.0, 60.0), on_call, set(), unfinished, is_trusted=True)
 
 
 class Sink(asyncio.Transport):
@@ -52,7 +64,7 @@ async def heard(pieces: list[bytes]) -> list[bytes]:
     def began(*call: Any) -> None:
         begun.append(Context(*call))
 
-    connection = Connection(ConnectionLimits(), Keepalive(60.0, 60.0), began, set())
+    connection = trusted(began)
     connection.connection_made(Sink())
     for piece in pieces:
         connection.data_received(piece)
@@ -95,9 +107,7 @@ def test_no_bytes_break_more_than_their_connection(blocks: list[bytes], pieces: 
     ]
 
     async def hear() -> None:
-        connection = Connection(
-            ConnectionLimits(), Keepalive(60.0, 60.0), lambda *call: None, set()
-        )
+        connection = trusted(lambda *call: None)
         closed = Closed()
         connection.connection_made(closed)
         for piece in cut(GREETING + b"".join(frames), pieces):

@@ -19,7 +19,7 @@ from raftsql_wire.server import Server
 from tests.security.authority import Authority
 from tests.wire.callers import OnAsyncio
 from tests.wire.raw import GREETING, Raw, call, message
-from tests.wire.talking import BOUNDS, STEADY, Talk, channel_to, ours
+from tests.wire.talking import LIMITS, STEADY, Talk, channel_to, ours
 
 MIB = 1 << 20
 
@@ -61,8 +61,8 @@ def calling(believes: Authority, shows: Authority | None = None) -> ssl.SSLConte
 
 
 @asynccontextmanager
-async def secured(talk: Talk, context: ssl.SSLContext) -> AsyncIterator[int]:
-    server = Server(bounds=BOUNDS, keepalive=STEADY)
+async def tls(talk: Talk, context: ssl.SSLContext) -> AsyncIterator[int]:
+    server = Server(limits=LIMITS, keepalive=STEADY)
     server.add_generic_rpc_handlers((talk.handlers(),))
     port = server.listen("127.0.0.1", 0, lambda: context)
     await server.start()
@@ -84,14 +84,14 @@ async def check(channel: object) -> None:
 
 
 async def test_both_sides_are_ours(talk: Talk, authority: Authority) -> None:
-    async with secured(talk, serving(authority, asks=True)) as port:
-        await check(channel_to(port, secured=calling(authority, shows=authority)))
+    async with tls(talk, serving(authority, asks=True)) as port:
+        await check(channel_to(port, tls=calling(authority, shows=authority)))
 
 
 async def test_grpcio_calls(talk: Talk, authority: Authority) -> None:
     certificate, key = (path.read_bytes() for path in files(authority))
     shown = grpc.ssl_channel_credentials(authority.certificate.read_bytes(), key, certificate)
-    async with secured(talk, serving(authority, asks=True)) as port:
+    async with tls(talk, serving(authority, asks=True)) as port:
         await check(grpc.aio.secure_channel(f"127.0.0.1:{port}", shown))
 
 
@@ -111,12 +111,12 @@ async def grpcio(talk: Talk, authority: Authority, *, asks: bool) -> AsyncIterat
 
 async def test_grpcio_serves(talk: Talk, authority: Authority) -> None:
     async with grpcio(talk, authority, asks=True) as port:
-        await check(channel_to(port, secured=calling(authority, shows=authority)))
+        await check(channel_to(port, tls=calling(authority, shows=authority)))
 
 
-async def told(port: int, secured: ssl.SSLContext | None) -> str:
+async def told(port: int, tls: ssl.SSLContext | None) -> str:
     """Why a call fails."""
-    async with channel_to(port, secured=secured) as channel:
+    async with channel_to(port, tls=tls) as channel:
         with pytest.raises(grpc.RpcError) as failed:
             await channel.unary_unary("/Talk/same")(b"")
         assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -126,19 +126,19 @@ async def told(port: int, secured: ssl.SSLContext | None) -> str:
 async def test_a_server_of_another_authority_is_not_believed(
     talk: Talk, authority: Authority, stranger: Authority
 ) -> None:
-    async with secured(talk, serving(authority)) as port:
+    async with tls(talk, serving(authority)) as port:
         assert "CERTIFICATE_VERIFY_FAILED" in await told(port, calling(stranger))
 
 
 async def test_a_client_without_a_certificate_is_told_so(talk: Talk, authority: Authority) -> None:
-    async with secured(talk, serving(authority, asks=True)) as port:
+    async with tls(talk, serving(authority, asks=True)) as port:
         assert "need a client's certificate" in await told(port, calling(authority))
     async with grpcio(talk, authority, asks=True) as port:
         assert "certificate" in (await told(port, calling(authority))).lower()
 
 
 async def test_a_plain_client_at_a_port_with_tls(talk: Talk, authority: Authority) -> None:
-    async with secured(talk, serving(authority)) as port:
+    async with tls(talk, serving(authority)) as port:
         assert "does it use TLS" in await told(port, None)
     async with grpcio(talk, authority, asks=False) as port:
         assert "does it use TLS" in await told(port, None)
@@ -152,10 +152,10 @@ async def test_a_client_with_tls_at_a_plain_port(talk: Talk, authority: Authorit
 async def test_who_shakes_hands_while_the_server_stops_is_sent_away(
     talk: Talk, authority: Authority
 ) -> None:
-    async with secured(talk, serving(authority)) as port:
+    async with tls(talk, serving(authority)) as port:
         connected = socket.create_connection(("127.0.0.1", port))
         connected.setblocking(False)
-        async with channel_to(port, secured=calling(authority)) as channel:
+        async with channel_to(port, tls=calling(authority)) as channel:
             await channel.channel_ready()  # The server has taken the other connection, too.
     reader, writer = await asyncio.open_connection(
         sock=connected, ssl=calling(authority), server_hostname="127.0.0.1"
