@@ -20,7 +20,7 @@ from raftsql.engine.headers import COMMAND, HEADER_BYTES, settings_of
 from raftsql.engine.reader import ROWS_MAX, Page, ServerCursor
 from raftsql.engine.statements import COMMAND_ERRORS, CachedStatement, Statements, leading_word
 from raftsql.raft.messages import Entry
-from raftsql.sql.access import CATALOGUES, READS, SHAPES, WRITES
+from raftsql.sql.access import CATALOGUES, CHANGES_SCHEMA, READS, WRITES
 from raftsql.sql.commands import (
     SETTINGS_ALL,
     Column,
@@ -171,7 +171,7 @@ def tables_written(
         plan = plans.get(sql)
         if plan is None and leading_word(sql) in _SAVEPOINTS:
             continue
-        if plan is None or plan.writes_virtual or (SHAPES, "") in plan.uses:
+        if plan is None or plan.writes_virtual or (CHANGES_SCHEMA, "") in plan.uses:
             return None
         found.update(table for need, table in plan.uses if need == WRITES)
     return frozenset(found)
@@ -193,7 +193,7 @@ def changed_answer(
     rows = size = 0
     for answer in answers:
         try:
-            plan = statements.plans.get(answer.sql) or statements.look_at(answer.sql)
+            plan = statements.describe(answer.sql)
             if not _may_see(plan, answer.sql, written, statements):
                 continue
             rows, size = rows + answer.length, size + answer.size
@@ -242,6 +242,6 @@ def _may_see(
 
 def _shows_others(table: str, statements: Statements) -> bool:
     """Whether reading a table may show rows of another one, unseen by SQLite's authorizer."""
-    if table in statements.authorizer.virtual or table.startswith("pragma_"):
+    if table in statements.schema.virtual or table.startswith("pragma_"):
         return True
     return table.startswith("sqlite_") and table not in CATALOGUES

@@ -47,7 +47,7 @@ from raftsql.engine.headers import (
 )
 from raftsql.engine.sessions import CROWDED_BYTES, FRESH_BYTES_MAX, OUTSTANDING_MAX
 from raftsql.engine.snapshot import check_all_pages, check_last_page
-from raftsql.engine.statements import COMMAND_ERRORS, leading_word
+from raftsql.engine.statements import COMMAND_ERRORS, Statements, leading_word
 from raftsql.engine.transaction import DONE, OpenTransaction, Pipeline, replay
 from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry
@@ -61,7 +61,6 @@ from raftsql.sql.commands import (
     Counters,
     Done,
     Failed,
-    Parameters,
     Refusal,
     Settings,
     decode_many,
@@ -73,12 +72,32 @@ from raftsql.sql.commands import (
     split_counters,
 )
 
-TOGETHER: Final = 2_000
+BATCH_ENTRIES_MAX: Final = 2_000
 """Entries that share one transaction at most. A session keeps the answers of all of them until it
 ends, and looks through them where they are many."""
 
 WRITTEN_MAX: Final = 16 * 1024 * 1024
 """After so many bytes a transaction takes no more commands."""
+
+
+_IN_SESSION: Final = frozenset(range(CommandKind.TRANSACTION + 1)) | {CommandKind.QUERY_OUTCOME}
+"""The kinds whose answers sessions keep: the clients' writes, and questions for their outcome."""
+
+MALFORMED: Final = encode(
+    Failed(Refusal.SQL, apsw.SQLITE_MISUSE, "the command's body is malformed")
+)
+
+CRASHED: Final = encode(
+    Failed(
+        Refusal.SQL,
+        apsw.SQLITE_INTERNAL,
+        "the write crashed each node that ran it, so nothing of it was done",
+    )
+)
+
+NEVER_HAPPENED: Final = encode(
+    Failed(Refusal.NEVER_HAPPENED, 0, "the transaction was rolled back: run it again")
+)
 
 
 class StateMachine(Writer):
@@ -182,20 +201,20 @@ class StateMachine(Writer):
         while len(answers) < len(entries):
             entry = entries[len(answers)]
             is_shared = entry.kind != COMMAND or entry.payload[1] <= WITH_COUNTERS
-            stop = min(len(entries), len(answers) + TOGETHER)
+            stop = min(len(entries), len(answers) + BATCH_ENTRIES_MAX)
             if is_shared and self._batch(entries, stop, answers):
                 continue
             kind = kind_of(entry.payload)
             if kind is CommandKind.RESTORE:
                 break
             if kind is CommandKind.VERIFY:
-                self.steps.hurry()
-            self._follows(entry)
+                self.steps.before_long_step()
+            self._check_next(entry)
             answers.append(apply_alone(self, entry))
             if kind is CommandKind.VERIFY:
                 verify(entry)
 
-    def _follows(self, entry: Entry) -> None:
+    def _check_next(self, entry: Entry) -> None:
         last = self.applied.index
         assert entry.index == last + 1, f"entry {entry.index} can't follow {last}"
 
@@ -203,13 +222,13 @@ class StateMachine(Writer):
         """Apply entries from the first unanswered one in one transaction, as far as they share.
         Return False if not even the first one does: it is a VACUUM."""
         start = len(answers)
-        # Those of the first command hold for the whole batch.
+        # The settings of the first command hold for the whole batch.
         first = next((e.payload for e in entries[start:stop] if e.kind == COMMAND), None)
         settings = self.settings if first is None else settings_of(first)
         self.begin(settings)
         try:
             self._run(entries, stop, settings, answers)
-        except NeedsOwnTransaction as news:
+        except NeedsOwnTransaction as ended:
             culprit = len(answers)
             self.rollback_batch()
             del answers[start:]
@@ -217,7 +236,7 @@ class StateMachine(Writer):
                 self._batch(entries, culprit, answers)
             # Else one of them came near its step limit this time, and `_apply` goes on after it.
             if len(answers) == culprit:
-                answers.append(apply_alone(self, entries[culprit], exact=news.recount))
+                answers.append(apply_alone(self, entries[culprit], exact=ended.recount))
             return True
         if len(answers) == start:
             self.rollback_batch()
@@ -228,19 +247,16 @@ class StateMachine(Writer):
     def _run(
         self, entries: Sequence[Entry], stop: int, settings: int, answers: list[bytes | None]
     ) -> None:
-        """The hot loop: one turn a command, nothing in it that a batch could do once."""
+        """Run commands until one can't share the batch. This is the hot loop of every write."""
         pinned, steps = self.pinned, self.steps
         statements, unpack = self.statements, HEADER.unpack_from
-        clients, known, note = (
-            self.sessions.clients,
-            self.sessions.lookup,
-            self.sessions.record,
-        )
+        sessions = self.sessions
+        clients, record = sessions.clients, sessions.record
         recorder = self.recorder
         steps.bytes_max = connection.SHARED_BYTES
         answered = answers.append
         clock_ms, index = self.clock_ms, self.applied.index
-        budget = -1
+        last_limit = -1
         while (place := len(answers)) < stop:
             entry = entries[place]
             index += 1
@@ -263,9 +279,9 @@ class StateMachine(Writer):
                 or sequence <= client.acknowledged
                 or sequence in client.answers
                 or len(client.answers) >= OUTSTANDING_MAX
-                or self.sessions.kept_bytes >= CROWDED_BYTES
+                or sessions.kept_bytes >= CROWDED_BYTES
             ):
-                answer = known(session, sequence, acknowledged)
+                answer = sessions.lookup(session, sequence, acknowledged)
                 if answer is not None:
                     answered(answer)
                     continue
@@ -273,8 +289,8 @@ class StateMachine(Writer):
             pinned.index = index
             pinned.seed = seed
             pinned.current = None
-            if limit != budget:
-                budget = limit
+            if limit != last_limit:
+                last_limit = limit
                 steps.limit = connection.approximate_limit(limit)
             steps.used = 0
             answer = perform(self, kind, payload)
@@ -283,9 +299,9 @@ class StateMachine(Writer):
             if steps.exhausted:  # A virtual table has ignored it.
                 raise NeedsOwnTransaction(STEP_LIMIT_EXCEEDED, recount=True)
             if session:
-                note(index, session, sequence, acknowledged, answer)
+                record(index, session, sequence, acknowledged, answer)
             answered(answer)
-            if statements.stale or self.sessions.fresh_bytes > FRESH_BYTES_MAX:
+            if statements.schema_changed or sessions.fresh_bytes > FRESH_BYTES_MAX:
                 break
             if steps.written > WRITTEN_MAX:
                 break
@@ -293,19 +309,19 @@ class StateMachine(Writer):
                 break
 
     def skip(self, entry: Entry) -> None:
-        """Skip an entry without running it: a RESTORE that `restore.answered` has refused, or a
-        client's write that ended the processes that ran it.
+        """Skip an entry without running it: a RESTORE that `restore.recorded_answer` has refused,
+        or a client's write that ended the processes that ran it.
 
         Such a write has failed. The log says so in a later entry (`CommandKind.FAILED`).
         """
         assert not self.in_transaction, "entries can't be applied beside an open transaction"
-        self._follows(entry)
+        self._check_next(entry)
         header = header_of(entry.payload)
         with self.guard:
             self.advance_clock(header.clock_ms)
             self.begin(header.settings)
             if header.kind != CommandKind.RESTORE:
-                assert header.kind <= _ANSWERED, "only a restore or a client's write is passed over"
+                assert header.kind <= CommandKind.TRANSACTION, "only a client's write is skipped"
                 self.authorizer.internal = True
                 client, sequence, acknowledged = (
                     header.session,
@@ -313,9 +329,7 @@ class StateMachine(Writer):
                     header.acknowledged,
                 )
                 if client and self.sessions.lookup(client, sequence, acknowledged) is None:
-                    self.sessions.record(
-                        entry.index, client, sequence, acknowledged, ENDED_PROCESSES
-                    )
+                    self.sessions.record(entry.index, client, sequence, acknowledged, CRASHED)
                 self.note_failed(entry.index)
             self.commit(entry)
 
@@ -337,116 +351,81 @@ class StateMachine(Writer):
             self.pipeline.unwind(upto)
 
 
-MALFORMED = encode(Failed(Refusal.SQL, apsw.SQLITE_MISUSE, "the command's body is malformed"))
-
-
 def perform(writer: Writer, kind: int, payload: bytes) -> bytes | None:
     """Run one command in the open transaction and return its packed answer; None for a VACUUM."""
-    statements = writer.statements
+    statements, counters = writer.statements, ZERO_COUNTERS
+    # A short body is cheaper to copy than to view.
+    body = payload[HEADER_BYTES:] if kind == EXECUTE else memoryview(payload)[HEADER_BYTES:]
     try:
-        if kind == EXECUTE:
-            return _execute(writer, *decode_pair(payload[HEADER_BYTES:]))
-        body = memoryview(payload)[HEADER_BYTES:]
         if kind == WITH_COUNTERS:
-            kind, body, statements.counters = split_counters(body)
+            kind, body, counters = split_counters(memoryview(body))
         if kind == EXECUTE:
-            return _execute(writer, *decode_pair(body))
-        if kind == MANY:
+            sql, parameters = decode_pair(body)
+        elif kind == MANY:
             many = decode_many(body)
-            return _in_savepoint(writer, many.sql, lambda: statements.many(many))
-        script = decode_script(body)
-        return _in_savepoint(writer, "", lambda: statements.script(script))
+            sql = many.sql
+        else:
+            sql, script = "", decode_script(body)
     except msgspec.MsgspecError:
         return MALFORMED
-    finally:
-        statements.counters = ZERO_COUNTERS
-
-
-def _execute(writer: Writer, sql: str, parameters: Parameters) -> bytes | None:
-    statements = writer.statements
-    if sql not in statements.quick:
-        if sql not in statements.plans and leading_word(sql) == "VACUUM":
+    has_savepoint = kind != EXECUTE
+    if kind == EXECUTE and sql not in statements.quick:
+        if sql not in statements.cache and leading_word(sql) == "VACUUM":
             return None
-        if statements.careful:
-            return _in_savepoint(
-                writer, sql, lambda: statements.command(sql, parameters), undoes_itself=True
-            )
+        has_savepoint = statements.defers_keys
+    if has_savepoint:
+        statements.own("SAVEPOINT raftsql")
     answer: Done | Failed
     try:
-        answer = statements.command(sql, parameters)
+        if kind == EXECUTE:
+            answer = statements.command(sql, parameters, counters)
+        elif kind == MANY:
+            answer = statements.many(sql, many.rows, counters)
+        else:
+            answer = statements.script(script, counters)
     except COMMAND_ERRORS as error:
-        answer = failed(writer, error, sql)
-    if statements.gathering:
-        _flush(writer, sql)
+        answer = _failure(writer, error, sql)
+    if has_savepoint:
+        # A single statement that fails undoes itself, but for the rows that OR FAIL keeps.
+        has_failed = kind != EXECUTE and isinstance(answer, Failed)
+        answer = _release(statements, has_failed=has_failed) or answer
+    if statements.unflushed:
+        _flush(statements, sql)
     return encode(answer)
 
 
-def _flush(writer: Writer, sql: str) -> None:
-    """Write out what virtual tables hold in memory, before the next command adds to it."""
-    try:
-        writer.statements.flush()
-    except COMMAND_ERRORS as error:
-        raise NeedsOwnTransaction(writer.statements.failure(error, sql), recount=False) from error
-
-
-def failed(writer: Writer, error: Exception, sql: str) -> Failed:
-    """Return the answer to an error that undid only this command's rows.
-
-    Any other error raises NeedsOwnTransaction.
-    """
+def _failure(writer: Writer, error: Exception, sql: str) -> Failed:
+    """Return the answer to an error that undid only this command's rows; any other error raises
+    NeedsOwnTransaction."""
     statements = writer.statements
     failed = statements.failure(error, sql)
     recount = writer.steps.exhausted
     leaves = statements.must_undo(error) or statements.may_leave_rows(error, sql)
     if recount or leaves or not writer.connection.in_transaction:
         raise NeedsOwnTransaction(failed, recount=recount) from error
-    statements.unlearn()
+    statements.after_undo()
     return failed
 
 
-def _in_savepoint(
-    writer: Writer, sql: str, action: Callable[[], Done], *, undoes_itself: bool = False
-) -> bytes:
-    """Run a command that may leave rows or an open foreign key behind; then it is undone.
-
-    A single statement that fails undoes itself, but for the rows that OR FAIL keeps.
-    """
-    own, statements = writer.statements.own, writer.statements
-    own("SAVEPOINT raftsql")
-    answer: Done | Failed
-    try:
-        answer = action()
-    except COMMAND_ERRORS as error:
-        answer = failed(writer, error, sql)
-    has_failed = isinstance(answer, Failed) and not undoes_itself
-    left_open = None if has_failed else statements.unresolved()
-    if has_failed or left_open is not None:
-        _flush(writer, "")  # After the rollback, a table that the command created is gone.
-        own("ROLLBACK TO raftsql")
-        statements.unlearn()
+def _release(statements: Statements, *, has_failed: bool) -> Failed | None:
+    """End a command's savepoint. The command is undone if it has failed, or if it left a foreign
+    key open, whose error is returned."""
+    key_error = None if has_failed else statements.deferred_key_error()
+    if has_failed or key_error is not None:
+        _flush(statements, "")  # After the rollback, a table that the command created is gone.
+        statements.own("ROLLBACK TO raftsql")
+        statements.after_undo()
         statements.read_schema()
-    own("RELEASE raftsql")
-    _flush(writer, sql)
-    return encode(left_open or answer)
+    statements.own("RELEASE raftsql")
+    return key_error
 
 
-_ANSWERED: Final = CommandKind.TRANSACTION
-"""Sessions keep the answers of kinds up to this one, the clients' writes."""
-
-_ASK: Final = CommandKind.QUERY_OUTCOME
-"""Answered from the session too, or recorded there as NEVER_HAPPENED."""
-
-ENDED_PROCESSES: Final = encode(
-    Failed(
-        Refusal.SQL,
-        apsw.SQLITE_INTERNAL,
-        "the write crashed each node that ran it, so nothing of it was done",
-    )
-)
-
-NEVER_HAPPENED: Final = encode(
-    Failed(Refusal.NEVER_HAPPENED, 0, "the transaction was rolled back: run it again")
-)
+def _flush(statements: Statements, sql: str) -> None:
+    """Write the rows that virtual tables hold in memory, before the next command adds to them."""
+    try:
+        statements.flush()
+    except COMMAND_ERRORS as error:
+        raise NeedsOwnTransaction(statements.failure(error, sql), recount=False) from error
 
 
 def apply_alone(writer: Writer, entry: Entry, *, exact: bool = False) -> bytes:
@@ -457,61 +436,52 @@ def apply_alone(writer: Writer, entry: Entry, *, exact: bool = False) -> bytes:
     header = header_of(entry.payload)
     writer.advance_clock(header.clock_ms)
     writer.pinned.index = entry.index
-    client = header.session if header.kind <= _ANSWERED or header.kind == _ASK else 0
-    if client:
-        known = writer.sessions.lookup(client, header.sequence, header.acknowledged)
-        if known is not None:
+    session = header.session if header.kind in _IN_SESSION else 0
+    numbers = session, header.sequence, header.acknowledged
+    answer = writer.sessions.lookup(*numbers) if session else None
+    if answer is not None:
+        writer.begin(header.settings)
+    else:
+        if header.kind <= WITH_COUNTERS:
+            answer = _perform_alone(writer, entry, header, exact=exact)
+        else:
             writer.begin(header.settings)
-            writer.commit(entry)
-            return known
-    if exact:
-        writer.reconnect()
-    answer = _answer(writer, entry, header, exact=exact)
-    if client:
-        writer.sessions.record(entry.index, client, header.sequence, header.acknowledged, answer)
+            try:
+                answer = _apply_other(writer, entry, header)
+            except msgspec.MsgspecError:
+                answer = MALFORMED
+        if session:
+            writer.sessions.record(entry.index, *numbers, answer)
     writer.commit(entry)
     return answer
 
 
-def _answer(writer: Writer, entry: Entry, header: Header, *, exact: bool) -> bytes:
-    """Run a command and leave the transaction open that contains it."""
-    if header.kind <= WITH_COUNTERS:
-        return _run_alone(writer, entry, header, exact=exact)
-    writer.begin(header.settings)
-    body = memoryview(entry.payload)[HEADER_BYTES:]
-    try:
-        if header.kind == CommandKind.TRANSACTION:
-            overruled = entry.index == writer.overruled
-            return replay(writer, decode_transaction(body), header.settings, overruled=overruled)
-        return _session(writer, entry, header, body)
-    except msgspec.MsgspecError:
-        return MALFORMED
-
-
-def _run_alone(writer: Writer, entry: Entry, header: Header, *, exact: bool) -> bytes:
-    """Run a command that may end its transaction, since no other command is in it."""
+def _perform_alone(writer: Writer, entry: Entry, header: Header, *, exact: bool) -> bytes:
+    """Run a command that may end its transaction, and leave one open that contains it."""
+    if exact:
+        writer.reconnect()
+    steps, statements = writer.steps, writer.statements
     writer.begin(header.settings)
     writer.pinned.set(writer.clock_ms, header.seed)
     if exact:
-        writer.steps.start(connection.exact_limit(header.step_limit), is_exact=True)
-        writer.statements.growth.begin(writer.steps.bytes_max)
+        steps.start(connection.exact_limit(header.step_limit), is_exact=True)
+        statements.growth.begin(steps.bytes_max)
     else:
-        writer.steps.start(connection.approximate_limit(header.step_limit))
-        writer.steps.bytes_max = connection.SHARED_BYTES
+        steps.start(connection.approximate_limit(header.step_limit))
+        steps.bytes_max = connection.SHARED_BYTES
     try:
         answer = perform(writer, header.kind, entry.payload)
         if answer is None:
             writer.roll_back()
             return _vacuum(writer, entry, header)
-        if writer.steps.exhausted or writer.statements.growth.is_exceeded():
+        if steps.exhausted or statements.growth.is_exceeded():
             raise NeedsOwnTransaction(STEP_LIMIT_EXCEEDED, recount=True)
-    except NeedsOwnTransaction as news:
+    except NeedsOwnTransaction as ended:
         writer.roll_back()
-        if news.recount and not exact:
-            writer.reconnect()
-            return _run_alone(writer, entry, header, exact=True)
+        if ended.recount and not exact:
+            return _perform_alone(writer, entry, header, exact=True)
         writer.begin(header.settings)
-        answer = encode(news.answer)
+        answer = encode(ended.answer)
     return answer
 
 
@@ -523,9 +493,9 @@ def _vacuum(writer: Writer, entry: Entry, header: Header) -> bytes:
     sql, parameters = decode_pair(memoryview(entry.payload)[HEADER_BYTES:])
     statements, authorizer = writer.statements, writer.authorizer
     answer = DONE
-    writer.steps.hurry()
+    writer.steps.before_long_step()
     writer.steps.start(connection.NO_LIMIT)
-    statements.become(header.settings >> USER_SHIFT)
+    statements.set_user(header.settings >> USER_SHIFT)
     with system_tables.listed(writer.connection):
         authorizer.internal, authorizer.vacuuming = False, True
         try:
@@ -539,9 +509,12 @@ def _vacuum(writer: Writer, entry: Entry, header: Header) -> bytes:
     return answer
 
 
-def _session(writer: Writer, entry: Entry, header: Header, body: memoryview) -> bytes:
-    """Apply a command about sessions or users, or a marker."""
-    sessions = writer.sessions
+def _apply_other(writer: Writer, entry: Entry, header: Header) -> bytes:
+    """Apply a transaction, a command about sessions or users, or a marker."""
+    sessions, body = writer.sessions, memoryview(entry.payload)[HEADER_BYTES:]
+    if header.kind == CommandKind.TRANSACTION:
+        overruled = entry.index == writer.overruled
+        return replay(writer, decode_transaction(body), header.settings, overruled=overruled)
     writer.authorizer.internal = True
     match CommandKind(header.kind):
         case CommandKind.OPEN_SESSION:

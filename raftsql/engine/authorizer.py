@@ -12,17 +12,22 @@ from typing import Final
 
 import apsw
 
+from raftsql.engine.schema import Schema
 from raftsql.sql import classify
-from raftsql.sql.access import CATALOGUES, READS, SHAPES, WRITES, Use, folded
+from raftsql.sql.access import CATALOGUES, CHANGES_SCHEMA, READS, WRITES, Use, folded
 from raftsql.sql.allowlist import (
     ALLOWED_FUNCTIONS,
+    FORBIDDEN_FUNCTIONS,
+    GET_PRAGMAS,
+    LOCAL_PRAGMAS,
     REFUSED_FUNCTIONS,
     REFUSED_MODULES,
     REPLICATED_MODULES,
     SCHEMA_PRAGMAS,
+    SETTING_PRAGMAS,
     WRITE_PRAGMAS,
 )
-from raftsql.sql.names import FULL_TEXT_FUNCTIONS, joined_tables, tells_cursor
+from raftsql.sql.names import FULL_TEXT_FUNCTIONS, exposes_cursor, joined_tables
 from raftsql_proto.tokens import ascii_capitals
 
 INTERNAL_PREFIX: Final = classify.INTERNAL_PREFIX.lower()
@@ -46,14 +51,14 @@ COUNTERS: Final = frozenset({"changes", "last_insert_rowid", "total_changes"})
 """Their results depend on the connection's history, so they are set before a command that calls
 them."""
 
-_TAKE_NAME: Final = SCHEMA_PRAGMAS | WRITE_PRAGMAS
+_PRAGMAS_WITH_ARGUMENT: Final = SCHEMA_PRAGMAS | WRITE_PRAGMAS
 
-_PRAGMAS_READ: Final = _TAKE_NAME | {"ENCODING", "PAGE_SIZE"}
+_PRAGMAS_READ: Final = _PRAGMAS_WITH_ARGUMENT | {"ENCODING", "PAGE_SIZE"}
 """PRAGMAs whose answer is a function of rows and schema, or the same in every database file."""
 
 
 def _actions(*beginnings: str) -> frozenset[int]:
-    """The codes of SQLite's actions whose names begin so."""
+    """Return the codes of SQLite's actions whose names have one of these beginnings."""
     named = apsw.mapping_authorizer_function.items()
     return frozenset(
         code for name, code in named if isinstance(code, int) and str(name).startswith(beginnings)
@@ -72,6 +77,14 @@ _ROW_CHANGES: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQ
 
 _TABLE_USES: Final = _ROW_CHANGES | {apsw.SQLITE_READ}
 
+_RESTRUCTURING_READS: Final = frozenset(
+    {(use, table) for use in _TABLE_USES for table in CATALOGUES}
+    | {(apsw.SQLITE_READ, "pragma_quick_check"), (apsw.SQLITE_PRAGMA, "quick_check")}
+)
+"""SQLite's own reports in an ALTER or DROP; ADD COLUMN ... CHECK tests the old rows."""
+
+_DIFFERS: Final = "{} differs between nodes"
+
 
 class Authorizer:
     """The writer's authorizer, and its findings about the last compiled statement."""
@@ -83,42 +96,31 @@ class Authorizer:
         """Set while VACUUM runs, which attaches a database and copies every table."""
         self.savepoints = False
         """Set in an interactive transaction, whose client may use savepoints."""
-        self.hidden: frozenset[str] = frozenset()
-        """Tables that only their virtual table may read, in small letters."""
-        self.uses: set[Use] = set()
-        """The rights that the statement needs."""
-        self.virtual: frozenset[str] = frozenset()
-        """The schema's virtual tables, in small letters."""
-        self.full_text: frozenset[str] = frozenset()
-        """Its full-text tables, in small letters."""
-        self.definitions: dict[str, str] = {}
-        """Its views and triggers by names in small letters."""
-        self.has_news = False
+        self.schema = Schema()
+        self.readers_are_stale = False
         """Whether schema or statistics may have changed since readers last reloaded them."""
-        self.unasked: dict[str, set[str]] = {}
-        """Tables that views and triggers read by joins which SQLite does not report."""
-        self.forget()
+        self.start()
 
-    def forget(self, sql: str = "") -> None:
+    def start(self, sql: str = "") -> None:
         """Start watching a new statement."""
         named = joined_tables(sql) | classify.internal_tables(sql)
-        self._to_ask = self.unasked | {"": set(map(folded, named))}
-        self.uses = set()
+        self._unreported = self.schema.joins | {"": set(map(folded, named))}
+        """Tables that SQLite may not report, by the view or trigger that reads them."""
+        self.uses: set[Use] = set()
+        """The rights that the statement needs."""
         self._text = sql
-        self._own: set[str] = set()
+        self._cursor_columns: set[str] = set()
         """Full-text tables whose column of the same name it may read, in capitals."""
-        self._borrowed = False
+        self._reads_namesake = False
         """Whether it reads a column with the name of a virtual table from another table."""
-        self._calls = False
+        self._calls_full_text = False
         """Whether it calls a function of a full-text table."""
         self._through: set[str] = set()
         """The views and triggers that it runs."""
         self.compiling = True
         """False from its first step on: later reports come from virtual tables."""
-        self.actions = 0
-        """Number of reports so far."""
+        self._actions = 0
         self.refusal: str | None = None
-        """The reason of a refusal."""
         self.changes_schema = False
         """Whether it changes the schema or the planner's statistics."""
         self.restructures = False
@@ -140,166 +142,146 @@ class Authorizer:
             return OK
         if self.vacuuming:
             return DENY if action == apsw.SQLITE_ATTACH and first != "" else OK
+        name, through = folded(first or ""), folded(by or "")
         # In an order that is the same on every node, as the answer has to be.
-        for table in sorted(self._to_ask.pop(folded(by or ""), ())) if self.compiling else ():
-            if table in self.full_text:  # USING may compare the column.
-                self._own.add(ascii_capitals(table))
+        for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
+            if table in self.schema.full_text:  # USING may compare the column.
+                self._cursor_columns.add(ascii_capitals(table))
             if self.writing(apsw.SQLITE_READ, table, "", "main", by) == DENY:
                 return DENY
-        self._note(action, first, second, by)
-        if self.full_text:
-            self._note_search(action, folded(first or ""), folded(second or ""), by)
-        if action == apsw.SQLITE_ANALYZE and (first or "").lower() in self.hidden:
+        self._note(action, name, second, by)
+        if self.schema.full_text:
+            self._note_search(action, name, folded(second or ""), through)
+        if action == apsw.SQLITE_ANALYZE and name in self.schema.segments:
             return apsw.SQLITE_IGNORE  # Its statistics would differ between nodes as its rows do.
-        reason = self._refusal(action, first, second, schema, by)
+        reason = self._refusal(action, name, second, schema, by)
         if reason is None:
             return OK
         self.refusal = self.refusal or reason
         return DENY
 
-    def _note(self, action: int, first: str | None, second: str | None, by: str | None) -> None:
+    def _note(self, action: int, name: str, second: str | None, by: str | None) -> None:
         if action == apsw.SQLITE_INSERT and by is None and self.target is None:
-            self.target = first
+            self.target = name
         if self.compiling:
-            self.uses |= uses_of(action, first, second)
-        if action in _ROW_CHANGES and (first or "").lower() in self.virtual:
+            self.uses |= uses_of(action, name, second)
+        changes_rows = action in _ROW_CHANGES
+        if changes_rows and name in self.schema.virtual:
             self.writes_virtual = True
         if action in _RESTRUCTURING:
             self.restructures = True
-        if action in _SCHEMA or _touches_statistics(action, first):
-            self.changes_schema = self.has_news = True
-        elif action == apsw.SQLITE_FUNCTION and (second or "").lower() in COUNTERS:
+        if action in _SCHEMA or (changes_rows and name.startswith("sqlite_stat")):
+            self.changes_schema = self.readers_are_stale = True
+        elif action == apsw.SQLITE_FUNCTION and folded(second or "") in COUNTERS:
             self.uses_counters = True
         elif action == apsw.SQLITE_SAVEPOINT:
             self.moves_savepoints = True
 
-    def _note_search(self, action: int, first: str, second: str, by: str | None) -> None:
-        self._through.update({first, folded(by or "")} & self.definitions.keys())
-        if action == apsw.SQLITE_READ and second in self.virtual:
-            if first != second:
-                self._borrowed = True
-            elif first in self.full_text:
-                self._own.add(ascii_capitals(first))
+    def _note_search(self, action: int, name: str, second: str, through: str) -> None:
+        self._through.update({name, through} & self.schema.definitions.keys())
+        if action == apsw.SQLITE_READ and second in self.schema.virtual:
+            if name != second:
+                self._reads_namesake = True
+            elif name in self.schema.full_text:
+                self._cursor_columns.add(ascii_capitals(name))
         elif action == apsw.SQLITE_FUNCTION and ascii_capitals(second) in FULL_TEXT_FUNCTIONS:
-            self._calls = True
+            self._calls_full_text = True
 
     @property
-    def tells_cursor(self) -> bool:
+    def exposes_cursor(self) -> bool:
         """Whether the statement may store the number of searches of this process."""
-        if not (self._own or self._calls):
+        if not (self._cursor_columns or self._calls_full_text):
             return False
-        texts = [self._text, *map(self.definitions.__getitem__, self._through)]
-        return (self._calls and self._borrowed) or any(
-            tells_cursor(text, self._own) for text in texts
+        texts = [self._text, *map(self.schema.definitions.__getitem__, self._through)]
+        return (self._calls_full_text and self._reads_namesake) or any(
+            exposes_cursor(text, self._cursor_columns) for text in texts
         )
 
-    def _searches_by_view(
-        self, action: int, first: str | None, second: str | None, by: str | None
-    ) -> bool:
-        """Whether a full-text table reads its content through a view that tells that number; the
-        view's text was not checked then."""
-        if by is None or not self.full_text:
-            return False
+    def _is_search(self, action: int, name: str, second: str | None) -> bool:
+        """Return whether an action calls a full-text function or reads a cursor's number."""
         if action == apsw.SQLITE_FUNCTION:
             return ascii_capitals(second or "") in FULL_TEXT_FUNCTIONS
-        name = folded(first or "")
-        return action == apsw.SQLITE_READ and name == folded(second or "") in self.full_text
+        return action == apsw.SQLITE_READ and name == folded(second or "") in self.schema.full_text
 
     def _refusal(
-        self,
-        action: int,
-        first: str | None,
-        second: str | None,
-        schema: str | None,
-        by: str | None,
+        self, action: int, name: str, second: str | None, schema: str | None, by: str | None
     ) -> str | None:
         if action == apsw.SQLITE_SAVEPOINT and self.savepoints:
             return None
-        if action == apsw.SQLITE_PRAGMA and first == "data_version" and not self.compiling:
-            return None  # FTS5 looks whether its own cache is still good.
         if self.compiling:
-            self.actions += 1
-            if self.actions > ACTIONS_MAX:
+            self._actions += 1
+            if self._actions > ACTIONS_MAX:
                 return (
                     f"it uses columns and functions more than {ACTIONS_MAX} times, once its views"
                     " are written out, which takes too long to compile"
                 )
-        if not self.compiling and self._searches_by_view(action, first, second, by):
+        elif action == apsw.SQLITE_PRAGMA and name == "data_version":
+            return None  # FTS5 checks whether its own cache is still valid.
+        elif by is not None and self.schema.full_text and self._is_search(action, name, second):
+            # A full-text table reads its content through a view, whose text was not checked.
             return f"the view {by} may tell how many searches this process has begun"
-        if self.restructures and (action, (first or "").lower()) in _RESTRUCTURING_READS:
-            return None
-        is_hidden = (first or "").lower() in self.hidden and not self.restructures
-        if self.compiling and action in _TABLE_USES and is_hidden:
-            return f"{first} depends on where transactions ended, which differs between nodes"
-        if self.restructures and action == apsw.SQLITE_FUNCTION:
-            # ALTER TABLE calls functions that no statement can name.
-            name = ascii_capitals(second or "")
-            return _DIFFERS.format(name.lower() + "()") if name in REFUSED_FUNCTIONS else None
-        return _refusal_in_write(action, first, second, schema)
+        if self.restructures:
+            if (action, name) in _RESTRUCTURING_READS:
+                return None
+            if action == apsw.SQLITE_FUNCTION:  # ALTER TABLE calls some that no statement can name.
+                is_refused = ascii_capitals(second or "") in REFUSED_FUNCTIONS
+                return _DIFFERS.format(folded(f"{second}()")) if is_refused else None
+        elif self.compiling and action in _TABLE_USES and name in self.schema.segments:
+            return f"{name} depends on where transactions ended, which differs between nodes"
+        return _refusal_in_write(action, name, second, schema)
 
 
-def uses_of(action: int, first: str | None, second: str | None) -> set[Use]:
+def uses_of(action: int, name: str, second: str | None) -> set[Use]:
+    """Return the rights that an action needs; `name` is in small letters."""
     if action == apsw.SQLITE_READ:
-        return {(READS, folded(first or ""))}
+        return {(READS, name)}
     if action in _ROW_CHANGES:
-        return {(WRITES, folded(first or ""))}
-    if action in _SCHEMA or (action == apsw.SQLITE_PRAGMA and _writes_pragma(first, second)):
-        return {(SHAPES, "")}
-    if action == apsw.SQLITE_PRAGMA and folded(first or "") == "foreign_key_check":
+        return {(WRITES, name)}
+    is_pragma = action == apsw.SQLITE_PRAGMA
+    if action in _SCHEMA or (
+        is_pragma and second is not None and ascii_capitals(name) in WRITE_PRAGMAS
+    ):
+        return {(CHANGES_SCHEMA, "")}
+    if is_pragma and name == "foreign_key_check":
         return {(READS, folded(second or "pragma_foreign_key_check"))}
     return set()
 
 
-def uses_of_joins(sql: str) -> set[Use]:
-    """Return the reads of a statement that SQLite does not report."""
-    return {(READS, folded(table)) for table in joined_tables(sql)}
-
-
-def _writes_pragma(name: str | None, value: str | None) -> bool:
-    return value is not None and ascii_capitals(name or "") in WRITE_PRAGMAS
-
-
-def reading(
-    action: int, first: str | None, second: str | None, schema: str | None, by: str | None
-) -> int:
-    """Judge one action of a client's query on a reader."""
-    # Of a table no column is read of, SQLite doesn't say the schema.
-    shadowed = schema == "temp" or (schema is None and not second)
-    if action in _TABLE_USES and _is_internal(first) and not shadowed:
-        return DENY
-    if action in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
-        return DENY
-    if action == apsw.SQLITE_FUNCTION and (second or "").lower() == "load_extension":
-        return DENY
-    if action == apsw.SQLITE_PRAGMA and second is not None and (first or "").lower() in _RISKY:
-        return DENY
-    if second == "file" and (first or "").lower() == "pragma_database_list":
-        return apsw.SQLITE_IGNORE  # The node's path is read as NULL.
-    return OK
-
-
-_RISKY: Final = frozenset({"query_only", "writable_schema", "trusted_schema", "journal_mode"})
-
-
-_DIFFERS: Final = "{} differs between nodes"
-
-
-def _refusal_in_write(
-    action: int, first: str | None, second: str | None, schema: str | None
-) -> str | None:
+def verdict_in_query(action: int, name: str, second: str | None, schema: str | None) -> int:
+    """Judge one action of a client's query on a reader; `name` is in small letters."""
     if action in _TABLE_USES:
-        return _refusal_of_table(action, first, second, schema)
+        if (name, second) == ("pragma_database_list", "file"):
+            return apsw.SQLITE_IGNORE  # The node's path is read as NULL.
+        # SQLite reports no schema for a table of which no column is read.
+        is_stand_in = schema == "temp" or (schema is None and not second)
+        return DENY if name.startswith(INTERNAL_PREFIX) and not is_stand_in else OK
     if action == apsw.SQLITE_FUNCTION:
-        name = ascii_capitals(second or "")
-        return None if name in ALLOWED_FUNCTIONS else _DIFFERS.format(name.lower() + "()")
+        return DENY if ascii_capitals(second or "") in FORBIDDEN_FUNCTIONS else OK
     if action == apsw.SQLITE_PRAGMA:
-        return _refusal_of_pragma(ascii_capitals(first or ""), second)
+        pragma = ascii_capitals(name)
+        asks = second is None and (pragma in GET_PRAGMAS or pragma in SETTING_PRAGMAS)
+        return OK if asks or pragma in SCHEMA_PRAGMAS or pragma in LOCAL_PRAGMAS else DENY
+    return DENY if action in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH) else OK
+
+
+def _refusal_in_write(action: int, name: str, second: str | None, schema: str | None) -> str | None:
+    if action in _TEMPORARY or (action in _ROW_CHANGES and schema == "temp"):
+        return "temporary tables, views and triggers are not replicated"
+    if action in _TABLE_USES:
+        return _refusal_of_table(action, name, second)
+    if action == apsw.SQLITE_FUNCTION:
+        is_allowed = ascii_capitals(second or "") in ALLOWED_FUNCTIONS
+        return None if is_allowed else _DIFFERS.format(folded(f"{second}()"))
+    if action == apsw.SQLITE_PRAGMA:
+        if ascii_capitals(name) in (_PRAGMAS_READ if second is None else _PRAGMAS_WITH_ARGUMENT):
+            return None
+        if second is None:
+            return f"PRAGMA {name} tells of one node: read it outside of a transaction that writes"
+        return f"PRAGMA {name} can't be replicated"
     if action in (apsw.SQLITE_TRANSACTION, apsw.SQLITE_SAVEPOINT):
         return "a command can't begin or end a transaction"
     if action in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
         return "no other database can be attached"
-    if action in _TEMPORARY:
-        return "temporary tables, views and triggers are not replicated"
     if (
         action == apsw.SQLITE_CREATE_VTABLE
         and ascii_capitals(second or "") not in REPLICATED_MODULES
@@ -308,44 +290,15 @@ def _refusal_in_write(
     return None
 
 
-def _refusal_of_table(
-    action: int, table: str | None, column: str | None, schema: str | None
-) -> str | None:
-    name = (table or "").lower()
-    if _is_internal(name):
+def _refusal_of_table(action: int, table: str, column: str | None) -> str | None:
+    if table.startswith(INTERNAL_PREFIX):
         return f"{table} belongs to raftsql"
-    if schema == "temp" and action != apsw.SQLITE_READ:
-        return "temporary tables, views and triggers are not replicated"
-    if name == SAMPLES and action in (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE):
+    if table == SAMPLES and action in (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE):
         return f"{table} stays empty, since SQLite would count steps of functions by it"
-    capitals = ascii_capitals(name)
+    capitals = ascii_capitals(table)
     pragma = capitals.removeprefix("PRAGMA_")
     if capitals in REFUSED_MODULES or (pragma != capitals and pragma not in _PRAGMAS_READ):
         return _DIFFERS.format(table)
-    if action == apsw.SQLITE_READ and column == "rootpage" and name in CATALOGUES:
+    if action == apsw.SQLITE_READ and column == "rootpage" and table in CATALOGUES:
         return "rootpage is a place in the local file and differs between nodes"
     return None
-
-
-_RESTRUCTURING_READS: Final = frozenset(
-    {(use, table) for use in _TABLE_USES for table in CATALOGUES}
-    | {(apsw.SQLITE_READ, "pragma_quick_check"), (apsw.SQLITE_PRAGMA, "quick_check")}
-)
-"""SQLite's own reports in an ALTER or DROP; ADD COLUMN ... CHECK tests the old rows."""
-
-
-def _refusal_of_pragma(name: str, value: str | None) -> str | None:
-    if name in _TAKE_NAME or (name in _PRAGMAS_READ and value is None):
-        return None
-    name = name.lower()
-    if value is None:
-        return f"PRAGMA {name} tells of one node: read it outside of a transaction that writes"
-    return f"PRAGMA {name} can't be replicated"
-
-
-def _is_internal(name: str | None) -> bool:
-    return name is not None and name.lower().startswith(INTERNAL_PREFIX)
-
-
-def _touches_statistics(action: int, table: str | None) -> bool:
-    return action in _ROW_CHANGES and table is not None and table.lower().startswith("sqlite_stat")

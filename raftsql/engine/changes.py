@@ -317,7 +317,9 @@ class Recorder:
     def _read_tables(self) -> dict[str, Table]:
         tables: dict[str, Table] = {}
         for (name, sql), columns in groupby(self._own(_TABLES_SQL), itemgetter(0, 1)):
-            if name in self._statements.plain_tables:
+            if self._statements.schema.kinds.get(name) == "table" and not name.startswith(
+                "sqlite_"
+            ):
                 found = [(column, hidden) for _, _, column, hidden in columns]
                 is_readable = all(hidden != _VIRTUAL_COLUMN for _, hidden in found)
                 tables[name] = Table(sql, [column for column, _ in found], is_readable)

@@ -29,14 +29,14 @@ from raftsql.engine.connection import (
 from raftsql.engine.errors import stop_for
 from raftsql.engine.schema import (
     GENERATED_STORED,
-    PENDING_SUFFIXES,
+    OBJECTS_SQL,
     PLAIN,
-    TABLES_SQL,
+    Schema,
     stored_columns,
-    with_shadows,
 )
 from raftsql.engine.sessions import Sessions
 from raftsql.raft.messages import Position
+from raftsql.sql.access import folded
 from raftsql_proto.tokens import quoted
 
 STEP_BYTES: Final = 1 << 18
@@ -164,11 +164,10 @@ def _schema_digest(connection: apsw.Connection) -> bytes:
 
 def _summed_tables(connection: apsw.Connection) -> Iterator[str]:
     """Every table with rows of its own, in the order of their names."""
-    listed: list[Any] = connection.execute(TABLES_SQL).fetchall()
-    kinds = with_shadows(listed)
-    for name, kind in sorted(kinds.items()):
-        segments = kind == "shadow" and name.endswith(PENDING_SUFFIXES)
-        if kind in ("table", "shadow") and not segments and not name.startswith(INTERNAL_PREFIX):
+    schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
+    for name, kind in sorted(schema.kinds.items()):
+        is_left_out = folded(name) in schema.segments or name.startswith(INTERNAL_PREFIX)
+        if kind in ("table", "shadow") and not is_left_out:
             yield name
 
 

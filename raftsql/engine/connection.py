@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import apsw
 
-from raftsql.engine.authorizer import Authorizer, reading
+from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.errors import BudgetExceeded, MachineStopped
 from raftsql.sql.admission import INTEGER_MAX, INTEGER_MIN, LENGTH_MAX
 from raftsql.sql.allowlist import (
@@ -131,7 +131,7 @@ class ConnectionKind(Enum):
     WRITER = "writer"
     """Applies commands, under the authorizer; one for each database."""
     READER = "reader"
-    """Runs clients' queries: reads only, and the internal tables do not exist for it."""
+    """Runs clients' queries: reads only. `Reader` gives it its authorizer."""
     SERVICE = "service"
     """Backup, checksum, checkpoint: raftsql's own statements, which see everything."""
 
@@ -384,7 +384,6 @@ def open_connection(path: Path, role: ConnectionKind, *, vfs: str = "") -> apsw.
         add_functions(connection)
     if role is ConnectionKind.READER:
         connection.execute("PRAGMA query_only = ON")
-        connection.authorizer = reading
     return connection
 
 
@@ -619,15 +618,15 @@ class GrowthLimit:
         self._own(f"PRAGMA max_page_count = {pages + size // self._page_bytes}")
 
     @property
-    def holds(self) -> bool:
+    def is_active(self) -> bool:
         """Whether a command has begun under this limit."""
         return self._used_max < PAGES_MAX
 
     def is_exceeded(self) -> bool:
-        return self.holds and self._pages()[1] > self._used_max
+        return self.is_active and self._pages()[1] > self._used_max
 
     def end(self) -> None:
-        if self.holds:
+        if self.is_active:
             self._used_max = PAGES_MAX
             self._own(f"PRAGMA max_page_count = {PAGES_MAX}")
 
@@ -670,7 +669,7 @@ class StepBudget:
         self.is_exact = is_exact
         self.exhausted = False
 
-    def hurry(self) -> None:
+    def before_long_step(self) -> None:
         """Raise BudgetExceeded if there is a budget: the next step may be long and can't be
         interrupted."""
         if self.budget < NO_LIMIT // 2:  # No budget is as large, and none lasts so long.

@@ -18,7 +18,7 @@ import apsw
 import msgspec
 
 from raftsql.engine import connection, system_tables
-from raftsql.engine.authorizer import DENY, OK, reading, uses_of, uses_of_joins
+from raftsql.engine.authorizer import DENY, OK, uses_of, verdict_in_query
 from raftsql.engine.changes import watched
 from raftsql.engine.connection import (
     STATEMENTS_CACHED,
@@ -28,12 +28,13 @@ from raftsql.engine.connection import (
     open_connection,
 )
 from raftsql.engine.errors import SAME_EVERYWHERE, MachineStopped, position_of, stop_for
-from raftsql.engine.schema import DEFINITIONS_SQL, TABLES_SQL, first_uses, governing, unasked
+from raftsql.engine.schema import OBJECTS_SQL, Schema
 from raftsql.raft.messages import Position
-from raftsql.sql import allowlist
 from raftsql.sql.access import READS, Access, Rights, folded
 from raftsql.sql.admission import LENGTH_MAX
+from raftsql.sql.allowlist import MULTIPLYING_FUNCTIONS
 from raftsql.sql.commands import Column, Failed, Parameters, Refusal
+from raftsql.sql.names import joined_tables
 
 if TYPE_CHECKING:
     from raftsql.engine.answers import Answer
@@ -236,12 +237,9 @@ class Reader:
         self._access = access
         self._rights: Rights | None = None
         """Set while a query is compiled whose user may not read everything."""
-        self._tables: dict[str, str] = {}
-        """The table whose grant counts, for each table."""
-        self._unasked: dict[str, set[str]] = {}
-        """The tables that views read without SQLite asking about all of it."""
-        self._used: list[tuple[Any, ...]] = []
-        """The schema version of `_tables`, whose virtual tables have been used once."""
+        self._schema = Schema()
+        self._schema_version: list[Row] = []
+        """The version of `_schema`, whose virtual tables have been used once."""
         self._problem: str | None = None
         """The reason of a missing right."""
         self._begun = ""
@@ -375,15 +373,14 @@ class Reader:
         if not self.connection.in_transaction:
             self.control("BEGIN")
         version = self.control("PRAGMA schema_version")
-        if version != self._used:
-            tables = self._own(TABLES_SQL)
-            self._tables = governing(tables)
-            self._unasked = unasked(self._own(DEFINITIONS_SQL))
-            for first_use in first_uses(tables):
+        if version != self._schema_version:
+            self._schema = Schema(self._own(OBJECTS_SQL))
+            for first_use in self._schema.first_uses:
                 with suppress(Exception):
                     self._own(first_use)
-            self._used = version
-        problem = rights.problem(uses_of_joins(sql), self._tables)
+            self._schema_version = version
+        joined = {(READS, folded(table)) for table in joined_tables(sql)}  # SQLite reports none.
+        problem = rights.problem(joined, self._schema.governing)
         if problem is not None:
             return Failed(Refusal.ACCESS, 0, problem)
         self._rights, self._problem = rights, None
@@ -499,22 +496,18 @@ class Reader:
         if self._internal:
             return OK
         self._compiled = True
-        self._pragma = (first or "").upper() if action == apsw.SQLITE_PRAGMA else ""
+        name = folded(first or "")
+        self._pragma = name if action == apsw.SQLITE_PRAGMA else ""
         if self._rights is not None and not self._begun:
-            uses = uses_of(action, first, second)
-            uses |= {(READS, table) for table in self._unasked.get(folded(by or ""), ())}
-            problem = self._rights.problem(uses, self._tables)
+            uses = uses_of(action, name, second)
+            uses |= {(READS, table) for table in self._schema.joins.get(folded(by or ""), ())}
+            problem = self._rights.problem(uses, self._schema.governing)
             if problem is not None:
                 self._problem = problem
                 return DENY
-        if action == apsw.SQLITE_PRAGMA:
-            return OK if _pragma_reads(self._pragma, second) else DENY
-        if action == apsw.SQLITE_FUNCTION:
-            name = (second or "").upper()
-            if name in allowlist.MULTIPLYING_FUNCTIONS:
-                self._multiply()
-            return DENY if name in allowlist.FORBIDDEN_FUNCTIONS else OK
-        return reading(action, first, second, schema, by)
+        if action == apsw.SQLITE_FUNCTION and (second or "").upper() in MULTIPLYING_FUNCTIONS:
+            self._multiply()
+        return verdict_in_query(action, name, second, schema)
 
     def _before_first_step(self, cursor: apsw.Cursor, sql: str, _: object) -> bool:
         if self._internal:
@@ -540,7 +533,7 @@ class Reader:
         if not cursor.is_explain and not (reads and described):
             raise _NotOneQuery("this is not a query: it can't run on a reader")
         connection.hide_addresses(cursor)
-        if self._pragma == "DATABASE_LIST":
+        if self._pragma == "database_list":
             cursor.row_trace = _without_path
         if len(self._known) >= STATEMENTS_CACHED:
             self._known.clear()
@@ -574,12 +567,6 @@ def _first_page(sql: str, columns: list[Column], cursor: apsw.Cursor, limits: Li
     if second is None:
         return Page(columns, _encode((row,)), 1, None)
     return ServerCursor(sql, columns, cursor, (row, second)).fill(limits)
-
-
-def _pragma_reads(name: str, argument: str | None) -> bool:
-    if name in allowlist.SCHEMA_PRAGMAS or name in allowlist.LOCAL_PRAGMAS:
-        return True
-    return argument is None and (name in allowlist.GET_PRAGMAS or name in allowlist.SETTING_PRAGMAS)
 
 
 _ANSWERED: Final = SAME_EVERYWHERE.union(

@@ -32,14 +32,13 @@ from raftsql.engine.errors import MachineStopped
 from raftsql.engine.headers import header_of
 from raftsql.engine.reader import PROGRESS_STEPS
 from raftsql.engine.schema import (
+    MISPLACED,
+    OBJECTS_SQL,
     ROWID_MAX,
-    STANDS_UPON,
-    TABLES_SQL,
+    Schema,
     computed_in,
-    misplaced,
-    row_number,
+    rowid_name,
     tables_called,
-    with_shadows,
 )
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.snapshot import FILE_HEADER_BYTES, SQLITE_FILE, Disk
@@ -117,7 +116,7 @@ def inspect(
         if harmless is not None and not found:
             harmless()
         found = found or list(_page_problems(connection))
-        return found or list(_row_number_problems(connection))
+        return found or list(_rowid_problems(connection))
     except apsw.InterruptError as error:
         raise InspectionTimeout(f"{path.name} could not be checked in time") from error
     except (apsw.Error, UnicodeError) as error:
@@ -210,11 +209,9 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Proble
             is_readable = False
             yield Problem(f"{_shown(kind)} {_shown(name)}", why)
     if is_readable:
-        objects = [row for row in rows if row[3] is not None]
-        tables: list[Any] = connection.execute(TABLES_SQL).fetchall()
-        found = misplaced(with_shadows(tables), objects)
+        found = Schema(connection.execute(OBJECTS_SQL).fetchall()).misplaced
         if found is not None:
-            yield Problem(_shown(found[0]), STANDS_UPON.format(*map(_shown, found)))
+            yield Problem(_shown(found[0]), MISPLACED.format(*map(_shown, found)))
 
 
 def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str | None:
@@ -287,10 +284,10 @@ def _shown(value: Any) -> str:
     return str(value)[:80].encode("utf-8", "replace").decode()
 
 
-def _row_number_problems(connection: apsw.Connection) -> Iterator[Problem]:
+def _rowid_problems(connection: apsw.Connection) -> Iterator[Problem]:
     """After the last row number SQLite numbers rows at random, which differs between nodes."""
     for name in tables_called(connection, ""):
-        number = row_number(connection, name)
+        number = rowid_name(connection, name)
         highest = f"SELECT 1 FROM main.{quoted(name)} WHERE {number} > ?"
         if number is not None and connection.execute(highest, (ROWID_MAX,)).fetchall():
             yield Problem(

@@ -7,8 +7,9 @@ count its columns, which can take minutes for views of views.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
-from itertools import pairwise
+from collections.abc import Collection
+from functools import cached_property
+from itertools import pairwise, product
 from typing import Any, Final
 
 import apsw
@@ -20,106 +21,162 @@ from raftsql.sql.commands import Failed, Refusal
 from raftsql.sql.names import closings, joined_tables, tables_read
 from raftsql_proto.tokens import quoted, tokenize, word
 
-_ROW_NUMBERS: Final = ("rowid", "_rowid_", "oid")
+_ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 """The names of the row number; a column with such a name hides it."""
 
-TABLES_SQL: Final = (
-    "SELECT name, CASE rootpage WHEN 0 THEN iif(type = 'view', type, 'virtual') ELSE type END"
-    " FROM sqlite_schema WHERE type IN ('table', 'view')"
+OBJECTS_SQL: Final = (
+    "SELECT type, name, tbl_name, sql, rootpage = 0 FROM sqlite_schema WHERE sql IS NOT NULL"
 )
-"""Tables, views and virtual tables; `with_shadows` tells which tables lie beneath those."""
 
-_BENEATH: Final = (
+_SHADOW_SUFFIXES: Final = (
     ("_data", "_idx", "_config", "_content", "_docsize"),
     ("_segdir", "_segments", "_content", "_docsize", "_stat"),
     ("_node", "_parent", "_rowid"),
 )
 """Suffixes of the tables that FTS5, FTS3/FTS4 and R-trees create. The first two identify them."""
 
+_SEGMENT_SUFFIXES: Final = ("_data", "_idx", "_segments", "_segdir", "_stat")
 
-def with_shadows(tables: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Return the kind of each table and view: table, view, virtual, or shadow.
-
-    `tables` are the rows of TABLES_SQL. A shadow is recognised by its name and its siblings.
-    """
-    kinds = dict(tables)
-    owners = [folded(name) for name, kind in kinds.items() if kind == "virtual"]
-    if not owners:
-        return kinds
-    spelled = {folded(name): name for name, kind in kinds.items() if kind == "table"}
-    for owner in owners:
-        for suffixes in _BENEATH:
-            if all(owner + suffix in spelled for suffix in suffixes[:2]):
-                beneath = [spelled[owner + s] for s in suffixes if owner + s in spelled]
-                kinds.update(dict.fromkeys(beneath, "shadow"))
-    return kinds
-
-
-OBJECTS_SQL: Final = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL"
-
-STANDS_UPON: Final = (
+MISPLACED: Final = (
     "{} can't be defined upon {}, which belongs to SQLite or to a virtual table: indexes, foreign"
     " keys, triggers and views there may end the process of every node"
 )
 
+_FULL_TEXT: Final = re.compile(r"\busing\b.*fts[345]", re.IGNORECASE | re.DOTALL)
 
-def misplaced(
-    kinds: dict[str, str], objects: Iterable[tuple[str, str, str, str]]
-) -> tuple[str, str] | None:
-    """Return the first object that is defined on a table of SQLite's own, and that table.
+_MULTIPLYING: Final = re.compile(rf"\b(?:{'|'.join(MULTIPLYING_FUNCTIONS)})\b", re.IGNORECASE)
 
-    Those are the shadows of virtual tables, and names with sqlite_. Modules write to them without
-    checks: an index, a foreign key or a trigger there ends the process, or looks like a damaged
-    file. So does a full-text table whose content is read from itself, through others.
-    `kinds` come from `with_shadows`, and `objects` are the rows of OBJECTS_SQL.
-    """
-    shadows = {folded(name) for name, kind in kinds.items() if kind == "shadow"}
-    virtual = {folded(name) for name, kind in kinds.items() if kind == "virtual"}
-    objects = list(objects)
-    parts = _OF_SQLITE | _OF_SHADOWS if shadows else _OF_SQLITE
-    for kind, name, table, sql in objects:
-        if kind != "index" and not any(map(sql.lower().__contains__, parts)):
-            continue
-        if folded(name) in shadows or name.startswith("sqlite_"):
-            continue
-        for other in sorted(_stands_upon(kind, table, sql)):
-            if other in shadows or other.startswith("sqlite_"):
-                return name, other
-    for _, name, _, sql in objects:
-        if folded(name) in virtual and "=" in sql:
-            for other in sorted(_stands_upon("table", name, sql)):
-                if folded(name) in _read_by({other}, virtual, objects):
+_GENERATED: Final = re.compile(r"\bAS\b", re.IGNORECASE)
+
+
+class Schema:
+    """The facts about one state of the schema. Names are in small letters unless said otherwise."""
+
+    def __init__(self, rows: Collection[Any] = ()) -> None:
+        """`rows` are those of OBJECTS_SQL."""
+        self._objects: list[tuple[str, str, str, str]] = [row[:4] for row in rows]
+        self.kinds: dict[str, str] = {
+            name: "virtual" if kind == "table" and has_no_pages else kind
+            for kind, name, _, _, has_no_pages in rows
+            if kind in ("table", "view")
+        }
+        """Tables and views by their names as spelled: table, view, virtual, or shadow."""
+        self.virtual = self._of_kind("virtual")
+        self._mark_shadows()
+        self._shadows = self._of_kind("shadow")
+        self.segments = {name for name in self._shadows if name.endswith(_SEGMENT_SUFFIXES)}
+        """Shadow tables whose rows may depend on where transactions ended: FTS4 merges them then,
+        FTS5 counts changes of its settings. The results of searches do not."""
+        self.definitions = {
+            folded(name): sql for kind, name, _, sql in self._objects if kind in ("view", "trigger")
+        }
+        """The texts of views and triggers."""
+        text = "\n".join(sql for *_, sql in self._objects).lower()
+        self.defers = "deferred" in text
+        """Whether a foreign key may be deferred."""
+        self.uses_counters = "changes" in text or "last_insert_rowid" in text
+        """Whether a definition may call changes(), total_changes() or last_insert_rowid()."""
+        self.multiplies = any(
+            self.kinds.get(name) == "table" and _GENERATED.search(sql) and _MULTIPLYING.search(sql)
+            for _, name, _, sql in self._objects
+        )
+        """Whether a generated column may call one of `MULTIPLYING_FUNCTIONS`, which SQLite does not
+        report when it is read."""
+
+    def _of_kind(self, wanted: str) -> set[str]:
+        return {folded(name) for name, kind in self.kinds.items() if kind == wanted}
+
+    def _mark_shadows(self) -> None:
+        """Recognise shadow tables by their names and their siblings."""
+        spelled = {folded(name): name for name, kind in self.kinds.items() if kind == "table"}
+        for owner, suffixes in product(self.virtual, _SHADOW_SUFFIXES):
+            if all(owner + suffix in spelled for suffix in suffixes[:2]):
+                shadows = [spelled[owner + s] for s in suffixes if owner + s in spelled]
+                self.kinds.update(dict.fromkeys(shadows, "shadow"))
+
+    @cached_property
+    def full_text(self) -> set[str]:
+        """The full-text tables."""
+        return {
+            folded(name)
+            for _, name, _, sql in self._objects
+            if _FULL_TEXT.search(sql) and word(tokenize(sql), 1) == "VIRTUAL"
+        } & self.virtual
+
+    @cached_property
+    def governing(self) -> dict[str, str]:
+        """The table whose grant counts, for each table and view: a shadow's virtual table."""
+        names = (*map(folded, self.kinds), "sqlite_schema", "sqlite_temp_schema")
+        found = {name: name for name in names}
+        for name in self._shadows:
+            found[name] = max((t for t in self.virtual if name.startswith(f"{t}_")), key=len)
+        return found
+
+    @cached_property
+    def joins(self) -> dict[str, set[str]]:
+        """The tables that each view and trigger reads by joins which SQLite does not report."""
+        found: dict[str, set[str]] = {}
+        for _, name, _, sql in self._objects:
+            if tables := joined_tables(sql):
+                found.setdefault(folded(name), set()).update(map(folded, tables))
+        return found
+
+    @property
+    def first_uses(self) -> list[str]:
+        """A query for each virtual table that uses it and reads no rows.
+
+        At its first use, a virtual table prepares statements of its own. Done in advance, they do
+        not count as uses and steps of a client's statement.
+        """
+        virtual = (name for name, kind in self.kinds.items() if kind == "virtual")
+        return [f"SELECT 1 FROM {quoted(name)} LIMIT 0" for name in virtual]
+
+    @property
+    def misplaced(self) -> tuple[str, str] | None:
+        """The first object that is defined on a table of SQLite's own, and that table.
+
+        Those are shadow tables, and names with sqlite_. Modules write to them without checks: an
+        index, a foreign key or a trigger there ends the process, or looks like a damaged file. So
+        does a full-text table whose content is read from itself, through others.
+        """
+        # Most definitions have none of these, and need not be tokenized.
+        hints = {"sqlite_"}.union(*_SHADOW_SUFFIXES if self._shadows else ())
+        for kind, name, table, sql in self._objects:
+            if kind != "index" and not any(map(sql.lower().__contains__, hints)):
+                continue
+            if folded(name) in self._shadows or name.startswith("sqlite_"):
+                continue
+            for other in sorted(_base_tables(kind, table, sql)):
+                if other in self._shadows or other.startswith("sqlite_"):
                     return name, other
-    return None
+        for _, name, _, sql in self._objects:
+            if folded(name) in self.virtual and "=" in sql:
+                for other in sorted(_base_tables("table", name, sql)):
+                    if folded(name) in self._read_through(other):
+                        return name, other
+        return None
+
+    def _read_through(self, first: str) -> set[str]:
+        """Return a table or view, and all that it reads by views and by external content."""
+        names, found = {first}, set[str]()
+        while names:
+            found |= names
+            read: set[str] = set()
+            for kind, name, table, sql in self._objects:
+                if folded(name) in names and (kind == "view" or folded(name) in self.virtual):
+                    read |= _base_tables(kind, table, sql)
+            names = read - found
+        return found
 
 
-def _read_by(
-    names: set[str], virtual: set[str], objects: list[tuple[str, str, str, str]]
-) -> set[str]:
-    """Return these tables and views, and all that views and the content of virtual tables read."""
-    found: set[str] = set()
-    while names:
-        found |= names
-        read: set[str] = set()
-        for kind, name, table, sql in objects:
-            if folded(name) in names and (kind == "view" or folded(name) in virtual):
-                read |= _stands_upon(kind, table, sql)
-        names = read - found
-    return found
-
-
-_OF_SQLITE: Final = frozenset({"sqlite_"})
-_OF_SHADOWS: Final = frozenset(suffix for suffixes in _BENEATH for suffix in suffixes)
-"""Each definition that stands upon a table of SQLite's own, or upon a shadow, has one of these."""
-
-
-def _stands_upon(kind: str, table: str, sql: str) -> set[str]:
+def _base_tables(kind: str, table: str, sql: str) -> set[str]:
     """Return the tables of an object, without those that any view or trigger may read."""
     if kind == "index":
         return {folded(table)}
     tokens = tokenize(sql)
     if kind == "table" and word(tokens, 1) == "VIRTUAL":
-        return {folded(name) for name in _arguments(sql) if not name.startswith("sqlite_")}
+        arguments = (token.key for before, token in pairwise(tokens) if before.key == "=")
+        return {folded(name) for name in arguments if not name.startswith("sqlite_")}
     if kind == "table":
         return {
             folded(token.key)
@@ -128,80 +185,6 @@ def _stands_upon(kind: str, table: str, sql: str) -> set[str]:
         }
     read = {folded(name) for name in tables_read(sql)}
     return {name for name in read if not name.startswith("sqlite_")} | {folded(table)} - {""}
-
-
-def governing(tables: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Map each table and view to the table whose grant counts: shadows to their virtual table.
-
-    `tables` are the rows of TABLES_SQL.
-    """
-    kinds = {folded(name): kind for name, kind in with_shadows(tables).items()}
-    kinds |= dict.fromkeys(("sqlite_schema", "sqlite_temp_schema"), "table")
-    virtual = [name for name, kind in kinds.items() if kind == "virtual"]
-    found = {}
-    for name, kind in kinds.items():
-        above = [each for each in virtual if name.startswith(f"{each}_")]
-        found[name] = max(above, key=len) if kind == "shadow" and above else name
-    return found
-
-
-_MULTIPLYING: Final = re.compile(rf"\b(?:{'|'.join(MULTIPLYING_FUNCTIONS)})\b", re.IGNORECASE)
-
-_GENERATED: Final = re.compile(r"\bAS\b", re.IGNORECASE)
-
-
-def multiplies(table: str) -> bool:
-    """Whether a generated column of this definition may call one of `MULTIPLYING_FUNCTIONS`, which
-    SQLite does not report when it is read."""
-    return bool(_GENERATED.search(table) and _MULTIPLYING.search(table))
-
-
-DEFINITIONS_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL"
-
-
-def unasked(definitions: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
-    """Map views and triggers to the tables of joins that SQLite does not report, in small letters.
-
-    `definitions` are the rows of DEFINITIONS_SQL.
-    """
-    found: dict[str, set[str]] = {}
-    for name, sql in definitions:
-        if tables := joined_tables(sql):
-            found.setdefault(folded(name), set()).update(map(folded, tables))
-    return found
-
-
-PENDING_SUFFIXES: Final = ("_data", "_idx", "_segments", "_segdir", "_stat")
-"""Tables beneath full-text tables whose rows may depend on where transactions ended: FTS4 merges
-them then, FTS5 counts changes of its settings. What is found through the full-text table does not.
-"""
-
-
-def pending(kinds: dict[str, str]) -> frozenset[str]:
-    """Return those tables in small letters. `kinds` come from `with_shadows`."""
-    shadows = (folded(name) for name, kind in kinds.items() if kind == "shadow")
-    return frozenset(name for name in shadows if name.endswith(PENDING_SUFFIXES))
-
-
-def is_full_text(sql: str) -> bool:
-    return _OF_FULL_TEXT.search(sql) is not None and word(tokenize(sql), 1) == "VIRTUAL"
-
-
-_OF_FULL_TEXT: Final = re.compile(r"\busing\b.*fts[345]", re.IGNORECASE | re.DOTALL)
-
-
-def _arguments(sql: str) -> set[str]:
-    tokens = tokenize(sql)
-    return {token.key for before, token in pairwise(tokens) if before.key == "="}
-
-
-def first_uses(tables: Iterable[tuple[str, str]]) -> list[str]:
-    """Return a query for each virtual table that uses it and reads no rows.
-
-    At its first use, a virtual table prepares statements of its own. Done in advance, they do not
-    count as uses and steps of a client's statement. `tables` are the rows of TABLES_SQL.
-    """
-    return [f"SELECT 1 FROM {quoted(name)} LIMIT 0" for name, kind in tables if kind == "virtual"]
 
 
 def tables_called(connection: apsw.Connection, prefix: str) -> list[str]:
@@ -221,11 +204,11 @@ def stored_columns(connection: apsw.Connection, table: str, kinds: Collection[in
     """Return the columns of these kinds, after the row number if no column shows it."""
     found = connection.execute("SELECT name, hidden FROM pragma_table_xinfo(?)", (table,))
     columns = [quoted(str(name)) for name, hidden in found.fetchall() if hidden in kinds]
-    row_number = hidden_row_number(connection, table)
-    return columns if row_number is None else [row_number, *columns]
+    rowid = _hidden_rowid(connection, table)
+    return columns if rowid is None else [rowid, *columns]
 
 
-HAS_ROW_NUMBERS_SQL: Final = (
+HAS_ROWID_SQL: Final = (
     "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage != 0"
     "   AND name = ?1 COLLATE NOCASE)"
     " AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'"
@@ -235,26 +218,26 @@ HAS_ROW_NUMBERS_SQL: Final = (
 table itself, and so not in the schema."""
 
 
-def row_number(connection: apsw.Connection, table: str) -> str | None:
+def rowid_name(connection: apsw.Connection, table: str) -> str | None:
     """Return a name of the table's row number, also if a column shows it; None without one."""
-    if not _shows_row_number(connection, table):
-        return hidden_row_number(connection, table)
+    if not _shows_rowid(connection, table):
+        return _hidden_rowid(connection, table)
     key = "SELECT name FROM pragma_table_xinfo(?) WHERE pk"
     ((column,),) = connection.execute(key, (table,)).fetchall()
     return quoted(str(column))
 
 
-def hidden_row_number(connection: apsw.Connection, table: str) -> str | None:
+def _hidden_rowid(connection: apsw.Connection, table: str) -> str | None:
     """Return a name of the table's row number, unless a column shows it."""
-    has_row_numbers = connection.execute(HAS_ROW_NUMBERS_SQL, (table,)).fetchall() == [(1,)]
-    if not has_row_numbers or _shows_row_number(connection, table):
+    has_row_numbers = connection.execute(HAS_ROWID_SQL, (table,)).fetchall() == [(1,)]
+    if not has_row_numbers or _shows_rowid(connection, table):
         return None
     columns = connection.execute("SELECT lower(name) FROM pragma_table_xinfo(?)", (table,))
     taken = {name for (name,) in columns.fetchall()}
-    return next((name for name in _ROW_NUMBERS if name not in taken), None)
+    return next((name for name in _ROWID_NAMES if name not in taken), None)
 
 
-def _shows_row_number(connection: apsw.Connection, table: str) -> bool:
+def _shows_rowid(connection: apsw.Connection, table: str) -> bool:
     """Whether the primary key is the row number, and not something with an index of its own.
 
     The type says too little: `INTEGER PRIMARY KEY DESC`, and an INTEGER that is one of several in a
@@ -302,7 +285,7 @@ def computed_in(sql: str) -> list[str]:
 ROWID_MAX: Final = (1 << 63) - 2
 """The highest row number that a command may write."""
 
-TOO_HIGH: Final = Failed(
+ROWID_TOO_HIGH: Final = Failed(
     Refusal.DETERMINISM,
     apsw.SQLITE_FULL,
     f"the row number {ROWID_MAX + 1} can't be used: SQLite would number later rows at random",
@@ -314,10 +297,10 @@ _UNSURE: Final = frozenset({"Program", "VUpdate", "RowCell"})
 _LOOPS: Final = frozenset({"Next", "Prev", "Yield", "VNext", "SorterNext", "RowSetRead"})
 
 
-def needs_watching(program: list[Any], *, tells_rowid: bool) -> bool:
+def hides_rowids(program: list[Any], *, sets_rowid: bool) -> bool:
     """Whether a statement could write a chosen row number that its own answer does not tell.
 
-    `program` is the result of EXPLAIN; `tells_rowid` says that last_insert_rowid() is the row's.
+    `program` is the result of EXPLAIN; `sets_rowid` says that last_insert_rowid() is the row's.
     """
     names = {row[1] for row in program}
     if names & _UNSURE:
@@ -326,4 +309,4 @@ def needs_watching(program: list[Any], *, tells_rowid: bool) -> bool:
     if names & _LOOPS and any(row[1] == "NewRowid" and row[2] in written for row in program):
         return True  # After the highest number, SQLite numbers the next row at random.
     # Without this opcode SQLite chooses the row number, or keeps the old one.
-    return "MustBeInt" in names and (bool(names & _LOOPS) or not tells_rowid)
+    return "MustBeInt" in names and (bool(names & _LOOPS) or not sets_rowid)

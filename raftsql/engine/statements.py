@@ -33,34 +33,26 @@ from raftsql.engine.errors import (
     answer_to,
 )
 from raftsql.engine.schema import (
-    HAS_ROW_NUMBERS_SQL,
+    HAS_ROWID_SQL,
+    MISPLACED,
     OBJECTS_SQL,
     ROWID_MAX,
-    STANDS_UPON,
-    TABLES_SQL,
-    TOO_HIGH,
+    ROWID_TOO_HIGH,
+    Schema,
     added_query,
     feeds_index,
-    first_uses,
-    governing,
-    is_full_text,
-    misplaced,
-    multiplies,
-    needs_watching,
-    pending,
-    unasked,
-    with_shadows,
+    hides_rowids,
 )
-from raftsql.sql.access import NO_USERS, SHAPES, Access, Rights, Use, folded
+from raftsql.sql.access import CHANGES_SCHEMA, NO_USERS, Access, Rights, Use
 from raftsql.sql.admission import INTEGER_MAX
 from raftsql.sql.commands import (
     STEPS_PER_UNIT,
-    ZERO_COUNTERS,
+    Batch,
     Column,
     Counters,
     Done,
     Failed,
-    Many,
+    LoggedStatement,
     Parameters,
     Refusal,
     Statement,
@@ -70,10 +62,10 @@ from raftsql.sql.commands import (
 if TYPE_CHECKING:
     from raftsql.engine.changes import Recorder
 
-PLANS_MAX: Final = 4_096
+CACHED_MAX: Final = 4_096
 """Cached texts; programs that write values into their SQL would fill any memory."""
 
-PLANS_CHARACTERS_MAX: Final = 16 << 20
+CACHED_CHARACTERS_MAX: Final = 16 << 20
 """Characters of all cached texts."""
 
 ROWS_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -120,7 +112,7 @@ ONE_STATEMENT: Final = Failed(
     Refusal.SQL, apsw.SQLITE_MISUSE, "a command holds one statement; use a script for several"
 )
 
-TELLS_CURSOR: Final = Failed(
+EXPOSES_CURSOR: Final = Failed(
     Refusal.DETERMINISM,
     0,
     "a full-text table's column of its own name counts the searches of one process, which differ"
@@ -137,6 +129,9 @@ class Undo(Exception):
         self.ran = ran
 
 
+COMMAND_ERRORS: Final = (*SQL_ERRORS, Undo)
+
+
 @dataclass(slots=True)
 class CachedStatement:
     """The findings about a text from when it was compiled."""
@@ -147,25 +142,24 @@ class CachedStatement:
     reads: bool = True
     uses_counters: bool = False
     """Whether it may call changes(), total_changes() or last_insert_rowid()."""
-    changes_schema: bool = False
     explains: bool = False
     """Whether it is an EXPLAIN. None may be cached: after a change of the schema, SQLite reads
     freed memory when it runs one that is still prepared."""
-    leaps: bool = False
+    has_long_step: bool = False
     """Whether a single step may take time proportional to a table's size, so that counting steps
     does not show how long it takes."""
     writes_virtual: bool = False
     """Whether it changes a virtual table, which may keep rows in memory until it is flushed."""
     target: str | None = None
     """The table that it inserts into."""
-    plain: bool = False
-    """Whether its answer is a count of rows and no more."""
     uses: frozenset[Use] = frozenset()
     """The rights that its user needs."""
-    is_known: bool = False
-    """Whether `promote` has examined it."""
+    is_plain: bool = False
+    """Whether its answer is a count of rows and no more."""
+    is_examined: bool = False
+    """Whether `_examine` has set the two flags below, which it does for plain statements."""
     is_quick: bool = False
-    """Whether it may take the short branch of `Statements.command`."""
+    """Whether it may take the fast path of `Statements.command`."""
     sets_rowid: bool = False
     """Whether last_insert_rowid() is this statement's own whenever it counts a row."""
 
@@ -183,7 +177,7 @@ def _is_blank(sql: str, start: int = 0) -> bool:
 
 
 class Statements:
-    """Runs the statements of commands on the writer's connection."""
+    """Runs the statements of commands and transactions on the writer's connection."""
 
     def __init__(
         self,
@@ -196,63 +190,46 @@ class Statements:
         self.pinned = pinned
         self.authorizer = authorizer
         self.steps = steps
-        self.plans: dict[str, CachedStatement] = {}
-        self.quick: dict[str, CachedStatement] = {}
-        """Texts that need no more than to be executed and counted, for the current user."""
-        self._characters = 0
-        self._quick_of = {0: self.quick}
-        """The same for each user, by number."""
-        self._user = 0
-        self.access = NO_USERS
-        self.rights: Rights | None = None
-        """The rights of the current user; None allows everything."""
-        self._tables: dict[str, str] = {}
-        """The table whose grant counts, for each table; kept while there are users."""
-        self.defers = False
-        """Whether any foreign key of the schema is deferred."""
-        self.virtual = False
-        """Whether there are virtual tables, whose writes depend on their history."""
-        self.gathering = False
-        """Whether a virtual table may have rows in memory since the last flush."""
-        self.has_taught = False
-        """Whether a virtual table was written to since the transaction began."""
-        self.deferring = False
-        """Whether the client's settings defer all foreign keys."""
-        self.plain_tables: frozenset[str] = frozenset()
-        """The tables that are neither virtual nor SQLite's or raftsql's own."""
         self.recorder: Recorder | None = None
         """Records changes while the cluster is watched."""
-        self.misplaced: tuple[str, str] | None = None
-        """An object that stands upon one of SQLite's own tables, and that table."""
-        self.multiplies = False
-        """Whether a generated column may call one of `MULTIPLYING_FUNCTIONS`."""
-        self.uses_counters = False
-        """Whether the schema itself calls changes(), total_changes() or last_insert_rowid()."""
-        self.counters = ZERO_COUNTERS
-        """The counters of the client's connection before the current command."""
-        self._changed_before = 0
+        self.cache: dict[str, CachedStatement] = {}
+        self._cached_characters = 0
+        self.quick: dict[str, CachedStatement] = {}
+        """Texts that need no more than to be executed and counted, for the current user."""
+        self._quick_by_user = {0: self.quick}
+        self._user = 0
+        self._access = NO_USERS
+        self._rights: Rights | None = None
+        """The rights of the current user; None allows everything."""
+        self._defers_all = False
+        """Whether the client's settings defer all foreign keys."""
+        self.schema_changed = False
+        """Whether the schema was changed since SQLite last loaded it from the file."""
+        self.unflushed = False
+        """Whether a virtual table may have rows in memory since the last flush."""
+        self.wrote_virtual = False
+        """Whether a virtual table was written to since the transaction began."""
+        self._changes_before = 0
         """The result of changes() until a statement has changed rows."""
         self._total_offset = 0
         """The difference of total_changes() to the count of this connection."""
-        self.asked = False
+        self.counters_read = False
         """Whether a statement may have read the counters since they were set."""
-        self.watching = self.wrote_too_high = False
-        """Whether written row numbers are watched, and whether one was above ROWID_MAX."""
-        self.stale = False
-        """Whether the schema was changed since it was last loaded from the file."""
-        self.cursor = connection.cursor()
+        self._watches_rowids = self._wrote_too_high = False
+        """Whether the update hook sees written rowids, and whether one was above ROWID_MAX."""
+        self._rows_bytes = 0
+        """Bytes that RETURNING has given back so far."""
+        self._many_changes = NO_COUNT
+        """Rows changed so far by a statement for many rows of parameters."""
+        self.failed_row = -1
+        """The row of parameters that failed, counted from 0."""
+        self._cursor = connection.cursor()
         self._inspector = connection.cursor()
         self._inspector.exec_trace = self._inspect
-        self.rows_bytes = 0
-        """Bytes that RETURNING has given back so far."""
-        self.counted = -1
-        """Rows changed by a statement for many rows of parameters; -1 for any other."""
-        self.row = -1
-        """The row of parameters that failed, counted from 0."""
         self._text = ""
-        self._plan: CachedStatement | None = None
-        self._only_looks = False
-        """Whether to compile the statement without running it."""
+        self._compiled: CachedStatement | None = None
+        """The findings about `_text`, which was compiled last."""
+        self._compiles_only = False
         connection.create_scalar_function(
             "total_changes", self._total_changes, 0, flags=apsw.SQLITE_INNOCUOUS
         )
@@ -269,77 +246,318 @@ class Statements:
         finally:
             self.authorizer.internal, self.steps.limit = internal, limit
 
-    def read_schema(self) -> None:
-        """Load the facts about the schema that concern every command."""
-        self._forget_texts()
-        objects = self.own(OBJECTS_SQL)
-        definitions = [(name, sql) for _, name, _, sql in objects]
-        text = "\n".join(sql for _, sql in definitions).lower()
-        tables = self.own(TABLES_SQL)
-        kinds = with_shadows(tables)
-        virtual = {name for name in kinds if kinds[name] == "virtual"}
-        self.authorizer.virtual = frozenset(map(str.lower, virtual))
-        self.virtual = bool(virtual)
-        self.plain_tables = frozenset(
-            name for name in kinds if kinds[name] == "table" and not name.startswith("sqlite_")
-        )
-        self.authorizer.hidden = pending(kinds)
-        self.authorizer.full_text = frozenset(
-            folded(name) for name, sql in definitions if name in virtual and is_full_text(sql)
-        )
-        self.authorizer.definitions = {
-            folded(name): sql for kind, name, _, sql in objects if kind in ("view", "trigger")
-        }
-        self.misplaced = misplaced(kinds, objects)
-        self.authorizer.unasked = unasked(definitions)
-        self.defers = "deferred" in text
-        self.multiplies = any(
-            multiplies(sql) for name, sql in definitions if kinds.get(name) == "table"
-        )
-        self.uses_counters = "changes" in text or "last_insert_rowid" in text
-        if self.access.on:
-            self._tables = governing(tables)
-        for first_use in first_uses(tables):
-            with suppress(apsw.Error):
-                self.own(first_use, can_cache=False)
-        if self.recorder is not None:
-            self.recorder.follow_schema()
+    # Commands and transactions. All their statements pass `_run`, or the fast path of `command`.
 
-    def unlearn(self) -> None:
-        """Mark the schema as stale after an undo: until it is loaded again, FTS5 keeps a `rank`
-        setting that was rolled back."""
-        self.stale = self.stale or self.has_taught
+    def command(self, sql: str, parameters: Parameters, counters: Counters) -> Done:
+        """Run the one statement of a command."""
+        cached = self.quick.get(sql)
+        if cached is not None:  # No trigger, counter or row: execute and count.
+            connection = self.connection
+            if self._watches_rowids:
+                self._watch_rowids(on=False)
+            if cached.inserts and not cached.sets_rowid:
+                connection.set_last_insert_rowid(0)
+            self._cursor.execute(sql, parameters)
+            changes, rowid = connection.changes(), 0
+            if cached.inserts and (changes or not cached.sets_rowid):
+                rowid = connection.last_insert_rowid()
+                if rowid > ROWID_MAX:
+                    raise Undo(ROWID_TOO_HIGH, ran=True)
+            return Done(changes, rowid)
+        total = self._begin_command(sql, counters)
+        return self._answer(*self._run(sql, parameters), total)
 
-    def _forget_texts(self) -> None:
-        self.plans.clear()
-        self._characters = 0
-        for texts in self._quick_of.values():
+    def many(self, sql: str, rows: list[Any], counters: Counters) -> Done:
+        """Run a command for many rows of parameters, and return the sum of their changes with all
+        rows of RETURNING."""
+        if not rows:
+            return Done(0, 0)
+        total = self._begin_command(sql, counters)
+        return self._answer(*self._run_rows(sql, rows, keeps_rows=True), total)
+
+    def script(self, statements: list[Statement], counters: Counters) -> Done:
+        """Run a command of several statements, and return the sum of their changes."""
+        self.reset_counters(counters)
+        changes, latest, rowid = NO_COUNT, NO_COUNT, 0
+        total = self.total
+        for statement in statements:
+            self._rows_bytes = 0
+            cached, done = self._run(statement.sql, statement.parameters)
+            if self.growth.is_exceeded():  # The next one may remove it again.
+                raise Undo(STEP_LIMIT_EXCEEDED, ran=True)
+            if cached.changes_rows:
+                latest = done.changes
+                changes = max(changes, 0) + latest
+            if cached.inserts:
+                rowid = done.last_insert_rowid
+        counted = self.counted_since(total, changes, latest) if changes >= 0 else None
+        return Done(changes, rowid, counted=counted)
+
+    def in_transaction(self, statement: Statement | LoggedStatement | Batch) -> tuple[Done, bool]:
+        """Run a statement of an interactive transaction, on the leader or in a replay; the counters
+        continue. Return its answer, and whether other nodes have to run it too.
+
+        If a row of a batch fails, the rows before it stay.
+        """
+        self._rows_bytes = 0
+        if isinstance(statement, Batch):
+            self._many_changes = changes = 0
+            if rows := statement.many.rows:
+                changes = self._run_rows(statement.sql, rows, keeps_rows=False)[1].changes
+            return Done(changes, self.connection.last_insert_rowid()), True
+        self._many_changes = NO_COUNT
+        cached, done = self._run(statement.sql, statement.parameters)
+        # A full-text table that is read may write what it has in memory, and to explain a write
+        # sets changes() to 0.
+        has_effect = self.authorizer.moves_savepoints or self.unflushed or cached.explains
+        return done, has_effect or not cached.reads
+
+    def vacuum(self, sql: str, parameters: Parameters) -> None:
+        """Run VACUUM, outside of any transaction."""
+        self._check_rights(frozenset({(CHANGES_SCHEMA, "")}))
+        self._compile(sql, parameters)
+
+    def _run(self, sql: str, parameters: Parameters) -> tuple[CachedStatement, Done]:
+        """Run one statement; the counters go on from where they stood."""
+        authorizer, connection = self.authorizer, self.connection
+        if not self._watches_rowids:
+            self._watch_rowids(on=True)
+        self._wrote_too_high = False
+        cached = self.cache.get(sql)
+        is_new = cached is None
+        if cached is None:
+            cursor, cached = self._compile(sql, parameters), self._compiled
+            assert cached is not None, "a statement ran that was not inspected"
+        else:
+            authorizer.moves_savepoints = authorizer.changes_schema = False
+            if self._rights is not None:
+                self._check_rights(cached.uses)
+            if cached.has_long_step:
+                self.steps.before_long_step()
+            if cached.is_plain and not cached.is_examined:
+                self._examine(sql, parameters, cached)
+            if cached.is_quick:
+                self.quick[sql] = cached
+            self._before_first_step(cached)
+            cursor = self._cursor.execute(sql, parameters)
+        rows = None if cached.columns is None else self._fetch(cursor, cached)
+        if authorizer.moves_savepoints or authorizer.changes_schema:
+            self._follow_schema()
+        elif is_new and not cached.explains:
+            self._remember(sql, cached)
+        if self._wrote_too_high:
+            raise Undo(ROWID_TOO_HIGH, ran=True)
+        changes = connection.changes() if cached.changes_rows else NO_COUNT
+        return cached, Done(changes, connection.last_insert_rowid(), cached.columns, rows)
+
+    def _run_rows(
+        self, sql: str, rows: list[Any], *, keeps_rows: bool
+    ) -> tuple[CachedStatement, Done]:
+        """Run one statement for each row of parameters, of which there is at least one."""
+        self._many_changes = 0
+        returned: list[list[Value]] = []
+        remaining = iter(rows)
+        try:
+            # `_examine` sets changes() to 0, and other nodes may have examined the text earlier.
+            # So it is left to `_run`, where a row follows and sets changes() again.
+            for parameters in remaining:
+                cached, done = self._run(sql, parameters)
+                self._many_changes += max(done.changes, 0)
+                if keeps_rows:
+                    returned += done.rows or ()
+                else:
+                    self._rows_bytes = 0
+                if cached.is_examined and sql in self.cache and length_hint(remaining):
+                    self._watch_rowids(on=not cached.is_quick)
+                    self._cursor.executemany(sql, self._counting(remaining, cached))
+            if self._wrote_too_high:
+                raise Undo(ROWID_TOO_HIGH, ran=True)
+        except COMMAND_ERRORS:
+            self.failed_row = len(rows) - length_hint(remaining) - 1
+            raise
+        changes = self._many_changes if cached.changes_rows else NO_COUNT
+        rowid = self.connection.last_insert_rowid()
+        return cached, Done(changes, rowid, cached.columns, returned if cached.columns else None)
+
+    def _counting(self, rows: Iterator[Any], cached: CachedStatement) -> Iterator[Any]:
+        """Yield rows of parameters to `executemany`, and count and check what each has written."""
+        changes, rowid = self.connection.changes, self.connection.last_insert_rowid
+        checks_rowid = cached.inserts and cached.is_quick
+        for row in rows:
+            yield row
+            self._many_changes += changes()
+            if checks_rowid and rowid() > ROWID_MAX:
+                raise Undo(ROWID_TOO_HIGH, ran=True)
+
+    def _fetch(self, cursor: apsw.Cursor, cached: CachedStatement) -> list[list[Value]]:
+        rows: list[list[Value]] = []
+        size = self._rows_bytes
+        for row in cursor:
+            size += 8 * len(row)
+            for value in row:
+                if isinstance(value, str | bytes):
+                    size += len(value)
+            if size > ROWS_BYTES_MAX:
+                cursor.execute("")  # Ends the statement, which would be in the way of others.
+                raise Undo(TOO_MANY_READ if cached.reads else TOO_MANY_ROWS, ran=not cached.reads)
+            rows.append(list(row))
+        self._rows_bytes = size
+        return rows
+
+    def _watch_rowids(self, *, on: bool) -> None:
+        """Install or remove the hook that sees every written rowid."""
+        if on != self._watches_rowids:
+            self._watches_rowids, self._wrote_too_high = on, False
+            self.connection.set_update_hook(self._see_rowid if on else None)
+
+    def _see_rowid(self, operation: int, schema: str, table: str, rowid: int) -> None:
+        if rowid > ROWID_MAX and operation != apsw.SQLITE_DELETE:
+            self._wrote_too_high = True
+
+    # New texts.
+
+    def describe(self, sql: str) -> CachedStatement:
+        """Return the findings about a query without running it."""
+        if sql in self.cache:
+            return self.cache[sql]
+        self._compiles_only = True
+        try:
+            with suppress(apsw.ExecTraceAbort):
+                self._compile(sql, apsw._null_bindings)  # type: ignore[attr-defined] # As apsw.ext.
+        finally:
+            self._compiles_only = False
+        cached = self._compiled or CachedStatement()
+        if cached.reads and not cached.explains:
+            self._remember(sql, cached)
+        return cached
+
+    def _compile(self, sql: str, parameters: Parameters) -> apsw.Cursor:
+        """Compile a text under the authorizer, and start it if `_inspect` accepts it."""
+        self.authorizer.start(sql)
+        self._text, self._compiled = sql, None
+        # "text" in an index or a computed column would be a column as soon as one is added that is
+        # called so, and an index would be of other rows than it holds: to SQLite, a damaged file.
+        quoted_text = leading_word(sql) not in ("CREATE", "ALTER") or not feeds_index(sql)
+        self.connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, int(quoted_text))
+        try:
+            if not quoted_text and (computed := added_query(sql)):
+                self._compile_strictly(computed)
+            return self._inspector.execute(sql, parameters, can_cache=False)
+        finally:
+            # Also where it could not be compiled: the next statement may be compiled already.
+            self.authorizer.compiling = False
+            self.connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 1)
+
+    def _compile_strictly(self, query: str) -> None:
+        """Fail if a query takes "text" in double quotes for a string, which ALTER TABLE allows."""
+        self.connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
+        try:
+            self.connection.execute(f"EXPLAIN {query}", can_cache=False).fetchall()
+        except apsw.Error as error:
+            error.error_offset = -1  # type: ignore[attr-defined] # The query is not the user's.
+            raise
+        finally:
+            self.connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 1)
+        self.authorizer.start()
+
+    def _inspect(self, cursor: apsw.Cursor, text: str, _: object) -> bool:
+        """Judge a compiled statement; apsw calls this before its first step."""
+        if self._compiled is not None:
+            return True  # The rest of the text is blank.
+        if not _is_blank(self._text, len(text)):
+            raise Undo(ONE_STATEMENT, ran=False)
+        authorizer = self.authorizer
+        cached = self._compiled = self._findings(cursor, text)
+        self._check_rights(cached.uses)
+        if not cached.reads and authorizer.exposes_cursor:
+            raise Undo(EXPOSES_CURSOR, ran=False)
+        if self._compiles_only:
+            return False
+        if cached.has_long_step:
+            self.steps.before_long_step()
+        self.schema_changed = self.schema_changed or authorizer.changes_schema
+        authorizer.compiling = False
+        self._before_first_step(cached)
+        if authorizer.moves_savepoints:
+            self.flush()  # A table that a ROLLBACK TO removes could not be written at the COMMIT.
+        return True
+
+    def _findings(self, cursor: apsw.Cursor, text: str) -> CachedStatement:
+        if _is_blank(text):
+            return CachedStatement()
+        word, authorizer = leading_word(text), self.authorizer
+        hide_addresses(cursor)
+        columns = [Column(c[0], c[1]) for c in cursor.description_full]
+        changes_rows = word in _ROWS_CHANGERS and not cursor.is_readonly
+        deletes_all = word == "DELETE" and _WHERE.search(self._text) is None
+        does_more = columns or authorizer.uses_counters or authorizer.changes_schema
+        return CachedStatement(
+            columns=columns or None,
+            changes_rows=changes_rows,
+            inserts=changes_rows and word not in ("UPDATE", "DELETE"),
+            reads=cursor.is_readonly or bool(cursor.is_explain),
+            uses_counters=authorizer.uses_counters,
+            explains=bool(cursor.is_explain),
+            has_long_step=authorizer.changes_schema or deletes_all,
+            writes_virtual=authorizer.writes_virtual,
+            target=authorizer.target,
+            uses=frozenset(authorizer.uses),
+            is_plain=changes_rows and not does_more,
+        )
+
+    def _examine(self, sql: str, parameters: Parameters, cached: CachedStatement) -> None:
+        """Decide at the second use of a text whether it may take the fast path."""
+        cached.is_examined = True
+        if self.schema.uses_counters:
+            return  # EXPLAIN sets changes() to 0, and a CHECK may call it unseen.
+        if cached.inserts and "CONFLICT" not in sql.upper() and cached.target is not None:
+            cached.sets_rowid = self.own(HAS_ROWID_SQL, [cached.target]) == [(1,)]
+        program = self.own("EXPLAIN " + sql, parameters, can_cache=False)
+        unseen = hides_rowids(program, sets_rowid=cached.sets_rowid)
+        cached.is_quick = not (unseen or cached.has_long_step or self.defers_keys)
+
+    def _remember(self, sql: str, cached: CachedStatement) -> None:
+        if len(self.cache) >= CACHED_MAX or self._cached_characters > CACHED_CHARACTERS_MAX:
+            self._clear_cache()
+        self._cached_characters += len(sql)
+        self.cache[sql] = cached
+
+    def _clear_cache(self) -> None:
+        self.cache.clear()
+        self._cached_characters = 0
+        for texts in self._quick_by_user.values():
             texts.clear()
 
-    def reset_counters(self, counters: Counters) -> None:
-        """Set last_insert_rowid(), changes() and total_changes() to a client's counters.
+    # The counters: last_insert_rowid(), changes() and total_changes() answer as on a connection of
+    # the client's own.
 
-        changes() is set only when a statement may call it.
-        """
+    def reset_counters(self, counters: Counters) -> None:
+        """Take a client's counters. changes() is set only when a statement may call it."""
         self.connection.set_last_insert_rowid(counters.last_insert_rowid)
         self.own("DELETE FROM sqlite_raftsql_position WHERE 0")
-        self._changed_before = counters.changes
+        self._changes_before = counters.changes
         self._total_offset = counters.total_changes - self.connection.total_changes()
-        self.asked = False
+        self.counters_read = False
 
-    def _total_changes(self, *_: apsw.SQLiteValue) -> int:
-        if self.virtual:
-            raise coded(apsw.SQLError(VIRTUAL_TOTAL), apsw.SQLITE_ERROR)
-        return min(self.total, INTEGER_MAX)  # A client may claim any number.
+    def _begin_command(self, sql: str, counters: Counters) -> int:
+        """Reset the counters that a command may see, and return total_changes()."""
+        cached = self.cache.get(sql)
+        if cached is None or cached.uses_counters or self.schema.uses_counters:
+            self.reset_counters(counters)
+        elif cached.inserts:
+            self.connection.set_last_insert_rowid(0)
+        self._rows_bytes = 0
+        return self.total
 
-    def _prepare_counters(self, plan: CachedStatement) -> None:
-        """Set changes() before the first step of a statement that may call it."""
-        if plan.uses_counters or self.uses_counters:
-            self.asked = True
-            if self._changed_before > 0:
-                self._set_changes(self._changed_before)
-        if plan.changes_rows or self.asked:
-            self._changed_before = 0
+    def _before_first_step(self, cached: CachedStatement) -> None:
+        if cached.writes_virtual:
+            self.unflushed = self.wrote_virtual = True
+        if cached.uses_counters or self.schema.uses_counters:
+            self.counters_read = True
+            if self._changes_before > 0:
+                self._set_changes(self._changes_before)
+        if cached.changes_rows or self.counters_read:
+            self._changes_before = 0
 
     def _set_changes(self, count: int) -> None:
         """Set changes(), within the step limit, since the client chooses the number."""
@@ -352,58 +570,22 @@ class Statements:
         self.connection.set_last_insert_rowid(rowid)
         self._total_offset -= count
 
-    def command(self, sql: str, parameters: Parameters) -> Done:
-        """Run the statement of a command, with the counters of its client."""
-        plan = self.quick.get(sql)
-        if plan is not None:  # No trigger, counter or row: execute and count.
-            connection = self.connection
-            if self.watching:
-                self.watch(on=False)
-            if plan.inserts and not plan.sets_rowid:
-                connection.set_last_insert_rowid(0)
-            self.cursor.execute(sql, parameters)
-            changes, rowid = connection.changes(), 0
-            if plan.inserts and (changes or not plan.sets_rowid):
-                rowid = connection.last_insert_rowid()
-                if rowid > ROWID_MAX:
-                    raise Undo(TOO_HIGH, ran=True)
-            return Done(changes, rowid)
-        self._begin(sql)
-        total = self.total
-        plan, done = self.run(sql, parameters)
-        return self._counted(plan, done, total, done.changes)
-
-    def _begin(self, sql: str) -> None:
-        """Reset the counters before a command."""
-        plan = self.plans.get(sql)
-        if plan is None or plan.uses_counters or self.uses_counters:
-            self.reset_counters(self.counters)
-        elif plan.inserts:
-            self.connection.set_last_insert_rowid(0)
-        self.rows_bytes = 0
-
-    def _counted(self, plan: CachedStatement, done: Done, total: int, latest: int) -> Done:
+    def _answer(self, cached: CachedStatement, done: Done, total: int) -> Done:
         """Complete a command's answer with the counters that its client has to know."""
-        last = done.last_insert_rowid if plan.inserts else 0
-        counted = self.counted_since(total, done.changes, latest) if plan.changes_rows else None
-        return Done(done.changes, last, done.columns, done.rows, counted)
-
-    def many(self, body: Many) -> Done:
-        """Run a command for many rows of parameters.
-
-        The answer has the sum of their changes, and all rows of RETURNING.
-        """
-        if not body.rows:
-            return Done(0, 0)
-        self._begin(body.sql)
-        total = self.total
-        plan, done = _run_rows(self, body, iter(body.rows), keeps_rows=True)
-        return self._counted(plan, done, total, self.connection.changes())
+        rowid, counted = done.last_insert_rowid if cached.inserts else 0, None
+        if cached.changes_rows:
+            counted = self.counted_since(total, done.changes, self.connection.changes())
+        return Done(done.changes, rowid, done.columns, done.rows, counted)
 
     @property
     def total(self) -> int:
         """The result of total_changes() for the client."""
         return self.connection.total_changes() + self._total_offset
+
+    def _total_changes(self, *_: apsw.SQLiteValue) -> int:
+        if self.schema.virtual:
+            raise coded(apsw.SQLError(VIRTUAL_TOTAL), apsw.SQLITE_ERROR)
+        return min(self.total, INTEGER_MAX)  # A client may claim any number.
 
     def counted_since(self, total: int, changes: int, latest: int) -> tuple[int, int] | None:
         """Return `Done.counted`, or None if it equals `changes`.
@@ -411,128 +593,56 @@ class Statements:
         The counts of virtual tables depend on their history, so with them the total is that of the
         statements.
         """
-        added = max(changes, 0) if self.virtual else self.total - total
+        added = max(changes, 0) if self.schema.virtual else self.total - total
         return None if latest == added == changes else (latest, added)
 
-    def run(self, sql: str, parameters: Parameters) -> tuple[CachedStatement, Done]:
-        """Run one statement of several; the counters go on from where they stood."""
-        plan, rows = self._execute(sql, parameters)
-        changes = self.connection.changes() if plan.changes_rows else NO_COUNT
-        return plan, Done(changes, self.connection.last_insert_rowid(), plan.columns, rows)
+    def changed_since(self, total: int) -> int:
+        """Return the number of changed rows that replicas compare: with triggers, unless there are
+        virtual tables."""
+        if self.schema.virtual:
+            return self.connection.changes() if self._many_changes < 0 else self._many_changes
+        return self.connection.total_changes() - total
 
-    def _execute(
-        self, sql: str, parameters: Parameters
-    ) -> tuple[CachedStatement, list[list[Value]] | None]:
-        plan = self.plans.get(sql)
-        if not self.watching:
-            self.watch(on=True)
-        self.wrote_too_high = False
-        if plan is not None:
-            self.authorizer.moves_savepoints = self.authorizer.changes_schema = False
-            if self.rights is not None:
-                self._check(plan.uses)
-            if plan.leaps:
-                self.steps.hurry()
-            if plan.plain and not plan.is_known:
-                self.promote(sql, parameters, plan)
-            elif plan.is_quick:
-                self.quick[sql] = plan  # Another user's command has found out.
-            if plan.writes_virtual:
-                self.gathering = self.has_taught = True
-            self._prepare_counters(plan)
-            cursor = self.cursor.execute(sql, parameters)
-            rows = None if plan.columns is None else self._rows(cursor, plan)
-            if self.authorizer.moves_savepoints or self.authorizer.changes_schema:
-                self._follow_schema()
-            self.check_rowids()
-            return plan, rows
-        self.authorizer.forget(sql)
-        self._text, self._plan = sql, None
-        # "text" in an index or a computed column would be a column as soon as one is added that is
-        # called so, and an index would be of other rows than it holds: to SQLite, a damaged file.
-        quoted_text = leading_word(sql) not in ("CREATE", "ALTER") or not feeds_index(sql)
-        self.connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, int(quoted_text))
-        try:
-            if not quoted_text and (computed := added_query(sql)):
-                self._compile_strictly(computed)
-            cursor = self._inspector.execute(sql, parameters, can_cache=False)
-        finally:
-            # Also where it could not be compiled: what runs next may be compiled already.
-            self.authorizer.compiling = False
-            self.connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 1)
-        plan = self._plan
-        assert plan is not None, "a statement ran that was not inspected"
-        rows = None if plan.columns is None else self._rows(cursor, plan)
-        if not (self._follow_schema() or self.authorizer.moves_savepoints or plan.explains):
-            self._remember(sql, plan)
-        self.check_rowids()
-        return plan, rows
+    # The schema, virtual tables, rights and foreign keys.
 
-    def look_at(self, sql: str) -> CachedStatement:
-        """Compile a query without running it."""
-        self.authorizer.forget(sql)
-        self._text, self._plan, self._only_looks = sql, None, True
-        nulls = apsw._null_bindings  # type: ignore[attr-defined] # What apsw.ext looks with.
-        try:
-            with suppress(apsw.ExecTraceAbort):
-                self._inspector.execute(sql, nulls, can_cache=False)
-        finally:
-            self.authorizer.compiling = self._only_looks = False
-        plan = self._plan or CachedStatement()
-        if plan.reads and not plan.explains:
-            self._remember(sql, plan)
-        return plan
+    def read_schema(self) -> None:
+        """Load the facts about the schema that concern every command."""
+        self._clear_cache()
+        self.schema = self.authorizer.schema = Schema(self.own(OBJECTS_SQL))
+        for first_use in self.schema.first_uses:
+            with suppress(apsw.Error):
+                self.own(first_use, can_cache=False)
+        if self.recorder is not None:
+            self.recorder.follow_schema()
 
-    def _compile_strictly(self, query: str) -> None:
-        """Fail if a query takes "text" in double quotes for a string, which ALTER TABLE allows."""
-        self.connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
-        try:
-            self.connection.execute(f"EXPLAIN {query}", can_cache=False).fetchall()
-        except apsw.Error as error:
-            error.error_offset = -1  # type: ignore[attr-defined] # The query is not the user's.
-            raise
-        finally:
-            self.connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 1)
-        self.authorizer.forget()
-
-    def _follow_schema(self) -> bool:
+    def _follow_schema(self) -> None:
         """Load the schema if the last statement has changed it: by itself, by an FTS3 table that
         created another one, or by going back to a savepoint."""
         if self.authorizer.moves_savepoints:
-            self.unlearn()
-        changed = self.authorizer.changes_schema or (
-            self.authorizer.moves_savepoints and self.stale
-        )
-        if changed:
-            self.stale = True
+            self.after_undo()
+        if self.authorizer.changes_schema or self.schema_changed:
+            self.schema_changed = True
             self.read_schema()
-            if self.misplaced is not None:
-                why = STANDS_UPON.format(*self.misplaced)
-                raise Undo(Failed(Refusal.DETERMINISM, 0, why), ran=True)
-        return changed
+            if found := self.schema.misplaced:
+                raise Undo(Failed(Refusal.DETERMINISM, 0, MISPLACED.format(*found)), ran=True)
 
-    def admit(self, access: Access) -> None:
-        """Replace users and grants, and forget all cached texts."""
-        self.access = access
-        self.read_schema()
-        self.become(self._user)
+    def after_undo(self) -> None:
+        """Have the schema loaded again after virtual tables were written: until then FTS5 keeps a
+        `rank` setting that was rolled back."""
+        self.schema_changed = self.schema_changed or self.wrote_virtual
 
-    def become(self, user: int) -> None:
-        """Run the following statements with the rights of a user.
+    def reload_schema(self) -> None:
+        """Load a changed schema again, as a restarted node does.
 
-        `quick` is kept for each user, so that rights do not slow a command down.
+        The order of SQLite's tables in memory depends on their history, and old statistics stay
+        until then, which would show in ANALYZE and in query plans. Inside a transaction it would
+        separate full-text tables from their rows in memory.
         """
-        self._user = user
-        self.rights = self.access.rights(user)
-        self.quick = self._quick_of.setdefault(user, {})
-
-    def _check(self, uses: frozenset[Use]) -> None:
-        """Refuse a statement before its first step if its user lacks a right."""
-        if self.rights is None:
-            return
-        problem = self.rights.problem(uses, self._tables)
-        if problem is not None:
-            raise Undo(Failed(Refusal.ACCESS, 0, problem), ran=False)
+        self.schema_changed = False
+        self.own("PRAGMA writable_schema = RESET")
+        # Setting it expires all prepared statements, which point into the schema that is gone.
+        self.connection.authorizer = self.authorizer.writing
+        self.read_schema()
 
     def flush(self) -> None:
         """Make virtual tables write the rows that they keep in memory, by opening a savepoint.
@@ -541,166 +651,57 @@ class Statements:
         at different commands. Flushed after each command, their shadow tables and
         last_insert_rowid() are the same on every node.
         """
-        if self.gathering:
-            self.gathering = False
+        if self.unflushed:
+            self.unflushed = False
             self.own("SAVEPOINT raftsql_flush")
             self.own("RELEASE raftsql_flush")
 
-    def watch(self, *, on: bool) -> None:
-        """Install or remove the hook that sees every written row number."""
-        if on != self.watching:
-            self.watching, self.wrote_too_high = on, False
-            self.connection.set_update_hook(self._see_rowid if on else None)
+    def set_access(self, access: Access) -> None:
+        """Replace users and grants, and forget all cached texts."""
+        self._access = access
+        self.read_schema()
+        self.set_user(self._user)
 
-    def _see_rowid(self, operation: int, schema: str, table: str, rowid: int) -> None:
-        if rowid > ROWID_MAX and operation != apsw.SQLITE_DELETE:
-            self.wrote_too_high = True
+    def set_user(self, user: int) -> None:
+        """Run the following statements with the rights of a user.
 
-    def check_rowids(self) -> None:
-        """Undo the statement if it wrote a row number that is too high."""
-        if self.wrote_too_high:
-            raise Undo(TOO_HIGH, ran=True)
+        `quick` is kept for each user, so that rights do not slow a command down.
+        """
+        self._user = user
+        self._rights = self._access.rights(user)
+        self.quick = self._quick_by_user.setdefault(user, {})
 
-    def _remember(self, sql: str, plan: CachedStatement) -> None:
-        if len(self.plans) >= PLANS_MAX or self._characters > PLANS_CHARACTERS_MAX:
-            self._forget_texts()
-        self._characters += len(sql)
-        self.plans[sql] = plan
+    def _check_rights(self, uses: frozenset[Use]) -> None:
+        """Refuse a statement before its first step if its user lacks a right."""
+        if self._rights and (problem := self._rights.problem(uses, self.schema.governing)):
+            raise Undo(Failed(Refusal.ACCESS, 0, problem), ran=False)
 
-    def promote(self, sql: str, parameters: Parameters, plan: CachedStatement) -> None:
-        """Examine a text at its second use, and decide whether it may take the short branch."""
-        plan.is_known = True
-        if self.uses_counters:
-            return  # EXPLAIN sets changes() to 0, and a CHECK may call it unseen.
-        if plan.inserts and "CONFLICT" not in sql.upper() and plan.target is not None:
-            plan.sets_rowid = self.own(HAS_ROW_NUMBERS_SQL, [plan.target]) == [(1,)]
-        program = self.own("EXPLAIN " + sql, parameters, can_cache=False)
-        unseen = needs_watching(program, tells_rowid=plan.sets_rowid)
-        plan.is_quick = not (unseen or plan.leaps or self.uses_counters or self.careful)
-        if plan.is_quick:
-            self.quick[sql] = plan
+    def defer_all_keys(self, *, on: bool) -> None:
+        self._defers_all = on
+        self._clear_cache()
 
     @property
-    def careful(self) -> bool:
+    def defers_keys(self) -> bool:
         """Whether a command may succeed and yet leave a foreign key open."""
-        return self.defers or self.deferring
+        return self.schema.defers or self._defers_all
 
-    def defer(self, *, deferring: bool) -> None:
-        self.deferring = deferring
-        self._forget_texts()
+    def deferred_key_error(self) -> Failed | None:
+        """Return the error that COMMIT would have now because of deferred foreign keys.
 
-    def refresh(self) -> None:
-        """Load a changed schema again after the commit, as a restarted node does.
-
-        The order of SQLite's tables in memory depends on their history, and old statistics stay
-        until then, which would show in ANALYZE and in query plans. Inside a transaction it would
-        separate full-text tables from their rows in memory.
+        A new parent of older orphans takes SQLite's count of open keys below zero. COMMIT would
+        fail then too, or a later command could leave a key open unseen. So the count is reset when
+        no key is open, by turning the deferral off.
         """
-        self.stale = False
-        self.own("PRAGMA writable_schema = RESET")
-        # Setting it expires all prepared statements, which point into the schema that is gone.
-        self.connection.authorizer = self.authorizer.writing
-        self.read_schema()
+        pending, _ = self.connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)
+        if pending:
+            return FOREIGN_KEY_FAILED
+        if self.defers_keys or self.schema_changed:
+            self.own("PRAGMA defer_foreign_keys = OFF")
+            if self._defers_all:
+                self.own("PRAGMA defer_foreign_keys = ON")
+        return None
 
-    def _inspect(self, cursor: apsw.Cursor, text: str, _: object) -> bool:
-        """Judge a compiled statement; apsw calls this before its first step."""
-        if self._plan is not None:
-            return True  # What follows the statement is blank: it was looked at already.
-        if not _is_blank(self._text, len(text)):
-            raise Undo(ONE_STATEMENT, ran=False)
-        self._plan = self._planned(cursor, text)
-        self._check(self._plan.uses)
-        if not self._plan.reads and self.authorizer.tells_cursor:
-            raise Undo(TELLS_CURSOR, ran=False)
-        if self._only_looks:
-            return False
-        if self._plan.writes_virtual:
-            self.gathering = self.has_taught = True
-        if self._plan.leaps:
-            self.steps.hurry()
-        self.stale = self.stale or self._plan.changes_schema
-        self.authorizer.compiling = False
-        self._prepare_counters(self._plan)
-        if self.authorizer.moves_savepoints:
-            self.flush()  # What a ROLLBACK TO unmakes could not be written to at the COMMIT.
-        return True
-
-    def _planned(self, cursor: apsw.Cursor, text: str) -> CachedStatement:
-        if _is_blank(text):
-            return CachedStatement()
-        word, authorizer = leading_word(text), self.authorizer
-        hide_addresses(cursor)
-        columns = [Column(c[0], c[1]) for c in cursor.description_full]
-        changes_rows = word in _ROWS_CHANGERS and not cursor.is_readonly
-        return CachedStatement(
-            columns=columns or None,
-            changes_rows=changes_rows,
-            inserts=changes_rows and word not in ("UPDATE", "DELETE"),
-            reads=cursor.is_readonly or bool(cursor.is_explain),
-            uses_counters=authorizer.uses_counters,
-            changes_schema=authorizer.changes_schema,
-            explains=bool(cursor.is_explain),
-            leaps=authorizer.changes_schema
-            or (word == "DELETE" and _WHERE.search(self._text) is None),
-            writes_virtual=authorizer.writes_virtual,
-            target=authorizer.target,
-            plain=changes_rows
-            and not (columns or authorizer.uses_counters or authorizer.changes_schema),
-            uses=frozenset(authorizer.uses),
-        )
-
-    def _rows(self, cursor: apsw.Cursor, plan: CachedStatement) -> list[list[Value]]:
-        rows: list[list[Value]] = []
-        size = self.rows_bytes
-        for row in cursor:
-            size += 8 * len(row)
-            for value in row:
-                if isinstance(value, str | bytes):
-                    size += len(value)
-            if size > ROWS_BYTES_MAX:
-                cursor.execute("")  # Lets the statement go, which would be in the way of others.
-                raise Undo(TOO_MANY_READ if plan.reads else TOO_MANY_ROWS, ran=not plan.reads)
-            rows.append(list(row))
-        self.rows_bytes = size
-        return rows
-
-    def script(self, statements: list[Statement]) -> Done:
-        """Run several statements; `changes` is their sum."""
-        self.reset_counters(self.counters)
-        changes, latest, last = NO_COUNT, NO_COUNT, 0
-        total = self.total
-        for statement in statements:
-            self.rows_bytes = 0
-            plan, done = self.run(statement.sql, statement.parameters)
-            if self.growth.is_exceeded():  # The next one may remove it again.
-                raise Undo(STEP_LIMIT_EXCEEDED, ran=True)
-            if plan.changes_rows:
-                latest = done.changes
-                changes = max(changes, 0) + latest
-            if plan.inserts:
-                last = done.last_insert_rowid
-        counted = self.counted_since(total, changes, latest) if changes >= 0 else None
-        return Done(changes, last, counted=counted)
-
-    def step(self, sql: str, parameters: Parameters) -> tuple[CachedStatement, Done]:
-        """Run one statement of an interactive transaction."""
-        self.rows_bytes, self.counted = 0, -1
-        return self.run(sql, parameters)
-
-    def changed_since(self, total: int) -> int:
-        """Return the number of changed rows that replicas compare: with triggers, unless there are
-        virtual tables."""
-        connection = self.connection
-        if self.virtual:
-            return connection.changes() if self.counted < 0 else self.counted
-        return connection.total_changes() - total
-
-    def vacuum(self, sql: str, parameters: Parameters) -> None:
-        """Run VACUUM, outside of any transaction."""
-        self._check(frozenset({(SHAPES, "")}))
-        self._text, self._plan = sql, None
-        self.authorizer.forget()
-        self._inspector.execute(sql, parameters, can_cache=False)
+    # Errors.
 
     def failure(self, error: Exception, sql: str) -> Failed:
         """Return the answer to an error, or raise MachineStopped for a fault of this node."""
@@ -709,23 +710,23 @@ class Statements:
         if isinstance(error, Undo):
             return error.answer
         sound = not self.pinned.vfs.write_failed
-        is_full = self.growth.holds and sound and isinstance(error, apsw.FullError)
+        is_full = self.growth.is_active and sound and isinstance(error, apsw.FullError)
         if self.steps.exhausted or is_full:
             return STEP_LIMIT_EXCEEDED
-        if self.wrote_too_high:
-            return TOO_HIGH
+        if self._wrote_too_high:
+            return ROWID_TOO_HIGH
         refusal, self.authorizer.refusal = self.authorizer.refusal, None
         return answer_to(error, sql, refusal=refusal, disk_is_sound=sound)
 
     def must_undo(self, error: Exception) -> bool:
-        """Whether an error leaves rows behind that must be undone."""
+        """Return whether an error leaves rows behind that must be undone."""
         # A failed allocation is an answer only if it fails again, in a transaction of its own.
         if isinstance(error, apsw.NoMemError):
             return True
-        return self.wrote_too_high or (isinstance(error, Undo) and error.ran)
+        return self._wrote_too_high or (isinstance(error, Undo) and error.ran)
 
     def may_leave_rows(self, error: Exception, sql: str) -> bool:
-        """Whether SQLite may have kept rows of a statement that failed.
+        """Return whether SQLite may have kept rows of a statement that failed.
 
         It undoes the statement after a violated constraint. Inside a transaction it can't after
         errors that it does not foresee: a value too big, malformed JSON or an overflowing sum in
@@ -736,118 +737,5 @@ class Statements:
         foreseen = isinstance(error, apsw.ConstraintError)
         if foreseen and getattr(error, "extendedresult", 0) != apsw.SQLITE_CONSTRAINT_DATATYPE:
             return False
-        plan = self.plans.get(sql) or (self._plan if self._text == sql else None)
-        return plan is not None and not plan.reads
-
-    def unresolved(self) -> Failed | None:
-        """Return the error that COMMIT would have now because of deferred foreign keys.
-
-        A new parent of older orphans takes SQLite's count of open keys below zero. COMMIT would
-        fail then too, or a later command could leave a key open unseen. So the count is reset when
-        no key is open, by turning the deferral off.
-        """
-        pending, _ = self.connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)
-        if pending:
-            return FOREIGN_KEY_FAILED
-        if self.careful or self.stale:
-            self.own("PRAGMA defer_foreign_keys = OFF")
-            if self.deferring:
-                self.own("PRAGMA defer_foreign_keys = ON")
-        return None
-
-
-COMMAND_ERRORS: Final = (*SQL_ERRORS, Undo)
-
-
-def run_many_in_transaction(statements: Statements, body: Many) -> Done:
-    """Run a transaction's statement for many rows of parameters; the counters continue.
-
-    If a row fails, `statements.row` is its number, and the rows before it stay.
-    """
-    statements.counted = statements.rows_bytes = 0
-    if not body.rows:
-        return Done(0, statements.connection.last_insert_rowid())
-    rows = iter(body.rows)
-    try:
-        _, done = _run_rows(statements, body, rows, keeps_rows=False)
-        return Done(done.changes, statements.connection.last_insert_rowid())
-    except COMMAND_ERRORS:
-        statements.row = len(body.rows) - length_hint(rows) - 1
-        raise
-
-
-def _run_rows(
-    statements: Statements, body: Many, rows: Iterator[Any], *, keeps_rows: bool
-) -> tuple[CachedStatement, Done]:
-    plan, first = statements.run(body.sql, next(rows))
-    if not plan.plain or body.sql not in statements.plans:
-        return plan, _slowly(statements, body.sql, rows, first, keeps_rows=keeps_rows)
-    statements.counted = first.changes
-    if not plan.is_known and length_hint(rows):
-        # `promote` sets changes() to 0, and other nodes may have examined the text earlier. So it
-        # happens right before a row, which sets changes() again.
-        _, second = statements.run(body.sql, next(rows))
-        first = Done(first.changes + second.changes, second.last_insert_rowid)
-        statements.counted = first.changes
-    if not length_hint(rows):
-        return plan, first
-    # In a transaction, virtual tables make `changed_since` need the count of each row.
-    if body.sql in statements.quick and (keeps_rows or not statements.virtual):
-        changed = first.changes + _quickly(statements, body.sql, rows, plan)
-    else:
-        changed = _watched(statements, body.sql, rows)
-    return plan, Done(changed, statements.connection.last_insert_rowid())
-
-
-def _quickly(statements: Statements, sql: str, rows: Iterator[Any], plan: CachedStatement) -> int:
-    """Run rows without triggers and foreign keys: the total is the sum of their changes."""
-    connection = statements.connection
-    before = connection.total_changes()
-    statements.watch(on=False)
-    looked_at = _looked_at(statements, rows) if plan.inserts else rows
-    statements.cursor.executemany(sql, looked_at)
-    if plan.inserts and connection.last_insert_rowid() > ROWID_MAX:
-        raise Undo(TOO_HIGH, ran=True)
-    return connection.total_changes() - before
-
-
-def _looked_at(statements: Statements, rows: Iterator[Any]) -> Iterator[Any]:
-    last_insert_rowid = statements.connection.last_insert_rowid
-    for row in rows:
-        if last_insert_rowid() > ROWID_MAX:
-            raise Undo(TOO_HIGH, ran=True)
-        yield row
-
-
-def _watched(statements: Statements, sql: str, rows: Iterator[Any]) -> int:
-    """Run rows and read changes() after each, since triggers may change the total."""
-    changes = statements.connection.changes
-
-    def counted() -> Iterator[Any]:
-        for row in rows:
-            yield row
-            statements.counted += changes()
-
-    statements.cursor.executemany(sql, counted())
-    statements.check_rowids()
-    return statements.counted
-
-
-def _slowly(
-    statements: Statements, sql: str, rows: Iterator[Any], first: Done, *, keeps_rows: bool
-) -> Done:
-    """Run rows one by one, for statements with RETURNING or that read counters."""
-    changes, last, found = first.changes, first.last_insert_rowid, first.rows
-    for parameters in rows:
-        statements.counted = max(changes, 0)
-        if not keeps_rows:
-            statements.rows_bytes = 0
-        plan, done = statements.run(sql, parameters)
-        if plan.changes_rows:
-            changes = max(changes, 0) + done.changes
-        if plan.inserts:
-            last = done.last_insert_rowid
-        if keeps_rows and found is not None and done.rows:
-            found.extend(done.rows)
-    statements.counted = max(changes, 0)
-    return Done(changes, last, first.columns, found)
+        cached = self.cache.get(sql) or (self._compiled if self._text == sql else None)
+        return cached is not None and not cached.reads

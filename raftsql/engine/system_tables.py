@@ -178,7 +178,7 @@ DROP_SESSION: Final = "DELETE FROM sqlite_raftsql_sessions WHERE number = ?"
 
 
 # The changes of each entry, while the cluster is watched. Positions from the first row's index on
-# can be continued from. The word "changes" may stand in no definition: see `Statements.counts`.
+# can be continued from. The word "changes" may stand in no definition: see `Schema.uses_counters`.
 
 KEEP_CHANGES: Final = "INSERT INTO sqlite_raftsql_history VALUES (?, ?, ?)"
 

@@ -25,7 +25,7 @@ from raftsql.engine.answers import (
 from raftsql.engine.connection import ENDLESS, NO_LIMIT
 from raftsql.engine.errors import BudgetExceeded, Diverged
 from raftsql.engine.headers import COMMAND, MEMBERSHIP, Header, header_of
-from raftsql.engine.statements import COMMAND_ERRORS, run_many_in_transaction
+from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
@@ -169,7 +169,7 @@ class OpenTransaction:
             steps.budget, steps.cancelled = NO_LIMIT if budget is None else budget, cancelled
             writer.pinned.set(max(self._clock_ms, clock_ms), seed)
             steps.start(COMPARED_UNITS_MAX)
-            plans = writer.statements.plans
+            plans = writer.statements.cache
             written = None if entries is None else tables_written(entries, plans, self.settings)
             try:
                 return changed_answer(writer.statements, answers, written)
@@ -183,44 +183,29 @@ class OpenTransaction:
         self._pipeline.mend()
 
     def _execute(self, statement: Statement | Batch, seed: int, step_limit: int) -> Done | Failed:
-        writer = self._writer
+        writer, statements = self._writer, self._writer.statements
         writer.pinned.set(self._clock_ms, seed)
         writer.steps.start(step_limit, is_exact=True)
-        before, total = writer.connection.total_changes(), writer.statements.total
+        before, total = writer.connection.total_changes(), statements.total
         answer: Done | Failed
         try:
-            answer, reads = self._run(statement)
+            answer, is_logged = statements.in_transaction(statement)
+            if writer.steps.budget < 0:
+                writer.roll_back()
+                raise BudgetExceeded  # A virtual table has ignored the interrupt.
             if answer.changes >= 0:
                 latest = writer.connection.changes()
-                counted = writer.statements.counted_since(total, answer.changes, latest)
+                counted = statements.counted_since(total, answer.changes, latest)
                 answer = msgspec.structs.replace(answer, counted=counted) if counted else answer
         except COMMAND_ERRORS as error:
-            answer, reads = self._failure(error, statement), writer.steps.exhausted
+            answer, is_logged = self._failure(error, statement), not writer.steps.exhausted
         self.is_long = self.is_long or writer.steps.used > LONG_UNITS
         self._moves_savepoints |= writer.authorizer.moves_savepoints
-        self._uses_counters |= writer.statements.asked or writer.statements.virtual
-        if not reads and not self.aborted:
-            changes = writer.statements.changed_since(before)
+        self._uses_counters |= statements.counters_read or bool(statements.schema.virtual)
+        if is_logged and not self.aborted:
+            changes = statements.changed_since(before)
             self._note(statement, seed, changes, failed=isinstance(answer, Failed))
         return answer
-
-    def _run(self, statement: Statement | Batch) -> tuple[Done, bool]:
-        """Return the statement's answer, and whether it only reads."""
-        writer = self._writer
-        if isinstance(statement, Batch):
-            answer, reads = run_many_in_transaction(writer.statements, statement.many), False
-        else:
-            plan, answer = writer.statements.step(statement.sql, statement.parameters)
-            # A full-text table that is read may write what it has gathered: replicas do it too. And
-            # to explain a write sets changes() to 0.
-            acts = (
-                writer.authorizer.moves_savepoints or writer.statements.gathering or plan.explains
-            )
-            reads = plan.reads and not acts
-        if writer.steps.budget < 0:
-            writer.roll_back()
-            raise BudgetExceeded  # A virtual table has ignored the interrupt.
-        return answer, reads
 
     def _failure(self, error: Exception, statement: Statement | Batch) -> Failed:
         writer = self._writer
@@ -229,12 +214,12 @@ class OpenTransaction:
             writer.roll_back()  # As SQLite does, unless it was a function that took too long.
         failed = writer.statements.failure(error, statement.sql)
         if isinstance(statement, Batch):
-            failed = msgspec.structs.replace(failed, row=writer.statements.row)
+            failed = msgspec.structs.replace(failed, row=writer.statements.failed_row)
         if writer.statements.must_undo(error) or not writer.connection.in_transaction:
             self._abort()
-        elif writer.steps.exhausted and writer.statements.gathering:
+        elif writer.steps.exhausted and writer.statements.unflushed:
             self._abort()  # It may have written before it stopped, and no node can repeat that.
-        writer.statements.unlearn()
+        writer.statements.after_undo()
         return msgspec.structs.replace(failed, ended=self.aborted)
 
     def _abort(self) -> None:
@@ -264,20 +249,20 @@ class OpenTransaction:
         with self._writer.guard:
             if self._pipeline.torn:
                 self._mend(budget)
-            return self._writer.statements.unresolved() or self._unwritable()
+            return self._writer.statements.deferred_key_error() or self._unwritable()
 
     def _unwritable(self) -> Failed | None:
         """Return the error of a full-text table that can't write its pending rows: in the log, such
         a COMMIT would stop every node."""
         statements = self._writer.statements
-        gathering = statements.gathering
+        gathering = statements.unflushed
         try:
             statements.flush()
         except COMMAND_ERRORS as error:
             failed = statements.failure(error, "COMMIT")
             self._abort()
             return failed
-        statements.gathering = gathering  # `seal` allows no other transaction on top of it.
+        statements.unflushed = gathering  # `seal` allows no other transaction on top of it.
         return None
 
     def proposed(self, index: int, payload: bytes) -> bool:
@@ -294,7 +279,7 @@ class OpenTransaction:
             writer.recorder.name(index)
         if pipeline.torn or not pipeline.is_quick or self._moves_savepoints:
             return False
-        if writer.statements.stale or writer.statements.gathering:
+        if writer.statements.schema_changed or writer.statements.unflushed:
             return False
         self.is_recorded = self._note_new()
         return self.is_recorded
@@ -443,7 +428,7 @@ class Pipeline:
             for number, step in enumerate(member.body().steps, start=1):
                 replay_statement(writer, number, step)
             if member.is_proposed:
-                writer.statements.unresolved()  # The next one's count of open keys begins anew.
+                writer.statements.deferred_key_error()  # Resets the count of open keys.
             if member.is_recorded:
                 member.note()
                 clock_ms = writer.clock_ms
@@ -509,7 +494,7 @@ def replay(
                     break
     finally:
         writer.authorizer.savepoints = False
-    if writer.connection.in_transaction and statements.unresolved() is None:
+    if writer.connection.in_transaction and statements.deferred_key_error() is None:
         return DONE
     if not overruled:
         raise Diverged("a transaction that was committed leaves a foreign key open here")
@@ -524,20 +509,17 @@ def replay_statement(writer: Writer, number: int, step: LoggedStatement) -> None
     writer.advance_clock(step.clock_ms)
     writer.pinned.set(step.clock_ms, step.seed)
     before = connection.total_changes()
+    statement = Batch(decode_many(step.many), step.many) if step.many else step
     failed = False
     try:
-        if step.many:
-            run_many_in_transaction(statements, decode_many(step.many))
-        else:
-            statements.step(step.sql, step.parameters)
+        statements.in_transaction(statement)
     except COMMAND_ERRORS as error:
         statements.failure(error, step.sql)
-        statements.unlearn()
+        statements.after_undo()
         failed = True
     changes = statements.changed_since(before)
     if (changes, failed) != (step.changes, step.failed) or not connection.in_transaction:
-        sql = decode_many(step.many).sql if step.many else step.sql
         raise Diverged(
             f"statement {number} of a transaction changed {changes} rows (failed: {failed}),"
-            f" but {step.changes} (failed: {step.failed}) on the leader: {sql[:200]}"
+            f" but {step.changes} (failed: {step.failed}) on the leader: {statement.sql[:200]}"
         )

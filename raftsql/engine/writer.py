@@ -119,7 +119,7 @@ class Writer:
 
     def _admit(self) -> None:
         if self.access.on:
-            self.statements.admit(self.access)
+            self.statements.set_access(self.access)
 
     def reconnect(self) -> None:
         """Replace the connection by a fresh one, which counts steps as on any other node.
@@ -161,8 +161,8 @@ class Writer:
             self.connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, keys)
             recursive = "ON" if settings & Settings.RECURSIVE_TRIGGERS else "OFF"
             self.statements.own(f"PRAGMA recursive_triggers = {recursive}")
-            self.statements.defer(deferring=bool(settings & DEFER))
-        self.statements.become(settings >> USER_SHIFT)
+            self.statements.defer_all_keys(on=bool(settings & DEFER))
+        self.statements.set_user(settings >> USER_SHIFT)
         self.settings = settings
 
     def advance_clock(self, clock_ms: int) -> None:
@@ -195,7 +195,7 @@ class Writer:
         if isinstance(change, RemoveUser):
             self.sessions.close_of(before.users[change.name].number)
         self.authorizer.internal = internal
-        self.statements.admit(self.access)
+        self.statements.set_access(self.access)
 
     def watch(self, index: int, seed: int) -> None:
         """Record changes after the entry at `index`, for WATCHED_MS at least."""
@@ -230,14 +230,14 @@ class Writer:
         if self.recorder is not None:
             self.recorder.save()
         self.sessions.save(last.index, last.term, self.clock_ms)
-        if self.statements.stale and self.authorizer.has_news:
+        if self.statements.schema_changed and self.authorizer.readers_are_stale:
             self._tell_readers()
         self._control.execute("COMMIT")
         self.applied = Position(index=last.index, term=last.term)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
-        self.statements.gathering = self.statements.has_taught = False
-        if self.statements.stale:
-            self.statements.refresh()
+        self.statements.unflushed = self.statements.wrote_virtual = False
+        if self.statements.schema_changed:
+            self.statements.reload_schema()
         if bool(self.watched.until_ms) != (self.recorder is not None):
             self.reconnect()  # SQLite compiles statements differently for a hook.
 
@@ -250,7 +250,7 @@ class Writer:
             self.connection.pragma("schema_version", version + 1)
         finally:
             self.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-        self.authorizer.has_news = False
+        self.authorizer.readers_are_stale = False
 
     def rollback_batch(self) -> None:
         """Roll back the transaction, and the state in memory that it has changed."""
@@ -259,7 +259,7 @@ class Writer:
         self.clock_ms, self.membership, access, self.watched = self._committed
         if access is not self.access:
             self.access = access
-            self.statements.admit(access)
+            self.statements.set_access(access)
 
     def roll_back(self) -> None:
         """Roll back the transaction, unless a statement has ended it, and reload the schema."""
@@ -268,7 +268,7 @@ class Writer:
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
         self.statements.growth.end()
-        self.statements.unlearn()
-        self.statements.gathering = self.statements.has_taught = False
-        if self.statements.stale:
-            self.statements.refresh()
+        self.statements.after_undo()
+        self.statements.unflushed = self.statements.wrote_virtual = False
+        if self.statements.schema_changed:
+            self.statements.reload_schema()

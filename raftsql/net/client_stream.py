@@ -354,7 +354,7 @@ class ClientStream:
                 )
             settings = identity.mark(settings, run)
         command, body = ask.command, ask.body
-        if ask.uses_counters or self.replica_loop.machine.statements.uses_counters:
+        if ask.uses_counters or self.replica_loop.machine.statements.schema.uses_counters:
             command, body = _with_past(run, ask)
         write = Write(
             command, body, Responder(self, run.id), settings,

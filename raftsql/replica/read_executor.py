@@ -99,7 +99,7 @@ class ReadExecutor:
             self._later.append(deque(reads[self._at_once :]))
             reads = reads[: self._at_once]
         began = time.perf_counter()
-        multiplies = self._stores.machine.statements.multiplies
+        multiplies = self._stores.machine.statements.schema.multiplies
         quick: list[Read] = []
         for read in reads:
             if read.observer is not None:
@@ -150,7 +150,7 @@ class ReadExecutor:
 
     def read_early(self, read: Read) -> None:
         """Run a short read before its index is known."""
-        multiplies = self._stores.machine.statements.multiplies
+        multiplies = self._stores.machine.statements.schema.multiplies
         if multiplies or hash(read.sql) in self._long:
             return
         applied = self._node.log.applied

@@ -28,8 +28,8 @@ READS: Final = 1
 
 WRITES: Final = 2
 
-SHAPES: Final = 3
-"""Kinds of use: SHAPES changes the schema, and is of no table in particular."""
+CHANGES_SCHEMA: Final = 3
+"""Kinds of use: CHANGES_SCHEMA changes the schema, and is of no table in particular."""
 
 Use = tuple[int, str]
 """A kind of use, and the table's name in small letters."""
@@ -118,7 +118,7 @@ class Rights(NamedTuple):
         return None
 
     def _allows(self, need: int, table: str, known: Mapping[str, str]) -> bool:
-        if need == SHAPES:
+        if need == CHANGES_SCHEMA:
             return False
         if need == READS and (self.role >= Role.READ or table in CATALOGUES):
             return True
@@ -128,7 +128,7 @@ class Rights(NamedTuple):
         return self.tables.get(governing, Role.NONE) >= need
 
 
-_VERB: Final = {READS: "read", WRITES: "write to", SHAPES: "change"}
+_VERB: Final = {READS: "read", WRITES: "write to", CHANGES_SCHEMA: "change"}
 
 NO_USERS: Final = Access()
 """The access state of a cluster without users."""

@@ -194,7 +194,7 @@ FULL_TEXT_FUNCTIONS: Final = words("bm25 highlight snippet fts5_get_locale match
 """They find the row that they tell of by a number that their first argument gives."""
 
 
-def tells_cursor(text: str, own: Collection[str]) -> bool:
+def exposes_cursor(text: str, own: Collection[str]) -> bool:
     """Whether a statement may use the number that a full-text table's column of its own name holds.
 
     It counts the searches of this process, so no row may follow from it. The column is for `MATCH`,

@@ -295,7 +295,7 @@ def test_what_was_written_is_told_by_the_texts_of_every_kind_of_command(reading:
     entry = bench.log.append(CommandKind.TRANSACTION, open_.body())
     open_.proposed(entry.index, entry.payload)
     open_.commit([entry])
-    plans = bench.machine.statements.plans
+    plans = bench.machine.statements.cache
     *_, many, script, with_counters, transaction = bench.log.entries
     assert tables_written([script], plans, ON) == {"numbered", "parent"}
     assert tables_written([many], plans, ON) == {"other"}

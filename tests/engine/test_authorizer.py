@@ -8,7 +8,7 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.engine.authorizer import Authorizer, reading
+from raftsql.engine.authorizer import Authorizer, verdict_in_query
 from raftsql.sql.commands import Failed, Refusal
 
 SCHEMA = (
@@ -75,7 +75,7 @@ def test_what_a_view_or_a_trigger_hides_is_refused_too(bench: Any) -> None:
 
 def test_the_guard_notices_what_decides_how_a_statement_is_run() -> None:
     insert = watched("INSERT INTO t(a) VALUES (last_insert_rowid())")
-    assert (insert.target, insert.counts, insert.changes_schema) == ("t", True, False)
+    assert (insert.target, insert.uses_counters, insert.changes_schema) == ("t", True, False)
     create = watched("CREATE TABLE u(a)")
     assert (create.changes_schema, create.restructures) == (True, False)
     drop = watched("DROP VIEW seen")
@@ -84,7 +84,7 @@ def test_the_guard_notices_what_decides_how_a_statement_is_run() -> None:
 
 def test_what_was_seen_of_one_statement_is_not_remembered_of_the_next() -> None:
     authorizer = watched("DROP VIEW seen")
-    authorizer.forget()
+    authorizer.start()
     assert (authorizer.changes_schema, authorizer.restructures, authorizer.target) == (
         False,
         False,
@@ -123,7 +123,9 @@ def test_a_reader_is_kept_from_what_is_not_the_clients(sql: str) -> None:
     connection.execute("CREATE TABLE t(a)")
     connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
     connection.execute("CREATE TABLE sqlite_raftsql_facts(name)")
-    connection.authorizer = reading
+    connection.authorizer = lambda action, first, second, schema, _: verdict_in_query(
+        action, first or "", second, schema
+    )
     assert connection.execute("SELECT name, rootpage FROM sqlite_schema").fetchall()
     with pytest.raises((apsw.AuthError, apsw.SQLError), match=r"not authorized|prohibited|denied"):
         connection.execute(sql)

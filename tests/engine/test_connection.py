@@ -10,10 +10,11 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.engine import connection, fingerprint
+from raftsql.engine import connection, fingerprint, system_tables
 from raftsql.engine.connection import ConnectionKind, SeededRandom, open_connection, open_writer
 from raftsql.engine.errors import MachineStopped
 from raftsql.engine.fingerprint import fingerprint as fingerprint_fingerprint
+from raftsql.engine.reader import Reader
 from raftsql.sql.commands import Done, Failed, Refusal
 from tests.engine.conftest import Bench
 from tests.marks import sample
@@ -97,9 +98,11 @@ def test_chance_works_inside_defaults_triggers_and_views(tmp_path: Path) -> None
 def test_a_reader_can_neither_write_nor_see_the_internal_tables(tmp_path: Path) -> None:
     connection, _, _ = open_writer(tmp_path / "a.db")
     connection.execute("CREATE TABLE t(a)")
-    reader = open_connection(tmp_path / "a.db", ConnectionKind.READER)
-    for sql in ("INSERT INTO t VALUES (1)", "PRAGMA query_only = OFF", "ATTACH 'x' AS y"):
-        with pytest.raises(apsw.Error):
+    system_tables.create(connection)
+    reader = Reader(tmp_path / "a.db").connection
+    hidden = "SELECT * FROM main.sqlite_raftsql_facts"
+    for sql in ("INSERT INTO t VALUES (1)", "PRAGMA query_only = OFF", "ATTACH 'x' AS y", hidden):
+        with pytest.raises((apsw.Error, ValueError), match=r"not a query|authorized|prohibited"):
             reader.execute(sql)
 
 

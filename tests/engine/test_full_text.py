@@ -341,3 +341,19 @@ def test_no_row_tells_how_many_searches_a_process_has_begun(searched: Any, sql: 
 )
 def test_a_write_may_search(searched: Any, sql: str) -> None:
     assert isinstance(searched.sql(sql), Done)
+
+
+@pytest.mark.parametrize("name", ["Docs", "Ärger"])
+@pytest.mark.parametrize(
+    "query",
+    ["SELECT count(block) FROM {0}_data", "SELECT {0} FROM {0}", "SELECT {0} FROM {0}('x')"],
+)
+def test_capitals_in_a_tables_name_hide_nothing_that_differs(
+    bench: Any, name: str, query: str
+) -> None:
+    """SQLite folds only ASCII letters, and Python all."""
+    bench.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE {name} USING fts5(a)")
+    bench.sql(f"INSERT INTO {name} VALUES ('x')")
+    answer = bench.sql(f"INSERT INTO t {query.format(name)}")
+    assert isinstance(answer, Failed)
+    assert answer.refusal is Refusal.DETERMINISM

@@ -13,7 +13,7 @@ from raftsql.engine import restore
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import BudgetExceeded
 from raftsql.engine.snapshot import Disk
-from raftsql.engine.statements import PLANS_CHARACTERS_MAX, Statements
+from raftsql.engine.statements import CACHED_CHARACTERS_MAX, Statements
 from raftsql.engine.transaction import ABORTED
 from raftsql.raft.messages import EntryKind
 from raftsql.server.backup_files import find_damage
@@ -271,8 +271,8 @@ def test_texts_are_remembered_up_to_a_length(bench: Bench) -> None:
     bench.sql("CREATE TABLE t(a)")
     for number in range(40):
         bench.sql(f"INSERT INTO t VALUES ({number}){' ' * 1_000_000}")
-    remembered = bench.machine.statements.plans
-    assert sum(map(len, remembered)) <= PLANS_CHARACTERS_MAX + 1_000_100
+    remembered = bench.machine.statements.cache
+    assert sum(map(len, remembered)) <= CACHED_CHARACTERS_MAX + 1_000_100
 
 
 def test_a_number_of_thousands_of_digits_is_one(bench: Bench) -> None:

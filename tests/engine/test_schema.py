@@ -7,12 +7,12 @@ import pytest
 
 from raftsql.engine.errors import BudgetExceeded
 from raftsql.engine.schema import (
+    OBJECTS_SQL,
     ROWID_MAX,
-    TABLES_SQL,
-    hidden_row_number,
+    Schema,
+    _hidden_rowid,
     quoted,
     tables_called,
-    with_shadows,
 )
 from raftsql.sql.commands import Done, Failed, Refusal
 from tests.engine.conftest import Bench
@@ -40,13 +40,13 @@ from tests.engine.conftest import Bench
 def test_a_row_number_is_found_where_no_column_shows_it(columns: str, expected: str | None) -> None:
     connection = apsw.Connection(":memory:")
     connection.execute(f"CREATE TABLE t ({columns})")
-    assert hidden_row_number(connection, "t") == expected
+    assert _hidden_rowid(connection, "t") == expected
 
 
 def test_a_table_without_rowid_has_no_row_number() -> None:
     connection = apsw.Connection(":memory:")
     connection.execute("CREATE TABLE t (a TEXT PRIMARY KEY) WITHOUT ROWID")
-    assert hidden_row_number(connection, "t") is None
+    assert _hidden_rowid(connection, "t") is None
 
 
 def test_any_name_can_be_quoted() -> None:
@@ -77,7 +77,7 @@ def test_the_kinds_of_tables_are_those_that_sqlite_tells() -> None:
         connection.execute("SELECT name, type FROM pragma_table_list WHERE schema = 'main'")
     )
     del told["sqlite_schema"]
-    assert with_shadows(connection.execute(TABLES_SQL).fetchall()) == told
+    assert Schema(connection.execute(OBJECTS_SQL).fetchall()).kinds == told
 
 
 def test_views_that_take_minutes_to_compile_are_not_compiled() -> None:
@@ -89,8 +89,8 @@ def test_views_that_take_minutes_to_compile_are_not_compiled() -> None:
             f"CREATE VIEW v{level} AS"
             f" SELECT (SELECT max(a) FROM {view}) + (SELECT max(a) FROM {view}) AS a FROM t"
         )
-    assert with_shadows(connection.execute(TABLES_SQL).fetchall())["v24"] == "view"
-    assert hidden_row_number(connection, "t") == "rowid"
+    assert Schema(connection.execute(OBJECTS_SQL).fetchall()).kinds["v24"] == "view"
+    assert _hidden_rowid(connection, "t") == "rowid"
 
 
 LAST = (1 << 63) - 1

@@ -10,11 +10,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import apsw
 
-from raftsql.engine.schema import DEFINITIONS_SQL, TABLES_SQL, is_full_text, with_shadows
+from raftsql.engine.schema import OBJECTS_SQL, Schema
+from raftsql.sql.access import folded
 from raftsql_proto.tokens import quoted
 
 DEPTH_MAX: Final = 5
@@ -260,11 +261,11 @@ class Grammar:
         """Learn what tables there are."""
         connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
         connection.set_busy_timeout(10_000)
-        tables = with_shadows(connection.execute(TABLES_SQL).fetchall())  # type: ignore[arg-type]
+        schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
+        tables = schema.kinds
         names = [name for name, kind in sorted(tables.items()) if kind != "shadow"]
         self._shadows = [name for name, kind in sorted(tables.items()) if kind == "shadow"]
-        definitions: Any = connection.execute(DEFINITIONS_SQL).fetchall()
-        self._full_text = sorted(name for name, sql in definitions if is_full_text(sql))
+        self._full_text = sorted(name for name in tables if folded(name) in schema.full_text)
         self.columns = {}
         for name in names:
             if name.startswith("sqlite_"):

@@ -17,7 +17,7 @@ import apsw
 from raftsql.engine.connection import exact_text
 from raftsql.engine.reader import ConnectionCounters, Page
 from raftsql.engine.reader_pool import Readers
-from raftsql.engine.schema import TABLES_SQL, with_shadows
+from raftsql.engine.schema import OBJECTS_SQL, Schema
 from raftsql.net.admission import Admission
 from raftsql.sql.access import AddUser, Grant, Role
 from raftsql.sql.admission import StatementCache
@@ -106,7 +106,7 @@ def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
 
 def _shared_out(path: Path, chance: Random) -> tuple[list[str], list[str]]:
     """Tables for ann, and tables that are not; the rest are virtual, views, or beneath others."""
-    kinds = with_shadows(rows(path, TABLES_SQL))
+    kinds = Schema(rows(path, OBJECTS_SQL)).kinds
     plain = [n for n in sorted(kinds) if kinds[n] == "table" and not n.startswith("sqlite_")]
     chance.shuffle(plain)
     return plain[: len(plain) // 2], plain[len(plain) // 2 :]

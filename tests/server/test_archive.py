@@ -159,7 +159,7 @@ async def a_random_write(archived: Archived, chance: random.Random) -> int:
 async def test_any_entry_comes_back_as_the_cluster_had_it(
     archived: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(apply, "TOGETHER", 3)
+    monkeypatch.setattr(apply, "BATCH_ENTRIES_MAX", 3)
     chance = random.Random(25)
     await archived.send()
     first = archived.archiver._base

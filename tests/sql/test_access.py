@@ -6,9 +6,9 @@ import pytest
 
 from raftsql.sql import access
 from raftsql.sql.access import (
+    CHANGES_SCHEMA,
     NO_USERS,
     READS,
-    SHAPES,
     WRITES,
     Access,
     AddUser,
@@ -59,7 +59,9 @@ def test_an_admin_and_a_writer_may_run_everything() -> None:
     assert state.rights(2) is None
 
 
-@pytest.mark.parametrize("use", [(WRITES, "orders"), (SHAPES, ""), (WRITES, "sqlite_sequence")])
+@pytest.mark.parametrize(
+    "use", [(WRITES, "orders"), (CHANGES_SCHEMA, ""), (WRITES, "sqlite_sequence")]
+)
 def test_a_reader_of_everything_changes_nothing(use: access.Use) -> None:
     rights = after(ROOT, AddUser("ann", b"hash", Role.READ)).rights(2)
     assert rights is not None

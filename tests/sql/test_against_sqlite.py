@@ -94,7 +94,7 @@ EXPRESSIONS = st.recursive(
     ),
     max_leaves=6,
 )
-SHAPES = st.sampled_from(
+CHANGES_SCHEMA = st.sampled_from(
     [
         "SELECT {0}",
         "SELECT a FROM t WHERE {0} ORDER BY {1}",
@@ -114,7 +114,7 @@ SHAPES = st.sampled_from(
 @settings(
     max_examples=400, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
-@given(shape=SHAPES, first=EXPRESSIONS, second=EXPRESSIONS)
+@given(shape=CHANGES_SCHEMA, first=EXPRESSIONS, second=EXPRESSIONS)
 def test_no_generated_statement_hides_a_call(
     shape: str, first: str, second: str, witness: Witness
 ) -> None:
