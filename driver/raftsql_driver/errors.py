@@ -252,11 +252,6 @@ def from_refused(refused: Refused) -> Error:
     return error
 
 
-_OTHER_NAMES: Final = (
-    "the node's certificate is for other names: write one of them into the URL, or give the node a"
-    " certificate with this one"
-)
-
 _TLS_HINTS: Final = (
     (
         "WRONG_VERSION_NUMBER",
@@ -264,8 +259,11 @@ _TLS_HINTS: Final = (
     ),
     ("certificate has expired", "the node's certificate has expired: renew it"),
     ("certificate is not yet valid", "check the clocks of both machines"),
-    ("certificate is not valid for", _OTHER_NAMES),
-    ("Hostname Verification Check failed", _OTHER_NAMES),
+    (
+        "certificate is not valid for",
+        "the node's certificate is for other names: write one of them into the URL, or give the "
+        "node a certificate with this one",
+    ),
     ("CERTIFICATE_VERIFY_FAILED", "sslrootcert has to name the CA of the node's certificate"),
 )
 

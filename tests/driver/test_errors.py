@@ -119,12 +119,6 @@ def test_a_refusal_by_the_driver_of_sqlite_without_a_code_is_a_database_error() 
             True,
             "for other names",
         ),
-        (
-            "Custom verification check failed with error: UNAUTHENTICATED: Hostname Verification"
-            " Check failed.",
-            True,
-            "for other names",
-        ),
     ],
 )
 def test_what_is_wrong_with_the_url_is_told(details: str, tls: bool, told: str) -> None:
