@@ -14,9 +14,9 @@ from typing import Any, Final, TypeVar
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseServerError
 
-from raftsql_driver._connection_base import RETRIES_MAX, backoff
 from raftsql_driver.connection import retry
 from raftsql_driver.errors import SerializationFailure
+from raftsql_driver.transaction import RETRIES_MAX, backoff
 
 T = TypeVar("T")
 

@@ -6,15 +6,12 @@ in the log that it has seen. The streams belong to the process.
 
 from __future__ import annotations
 
-import random
 import threading
 from collections.abc import Callable, Iterable
-from contextlib import suppress
-from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 from raftsql_driver import conninfo, conversion, errors, generators, statements
-from raftsql_driver._cursor_base import BaseCursor, K
+from raftsql_driver._cursor_base import BaseCursor
 from raftsql_driver.constants import (
     LEGACY_TRANSACTION_CONTROL,
     LIMITS,
@@ -37,7 +34,7 @@ from raftsql_driver.errors import (
 from raftsql_driver.generators import Ask, Send, StatementResult
 from raftsql_driver.session import Session
 from raftsql_driver.statements import Control, StatementTraits, traits_of
-from raftsql_driver.transaction import RemoteTransaction
+from raftsql_driver.transaction import BEGINS, SERIALIZABLE, RemoteTransaction
 from raftsql_proto.frames import (
     Begin,
     Column,
@@ -63,20 +60,6 @@ if TYPE_CHECKING:
 BODY_BYTES_MAX: Final = 64 << 20
 """The largest request that a node takes. The driver refuses a larger one unsent."""
 
-_BEGINS: Final = {
-    "": Begin.DEFERRED,
-    "DEFERRED": Begin.DEFERRED,
-    "IMMEDIATE": Begin.IMMEDIATE,
-    "EXCLUSIVE": Begin.IMMEDIATE,
-}
-"""The meanings of the word after BEGIN."""
-
-_SERIALIZABLE: Final = {
-    "SERIALIZABLE": Begin.DEFERRED,
-    "SERIALIZABLE IMMEDIATE": Begin.IMMEDIATE,
-}
-"""Isolation levels whose transactions begin with the first statement of any kind, and how."""
-
 ExecuteArguments: TypeAlias = "tuple[str, Parameters | None, str | None, float | None]"
 """The arguments of `execute`: statement, parameters, consistency and timeout."""
 
@@ -87,8 +70,6 @@ _BOOKMARK: Final = "raftsql:1"
 
 _TOKEN_DIGITS_MAX: Final = 18
 """A frame holds no longer number, and bookmarks may come from anywhere, as in a cookie."""
-
-_next_savepoint: Final = count(1).__next__
 
 AnyCursor: TypeAlias = BaseCursor[Any]
 
@@ -198,7 +179,7 @@ class BaseConnection(Generic[C]):
     @property
     def _is_legacy(self) -> bool:
         """Whether transactions begin implicitly before writes, as in sqlite3."""
-        return not self._autocommit and self._isolation_level not in _SERIALIZABLE
+        return not self._autocommit and self._isolation_level not in SERIALIZABLE
 
     @property
     def _is_in_block(self) -> bool:
@@ -604,7 +585,7 @@ class BaseConnection(Generic[C]):
         """
         if traits.counts or traits.locks:
             return Begin.IMMEDIATE
-        with_reads = _SERIALIZABLE.get(self._isolation_level)
+        with_reads = SERIALIZABLE.get(self._isolation_level)
         if with_reads is None or (traits.reads and consistency > Consistency.LEASE):
             return Begin.NO
         return with_reads if traits.reads else Begin.IMMEDIATE
@@ -727,7 +708,7 @@ class BaseConnection(Generic[C]):
         if traits.control not in (Control.COMMIT, Control.ROLLBACK):  # They trace themselves.
             self._trace_statement(sql)
         if traits.control is Control.BEGIN:
-            yield from self._begin(_BEGINS[traits.argument.upper()], deadline)
+            yield from self._begin(BEGINS[traits.argument.upper()], deadline)
         elif traits.control in (Control.COMMIT, Control.ROLLBACK):
             if self._transaction is None and (self._autocommit or self._is_legacy):
                 word = traits.control.name.lower()
@@ -882,85 +863,6 @@ class BaseConnection(Generic[C]):
             raise
 
 
-class Block(Generic[K]):
-    """The part of a `with` block that does no I/O."""
-
-    def __init__(self, connection: K) -> None:
-        self._connection = connection
-
-    def __repr__(self) -> str:
-        return f"<{errors.name_of(self)} of {self._connection!r}>"
-
-
-class PipelineBlock(Block[K]):
-    """A pipeline. One within another is the same one."""
-
-    _is_outermost = False
-
-    def _enter(self) -> None:
-        self._connection._check_open()
-        if self._connection._queue is None:
-            self._connection._owner = threading.get_ident()
-            self._connection._queue = []
-            self._is_outermost = True
-
-    def _exit(self, failed: bool) -> Steps[None]:
-        """Leave the block. If it failed, statements that were not sent are dropped."""
-        if not failed:
-            yield from self._connection._sync()
-
-    def _end(self) -> None:
-        if self._is_outermost:
-            self._connection._queue = None
-
-
-class TransactionBlock(Block[K]):
-    """A transaction. Nested ones are savepoints."""
-
-    def __init__(self, connection: K, mode: str | None) -> None:
-        super().__init__(connection)
-        self._begin = None if mode is None else _BEGINS.get(mode.upper())
-        if mode is not None and self._begin is None:
-            raise ProgrammingError(f"{mode!r}: expected DEFERRED, IMMEDIATE or EXCLUSIVE")
-        self._name = ""
-
-    def _enter(self) -> Steps[None]:
-        connection = self._connection
-        connection._check_open()
-        deadline = connection._deadline(None)
-        if connection._queue:
-            yield from connection._sync()
-        if connection._transaction is None:
-            levels = _BEGINS | _SERIALIZABLE
-            begin = self._begin or levels[connection._isolation_level]
-            yield from connection._begin(begin, deadline, is_block=True)
-            return
-        self._name = f"raftsql_{_next_savepoint()}"
-        yield from self._savepoint(f"SAVEPOINT {self._name}", deadline)
-
-    def _exit(self, failed: bool) -> Steps[None]:
-        connection = self._connection
-        deadline = connection._deadline(None)
-        if failed and connection._queue:
-            connection._queue.clear()
-        if connection._transaction is None:
-            return
-        if not self._name:
-            yield from connection._end_block(failed, deadline)
-            return
-        if connection._queue:
-            yield from connection._sync()
-        if not failed:
-            yield from self._savepoint(f"RELEASE {self._name}", deadline)
-        elif connection._transaction.lost is None:
-            with suppress(errors.Error):  # If all was rolled back, the first error says why.
-                yield from self._savepoint(f"ROLLBACK TO {self._name}", deadline)
-                yield from self._savepoint(f"RELEASE {self._name}", deadline)
-
-    def _savepoint(self, sql: str, deadline: float) -> Steps[None]:
-        return self._connection._savepoint(traits_of(sql), sql, deadline)
-
-
 class Verdict(NamedTuple):
     """The answer to `connection.examine(sql)`."""
 
@@ -974,18 +876,3 @@ class Verdict(NamedTuple):
     """The position in the text, in characters; -1 if there is none."""
     length: int
     """The number of characters there."""
-
-
-RETRIES_MAX: Final = 10
-"""Enough for several failovers in a row: from its second try on a transaction takes the writer
-first, and so can't be overtaken by another one."""
-
-_PAUSE_S_MAX: Final = 1.0
-
-IsRetryable: TypeAlias = Callable[[Exception], bool]
-
-
-def backoff(tries: int) -> float:
-    """Return the seconds to wait before another try: more each time, and at random, so that clients
-    which conflicted do not conflict again."""
-    return random.uniform(0.5, 1.0) * min(_PAUSE_S_MAX, 0.01 * 2.0**tries)

@@ -8,16 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, Self, TypeVar, Unpack
 
-from raftsql_driver._connection_base import (
-    RETRIES_MAX,
-    BaseConnection,
-    ExecuteArguments,
-    IsRetryable,
-    PipelineBlock,
-    TransactionBlock,
-    Verdict,
-    backoff,
-)
+from raftsql_driver._connection_base import BaseConnection, ExecuteArguments, Verdict
 from raftsql_driver._cursor_base import BaseCursor, given_options
 from raftsql_driver.conninfo import AddressOptions, Options, parse
 from raftsql_driver.conversion import Parameters
@@ -30,6 +21,13 @@ from raftsql_driver.errors import (
 )
 from raftsql_driver.generators import Ask, Pause, Send, Step, Steps, Wait, has_ended
 from raftsql_driver.rows import RowFactory
+from raftsql_driver.transaction import (
+    RETRIES_MAX,
+    IsRetryable,
+    PipelineBlock,
+    TransactionBlock,
+    backoff,
+)
 from raftsql_driver.transport import Cluster, cluster_of, connected
 from raftsql_driver.watch import BaseWatch, Changes
 
@@ -429,8 +427,8 @@ def connect(
 ) -> Connection:
     """Connect to a cluster.
 
-    `url` is raftsql://host:port,host:port/, or what RAFTSQL_URL says. All that may stand in it can
-    be said by keywords too, which win:
+    `url` is raftsql://host:port,host:port/, by default RAFTSQL_URL. Each of its options is
+    also a keyword, which takes precedence:
 
         host                'a:4001,b:4001'
         user, password

@@ -9,21 +9,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import suppress
 from typing import Any, Final, Self, TypeVar, Unpack
 
-from raftsql_driver._connection_base import (
-    RETRIES_MAX,
-    BaseConnection,
-    ExecuteArguments,
-    IsRetryable,
-    PipelineBlock,
-    TransactionBlock,
-    Verdict,
-    backoff,
-)
+from raftsql_driver._connection_base import BaseConnection, ExecuteArguments, Verdict
 from raftsql_driver._cursor_base import BaseCursor, given_options
 from raftsql_driver.conninfo import ConnInfo, Options, parse
 from raftsql_driver.conversion import Parameters
 from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
 from raftsql_driver.generators import Ask, Pause, Send, Step, Steps, Wait, has_ended
+from raftsql_driver.transaction import (
+    RETRIES_MAX,
+    IsRetryable,
+    PipelineBlock,
+    TransactionBlock,
+    backoff,
+)
 from raftsql_driver.transport_async import AsyncCluster, cluster_of
 from raftsql_driver.watch import BaseWatch, Changes
 

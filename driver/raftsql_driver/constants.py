@@ -154,7 +154,7 @@ LIMITS: Final = {
 }
 """The limits of every node."""
 
-# What an authorizer is asked, and may answer.
+# The actions and results of an authorizer.
 SQLITE_CREATE_INDEX: Final = 1
 SQLITE_DENY: Final = 1
 SQLITE_CREATE_TABLE: Final = 2

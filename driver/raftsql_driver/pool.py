@@ -24,7 +24,7 @@ from raftsql_driver.generators import WAIT_S_MAX
 
 C = TypeVar("C", Connection, AsyncConnection)
 R = TypeVar("R")
-"""What a callback returns: None, or something to await."""
+"""The result of a callback: None, or an awaitable."""
 
 Turn = threading.Event | asyncio.Event
 """A caller's place in the queue. It is set when the caller may have a connection."""

@@ -172,12 +172,9 @@ class _Call:
         if self._span is not None:
             self._annotate(self._span, error)
             self._span.end()
-        for transaction in {self._transaction_before, self._transaction} - {
-            None,
-            self._connection._transaction,
-        }:
-            assert transaction is not None, "it was taken out"
-            self._end_transaction(transaction, error)
+        for transaction in {self._transaction_before, self._transaction}:
+            if transaction is not None and transaction is not self._connection._transaction:
+                self._end_transaction(transaction, error)
 
     def _annotate(self, span: Span, error: BaseException | None) -> None:
         host, _, port = self._node.rpartition(":")
@@ -203,10 +200,10 @@ class _Call:
             outcome = "unknown"
         elif transaction.reads_only:
             outcome = "read only"
+        elif type(self._frame) is Commit and error is None:
+            outcome = "committed"
         else:
-            outcome = (
-                "committed" if type(self._frame) is Commit and error is None else "rolled back"
-            )
+            outcome = "rolled back"
         span.set_attribute("raftsql.outcome", outcome)
         span.end()
         transaction.span = None

@@ -1,4 +1,4 @@
-"""The client's side of a transaction, as generators without I/O.
+"""The client's side of transactions, and the `with` blocks for them, without I/O.
 
 A transaction lives on one stream to the leader, and ends with it. Only its first statement and its
 COMMIT are retried: before the first the program has seen nothing, and a COMMIT has a sequence
@@ -7,11 +7,15 @@ number like any write. Any other lost answer leaves the transaction `lost`, unti
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import random
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeAlias
 
+from raftsql_driver._cursor_base import K
 from raftsql_driver.constants import SQLITE_CONSTRAINT
 from raftsql_driver.errors import (
     TRANSIENT,
@@ -20,6 +24,7 @@ from raftsql_driver.errors import (
     TimedOut,
     TransactionLost,
     from_refused,
+    name_of,
 )
 from raftsql_driver.generators import (
     Ask,
@@ -37,6 +42,7 @@ from raftsql_driver.generators import (
     write_error,
 )
 from raftsql_driver.session import Session
+from raftsql_driver.statements import traits_of
 from raftsql_proto.frames import (
     Begin,
     Commit,
@@ -52,12 +58,28 @@ from raftsql_proto.frames import (
     decode_answer,
 )
 
+BEGINS: Final = {
+    "": Begin.DEFERRED,
+    "DEFERRED": Begin.DEFERRED,
+    "IMMEDIATE": Begin.IMMEDIATE,
+    "EXCLUSIVE": Begin.IMMEDIATE,
+}
+"""The meanings of the word after BEGIN."""
+
+SERIALIZABLE: Final = {
+    "SERIALIZABLE": Begin.DEFERRED,
+    "SERIALIZABLE IMMEDIATE": Begin.IMMEDIATE,
+}
+"""Isolation levels whose transactions begin with the first statement of any kind, and how."""
+
 ROLLBACK_S: Final = 5.0
 """A rollback waits so long for the node's answer, and counts as done without one too."""
 
 _next_number: Final = count(1).__next__
 """Numbers are unique in the process, so that a COMMIT that is retried on another stream can't name
 another transaction there."""
+
+_next_savepoint: Final = count(1).__next__
 
 
 @dataclass(slots=True, eq=False)
@@ -204,8 +226,10 @@ class RemoteTransaction:
     def commit(self, deadline: float) -> Steps[int]:
         """Commit, and return the index in the log; 0 if nothing was written."""
         self._check_usable()
-        if not self.open or self.reads_only:
-            yield from self.rollback()
+        if not self.open:
+            return 0
+        if self.reads_only:
+            yield self.abort()
             return 0
         while True:
             session, retries = self.state.session, Retries(self.state, deadline)
@@ -300,3 +324,97 @@ def _error_of(outcome: Any) -> Error:
 
 def _rolled_back(reason: str) -> TransactionLost:
     return TransactionLost(f"the cluster rolled the transaction back: run it again ({reason})")
+
+
+class Block(Generic[K]):
+    """The part of a `with` block that does no I/O."""
+
+    def __init__(self, connection: K) -> None:
+        self._connection = connection
+
+    def __repr__(self) -> str:
+        return f"<{name_of(self)} of {self._connection!r}>"
+
+
+class PipelineBlock(Block[K]):
+    """A pipeline. One within another is the same one."""
+
+    _is_outermost = False
+
+    def _enter(self) -> None:
+        self._connection._check_open()
+        if self._connection._queue is None:
+            self._connection._owner = threading.get_ident()
+            self._connection._queue = []
+            self._is_outermost = True
+
+    def _exit(self, failed: bool) -> Steps[None]:
+        """Leave the block. If it failed, statements that were not sent are dropped."""
+        if not failed:
+            yield from self._connection._sync()
+
+    def _end(self) -> None:
+        if self._is_outermost:
+            self._connection._queue = None
+
+
+class TransactionBlock(Block[K]):
+    """A transaction. Nested ones are savepoints."""
+
+    def __init__(self, connection: K, mode: str | None) -> None:
+        super().__init__(connection)
+        self._begin = None if mode is None else BEGINS.get(mode.upper())
+        if mode is not None and self._begin is None:
+            raise ProgrammingError(f"{mode!r}: expected DEFERRED, IMMEDIATE or EXCLUSIVE")
+        self._name = ""
+
+    def _enter(self) -> Steps[None]:
+        connection = self._connection
+        connection._check_open()
+        deadline = connection._deadline(None)
+        if connection._queue:
+            yield from connection._sync()
+        if connection._transaction is None:
+            levels = BEGINS | SERIALIZABLE
+            begin = self._begin or levels[connection._isolation_level]
+            yield from connection._begin(begin, deadline, is_block=True)
+            return
+        self._name = f"raftsql_{_next_savepoint()}"
+        yield from self._savepoint(f"SAVEPOINT {self._name}", deadline)
+
+    def _exit(self, failed: bool) -> Steps[None]:
+        connection = self._connection
+        deadline = connection._deadline(None)
+        if failed and connection._queue:
+            connection._queue.clear()
+        if connection._transaction is None:
+            return
+        if not self._name:
+            yield from connection._end_block(failed, deadline)
+            return
+        if connection._queue:
+            yield from connection._sync()
+        if not failed:
+            yield from self._savepoint(f"RELEASE {self._name}", deadline)
+        elif connection._transaction.lost is None:
+            with suppress(Error):  # If all was rolled back, the first error says why.
+                yield from self._savepoint(f"ROLLBACK TO {self._name}", deadline)
+                yield from self._savepoint(f"RELEASE {self._name}", deadline)
+
+    def _savepoint(self, sql: str, deadline: float) -> Steps[None]:
+        return self._connection._savepoint(traits_of(sql), sql, deadline)
+
+
+RETRIES_MAX: Final = 10
+"""Enough for several failovers in a row: from its second try on a transaction takes the writer
+first, and so can't be overtaken by another one."""
+
+_PAUSE_S_MAX: Final = 1.0
+
+IsRetryable: TypeAlias = Callable[[Exception], bool]
+
+
+def backoff(tries: int) -> float:
+    """Return the seconds to wait before another try: more each time, and at random, so that clients
+    which conflicted do not conflict again."""
+    return random.uniform(0.5, 1.0) * min(_PAUSE_S_MAX, 0.01 * 2.0**tries)

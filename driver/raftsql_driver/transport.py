@@ -334,10 +334,10 @@ class Stream(BaseStream):
                 self._socket.shutdown(socket.SHUT_RDWR)
             self._socket.close()
 
-    def close(self, reason: str = "the connection was closed") -> None:
+    def close(self) -> None:
         """Close the stream. Requests without an answer get `Lost`."""
         with self._lock:
-            self.end(reason)
+            self.end("the connection was closed")
 
     def leave_to_parent(self) -> None:
         """Close this process's copy of the socket, which the parent goes on using."""
@@ -437,10 +437,6 @@ class Cluster(BaseCluster):
         self.is_inherited, self._lock = True, threading.RLock()
         while self.streams:
             self.streams.popitem()[1].leave_to_parent()
-
-    def close(self) -> None:
-        for stream in list(self.streams.values()):
-            stream.close()
 
     def connect(self) -> None:
         """Connect to any node. Raises Unavailable with the reason of each."""

@@ -1,4 +1,4 @@
-"""Runs a flow against a script of answers: no network, no clock but this one."""
+"""Runs a generator against a script of answers: no network, no clock but this one."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Clock:
 
 
 class Script:
-    """Answers flows in order, and remembers what they asked."""
+    """Answers generators in order, and remembers what they asked."""
 
     def __init__(self, *nodes: str, leader: str = "") -> None:
         self.clock = Clock()
@@ -56,7 +56,7 @@ class Script:
         return self
 
     def play(self, steps: Any, *answers: Any) -> Any:
-        """Run the flow to its end; an answer may be a function of the Ask, or an exception."""
+        """Run the generator to its end; an answer may be a function of the Ask, or an exception."""
         left, outcome = list(answers), None
         try:
             while True:
@@ -74,7 +74,7 @@ class Script:
                     assert isinstance(step, Ask | Wait), step
                     outcome = self._answer(step, left)
         except StopIteration as end:
-            assert not left, f"the flow ended before it saw {left}"
+            assert not left, f"the generator ended before it saw {left}"
             return end.value
         finally:
             steps.close()
@@ -85,7 +85,7 @@ class Script:
             frame = msgspec.structs.replace(step.frame)
             self.asked.append(Ask(step.node, frame, step.deadline, step.serial))
             step.serial = step.serial or 5
-        assert left, f"the flow asks for more than the script knows: {step}"
+        assert left, f"the generator asks for more than the script knows: {step}"
         answer = left.pop(0)
         if isinstance(answer, Callable):
             answer = answer(step)

@@ -178,7 +178,7 @@ URLS: list[tuple[str, type[errors.Error], str]] = [
 
 
 @pytest.mark.parametrize(("url", "kind", "words"), URLS, ids=[url for url, _, _ in URLS])
-def test_a_wrong_url_is_told_in_both_colours(
+def test_a_wrong_url_is_refused_by_both_kinds_of_connection(
     url: str, kind: type[errors.Error], words: str
 ) -> None:
     with pytest.raises(kind, match=f"(?s){words}"):

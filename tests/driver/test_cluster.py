@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 
 import pytest
 
@@ -45,7 +46,7 @@ async def test_many_openings_at_once_are_one(server: FakeServer) -> None:
     assert cluster.streams == {}
 
 
-async def test_streams_that_nobody_uses_close_after_a_while(
+async def test_unused_streams_close_after_a_while(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport_async, "LINGER_S", 0.01)
@@ -103,7 +104,7 @@ async def test_a_node_is_not_left_for_what_holds_the_program_itself_up(
         assert await (await asked).fetchone() == (1,)
 
 
-async def test_rows_that_come_as_their_task_is_cancelled_are_let_go(server: FakeServer) -> None:
+async def test_rows_that_come_as_their_task_is_cancelled_are_released(server: FakeServer) -> None:
     cluster = cluster_of(parse(server.url), asyncio.get_running_loop())
     await cluster.connect()
     node = server.nodes[0].address
@@ -180,7 +181,7 @@ async def test_a_pause_ends_when_a_leader_is_heard_of_and_no_sooner(server: Fake
     await cluster.close()
 
 
-async def test_a_pause_that_nobody_ends_is_as_long_as_it_was_to_be(server: FakeServer) -> None:
+async def test_a_pause_without_a_new_leader_lasts_its_full_time(server: FakeServer) -> None:
     cluster = cluster_of(parse(server.url), asyncio.get_running_loop())
     began = asyncio.get_running_loop().time()
     await cluster.pause(Pause(0.05))
@@ -201,7 +202,7 @@ async def test_a_node_of_another_cluster_at_an_old_address_is_not_spoken_to(
     assert isinstance(found, Lost)
     assert "another cluster" in found.reason
     cluster.release()
-    cluster.use()  # Whoever comes now knows none.
+    cluster.use()  # A new connection expects no particular cluster.
     assert isinstance(await cluster.open(node), AsyncStream)
     await cluster.close()
 
@@ -251,3 +252,18 @@ async def test_a_leader_that_is_told_with_the_welcome_is_heard_of(
     await cluster.open(server.nodes[0].address)
     assert cluster.state.routes.leader == "127.0.0.1:9"
     await cluster.close()
+
+
+async def test_a_leader_that_is_reported_while_a_thread_checks_the_login_is_heard_of(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def check(*_: object) -> None:
+        server.announce(Leader("127.0.0.1:9", {}))
+        time.sleep(0.05)  # The event loop receives it meanwhile.
+
+    server.faults.password = "secret"
+    monkeypatch.setattr("raftsql_driver.protocol.Login.check", check)
+    connection = await AsyncConnection.connect(server.url, user="ann", password="secret")
+    await connection.examine("SELECT 1")
+    assert connection._cluster.state.routes.leader == "127.0.0.1:9"
+    await connection.close()

@@ -12,11 +12,11 @@ import pytest
 import raftsql
 from raftsql_driver import _connection_base as connection_module
 from raftsql_driver import errors, rows
-from raftsql_driver._connection_base import RETRIES_MAX, backoff
 from raftsql_driver.connection import Connection, Cursor, connect
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.generators import StatementResult
 from raftsql_driver.statements import StatementTraits, traits_of
+from raftsql_driver.transaction import RETRIES_MAX, backoff
 from raftsql_proto import frames as f
 from tests.driver.fake import FakeServer
 

@@ -1,4 +1,4 @@
-"""Blocking connections among threads, under Ctrl-C, and when nobody holds them any more."""
+"""Blocking connections among threads, under Ctrl-C, and when they are garbage."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def test_an_interrupt_at_any_moment_leaves_the_connection_usable(server: FakeSer
 
 
 class _InterruptedBetween:
-    """A flow whose runner is interrupted when it has been handed the first step."""
+    """A generator whose runner is interrupted when it has been handed the first step."""
 
     def __init__(self, steps: Any) -> None:
         self._steps = steps
@@ -192,7 +192,9 @@ class _InterruptedBetween:
         raise KeyboardInterrupt
 
 
-def test_a_flow_is_told_of_an_interrupt_between_two_of_its_steps(connection: Connection) -> None:
+def test_an_interrupt_between_two_steps_is_thrown_into_the_generator(
+    connection: Connection,
+) -> None:
     said: list[str] = []
 
     def steps() -> Steps[None]:

@@ -182,7 +182,7 @@ def test_a_url_that_says_nothing_of_tls_speaks_plainly() -> None:
     assert tls_context(parse("raftsql://db:4001/?sslmode=disable")) is None
 
 
-def test_whoever_answers_has_to_show_a_certificate_for_its_name(tmp_path: Path) -> None:
+def test_a_node_has_to_show_a_certificate_for_its_name(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "ca")
     for url in (f"db:4001/?sslrootcert={authority.certificate}", "db:4001/?sslmode=verify-full"):
         context = tls_context(parse(f"raftsql://{url}"))

@@ -62,7 +62,7 @@ def test_no_more_than_the_page_being_read_is_held() -> None:
     assert list(cursor._page) == [(3,)]
 
 
-def test_letting_go_releases_the_rest_at_the_node() -> None:
+def test_dropping_rows_releases_the_rest_at_the_node() -> None:
     script = Script()
     cursor = reading(script, [1], cursor=10)
     cursor._release_rows()
@@ -73,7 +73,7 @@ def test_letting_go_releases_the_rest_at_the_node() -> None:
     assert len(script.sent) == 1
 
 
-def test_letting_go_of_what_was_asked_for_ahead_takes_its_answer_into_account() -> None:
+def test_dropping_rows_takes_a_prefetched_page_into_account() -> None:
     for answered, expected in ((None, f.Cancel), (page([3], cursor=12), f.Release)):
         script = Script()
         cursor = reading(script, [1], cursor=10)

@@ -29,7 +29,7 @@ def test_every_option_is_a_keyword_that_editors_and_help_know(option: str) -> No
     assert re.search(rf"\b{option}\b", raftsql.connect.__doc__ or "")
 
 
-def test_the_two_colours_have_the_same_names() -> None:
+def test_the_blocking_and_the_asyncio_classes_have_the_same_names() -> None:
     for sync, aio in [
         (raftsql.Connection, raftsql.AsyncConnection),
         (raftsql.Cursor, raftsql.AsyncCursor),

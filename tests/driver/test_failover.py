@@ -53,7 +53,7 @@ def test_a_write_whose_answer_never_comes_is_an_unknown_outcome(
     assert value(three) == 2
 
 
-def test_a_write_that_nobody_takes_is_refused_without_doubt(
+def test_a_write_that_no_node_takes_is_refused_without_doubt(
     three: FakeServer, counter: Connection
 ) -> None:
     three.faults.refuse = [f.Refused(0, Why.NOT_LEADER, "no leader yet")] * 1000

@@ -1,4 +1,4 @@
-"""What a flow asks, of whom, and what it makes of each answer."""
+"""The retry rules: the requests that generators send, and their handling of each answer."""
 
 from __future__ import annotations
 
@@ -130,11 +130,11 @@ def test_what_one_try_may_have_done_a_later_refusal_does_not_undo(last: Any) -> 
 
 
 def test_what_one_try_may_have_done_a_node_that_will_not_have_us_does_not_undo() -> None:
-    stranger = errors.AuthenticationFailed("wrong user or password")
+    refusing = errors.AuthenticationFailed("wrong user or password")
     with pytest.raises(errors.OutcomeUnknown, match="wrong user"):
-        write(Script().with_session(), LOST, stranger)
+        write(Script().with_session(), LOST, refusing)
     with pytest.raises(errors.AuthenticationFailed):
-        write(Script().with_session(), stranger)
+        write(Script().with_session(), refusing)
 
 
 def test_a_refused_statement_is_an_error_of_its_kind_at_once() -> None:
@@ -144,7 +144,7 @@ def test_a_refused_statement_is_an_error_of_its_kind_at_once() -> None:
     assert caught.value.sqlite_errorname == "SQLITE_CONSTRAINT_UNIQUE"
 
 
-def test_an_unknown_session_is_opened_anew_when_nothing_was_tried_before() -> None:
+def test_an_unknown_session_is_opened_again_when_nothing_was_tried_before() -> None:
     script = Script().with_session(7)
     write(script, refusal(Refusal.SESSION_UNKNOWN), opened(8), done())
     assert [getattr(x, "session", None) for x in script.frames] == [7, None, 8]
@@ -198,7 +198,7 @@ def test_a_read_is_tried_again_whatever_was_lost() -> None:
     assert len(script.asked) == 5
 
 
-def test_a_read_that_found_nobody_in_time_is_no_unknown_outcome() -> None:
+def test_a_read_that_found_no_node_in_time_is_no_unknown_outcome() -> None:
     with pytest.raises(errors.Unavailable):
         read(Script(), LOST, deadline_s=0.001)
     with pytest.raises(errors.TimedOut):
@@ -248,7 +248,7 @@ def test_more_writes_at_once_than_a_session_takes_go_on_in_another(
     assert (again.session, again.sequence) == (8, 1)
 
 
-def test_no_room_for_a_session_is_told() -> None:
+def test_a_full_table_of_sessions_is_an_error() -> None:
     with pytest.raises(errors.OperationalError, match="no room"):
         write(Script(), refusal(Refusal.SESSIONS_FULL, message="no room for another session"))
 
@@ -471,12 +471,12 @@ def test_an_interrupted_first_statement_leaves_nothing_begun() -> None:
 def test_a_commit_that_no_other_node_takes_stays_in_doubt() -> None:
     script = Script()
     current = begun(script)
-    stranger = errors.InterfaceError("b:2 speaks protocol 9")
+    refusing = errors.InterfaceError("b:2 speaks protocol 9")
     with pytest.raises(errors.OutcomeUnknown, match="protocol 9"):
-        commit(script, current, LOST, stranger)
+        commit(script, current, LOST, refusing)
     current = begun(script)
     with pytest.raises(errors.InterfaceError, match="protocol 9"):
-        commit(script, current, stranger)
+        commit(script, current, refusing)
 
 
 def test_an_empty_transaction_costs_nothing_to_commit() -> None:
@@ -527,7 +527,7 @@ def test_a_commit_that_never_arrived_did_not_happen(trouble: Any) -> None:
         commit(script, current, trouble)
 
 
-def test_a_commit_that_nobody_can_tell_of_is_an_unknown_outcome() -> None:
+def test_a_commit_that_no_node_can_report_on_is_an_unknown_outcome() -> None:
     script = Script().with_session()
     current = begun(script)
     with pytest.raises(errors.OutcomeUnknown):

@@ -54,7 +54,7 @@ def test_a_write_that_is_sent_again_is_one_span(
     assert "error.type" not in shown(span)
 
 
-def test_an_outcome_that_nobody_knows_is_named(
+def test_an_unknown_outcome_is_named(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
     server.faults.drop_answers = -1
@@ -144,7 +144,7 @@ def test_without_the_extra_the_option_says_what_to_install() -> None:
     assert "InterfaceError" in done.stderr
 
 
-def test_nobody_who_did_not_ask_loads_the_library() -> None:
+def test_the_library_is_loaded_only_for_tracing() -> None:
     done = _program(
         "import sys, raftsql, raftsql.server.serve, raftsql_driver.connection, raftsql_driver.connection_async\n"  # noqa: E501
         "import raftsql.server.web, raftsql_driver.transport, raftsql_shell.prompt\n"

@@ -268,12 +268,12 @@ def test_a_silent_address_is_given_up() -> None:
 def test_a_grpc_server_of_another_kind_is_named(unused_tcp_port: int) -> None:
     import grpc
 
-    stranger = grpc.server(ThreadPoolExecutor(1))
-    stranger.add_insecure_port(f"127.0.0.1:{unused_tcp_port}")
-    stranger.start()
+    other = grpc.server(ThreadPoolExecutor(1))
+    other.add_insecure_port(f"127.0.0.1:{unused_tcp_port}")
+    other.start()
     with pytest.raises(InterfaceError, match="no raftsql node"):
         open_stream(f"127.0.0.1:{unused_tcp_port}", parse(""), 10.0)
-    stranger.stop(0)
+    other.stop(0)
 
 
 def test_connections_of_all_threads_share_the_stream(server: FakeServer) -> None:

@@ -41,7 +41,7 @@ async def test_answers_find_their_requests(server: FakeServer) -> None:
     await stream.close()
 
 
-async def test_rows_that_nobody_waits_for_any_more_are_let_go(server: FakeServer) -> None:
+async def test_rows_of_a_cancelled_request_are_released(server: FakeServer) -> None:
     stream = await opened(server)
     ticket = future()
     body = f.encode(f.Statement("SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3", []))
@@ -214,12 +214,12 @@ async def test_a_silent_address_is_given_up() -> None:
 async def test_a_grpc_server_of_another_kind_is_named(unused_tcp_port: int) -> None:
     import grpc
 
-    stranger = grpc.aio.server()
-    stranger.add_insecure_port(f"127.0.0.1:{unused_tcp_port}")
-    await stranger.start()
+    other = grpc.aio.server()
+    other.add_insecure_port(f"127.0.0.1:{unused_tcp_port}")
+    await other.start()
     with pytest.raises(InterfaceError, match="no raftsql node"):
         await open_stream(f"127.0.0.1:{unused_tcp_port}", parse(""), 10.0)
-    await stranger.stop(0)
+    await other.stop(0)
 
 
 async def test_a_certificate_that_is_not_there_is_named() -> None:

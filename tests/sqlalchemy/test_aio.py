@@ -123,7 +123,7 @@ def test_an_engine_finds_its_way_into_the_next_event_loop(engine: Engine) -> Non
 
 
 async def test_a_forgotten_connection_gives_the_writer_back(table: AsyncEngine) -> None:
-    """Nobody can await anything while it is collected, so it is closed by a task of its own."""
+    """Nothing can be awaited while it is collected, so it is closed by a task of its own."""
     connection = await table.connect()
     await connection.execute(INSERT, {"b": "gone"})
     forgotten = [connection]

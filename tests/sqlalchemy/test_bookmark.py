@@ -48,7 +48,7 @@ def test_a_connection_gets_what_others_brought_back() -> None:
     assert second.driver_connection.index == 5
 
 
-def test_whoever_comes_back_last_does_not_set_it_back() -> None:
+def test_the_last_returned_connection_does_not_set_it_back() -> None:
     bookmark = Bookmark()
     for index in (5, 9, 7):
         bookmark.on_checkin(object(), Record(Seen(index)))

@@ -13,10 +13,10 @@ from sqlalchemy.engine import Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import sessionmaker
 
-from raftsql_driver._connection_base import RETRIES_MAX
 from raftsql_driver.connection import retry
 from raftsql_driver.connection_async import retry_async
 from raftsql_driver.errors import SerializationFailure
+from raftsql_driver.transaction import RETRIES_MAX
 
 if TYPE_CHECKING:  # It needs greenlet, which SQLAlchemy 2.1 only installs for asyncio.
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
