@@ -545,7 +545,9 @@ def test_what_a_program_keeps_to_the_very_end_goes_quietly(
 ) -> None:
     """The interpreter sets the names of modules to None before it finalizes the last objects."""
     connection = connect(server.url)
-    monkeypatch.setattr(connection_module, "suppress", None)
+    connection.execute("BEGIN")
+    for name in [name for name in vars(connection_module) if not name.startswith("__")]:
+        monkeypatch.setattr(connection_module, name, None)
     del connection
     gc.collect()
 
