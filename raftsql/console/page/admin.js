@@ -1,26 +1,23 @@
 // @ts-check
-/** What an operator can do from the page. Each action says what it does and asks first. */
+/** An administrator's actions. Each explains itself and asks for confirmation first. */
 
-import { ask, message } from './api.js';
-import { count, download, fill, h, list, question, shown } from './dom.js';
+import { message, request } from './api.js';
+import { closeButtons, count, download, fill, h, list, question, showDialog, tableHead } from './dom.js';
 
 /** @typedef {import('./api.js').Member} Member */
-/** @typedef {import('./api.js').Cluster} Cluster */
-/** @typedef {import('./dom.js').Question} Question */
 
 /** @param {string} name @param {object} [body] */
 async function act(name, body = {}) {
-  const { text } = await ask('POST', `actions/${name}`, body);
+  const { text } = await request('POST', `actions/${name}`, body);
   return text;
 }
 
 export class Actions {
-  /** @param {import('./main.js').Me} me */
-  constructor(me) {
+  /** @param {import('./main.js').Me} me @param {import('./api.js').Live} live */
+  constructor(me, live) {
     this.allowed = !me.users || me.role === 'admin';
     this.me = me;
-    /** @type {Cluster | null} */
-    this.cluster = null;
+    this.live = live;
     this.buttons = h('div', { class: 'actions' },
       this.button('Add a member', () => this.add()),
       this.button('Snapshot', () => this.snapshot()),
@@ -29,11 +26,6 @@ export class Actions {
       me.archive ? this.button('Archive', showArchive) : null);
     this.note = this.allowed ? null : h('p', { class: 'note' },
       `Changing the cluster needs the role admin; ${me.user} has the role ${me.role}.`);
-  }
-
-  /** @param {Cluster} cluster */
-  told(cluster) {
-    this.cluster = cluster;
   }
 
   /** @param {string} text @param {() => void} onclick @param {string} [name] in the list of Ctrl-K */
@@ -49,7 +41,7 @@ export class Actions {
     return {
       element: h('div', { class: 'actions' }, lead, vote, remove),
       /** @param {Member} member @param {number | null} leader */
-      told: (member, leader) => {
+      update: (member, leader) => {
         lead.hidden = member.role === 'leader' || member.role === 'learner';
         vote.hidden = member.role !== 'learner';
         lead.disabled = !this.allowed || leader === null || !member.reachable;
@@ -59,7 +51,7 @@ export class Actions {
 
   /** @param {number} to */
   transfer(to) {
-    const from = this.cluster?.leader ?? null;
+    const from = this.live.cluster?.leader ?? null;
     void question({
       title: `Make node ${to} the leader?`,
       says: [`Node ${from} stops taking writes, waits until node ${to} has everything, and hands over. `
@@ -94,7 +86,7 @@ export class Actions {
 
   /** @param {number} node_id */
   remove(node_id) {
-    const left = (this.cluster?.members ?? []).filter((m) => m.node_id !== node_id && m.role !== 'learner');
+    const left = (this.live.cluster?.members ?? []).filter((m) => m.node_id !== node_id && m.role !== 'learner');
     void question({
       title: `Remove node ${node_id} from the cluster?`,
       says: [`Node ${node_id} is told, stops, and is refused from then on; its data directory stays on its `
@@ -110,7 +102,7 @@ export class Actions {
 
   /** A node joins by itself; this shows how to start one. */
   add() {
-    const joins = (this.cluster?.members ?? []).filter((m) => m.reachable).map((m) => m.address);
+    const joins = (this.live.cluster?.members ?? []).filter((m) => m.reachable).map((m) => m.address);
     void question({
       title: 'Add a member',
       says: ['Start a node on its machine, and it appears here by itself. It comes in without a vote, is sent '
@@ -149,7 +141,7 @@ export class Actions {
         + 'every table that there is. Writes go on.'],
       confirm: 'Download a backup',
       act: async () => {
-        await ask('GET', 'me');
+        await request('GET', 'me');
         download('api/backup');
         return 'The download of the backup has begun.';
       },
@@ -157,7 +149,7 @@ export class Actions {
   }
 }
 
-/** Show which moments the archive has, and the last writes with the way back to before each. */
+/** Show the time that the archive covers, and the last writes with the commands that undo each. */
 function showArchive() {
   let reading = new AbortController();
   const table = h('input', { type: 'search', placeholder: 'All tables', 'aria-label': 'Only writes that name this table',
@@ -170,12 +162,12 @@ function showArchive() {
     const { signal } = reading;
     fill(found, h('p', {}, 'Reading the archive …'));
     try {
-      const { moments, since, writes } = await ask('GET', `archive?table=${encodeURIComponent(table.value.trim())}`, undefined, signal);
+      const { moments, since, writes } = await request('GET', `archive?table=${encodeURIComponent(table.value.trim())}`, undefined, signal);
       fill(found, h('p', {}, `There are ${moments}.`),
         since && h('p', {}, `Only what was written since ${since} was read; raftsql history reads on.`),
         writes.length ? h('div', { class: 'scroll' }, h('table', { class: 'columns-table writes' },
-          h('thead', {}, h('tr', {}, ['Entry', 'Time (UTC)', 'User', 'Times', 'Statement'].map((name) => h('th', { scope: 'col' }, name)))),
-          h('tbody', {}, writes.map(written)))) : h('p', { class: 'empty' }, 'No writes.'));
+          tableHead(['Entry', 'Time (UTC)', 'User', 'Times', 'Statement']),
+          h('tbody', {}, writes.map(writeRow)))) : h('p', { class: 'empty' }, 'No writes.'));
     } catch (error) {
       if (!signal.aborted) fill(found, h('p', { class: 'trouble', role: 'alert' }, message(error)));
     }
@@ -186,13 +178,13 @@ function showArchive() {
     h('form', { class: 'inline narrowing', onsubmit: (/** @type {Event} */ event) => { event.preventDefault(); void read(); } },
       table, h('button', {}, 'Show')),
     found,
-    h('form', { method: 'dialog', class: 'buttons' }, h('button', { class: 'strong' }, 'Close')));
-  void shown(dialog).then(() => reading.abort());
+    closeButtons());
+  void showDialog(dialog).then(() => reading.abort());
   void read();
 }
 
 /** @param {{entry: number, time: string, user: string, times: number, text: string}} write */
-function written({ entry, time, user, times, text }) {
+function writeRow({ entry, time, user, times, text }) {
   // Missing and damaged pieces have a line too, and no times.
   const statement = times === 0 ? text : h('details', {}, h('summary', {}, text),
     h('p', {}, 'The moment before, beside the cluster, or in its place:'),

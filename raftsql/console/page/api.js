@@ -8,17 +8,16 @@
 
 /** The node refused the request. */
 export class Refused extends Error {
-  /** @param {number} status @param {Record<string, any>} told */
-  constructor(status, told) {
-    super(String(told.message ?? `the node answered with status ${status}`));
+  /** @param {number} status @param {Record<string, any>} problem */
+  constructor(status, problem) {
+    super(String(problem.message ?? `the node answered with status ${status}`));
     this.status = status;
-    this.kind = String(told.kind ?? 'unknown');
-    /** Code points, as the node counts. @type {number | null} */
-    this.start = told.start ?? null;
+    this.kind = String(problem.kind ?? 'unknown');
+    /** In code points. @type {number | null} */
+    this.start = problem.start ?? null;
     /** @type {number | null} */
-    this.end = told.end ?? null;
-    /** @type {string | null} */
-    this.hint = told.hint ?? null;
+    this.end = problem.end ?? null;
+    this.hint = String(problem.hint ?? '');
   }
 }
 
@@ -28,16 +27,16 @@ export class ConnectionLost extends Error {}
 /** Dispatches `expired` when a request finds that the login has expired. */
 export const events = new EventTarget();
 
-/** A page of another origin can't set the first unless it is allowed to, and it is not. */
+/** A page of another origin can't set the first: the node allows no CORS. */
 const HEADERS = { 'X-Raftsql-Console': '1', 'Content-Type': 'application/json' };
 
 /** Send a request that outlives the page; its answer is lost. @param {string} path */
-export function leaving(path) {
+export function sendBeacon(path) {
   fetch(`api/${path}`, { method: 'POST', headers: HEADERS, body: '{}', keepalive: true }).catch(() => {});
 }
 
 /**
- * Send a request, and have its answer while it still arrives.
+ * Send a request, and return the response before its body has arrived.
  * @param {string} method
  * @param {string} path
  * @param {unknown} [body]
@@ -63,24 +62,24 @@ export async function send(method, path, body, signal) {
 
 /** @param {Response} response @param {string} path */
 async function refusal(response, path) {
-  let told = {};
+  let problem = {};
   try {
-    told = (await response.json()).error ?? {};
+    problem = (await response.json()).error ?? {};
   } catch {
-    // Not ours: a proxy's page, perhaps. Its status is all there is to say.
+    // Not ours: a proxy's page, perhaps. Only its status is known.
   }
   // These two requests handle the answer themselves.
   const own = path === 'login' || path === 'me';
   if (response.status === 401 && !own) events.dispatchEvent(new Event('expired'));
-  return new Refused(response.status, told);
+  return new Refused(response.status, problem);
 }
 
 /**
- * Ask, and read the whole answer.
+ * Send a request, and return its whole answer.
  * @param {string} method @param {string} path @param {unknown} [body] @param {AbortSignal} [signal]
  * @returns {Promise<any>}
  */
-export async function ask(method, path, body, signal) {
+export async function request(method, path, body, signal) {
   return (await send(method, path, body, signal)).json();
 }
 
@@ -92,19 +91,14 @@ export async function ask(method, path, body, signal) {
 export async function* lines(response) {
   if (response.body === null) return;
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  /** Pieces of a line that has not ended. @type {string[]} */
-  let begun = [];
+  let unfinished = '';
   try {
-    for (let done = false; !done;) {
-      const piece = await read(reader);
-      done = piece.done;
-      const parts = (done ? '\n' : piece.value).split('\n');
-      for (const part of parts.slice(0, -1)) {
-        const line = [...begun, part].join('');
-        begun = [];
-        if (line.trim()) yield [JSON.parse(line), line.length];
-      }
-      begun.push(parts[parts.length - 1]);
+    for (;;) {
+      const { value, done } = await read(reader);
+      const parts = (unfinished + (done ? '\n' : value)).split('\n');
+      unfinished = parts.pop() ?? '';
+      for (const line of parts) if (line.trim()) yield [JSON.parse(line), line.length];
+      if (done) return;
     }
   } finally {
     reader.cancel().catch(() => {});
@@ -126,11 +120,16 @@ export function message(error) {
   return error instanceof Error ? error.message : String(error);
 }
 
-// Events of the node: the cluster's state every second, and what happens at once.
+/** @param {number} ms */
+export function sleep(ms) {
+  return new Promise((done) => setTimeout(done, ms));
+}
+
+// Events of the node: the cluster's state every second, and others when they happen.
 //
 // A browser allows six connections to a node for all of its pages, and a stream takes one. So a page that
 // is left closes its stream, and a hidden page does when another one listens or a table is live. Shown
-// again, it continues and dispatches `woken`. When a stream ends, `who` tells who is logged in, which may
+// again, it continues and dispatches `resumed`. When a stream ends, `user` has the logged-in user, who may
 // have changed.
 
 /**
@@ -146,7 +145,7 @@ export function message(error) {
  * @property {number | null} memory_bytes
  * @property {string | null} version
  * @property {boolean} reachable
- * @property {string | null} [console] where its own page is
+ * @property {string | null} [console] the URL of its own console
  */
 /**
  * The transaction that has the writer. Only administrators get its user, client and statement.
@@ -175,121 +174,120 @@ const PAUSE_MS = { first: 250, most: 4000 };
 const SILENCE_MS = 5000;
 
 export class Live extends EventTarget {
+  /** @type {EventSource | null} */
+  source = null;
+  /** @type {'stopped' | 'running' | 'suspended'} */
+  mode = 'stopped';
+  connected = true;
+  lastEventAt = Date.now();
+  pause = PAUSE_MS.first;
+  timer = 0;
+  /** @type {Cluster | null} */
+  cluster = null;
+  /** The table whose rows are sent whenever they change. */
+  table = '';
+  others = new BroadcastChannel('raftsql.listening');
+
   constructor() {
     super();
-    /** @type {EventSource | null} */
-    this.source = null;
-    this.heard = true;
-    this.heardAt = Date.now();
-    this.pause = PAUSE_MS.first;
-    /** @type {Cluster | null} */
-    this.cluster = null;
-    this.wanted = false;
-    this.resting = false;
-    /** The table whose rows are told whenever they change. */
-    this.table = '';
-    this.timer = 0;
-    this.others = new BroadcastChannel('raftsql.listening');
-    this.others.addEventListener('message', () => document.hidden && this.rest());
-    addEventListener('pagehide', () => this.rest());
-    addEventListener('pageshow', () => this.wake());
+    this.others.addEventListener('message', () => document.hidden && this.suspend());
+    addEventListener('pagehide', () => this.suspend());
+    addEventListener('pageshow', () => this.resume());
     document.addEventListener('visibilitychange', () => {
-      if (!document.hidden) this.wake();
-      else if (this.table) this.rest();
+      if (!document.hidden) this.resume();
+      else if (this.table) this.suspend();
     });
-    setInterval(() => this.watch(), 1000);
+    // A node may hang while its connection stays open.
+    setInterval(() => this.source !== null && Date.now() - this.lastEventAt > SILENCE_MS && this.reconnect(), 1000);
+  }
+
+  /** @param {string} name @param {(detail: any) => unknown} listener */
+  on(name, listener) {
+    this.addEventListener(name, (event) => listener(/** @type {CustomEvent} */ (event).detail));
+  }
+
+  /** @param {string} name @param {unknown} [detail] */
+  emit(name, detail) {
+    this.dispatchEvent(new CustomEvent(name, { detail }));
   }
 
   /** Open the stream. */
   start() {
     this.stop();
-    this.wanted = true;
-    this.resting = false;
+    this.mode = 'running';
     this.others.postMessage('');
-    const source = new EventSource(`api/events?table=${encodeURIComponent(this.table)}`);
-    this.source = source;
-    this.heardAt = Date.now();
+    this.source = new EventSource(`api/events?table=${encodeURIComponent(this.table)}`);
+    this.lastEventAt = Date.now();
     for (const name of ['cluster', 'happened', 'table']) {
-      source.addEventListener(name, (event) => this.told(name, event));
+      this.source.addEventListener(name, (event) => this.receive(name, JSON.parse(event.data)));
     }
-    source.addEventListener('error', () => this.lost());
+    this.source.addEventListener('error', () => this.reconnect());
   }
 
-  /** Be told of a table's rows, now and whenever they change; of none with ''. @param {string} table */
+  /** Receive a table's rows, now and whenever they change; '' ends that. @param {string} table */
   follow(table) {
     if (!table && !this.table) return;
     this.table = table;
-    if (this.wanted) this.start();
+    if (this.mode === 'running') this.start();
   }
 
-  /** Close the stream for good. */
   stop() {
-    this.wanted = this.resting = false;
+    this.mode = 'stopped';
     clearTimeout(this.timer);
     this.source?.close();
     this.source = null;
   }
 
   /** Close the stream until this page is shown again. */
-  rest() {
-    if (!this.wanted) return;
+  suspend() {
+    if (this.mode !== 'running') return;
     this.stop();
-    this.resting = true;
+    this.mode = 'suspended';
   }
 
-  wake() {
-    if (!this.resting) return;
+  resume() {
+    if (this.mode !== 'suspended') return;
     this.start();
-    this.dispatchEvent(new Event('woken'));
-    this.ask().catch(() => {});
+    this.emit('resumed');
+    this.checkUser().catch(() => {});
   }
 
-  /** Ask who is logged in. */
-  async ask() {
-    const detail = await ask('GET', 'me', undefined, AbortSignal.timeout(SILENCE_MS));
-    this.dispatchEvent(new CustomEvent('who', { detail }));
+  async checkUser() {
+    this.emit('user', await request('GET', 'me', undefined, AbortSignal.timeout(SILENCE_MS)));
   }
 
-  /** @param {string} name @param {MessageEvent} event */
-  told(name, event) {
-    const detail = JSON.parse(event.data);
-    this.heardAt = Date.now();
+  /** @param {string} name @param {any} detail */
+  receive(name, detail) {
+    this.lastEventAt = Date.now();
     this.pause = PAUSE_MS.first;
     if (name === 'cluster') this.cluster = detail;
-    this.state(true);
-    this.dispatchEvent(new CustomEvent(name, { detail }));
+    this.setConnected(true);
+    this.emit(name, detail);
   }
 
-  /** Notice a node that hangs while its connection stays open. */
-  watch() {
-    if (this.source !== null && Date.now() - this.heardAt > SILENCE_MS) this.lost();
-  }
-
-  async lost() {
+  async reconnect() {
     this.source?.close();
     this.source = null;
-    if (!this.wanted) return;
-    this.state(false);
+    if (this.mode !== 'running') return;
+    this.setConnected(false);
     try {
-      await this.ask();
+      await this.checkUser();
     } catch (error) {
       if (error instanceof Refused && error.status === 401) {
-        // The login starts it again.
-        this.stop();
+        this.stop(); // The login starts it again.
         events.dispatchEvent(new Event('expired'));
-        return;
       }
     }
-    if (!this.wanted) return;
+    if (this.mode !== 'running') return;
     clearTimeout(this.timer);
     this.timer = setTimeout(() => this.source === null && this.start(), this.pause);
     this.pause = Math.min(this.pause * 2, PAUSE_MS.most);
   }
 
-  /** @param {boolean} heard */
-  state(heard) {
-    if (heard === this.heard) return;
-    this.heard = heard;
-    this.dispatchEvent(new CustomEvent('state', { detail: heard }));
+  /** @param {boolean} connected */
+  setConnected(connected) {
+    if (connected === this.connected) return;
+    this.connected = connected;
+    this.emit('connected', connected);
   }
 }

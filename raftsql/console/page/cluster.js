@@ -2,9 +2,9 @@
 /** The cluster view: its state in a sentence, members, charts, earlier leaders and events. */
 
 import { Actions } from './admin.js';
-import { ask } from './api.js';
+import { request } from './api.js';
 import {
-  bytes, clock, count, fill, h, icon, list, many, milliseconds, rate, say, seconds, UNKNOWN,
+  bytes, clock, count, fill, h, icon, list, many, milliseconds, rate, setText, seconds, UNKNOWN,
 } from './dom.js';
 
 /** @typedef {import('./api.js').Cluster} Cluster */
@@ -31,7 +31,7 @@ export class ClusterView {
       reads: new Plot('Reads', '/s', rate, ['reads']),
       latency: new Plot('Write latency', '', milliseconds, ['half', 'slowest 1 %']),
     };
-    this.actions = new Actions(me);
+    this.actions = new Actions(me, live);
     this.members = new Members(this.actions);
     this.timeline = new Timeline();
     this.element = h('div', { class: 'view cluster' },
@@ -47,12 +47,10 @@ export class ClusterView {
         h('section', { class: 'panel', 'aria-labelledby': 'timeline' },
           h('div', { class: 'panel-head' }, h('h2', { id: 'timeline' }, 'Events')),
           this.timeline.element)));
-    live.addEventListener('cluster', (event) =>
-      this.told(/** @type {CustomEvent<Cluster>} */ (event).detail));
-    live.addEventListener('happened', (event) =>
-      this.timeline.add(/** @type {CustomEvent<Happened>} */ (event).detail));
-    live.addEventListener('woken', () => void this.timeline.load());
-    live.addEventListener('state', (event) => this.heard(/** @type {CustomEvent} */ (event).detail));
+    live.on('cluster', (cluster) => this.update(cluster));
+    live.on('happened', (event) => this.timeline.add(event));
+    live.on('resumed', () => this.timeline.load());
+    live.on('connected', (connected) => this.setConnected(connected));
   }
 
   shown() {
@@ -60,37 +58,35 @@ export class ClusterView {
     this.draw();
   }
 
-  /** @param {boolean} heard */
-  heard(heard) {
-    this.element.classList.toggle('stale', !heard);
-    if (heard) void this.timeline.load();
+  /** @param {boolean} connected */
+  setConnected(connected) {
+    this.element.classList.toggle('stale', !connected);
+    if (connected) void this.timeline.load();
     else this.leaders.pause();
   }
 
   /** @param {Cluster} cluster */
-  told(cluster) {
+  update(cluster) {
     const { alarms, rates } = cluster;
     const at = Date.now();
-    this.cluster = cluster;
     this.leaders.add(at, cluster.leader, cluster.term);
     this.plots.writes.add(at, [rates.writes]);
     this.plots.reads.add(at, [rates.reads]);
     this.plots.latency.add(at, [rates.write_p50_ms, rates.write_p99_ms]);
-    this.actions.told(cluster);
-    this.members.told(cluster);
-    say(this.headline, headline(cluster));
-    say(this.below, below(cluster));
-    say(this.announced, headline(cluster));
+    this.members.update(cluster);
+    setText(this.headline, headline(cluster));
+    setText(this.below, below(cluster));
+    setText(this.announced, headline(cluster));
     this.element.classList.toggle('leaderless', cluster.leader === null);
     if (this.alarms.textContent !== alarms.join('')) {
       fill(this.alarms, alarms.map((text) => h('li', {}, text)));
     }
-    this.hold(cluster.writer_held_by);
+    this.showHolder(cluster.writer_held_by);
     this.draw();
   }
 
   /** Show the transaction that has the writer. @param {import('./api.js').Holder | null} held */
-  hold(held) {
+  showHolder(held) {
     this.holder.hidden = held === null || held.held_seconds < HELD_SECONDS;
     if (held === null || this.holder.hidden) {
       fill(this.holder);
@@ -105,10 +101,10 @@ export class ClusterView {
       fill(this.holder, this.holding,
         this.actions.button('Roll back', () => this.actions.unlock(transaction), 'Roll back what has the writer'));
     }
-    say(this.holding, text);
+    setText(this.holding, text);
   }
 
-  /** Only what is seen is drawn. */
+  /** Draw the charts, if they are visible. */
   draw() {
     if (this.element.hidden || document.hidden) return;
     this.leaders.draw();
@@ -136,14 +132,14 @@ function below({ leader, members }) {
   return `${answering}${waits}${may}.`;
 }
 
-// The members, a row each, or a card each on a narrow screen. Only what changes is drawn.
+// The members, a row each, or a card each on a narrow screen. Only changes are drawn.
 
 /** @typedef {import('./api.js').Member} Member */
 
 const COLUMNS = ['Node', 'Role', 'Term', 'Applied', 'Lag', 'Latency', 'Disk', 'Memory', 'Version', ''];
 
 class Members {
-  /** @param {import('./admin.js').Actions} actions */
+  /** @param {Actions} actions */
   constructor(actions) {
     this.actions = actions;
     /** @type {Map<number, Row>} */
@@ -156,28 +152,24 @@ class Members {
       this.body);
   }
 
-  /** @param {import('./api.js').Cluster} cluster */
-  told({ members, leader }) {
+  /** @param {Cluster} cluster */
+  update({ members, leader }) {
+    const before = this.rows;
+    this.rows = new Map();
     for (const member of members) {
-      let row = this.rows.get(member.node_id);
-      if (row === undefined) {
-        row = new Row(member, this.actions);
-        this.rows.set(member.node_id, row);
-      }
-      row.told(member, leader);
+      const row = before.get(member.node_id) ?? new Row(member, this.actions);
+      row.update(member, leader);
+      this.rows.set(member.node_id, row);
     }
-    const there = new Set(members.map((member) => member.node_id));
-    for (const id of this.rows.keys()) if (!there.has(id)) this.rows.delete(id);
-    const wanted = [...this.rows.values()].sort((a, b) => a.id - b.id).map((row) => row.element);
+    const wanted = [...this.rows.values()].map((row) => row.element);
     if (wanted.some((row, at) => this.body.children[at] !== row)
       || this.body.children.length !== wanted.length) this.body.replaceChildren(...wanted);
   }
 }
 
 class Row {
-  /** @param {Member} member @param {import('./admin.js').Actions} actions */
+  /** @param {Member} member @param {Actions} actions */
   constructor(member, actions) {
-    this.id = member.node_id;
     this.address = h('small');
     this.role = h('span', { class: 'role' });
     this.cells = Object.fromEntries(COLUMNS.slice(2, 9).map((name) =>
@@ -191,21 +183,21 @@ class Row {
   }
 
   /** @param {Member} member @param {number | null} leader */
-  told(member, leader) {
+  update(member, leader) {
     const { cells } = this;
     const role = member.reachable ? member.role : 'silent';
     if (this.element.getAttribute('data-role') !== role) this.element.setAttribute('data-role', role);
-    say(this.address, member.address);
-    say(this.role, role === 'silent' ? 'no answer' : role);
-    say(cells.Term, count(member.term));
-    say(cells.Applied, count(member.applied));
-    say(cells.Lag, member.role === 'leader' ? UNKNOWN : count(member.lag));
-    say(cells.Latency, milliseconds(member.latency_ms));
-    say(cells.Disk, bytes(member.disk_bytes));
-    say(cells.Memory, bytes(member.memory_bytes));
-    say(cells.Version, member.version ?? UNKNOWN);
+    setText(this.address, member.address);
+    setText(this.role, role === 'silent' ? 'no answer' : role);
+    setText(cells.Term, count(member.term));
+    setText(cells.Applied, count(member.applied));
+    setText(cells.Lag, member.role === 'leader' ? UNKNOWN : count(member.lag));
+    setText(cells.Latency, milliseconds(member.latency_ms));
+    setText(cells.Disk, bytes(member.disk_bytes));
+    setText(cells.Memory, bytes(member.memory_bytes));
+    setText(cells.Version, member.version ?? UNKNOWN);
     cells.Lag.classList.toggle('far', (member.lag ?? 0) > 1000);
-    this.buttons.told(member, leader);
+    this.buttons.update(member, leader);
   }
 }
 
@@ -220,12 +212,11 @@ class Plot {
   /**
    * @param {string} title
    * @param {string} unit
-   * @param {(value: number | null) => string} written
+   * @param {(value: number | null) => string} format
    * @param {string[]} series
    */
-  constructor(title, unit, written, series) {
-    this.unit = unit;
-    this.written = written;
+  constructor(title, unit, format, series) {
+    this.format = format;
     this.series = series;
     /** @type {Sample[]} */
     this.samples = [];
@@ -264,7 +255,7 @@ class Plot {
   }
 
   draw() {
-    const last = this.samples[this.samples.length - 1];
+    const last = this.samples.at(-1);
     if (last === undefined) return;
     const most = Math.max(...this.samples.flatMap(({ values }) => values.map((v) => v ?? 0)));
     const top = nice(most);
@@ -274,25 +265,24 @@ class Plot {
     const drawn = this.lines.map((_, place) => path(this.samples, place, x, y));
     this.lines.forEach((line, place) => line.setAttribute('d', drawn[place]));
     this.area.setAttribute('d', area(drawn[0]));
-    say(this.top, most > 0 ? this.written(top) : '');
-    this.tell(last, x);
+    setText(this.top, most > 0 ? this.format(top) : '');
+    this.drawValues(last, x);
   }
 
-  /** The numbers now, or where the pointer is. @param {Sample} last @param {(sample: Sample) => number} x */
-  tell(last, x) {
-    let told = last;
+  /** Show the newest values, or those under the pointer. @param {Sample} last @param {(sample: Sample) => number} x */
+  drawValues(last, x) {
+    let sample = last;
     if (this.pointed !== null) {
       const wanted = this.pointed * WIDTH;
-      told = this.samples.reduce((best, each) =>
+      sample = this.samples.reduce((best, each) =>
         Math.abs(x(each) - wanted) < Math.abs(x(best) - wanted) ? each : best, last);
     }
-    this.hair.setAttribute('d', this.pointed === null ? '' : `M${x(told)} 0V${HEIGHT}`);
-    say(this.now, this.written(told.values[0]));
+    this.hair.setAttribute('d', this.pointed === null ? '' : `M${x(sample)} 0V${HEIGHT}`);
+    setText(this.now, this.format(sample.values[0]));
     const others = this.series.slice(1).map((name, at) =>
-      `${name} ${this.written(told.values[at + 1])}`);
-    if (this.pointed !== null) others.push(`at ${clock(told.at)}`);
-    const text = others.join(' · ');
-    if (this.aside.textContent !== text) fill(this.aside, text);
+      `${name} ${this.format(sample.values[at + 1])}`);
+    if (this.pointed !== null) others.push(`at ${clock(sample.at)}`);
+    setText(this.aside, others.join(' · '));
   }
 }
 
@@ -312,7 +302,7 @@ function path(samples, place, x, y) {
   return drawn;
 }
 
-/** What is between a line and the ground, a piece for each part of the line. @param {string} line */
+/** The area under a line, a piece for each part of it. @param {string} line */
 function area(line) {
   return line.replace(/M(\S+) ([^M]+)/g, `M$1 ${HEIGHT}V$2V${HEIGHT}Z`);
 }
@@ -326,8 +316,8 @@ function nice(value) {
 
 // The leaders of the last minutes as one strip.
 
-/** A piece narrower than this part of the strip has only room for a number, or for nothing. */
-const ROOM = { words: 0.14, number: 0.03 };
+/** The least parts of the strip that fit a label in words, and a number. */
+const LABEL_WIDTH = { words: 0.14, number: 0.03 };
 
 /** @typedef {{from: number, to: number, leader: number | null, term: number}} Leadership */
 
@@ -348,7 +338,7 @@ class LeaderHistory {
 
   /** @param {number} at @param {number | null} leader @param {number} term */
   add(at, leader, term) {
-    const last = this.leaderships[this.leaderships.length - 1];
+    const last = this.leaderships.at(-1);
     const follows = last !== undefined && !this.broken && at - last.to < GAP_MS;
     if (follows) last.to = at;
     const same = follows && last.leader === leader && (leader === null || last.term === term);
@@ -360,26 +350,26 @@ class LeaderHistory {
   draw() {
     const now = Date.now();
     const wide = span();
-    const last = this.leaderships[this.leaderships.length - 1];
+    const last = this.leaderships.at(-1);
     fill(this.ticks, ticks().map((text) => h('span', {}, text)));
     fill(this.strip, this.leaderships.map((leadership) => {
       const start = Math.max(leadership.from, now - wide);
       const end = leadership === last && !this.broken ? now : leadership.to;
       const part = Math.max(0, end - start) / wide;
-      const piece = h('div', { class: hue(leadership.leader), title: told(leadership, end) }, label(leadership, part));
+      const piece = h('div', { class: hue(leadership.leader), title: describe(leadership, end) }, label(leadership, part));
       piece.style.left = `${100 * ((start - now + wide) / wide)}%`;
       piece.style.width = `${100 * part}%`;
       return piece;
     }));
     this.strip.setAttribute('aria-label', this.leaderships.map((leadership) =>
-      told(leadership, leadership === last ? now : leadership.to)).join('; '));
+      describe(leadership, leadership === last ? now : leadership.to)).join('; '));
   }
 }
 
 /** @param {Leadership} leadership @param {number} part of the strip that it takes */
 function label({ leader, term }, part) {
-  if (leader === null || part < ROOM.number) return null;
-  return part < ROOM.words ? h('span', {}, leader) : h('span', {}, `node ${leader}`, h('small', {}, `term ${term}`));
+  if (leader === null || part < LABEL_WIDTH.number) return null;
+  return part < LABEL_WIDTH.words ? h('span', {}, leader) : h('span', {}, `node ${leader}`, h('small', {}, `term ${term}`));
 }
 
 /** @param {number | null} leader */
@@ -388,7 +378,7 @@ function hue(leader) {
 }
 
 /** @param {Leadership} leadership @param {number} end */
-function told({ from, leader, term }, end) {
+function describe({ from, leader, term }, end) {
   const long = seconds((end - from) / 1000);
   return leader === null ? `no leader for ${long}` : `node ${leader} led in term ${term} for ${long}`;
 }
@@ -405,10 +395,10 @@ class Timeline {
     this.add();
   }
 
-  /** Events before this page was opened, or while it heard nothing. */
+  /** Load the events from before this page was opened, or while it was disconnected. */
   async load() {
     try {
-      this.add(...(await ask('GET', 'timeline')).happened);
+      this.add(...(await request('GET', 'timeline')).happened);
     } catch {
       // The banner says why.
     }
@@ -430,7 +420,7 @@ class Timeline {
   }
 }
 
-// The time span of the charts: what this page has seen, from half a minute up to five.
+// The time span of the charts: since this page was opened, from half a minute up to five.
 
 const LEAST_MS = 30_000;
 const MOST_MS = 5 * 60_000;
@@ -438,7 +428,7 @@ const MOST_MS = 5 * 60_000;
 /** @type {number | null} */
 let began = null;
 
-/** How long the drawings' time is now. */
+/** The time span that the charts show now. */
 function span() {
   began ??= Date.now();
   return Math.min(Math.max(Date.now() - began, LEAST_MS), MOST_MS);
@@ -447,7 +437,7 @@ function span() {
 /** Samples come once a second; after a longer gap the line is interrupted. */
 const GAP_MS = 4000;
 
-/** What to write at equal steps under a drawing, the oldest first. */
+/** The labels at equal steps under a chart, the oldest first. */
 function ticks() {
   const all = span();
   const text = (/** @type {number} */ ms) =>

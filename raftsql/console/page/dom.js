@@ -1,6 +1,6 @@
 // @ts-check
 /**
- * Elements, dialogs, numbers and what this browser stores.
+ * Elements, dialogs, numbers, and settings in this browser.
  *
  * Only `h` makes elements, and it parses no markup. So the browser never interprets the name of a table, a
  * value or an error.
@@ -15,7 +15,7 @@ import { ConnectionLost, message } from './api.js';
 const SVG = 'http://www.w3.org/2000/svg';
 /** The elements of a drawing. */
 const DRAWN = new Set(['svg', 'path']);
-/** Set as properties: as attributes they would only be the beginning. */
+/** Set as properties: as attributes they would only be initial values. */
 const PROPERTIES = new Set(['value', 'checked', 'disabled', 'hidden', 'open', 'tabIndex', 'readOnly']);
 
 /**
@@ -38,7 +38,7 @@ export function h(tag, attributes = {}, ...children) {
 }
 
 /**
- * Replace what an element holds.
+ * Replace the children of an element.
  * @param {Element} element
  * @param {...Children} children
  */
@@ -49,15 +49,15 @@ export function fill(element, ...children) {
 }
 
 /**
- * Change a text only if it is another: readers of the screen hear of changes alone.
+ * Set a text only if it differs, since screen readers announce each change.
  * @param {Element} element
  * @param {string} text
  */
-export function say(element, text) {
+export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-/** Drawn here, 16 by 16, in the colour of the text beside them. */
+/** Paths of 16 by 16, drawn in the colour of the text. */
 const ICONS = {
   run: 'M4 2.5v11l9-5.5z',
   stop: 'M3.5 3.5h9v9h-9z',
@@ -76,7 +76,7 @@ const ICONS = {
   transfer: 'M2 5.5h10M9.5 3 12 5.5 9.5 8M14 10.5H4M6.5 8 4 10.5 6.5 13',
 };
 
-/** A small drawing that says nothing by itself: the words are beside it, or in a label. @param {string} name */
+/** An icon, hidden from screen readers: it needs a text or a label. @param {string} name */
 export function icon(name) {
   const path = ICONS[/** @type {keyof typeof ICONS} */ (name)] ?? ICONS.help;
   return h('svg', { viewBox: '0 0 16 16', class: `icon icon-${name}`, 'aria-hidden': 'true' },
@@ -90,15 +90,15 @@ const NOTICE_MS = 9000;
 /**
  * @typedef {object} Question
  * @property {string} title
- * @property {string[]} says what it will do, a paragraph each
- * @property {string} [command] what to type elsewhere
- * @property {string} [confirm] the words on the button: what is done, not "OK"
+ * @property {string[]} says the paragraphs that explain the action
+ * @property {string} [command] a command line to copy
+ * @property {string} [confirm] the button's label, which names the action
  * @property {boolean} [danger]
- * @property {() => Promise<string | void>} [act] answers what happened; without it there is only to read
+ * @property {() => Promise<string | void>} [act] returns the notice; without it the dialog only informs
  */
 
 /**
- * Say what would be done, ask, do it, and tell what happened. Ends when the dialog does.
+ * Ask for confirmation, act, and show the outcome. Resolves when the dialog closes.
  * @param {Question} question
  */
 export function question({ title, says, command, confirm = 'Close', danger = false, act }) {
@@ -124,9 +124,9 @@ export function question({ title, says, command, confirm = 'Close', danger = fal
       fill(go, `${confirm} … ${Math.round((Date.now() - since) / 1000)} s`);
     }, 1000);
     try {
-      const happened = await act();
+      const outcome = await act();
       dialog.close();
-      if (happened) notice(happened);
+      if (outcome) notice(outcome);
     } catch (error) {
       fill(trouble, error instanceof ConnectionLost
         ? `${message(error)}: whether it was done is not known` : message(error));
@@ -137,7 +137,7 @@ export function question({ title, says, command, confirm = 'Close', danger = fal
     }
   }
 
-  return shown(dialog);
+  return showDialog(dialog);
 }
 
 /**
@@ -145,7 +145,7 @@ export function question({ title, says, command, confirm = 'Close', danger = fal
  * @param {HTMLDialogElement} dialog
  * @returns {Promise<void>}
  */
-export function shown(dialog) {
+export function showDialog(dialog) {
   document.body.append(dialog);
   dialog.showModal();
   return new Promise((done) => {
@@ -156,7 +156,17 @@ export function shown(dialog) {
   });
 }
 
-/** Tell what happened, for a while. @param {string} text @param {'done' | 'bad'} [kind] */
+/** The buttons at the end of a dialog; the last one closes it. @param {...Children} others */
+export function closeButtons(...others) {
+  return h('form', { method: 'dialog', class: 'buttons' }, ...others, h('button', { class: 'strong' }, 'Close'));
+}
+
+/** The head of a table. @param {string[]} names */
+export function tableHead(names) {
+  return h('thead', {}, h('tr', {}, names.map((name) => h('th', { scope: 'col' }, name))));
+}
+
+/** Show a notice for a while. @param {string} text @param {'done' | 'bad'} [kind] */
 export function notice(text, kind = 'done') {
   const box = h('div', { class: `notice ${kind}` }, h('span', {}, text),
     h('button', { class: 'quiet', 'aria-label': 'Close the notice', onclick: () => box.remove() },
@@ -165,7 +175,7 @@ export function notice(text, kind = 'done') {
   setTimeout(() => box.remove(), NOTICE_MS);
 }
 
-// Numbers, sizes and times for people. An unknown value is a dash.
+// Numbers, sizes and times as text. An unknown value is a dash.
 
 const WHOLE = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
 const UNITS = ['B', 'KB', 'MB', 'GB', 'TB', 'PB'];
@@ -211,7 +221,7 @@ export function seconds(value) {
   return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
-/** The time of day here, where the reader is. @param {number} ms */
+/** The local time of day. @param {number} ms */
 export function clock(ms) {
   return new Date(ms).toTimeString().slice(0, 8);
 }

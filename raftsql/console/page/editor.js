@@ -6,12 +6,17 @@
  * readers work as in any field.
  */
 
-import { fill, h, say } from './dom.js';
+import { fill, h, setText } from './dom.js';
 
-export class Editor extends EventTarget {
-  /** @param {Catalogue} catalogue */
-  constructor(catalogue) {
-    super();
+export class Editor {
+  /**
+   * @param {Catalogue} catalogue
+   * @param {() => void} onChange
+   * @param {(by: number) => void} onHistory asks for an earlier (1) or a later (-1) statement
+   */
+  constructor(catalogue, onChange, onHistory) {
+    this.onChange = onChange;
+    this.onHistory = onHistory;
     /** @type {Mark[]} */
     this.marks = [];
     this.inserting = false;
@@ -19,9 +24,8 @@ export class Editor extends EventTarget {
       class: 'text', id: 'sql', 'aria-label': 'SQL', spellcheck: 'false', autocomplete: 'off',
       autocapitalize: 'off', wrap: 'off', rows: 6,
       placeholder: 'SELECT …    Ctrl-Enter runs it',
-      oninput: () => this.inserting || this.changed(), onscroll: () => { this.aligned(); this.completion.close(); },
+      oninput: () => this.inserting || this.changed(), onscroll: () => { this.syncScroll(); this.completion.close(); },
       onkeydown: (/** @type {KeyboardEvent} */ event) => this.pressed(event),
-      onselect: () => this.dispatchEvent(new Event('select')),
     });
     this.code = h('code');
     this.numbers = h('pre', { class: 'numbers', 'aria-hidden': 'true' });
@@ -43,7 +47,7 @@ export class Editor extends EventTarget {
     return some.trim() ? { sql: some, start: selectionStart } : { sql: value, start: 0 };
   }
 
-  /** Put another text in, so that it can be undone. @param {string} text */
+  /** Replace the text, so that it can be undone. @param {string} text */
   replace(text) {
     this.field.focus();
     this.field.select();
@@ -53,7 +57,7 @@ export class Editor extends EventTarget {
 
   /** Type a text where the cursor is. @param {string} text */
   insert(text) {
-    // Browsers tell of each line that comes in: it is looked at once, when all of it is there.
+    // Browsers fire an event for each line; the text is handled once, at the end.
     this.inserting = true;
     // The one way that keeps the field's undo; deprecated, and without a successor.
     if (!document.execCommand('insertText', false, text)) {
@@ -74,7 +78,7 @@ export class Editor extends EventTarget {
     this.marks = [];
     this.draw();
     this.completion.offer(LETTERS_MIN);
-    this.dispatchEvent(new Event('change'));
+    this.onChange();
   }
 
   /** @param {Mark[]} marks */
@@ -99,19 +103,19 @@ export class Editor extends EventTarget {
     // A last line without letters has no height unless something is in it.
     fill(this.code, coloured(this.text, this.marks), '\n');
     const lines = this.text.split('\n').length;
-    say(this.numbers, Array.from({ length: lines }, (_, at) => at + 1).join('\n'));
-    this.aligned();
+    setText(this.numbers, Array.from({ length: lines }, (_, at) => at + 1).join('\n'));
+    this.syncScroll();
   }
 
-  /** What is beneath stands where the field's own letters do. */
-  aligned() {
+  /** Scroll the coloured text and the line numbers with the field. */
+  syncScroll() {
     this.shade.scrollTop = this.field.scrollTop;
     this.shade.scrollLeft = this.field.scrollLeft;
     this.numbers.scrollTop = this.field.scrollTop;
   }
 
-  /** Where a letter stands on the page. @param {number} at @returns {DOMRect} */
-  placeOf(at) {
+  /** The position of a character on the page. @param {number} at @returns {DOMRect} */
+  rectOf(at) {
     const walker = document.createTreeWalker(this.code, NodeFilter.SHOW_TEXT);
     let left = at;
     for (let node = walker.nextNode(); node !== null; node = walker.nextNode()) {
@@ -132,10 +136,10 @@ export class Editor extends EventTarget {
     if (this.completion.pressed(event)) return event.preventDefault();
     const held = event.ctrlKey || event.metaKey;
     if (held && event.key === '/') this.comment();
-    else if (event.altKey && event.key === 'ArrowUp') this.dispatchEvent(new Event('earlier'));
-    else if (event.altKey && event.key === 'ArrowDown') this.dispatchEvent(new Event('later'));
-    else return undefined;
-    return event.preventDefault();
+    else if (event.altKey && event.key === 'ArrowUp') this.onHistory(1);
+    else if (event.altKey && event.key === 'ArrowDown') this.onHistory(-1);
+    else return;
+    event.preventDefault();
   }
 
   /** Comment the lines of the selection out; in again, if all of them are. */
@@ -159,7 +163,7 @@ export class Editor extends EventTarget {
 /** A longer text is shown plain: colouring it would make typing slow. */
 const COLOURED_MAX = 60_000;
 
-/** @typedef {{start: number, end: number, kind: 'error' | 'refused' | 'pinned'}} Mark places in JavaScript's counting */
+/** @typedef {{start: number, end: number, kind: 'error' | 'refused' | 'pinned'}} Mark offsets in UTF-16 units */
 
 /**
  * @param {string} sql
@@ -196,10 +200,10 @@ export function listing(sql) {
 /** @typedef {import('./schema.js').Catalogue} Catalogue */
 
 const SHOWN_MAX = 12;
-/** So many letters are typed before anything is offered unasked. */
+/** Letters to type before completions appear by themselves. */
 const LETTERS_MIN = 2;
 const BEFORE_TABLE = new Set(['FROM', 'JOIN', 'INTO', 'UPDATE', 'TABLE', 'REFERENCES']);
-/** Further from the cursor than this nothing is looked at. */
+/** Text further from the cursor than this is ignored. */
 const NEAR = 20_000;
 
 class Completion {
@@ -220,7 +224,7 @@ class Completion {
     field.addEventListener('click', () => this.close());
   }
 
-  /** Offer what fits the word at the cursor. @param {number} least letters that have to be there */
+  /** Offer completions of the word at the cursor. @param {number} least the word's least length */
   offer(least) {
     const { field } = this.editor;
     const cursor = field.selectionStart;
@@ -248,7 +252,7 @@ class Completion {
   }
 
   place() {
-    const letter = this.editor.placeOf(this.from);
+    const letter = this.editor.rectOf(this.from);
     const box = this.editor.element.getBoundingClientRect();
     const left = Math.min(letter.left - box.left, box.width - this.element.offsetWidth - 8);
     this.element.style.left = `${Math.max(4, left)}px`;
@@ -306,21 +310,21 @@ class Completion {
 function offersFor(before, after, catalogue, least) {
   const all = tokens(before);
   const statement = all.slice(all.findLastIndex(({ text }) => text === ';') + 1);
-  const last = statement[statement.length - 1];
+  const last = statement.at(-1);
   const nothing = { from: before.length, offers: [] };
-  if (last && (last.kind === 'comment' || last.kind === 'text' || last.kind === 'number' || last.kind === 'parameter')) return nothing;
+  if (last && ['comment', 'text', 'number', 'parameter'].includes(last.kind)) return nothing;
   const begun = last && ['name', 'keyword', 'function'].includes(last.kind);
   const word = begun ? last.text : '';
   const from = before.length - word.length;
   const real = statement.filter(({ kind }) => kind !== 'space' && kind !== 'comment');
   const earlier = begun ? real.slice(0, -1) : real;
-  const previous = earlier[earlier.length - 1];
+  const previous = earlier.at(-1);
   const rest = tokens(after.split(';')[0]).filter(({ kind }) => kind !== 'space');
   const tables = tablesIn([...real, ...rest], catalogue);
   /** @type {Offer[]} */
   let offers;
   if (previous?.text === '.') {
-    const owner = earlier[earlier.length - 2];
+    const owner = earlier.at(-2);
     offers = owner ? columnsOf(bare(owner), tables, catalogue) : [];
   } else if (word.length < least) {
     return nothing;
@@ -437,7 +441,7 @@ function wordKind(word, sql, end) {
   return keywords.has(word.toUpperCase()) ? 'keyword' : 'name';
 }
 
-/** A name as it has to stand in a statement. @param {string} name */
+/** A name, quoted if a statement needs that. @param {string} name */
 export function quoted(name) {
   const plain = /^[\p{L}_][\p{L}\p{N}_$]*$/u.test(name) && !keywords.has(name.toUpperCase());
   return plain ? name : `"${name.replaceAll('"', '""')}"`;
@@ -451,8 +455,8 @@ function bare({ kind, text }) {
   return mark === '[' ? inside : inside.replaceAll(mark + mark, mark);
 }
 
-/** Where a place is in JavaScript's counting that the node counted in code points. @param {string} text @param {number} points */
-export function units(text, points) {
+/** Convert an offset in code points, as the node counts, to JavaScript's. @param {string} text @param {number} points */
+export function utf16Offset(text, points) {
   let at = 0;
   for (let left = points; left > 0 && at < text.length; left -= 1) {
     at += (text.codePointAt(at) ?? 0) > 0xffff ? 2 : 1;
@@ -461,7 +465,7 @@ export function units(text, points) {
 }
 
 /**
- * The parameters that a text has: names, or numbers of places.
+ * The parameters that a text has: names, or positions.
  * @param {string} sql
  */
 export function parameters(sql) {

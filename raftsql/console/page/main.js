@@ -1,9 +1,9 @@
 // @ts-check
 /** The page: login, views, keys, and the field that jumps to everything (Ctrl-K). */
 
-import { ask, events, ConnectionLost, Live, Refused, message } from './api.js';
+import { ConnectionLost, events, Live, message, Refused, request, sleep } from './api.js';
 import { ClusterView } from './cluster.js';
-import { clock, fill, h, icon, keep, recall, say, shown } from './dom.js';
+import { clock, closeButtons, fill, h, icon, keep, recall, setText, showDialog } from './dom.js';
 import { setWords } from './editor.js';
 import { SchemaView } from './schema.js';
 import { SqlView } from './sql.js';
@@ -13,12 +13,12 @@ import { SqlView } from './sql.js';
  * @property {string} name
  * @property {string} title
  * @property {HTMLElement} element
- * @property {(rest: string) => void} shown told what stands behind the name in the address
+ * @property {(rest: string) => void} shown gets the rest of the URL's hash
  */
 
 const main = /** @type {HTMLElement} */ (document.getElementById('main'));
 const banner = /** @type {HTMLElement} */ (document.getElementById('banner'));
-const standing = /** @type {HTMLElement} */ (document.getElementById('standing'));
+const nodeState = /** @type {HTMLElement} */ (document.getElementById('node-state'));
 const THEMES = /** @type {const} */ (['auto', 'light', 'dark']);
 
 const live = new Live();
@@ -26,6 +26,8 @@ const live = new Live();
 let me;
 /** @type {View[]} */
 let views = [];
+/** @type {SqlView} */
+let sql;
 let renewing = false;
 
 async function start() {
@@ -35,22 +37,20 @@ async function start() {
     location.hash = 'sql';
     sql.open(text);
   });
-  const sql = new SqlView(me, schema.catalogue);
+  sql = new SqlView(me, schema.catalogue);
   views = [new ClusterView(live, me), sql, schema];
   fill(document.getElementById('views') ?? main, views.map(({ name, title }) =>
     h('a', { href: `#${name}`, 'data-view': name }, title)));
   for (const { element } of views) element.hidden = true;
   fill(main, ...views.map(({ element }) => element));
-  tools();
+  showTools();
   route();
   addEventListener('hashchange', route);
   addEventListener('keydown', pressed);
   events.addEventListener('expired', () => void expired());
-  live.addEventListener('cluster', stand);
-  live.addEventListener('state', stand);
-  live.addEventListener('who', (event) => {
-    if (/** @type {CustomEvent<Me>} */ (event).detail.user !== me.user) void expired();
-  });
+  live.on('cluster', showNodeState);
+  live.on('connected', showNodeState);
+  live.on('user', ({ user }) => user !== me.user && expired());
   live.start();
   schema.catalogue.refresh();
 }
@@ -76,18 +76,18 @@ function route() {
 }
 
 /** Show the node of this page, and whether it answers. */
-function stand() {
-  const dot = h('span', { class: live.heard ? 'dot live' : 'dot lost' });
+function showNodeState() {
+  const dot = h('span', { class: live.connected ? 'dot live' : 'dot lost' });
   const text = `node ${me.node_id}`;
-  fill(standing, dot, h('span', {}, text), h('span', { class: 'wide' }, me.address));
-  if (live.heard) return say(banner, '');
-  say(banner, `Node ${me.node_id} at ${location.host} does not answer since `
-    + `${clock(live.heardAt)}. What you see is from then; trying again.`);
+  fill(nodeState, dot, h('span', {}, text), h('span', { class: 'wide' }, me.address));
+  if (live.connected) return setText(banner, '');
+  setText(banner, `Node ${me.node_id} at ${location.host} does not answer since `
+    + `${clock(live.lastEventAt)}. What you see is from then; trying again.`);
   const elsewhere = live.cluster?.members.filter((m) => m.console && m.node_id !== me.node_id) ?? [];
   banner.append(...elsewhere.map((m) => h('a', { href: m.console }, `Go to node ${m.node_id}`)));
 }
 
-function tools() {
+function showTools() {
   const box = document.getElementById('tools') ?? main;
   const theme = h('button', { class: 'quiet', id: 'theme', onclick: () => turn(1) });
   const turn = (/** @type {number} */ by) => {
@@ -103,17 +103,17 @@ function tools() {
   };
   turn(0);
   fill(box,
-    h('button', { class: 'quiet', title: 'Jump (Ctrl-K)', 'aria-label': 'Jump to a table, a view or an action', onclick: leap }, icon('search')),
+    h('button', { class: 'quiet', title: 'Jump (Ctrl-K)', 'aria-label': 'Jump to a table, a view or an action', onclick: jump }, icon('search')),
     theme,
     h('button', { class: 'quiet', title: 'Keys (?)', 'aria-label': 'Keys', onclick: showKeys }, icon('help')),
     me.users ? h('span', { class: 'who wide' }, me.user ?? '', h('small', {}, me.role ?? '')) : null,
     me.users ? h('button', { class: 'quiet', title: 'Log out', 'aria-label': 'Log out', onclick: logout }, icon('leave')) : null);
-  stand();
+  showNodeState();
 }
 
 async function logout() {
   live.stop();
-  await ask('POST', 'logout').catch(() => {});
+  await request('POST', 'logout').catch(() => {});
   sessionStorage.clear();
   location.reload();
 }
@@ -123,7 +123,7 @@ async function expired() {
   if (renewing) return;
   renewing = true;
   live.stop();
-  const again = await renewed();
+  const again = await renewLogin();
   renewing = false;
   if (again.user !== me.user) {
     sessionStorage.clear();
@@ -135,17 +135,12 @@ async function expired() {
 }
 
 /** Without users one request is enough: the node was restarted and has lost its sessions. */
-async function renewed() {
+async function renewLogin() {
   try {
-    return await ask('GET', 'me');
+    return await request('GET', 'me');
   } catch {
     return login('Your login has expired. What you typed is still here.', me.user ?? '');
   }
-}
-
-function leap() {
-  const sql = /** @type {SqlView} */ (views.find(({ name }) => name === 'sql'));
-  jump(views, sql, document.querySelectorAll('[data-action]'));
 }
 
 /** @param {KeyboardEvent} event */
@@ -154,12 +149,12 @@ function pressed(event) {
   const held = event.ctrlKey || event.metaKey;
   if (held && event.key.toLowerCase() === 'k') {
     event.preventDefault();
-    leap();
+    jump();
   } else if (!held && !event.altKey && !isTyping(event.target)) {
     const view = views[Number(event.key) - 1];
     if (view) location.hash = view.name;
     else if (event.key === '?') showKeys();
-    else if (event.key === '/') leap();
+    else if (event.key === '/') jump();
     else return;
     event.preventDefault();
   }
@@ -175,28 +170,27 @@ void start();
  * @property {string | null} role `admin`, `write` or `read`; null where the cluster has no users
  * @property {boolean} users
  * @property {number} node_id
- * @property {string} version
  * @property {string} address
  * @property {boolean} archive whether the cluster has one
  * @property {string[]} keywords SQLite's
- * @property {string[]} functions those that statements may call
+ * @property {string[]} functions the functions that statements may call
  */
 
 const TRY_AGAIN_MS = 1000;
 
 /**
  * Return the user. Waits for a login, or for a node that does not answer.
- * @param {(text: string) => void} waiting told why nothing is to be seen yet
+ * @param {(text: string) => void} waiting gets the reason for a wait
  * @returns {Promise<Me>}
  */
 async function whoami(waiting) {
   for (;;) {
     try {
-      return await ask('GET', 'me');
+      return await request('GET', 'me');
     } catch (error) {
       if (error instanceof Refused && error.status === 401) return login('');
       waiting(error instanceof ConnectionLost ? 'This node does not answer; trying again.' : message(error));
-      await new Promise((done) => setTimeout(done, TRY_AGAIN_MS));
+      await sleep(TRY_AGAIN_MS);
     }
   }
 }
@@ -231,8 +225,8 @@ async function login(why, name = '') {
     button.disabled = true;
     fill(trouble);
     try {
-      await ask('POST', 'login', { user: user.value, password: password.value });
-      me = await ask('GET', 'me');
+      await request('POST', 'login', { user: user.value, password: password.value });
+      me = await request('GET', 'me');
       dialog.close();
     } catch (error) {
       fill(trouble, message(error));
@@ -243,24 +237,20 @@ async function login(why, name = '') {
     }
   }
 
-  while (me === null) await shown(dialog);
+  while (me === null) await showDialog(dialog);
   return me;
 }
 
 // Ctrl-K: one field that leads to views, tables, actions and earlier statements.
 
-/** @typedef {{kind: string, text: string, go: () => void}} Goal */
+/** @typedef {{kind: string, text: string, go: () => void}} Target */
 
 const SHOWN_MAX = 40;
 
-/**
- * @param {View[]} views
- * @param {import('./sql.js').SqlView} sql
- * @param {NodeListOf<Element>} actions the buttons that are on the page now
- */
-function jump(views, sql, actions) {
-  /** @type {Goal[]} */
-  const goals = [
+function jump() {
+  const actions = document.querySelectorAll('[data-action]');
+  /** @type {Target[]} */
+  const targets = [
     ...views.map(({ name, title }) => ({ kind: 'view', text: title, go: to(name) })),
     ...sql.schema.tables.map(({ name, kind }) => ({
       kind, text: name, go: to(`schema/${encodeURIComponent(name)}`),
@@ -278,7 +268,7 @@ function jump(views, sql, actions) {
       kind: 'statement', text, go: () => { location.hash = 'sql'; sql.open(text); },
     })),
   ];
-  void shown(picker(goals));
+  void showDialog(picker(targets));
 }
 
 /** @param {string} hash */
@@ -286,9 +276,9 @@ function to(hash) {
   return () => { location.hash = hash; };
 }
 
-/** @param {Goal[]} goals */
-function picker(goals) {
-  let found = goals;
+/** @param {Target[]} targets */
+function picker(targets) {
+  let found = targets;
   let at = 0;
   const results = h('ul', { role: 'listbox', id: 'goals', 'aria-label': 'Where to' });
   const field = h('input', { type: 'search', 'aria-label': 'Jump to', placeholder: 'Jump to a table, a view, an action, an earlier statement',
@@ -298,17 +288,17 @@ function picker(goals) {
 
   function search() {
     const wanted = field.value.trim().toLowerCase();
-    found = goals.map((goal) => ({ goal, fit: fit(goal.text.toLowerCase(), wanted) }))
-      .filter((each) => each.fit >= 0).sort((a, b) => a.fit - b.fit).map((each) => each.goal);
+    found = targets.map((target) => ({ target, fit: fit(target.text.toLowerCase(), wanted) }))
+      .filter((each) => each.fit >= 0).sort((a, b) => a.fit - b.fit).map((each) => each.target);
     at = 0;
     draw();
   }
 
   function draw() {
-    fill(results, found.slice(0, SHOWN_MAX).map((goal, place) =>
+    fill(results, found.slice(0, SHOWN_MAX).map((target, place) =>
       h('li', { role: 'option', id: `goal${place}`, 'aria-selected': String(place === at),
-        onclick: () => take(goal) },
-      h('span', { class: 'name' }, goal.text.slice(0, 200)), h('small', {}, goal.kind))),
+        onclick: () => take(target) },
+      h('span', { class: 'name' }, target.text.slice(0, 200)), h('small', {}, target.kind))),
     found.length ? null : h('li', { class: 'empty' }, 'Nothing is called that.'));
     field.setAttribute('aria-activedescendant', found.length ? `goal${at}` : '');
     results.children[at]?.scrollIntoView({ block: 'nearest' });
@@ -325,10 +315,10 @@ function picker(goals) {
     draw();
   }
 
-  /** @param {Goal} goal */
-  function take(goal) {
+  /** @param {Target} target */
+  function take(target) {
     dialog.close();
-    goal.go();
+    target.go();
   }
 
   draw();
@@ -391,6 +381,6 @@ function showKeys() {
       h('dl', {}, keys.map(([pressed, does]) => [
         h('dt', {}, pressed.map((key) => h('kbd', {}, key))), h('dd', {}, does),
       ]).flat())))),
-    h('form', { method: 'dialog', class: 'buttons' }, h('button', { class: 'strong' }, 'Close')));
-  void shown(dialog);
+    closeButtons());
+  void showDialog(dialog);
 }

@@ -1,8 +1,8 @@
 // @ts-check
 /** Results of statements as tables, and their export to files. */
 
-import { send, message } from './api.js';
-import { bytes, count, download, fill, h, many, notice, say, seconds, shown } from './dom.js';
+import { message, send } from './api.js';
+import { bytes, closeButtons, count, download, fill, h, many, notice, seconds, setText, showDialog } from './dom.js';
 
 /** So many rows of a run are kept on the page, and so many letters of JSON; then it is ended. */
 const ROWS_MAX = 100_000;
@@ -10,7 +10,7 @@ const LETTERS_MAX = 96 << 20;
 /** Tables of a run that are kept. */
 const TABLES_MAX = 50;
 
-/** @typedef {{number: number, sql: string, grid: Grid | null, done: string, state: 'runs' | 'done' | 'bad'}} Answer */
+/** @typedef {{number: number, sql: string, grid: Grid | null, done: string, running: boolean}} Answer */
 
 export class Results {
   /** @type {Answer[]} */
@@ -42,7 +42,7 @@ export class Results {
     fill(this.trouble);
     fill(this.chips);
     fill(this.place);
-    say(this.summary, '');
+    setText(this.summary, '');
     this.progress.hidden = false;
     this.tick();
   }
@@ -50,16 +50,16 @@ export class Results {
   /** Show the progress. */
   tick() {
     const rows = this.rows ? ` · ${many(this.rows, 'row')}` : '';
-    say(this.progress, `${this.cancelling ? 'cancelling' : 'running'} ${((performance.now() - this.began) / 1000).toFixed(1)} s${rows}`);
+    setText(this.progress, `${this.cancelling ? 'cancelling' : 'running'} ${((performance.now() - this.began) / 1000).toFixed(1)} s${rows}`);
   }
 
-  /** Whether there is no room for more. */
+  /** Whether the page keeps no more rows. */
   get full() {
     return this.rows >= ROWS_MAX || this.letters >= LETTERS_MAX;
   }
 
   /**
-   * Take one line of what the node streams.
+   * Take one line of the node's response.
    * @param {any} line
    * @param {number} letters
    */
@@ -73,15 +73,15 @@ export class Results {
 
   /** @param {number} number @param {string} sql */
   begin(number, sql) {
-    this.answers.push({ number, sql, grid: null, done: '', state: 'runs' });
+    const answer = { number, sql, grid: null, done: '', running: true };
+    this.answers.push(answer);
+    return answer;
   }
 
   /** The statement that is being answered. @returns {Answer} */
   get current() {
-    const last = this.answers[this.answers.length - 1];
-    if (last !== undefined && last.state === 'runs') return last;
-    this.begin(this.statements, '');
-    return this.answers[this.answers.length - 1];
+    const last = this.answers.at(-1);
+    return last?.running ? last : this.begin(this.statements, '');
   }
 
   /** @param {string[]} names */
@@ -93,15 +93,15 @@ export class Results {
 
   /** @param {Cell[][]} rows */
   more(rows) {
-    const room = Math.max(0, ROWS_MAX - this.rows);
-    this.current.grid?.add(rows.length > room ? rows.slice(0, room) : rows);
-    this.rows += Math.min(rows.length, room);
+    const free = Math.max(0, ROWS_MAX - this.rows);
+    this.current.grid?.add(rows.length > free ? rows.slice(0, free) : rows);
+    this.rows += Math.min(rows.length, free);
   }
 
-  /** @param {{rows: number, changes: number | null, seconds: number, last_row: unknown}} end */
+  /** @param {{rows: number, changes: number | null, seconds: number}} end */
   ended(end) {
     const answer = this.current;
-    answer.state = 'done';
+    answer.running = false;
     this.statements += 1;
     this.changes += end.changes ?? 0;
     const changed = end.changes ? `${many(end.changes, 'row')} changed` : '';
@@ -110,39 +110,37 @@ export class Results {
     const tables = this.answers.filter(({ grid }) => grid !== null);
     if (answer.grid === null && this.answers.length > 1) this.answers.pop();
     else if (tables.length > TABLES_MAX) this.answers.splice(this.answers.indexOf(tables[0]), 1);
-    this.drawChips(answer);
+    this.drawChips();
   }
 
   /** @param {Answer} answer */
   show(answer) {
     fill(this.place, answer.grid?.element);
     answer.grid?.soon();
-    this.drawChips(answer);
+    this.drawChips();
   }
 
-  /** @param {Answer} shown */
-  drawChips(shown) {
+  drawChips() {
     const tables = this.answers.filter(({ grid }) => grid !== null);
     fill(this.chips, tables.length < 2 ? null : tables.map((answer) => h('button', {
-      class: 'chip', 'aria-pressed': String(answer.grid?.element.isConnected ?? answer === shown), title: answer.sql.slice(0, 500),
+      class: 'chip', 'aria-pressed': String(answer.grid?.element.isConnected), title: answer.sql.slice(0, 500),
       onclick: () => this.show(answer),
     }, h('b', {}, answer.number + 1), ` ${answer.sql.replace(/\s+/g, ' ').slice(0, 28)}`)));
   }
 
   /** The run has ended. @param {string} [why] if it did not end by itself */
-  over(why = '') {
+  finish(why = '') {
     this.progress.hidden = true;
-    const last = this.answers[this.answers.length - 1];
+    const last = this.answers.at(-1);
     const several = this.statements > 1
       ? `${many(this.statements, 'statement')}, ${many(this.changes, 'row')} changed in ${seconds((performance.now() - this.began) / 1000)}` : '';
-    say(this.summary, why || several || last?.done || '');
+    setText(this.summary, why || several || last?.done || '');
     if (!this.place.hasChildNodes() && !this.trouble.hasChildNodes()) {
       fill(this.place, h('p', { class: 'empty' }, last?.done ?? 'Done.'));
     }
   }
 
-  /** The message when the page is full. */
-  get bound() {
+  get fullMessage() {
     return this.rows >= ROWS_MAX
       ? `Stopped after ${count(this.rows)} rows: a page keeps no more. The result is longer; export has all of it.`
       : `Stopped after ${many(this.rows, 'row')}, which are all that this page can hold. Export has all of the result.`;
@@ -157,12 +155,12 @@ export class Results {
 const ROW_PX = 26;
 const HEAD_PX = 28;
 const SCROLLBAR_PX = 18;
-/** Of the table's type; measured when there is something to measure. */
+/** The width of a character in the table's font; letterWidth once a table is on the page. */
 let letterPx = 7.6;
 const WIDTH_PX = { least: 56, most: 380, padding: 22 };
 /** Rows that decide how wide columns are. */
 const SAMPLE_ROWS = 100;
-/** Rows and columns drawn beyond what is seen. */
+/** Rows and columns drawn beyond the visible ones. */
 const BEYOND = { rows: 6, columns: 2 };
 
 export class Grid {
@@ -200,16 +198,16 @@ export class Grid {
     this.soon();
   }
 
-  /** Show other rows in the place of these. @param {Cell[][]} rows */
+  /** @param {Cell[][]} rows */
   replace(rows) {
     this.rows = rows;
     this.measure();
     this.soon();
   }
 
-  /** How wide the columns are. */
+  /** Compute the widths of the columns. */
   measure() {
-    letterPx = measured(this.element) ?? letterPx;
+    letterPx = letterWidth(this.element) ?? letterPx;
     const sample = this.rows.slice(0, SAMPLE_ROWS);
     this.gutter = 28 + 8 * String(Math.max(this.rows.length, 1000)).length;
     let left = this.gutter;
@@ -237,13 +235,12 @@ export class Grid {
     const most = this.rows.length;
     const first = Math.max(0, Math.floor(scrollTop / ROW_PX) - BEYOND.rows);
     const last = Math.min(most, Math.ceil((scrollTop + clientHeight) / ROW_PX) + BEYOND.rows);
-    let from = this.edges.findIndex((edge) => edge > scrollLeft) - 1 - BEYOND.columns;
-    from = Math.max(0, from);
+    const from = Math.max(0, this.edges.findIndex((edge) => edge > scrollLeft) - 1 - BEYOND.columns);
     let to = this.edges.findIndex((edge) => edge > scrollLeft + clientWidth);
     to = Math.min(this.names.length, (to < 0 ? this.names.length : to) + BEYOND.columns);
     const what = `${first} ${last} ${from} ${to} ${this.active.row} ${this.active.column} ${this.edges.length}`;
     this.body.style.height = `${most * ROW_PX}px`;
-    const width = `${this.edges[this.edges.length - 1]}px`;
+    const width = `${this.edges.at(-1)}px`;
     this.body.style.width = width;
     this.element.style.maxHeight = `${most * ROW_PX + HEAD_PX + SCROLLBAR_PX}px`;
     this.head.style.width = width;
@@ -254,7 +251,7 @@ export class Grid {
     while (this.pool.length < last - first) this.pool.push(h('div', { class: 'grid-row', role: 'row' }));
     this.pool.length = Math.max(last - first, 0);
     for (let row = first; row < last; row += 1) this.drawRow(this.pool[row - first], row, from, to);
-    // Put in again, rows would lose the text that is selected in them.
+    // Rows that are inserted again lose their selection.
     if (this.body.children.length !== this.pool.length) this.body.replaceChildren(...this.pool);
   }
 
@@ -279,7 +276,7 @@ export class Grid {
   /** @param {HTMLElement} element @param {number} row @param {number} from @param {number} to */
   drawRow(element, row, from, to) {
     element.style.top = `${row * ROW_PX}px`;
-    element.style.width = `${this.edges[this.edges.length - 1]}px`;
+    element.style.width = `${this.edges.at(-1)}px`;
     element.setAttribute('aria-rowindex', String(row + 2));
     element.classList.toggle('odd', row % 2 === 1);
     while (element.children.length < to - from + 1) element.append(h('div', { class: 'cell', role: 'gridcell' }));
@@ -322,8 +319,8 @@ export class Grid {
   pressed(event) {
     const { row, column } = this.active;
     const page = Math.max(1, Math.floor(this.element.clientHeight / ROW_PX) - 2);
-    if ((event.ctrlKey || event.metaKey) && event.key === 'c') return this.copy();
     const held = event.ctrlKey || event.metaKey;
+    if (held && event.key === 'c') return this.copy();
     switch (event.key) {
       case 'ArrowDown': this.go(row + 1, column); break;
       case 'ArrowUp': this.go(row - 1, column); break;
@@ -334,9 +331,9 @@ export class Grid {
       case 'Home': this.go(held ? 0 : row, 0); break;
       case 'End': this.go(held ? this.rows.length - 1 : row, this.names.length - 1); break;
       case 'Enter': this.open(); break;
-      default: return undefined;
+      default: return;
     }
-    return event.preventDefault();
+    event.preventDefault();
   }
 
   /** Make a cell the active one, and bring it into view. @param {number} row @param {number} column */
@@ -357,17 +354,15 @@ export class Grid {
     this.soon();
   }
 
-  /** The whole cell, as far as it is here. */
+  /** Show the active cell in a dialog. */
   open() {
     const row = this.rows[this.active.row];
     if (row === undefined) return;
     const { text, note } = whole(row[this.active.column]);
-    void shown(h('dialog', { class: 'value', 'aria-label': 'Value' },
+    void showDialog(h('dialog', { class: 'value', 'aria-label': 'Value' },
       h('h2', {}, this.names[this.active.column], h('small', {}, `row ${this.active.row + 1}`)),
       h('pre', { tabIndex: 0 }, text), h('p', { class: 'note' }, note),
-      h('form', { method: 'dialog', class: 'buttons' },
-        h('button', { type: 'button', onclick: () => this.copy() }, 'Copy'),
-        h('button', { class: 'strong' }, 'Close'))));
+      closeButtons(h('button', { type: 'button', onclick: () => this.copy() }, 'Copy'))));
   }
 
   copy() {
@@ -381,15 +376,15 @@ export class Grid {
   }
 }
 
-/** How many letters' width a text takes: those of some scripts are twice as wide. @param {string} text */
+/** The width of a text in characters; those of some scripts are twice as wide. @param {string} text */
 function wide(text) {
   let width = 0;
   for (const letter of text.slice(0, 60)) width += (letter.codePointAt(0) ?? 0) > 0x2e80 ? 1.8 : 1;
   return width;
 }
 
-/** How wide a letter is where the table stands. @param {HTMLElement} element */
-function measured(element) {
+/** The width of a character in an element's font. @param {HTMLElement} element */
+function letterWidth(element) {
   const pen = element.isConnected ? document.createElement('canvas').getContext('2d') : null;
   if (pen === null) return null;
   const { fontSize, fontFamily } = getComputedStyle(element);
@@ -402,7 +397,7 @@ function measured(element) {
 /** @typedef {null | number | string | {int: string} | {real: string} | {text: string, length: number} | {blob: string, length: number}} Cell */
 /** @typedef {{text: string, kind: 'null' | 'number' | 'text' | 'blob'}} Shown */
 
-/** So much of a value stands in a table; Enter shows what there is. */
+/** Characters of a value in a table; Enter shows the rest. */
 const SHOWN_MAX = 300;
 const HEX_SHOWN_MAX = 24;
 
@@ -427,7 +422,7 @@ function line(text) {
   return cut.replaceAll('\r\n', '↵').replaceAll('\n', '↵').replaceAll('\r', '↵').replaceAll('\t', '⇥').replaceAll('\0', '␀');
 }
 
-/** All that is here of a value, and what is missing. @param {Cell} cell @returns {{text: string, note: string}} */
+/** A value as far as the page has it, with a note on its length. @param {Cell} cell @returns {{text: string, note: string}} */
 function whole(cell) {
   if (cell === null || typeof cell === 'number') return { text: brief(cell).text, note: '' };
   if (typeof cell === 'string') return { text: cell, note: `${count([...cell].length)} characters` };
@@ -435,7 +430,7 @@ function whole(cell) {
     const hex = inHex(cell.blob);
     const all = 2 * cell.length <= hex.length;
     const note = all ? bytes(cell.length) : `the first ${hex.length / 2} of ${count(cell.length)} bytes; export has all of it`;
-    return { text: (hex.match(/.{1,32}/g) ?? []).map(dumped).join('\n'), note };
+    return { text: (hex.match(/.{1,32}/g) ?? []).map(hexLine).join('\n'), note };
   }
   if ('text' in cell) {
     return { text: cell.text, note: `the first ${count([...cell.text].length)} of ${count(cell.length)} characters; export has all of it` };
@@ -444,7 +439,7 @@ function whole(cell) {
 }
 
 /** Sixteen bytes, as hex and as letters. @param {string} hex @param {number} at */
-function dumped(hex, at) {
+function hexLine(hex, at) {
   const pairs = hex.match(/../g) ?? [];
   const letters = pairs.map((pair) => {
     const code = parseInt(pair, 16);
@@ -465,16 +460,16 @@ const PIECE_BYTES = 4 << 20;
 /**
  * @param {'csv' | 'json'} format
  * @param {object} query `sql`, `parameters`, `consistency`
- * @param {HTMLElement} progress where to say how far it is, and to offer an end
+ * @param {HTMLElement} progress shows the size so far, and a button to stop
  */
-export async function exported(format, query, progress) {
+export async function exportResult(format, query, progress) {
   const controller = new AbortController();
   const text = h('span', {}, `Exporting as ${format} …`);
   progress.replaceChildren(text, h('button', { class: 'small', onclick: () => controller.abort() }, 'Stop'));
   progress.hidden = false;
   try {
     const response = await send('POST', 'export', { ...query, format }, controller.signal);
-    const file = await gathered(response, (size) => say(text, `Exporting as ${format}: ${bytes(size)}`));
+    const file = await readFile(response, (size) => setText(text, `Exporting as ${format}: ${bytes(size)}`));
     const url = URL.createObjectURL(file);
     download(url, `result.${format}`);
     setTimeout(() => URL.revokeObjectURL(url), 60_000);
@@ -486,8 +481,8 @@ export async function exported(format, query, progress) {
   }
 }
 
-/** A blob of pieces: browsers put large ones on disk. @param {Response} response @param {(size: number) => void} told */
-async function gathered(response, told) {
+/** A blob of pieces: browsers put large ones on disk. @param {Response} response @param {(size: number) => void} onProgress */
+async function readFile(response, onProgress) {
   const type = response.headers.get('Content-Type') ?? 'application/octet-stream';
   const reader = /** @type {ReadableStream<Uint8Array<ArrayBuffer>>} */ (response.body).getReader();
   /** @type {Blob[]} */
@@ -507,7 +502,7 @@ async function gathered(response, told) {
       pieces.push(new Blob(waiting));
       waiting = [];
       waits = 0;
-      told(size);
+      onProgress(size);
     }
     if (done) return new Blob(pieces, { type });
   }

@@ -1,8 +1,8 @@
 // @ts-check
 /** The schema view, and the schema that completion and Ctrl-K use. */
 
-import { ask, message } from './api.js';
-import { fill, h, many, notice } from './dom.js';
+import { message, request } from './api.js';
+import { fill, h, many, notice, tableHead } from './dom.js';
 import { listing, quoted } from './editor.js';
 import { Grid } from './results.js';
 
@@ -13,7 +13,7 @@ export class SchemaView {
     this.title = 'Schema';
     this.live = live;
     this.open = open;
-    this.catalogue = new Catalogue();
+    this.catalogue = new Catalogue(() => this.draw());
     this.wanted = '';
     this.filter = h('input', { type: 'search', placeholder: 'Filter', 'aria-label': 'Filter the tables', oninput: () => this.drawList() });
     this.list = h('ul', { class: 'tables', 'aria-label': 'Tables' });
@@ -21,9 +21,8 @@ export class SchemaView {
     this.detail = h('article', { class: 'detail' });
     this.element = h('div', { class: 'view schema' },
       h('aside', {}, this.filter, this.list), this.detail);
-    this.catalogue.addEventListener('change', () => this.draw());
-    live.addEventListener('table', (event) => {
-      this.told = /** @type {CustomEvent} */ (event).detail;
+    live.on('table', (rows) => {
+      this.liveRows = rows;
       const dialog = document.querySelector('dialog[open]');
       if (dialog) dialog.addEventListener('close', this.refresh, { once: true });
       else this.refresh();
@@ -80,7 +79,7 @@ export class SchemaView {
   columns({ columns }) {
     return h('section', {}, h('h2', {}, 'Columns'),
       h('div', { class: 'scroll', tabIndex: 0, role: 'group', 'aria-label': 'Columns' }, h('table', { class: 'columns-table' },
-        h('thead', {}, h('tr', {}, ['Name', 'Type', '', 'Default'].map((name) => h('th', { scope: 'col' }, name)))),
+        tableHead(['Name', 'Type', '', 'Default']),
         h('tbody', {}, columns.map((column) => h('tr', {},
           h('th', { scope: 'row' }, column.name), h('td', {}, h('code', {}, column.type || 'any')),
           h('td', {}, [column.pk ? h('span', { class: 'tag' }, 'key') : null, column.notnull ? h('span', { class: 'tag' }, 'not null') : null]),
@@ -95,15 +94,15 @@ export class SchemaView {
       sql ? listing(sql) : h('p', { class: 'note' }, 'Made by a constraint of the table.'))));
   }
 
-  /** Have the rows told whenever they change, if that is wanted. */
+  /** Follow the table's changes, if the switch is on. */
   follow() {
     this.live.follow(this.switch.checked && this.table?.kind === 'table' ? this.table.name : '');
   }
 
-  /** Show what was told of a live table. */
+  /** Show the newest rows of a live table. */
   refresh = () => {
-    if (!this.told.error) return this.put(this.told);
-    notice(`Not live any more: ${this.told.error.message}`, 'bad');
+    if (!this.liveRows.error) return this.put(this.liveRows);
+    notice(`Not live any more: ${this.liveRows.error.message}`, 'bad');
     this.switch.checked = false;
     return void this.catalogue.refresh();
   };
@@ -112,7 +111,7 @@ export class SchemaView {
   async load(table) {
     const { first } = this;
     try {
-      const found = await ask('GET', `table?name=${encodeURIComponent(table.name)}`);
+      const found = await request('GET', `table?name=${encodeURIComponent(table.name)}`);
       if (first === this.first) this.put(found);
     } catch (error) {
       fill(first, h('p', { class: 'result-trouble' }, message(error)));
@@ -146,9 +145,10 @@ export class SchemaView {
  * @property {Trigger[]} triggers
  */
 
-export class Catalogue extends EventTarget {
-  constructor() {
-    super();
+export class Catalogue {
+  /** @param {() => void} onChange */
+  constructor(onChange) {
+    this.onChange = onChange;
     /** @type {Table[]} */
     this.tables = [];
     this.problem = '';
@@ -161,14 +161,13 @@ export class Catalogue extends EventTarget {
       ?? this.tables.find((table) => table.name.toLowerCase() === wanted);
   }
 
-  /** Read it anew. */
   async refresh() {
     try {
-      this.tables = (await ask('GET', 'schema')).tables;
+      this.tables = (await request('GET', 'schema')).tables;
       this.problem = '';
     } catch (error) {
       this.problem = message(error);
     }
-    this.dispatchEvent(new Event('change'));
+    this.onChange();
   }
 }

@@ -1,15 +1,15 @@
 // @ts-check
 /** The SQL view: run, cancel, check and explain statements; parameters, transaction, history. */
 
-import { ask, ConnectionLost, leaving, lines, Refused, send, message } from './api.js';
-import { fill, h, icon, keep, notice, recall, say } from './dom.js';
-import { coloured, Editor, parameters, units } from './editor.js';
-import { exported, Results } from './results.js';
+import { ConnectionLost, lines, message, Refused, request, send, sendBeacon, sleep } from './api.js';
+import { fill, h, icon, keep, notice, recall, setText } from './dom.js';
+import { coloured, Editor, parameters, utf16Offset } from './editor.js';
+import { exportResult, Results } from './results.js';
 
 /** @typedef {import('./editor.js').Mark} Mark */
 
 const DRAFT_MAX = 1_000_000;
-const LEVELS = {
+const CONSISTENCIES = {
   linearizable: 'sees every write that was acknowledged before, on any node',
   lease: 'the same while clocks drift less than a bound; saves a round',
   session: 'your own writes, and never back in time',
@@ -17,10 +17,10 @@ const LEVELS = {
 };
 /** How long a cancelled statement may take to say so. */
 const CANCEL_MS = 15_000;
-/** How soon the node is asked again to stop what it did not know of. */
+/** The pause before a cancel is repeated for a query that the node did not know yet. */
 const CANCEL_AGAIN_MS = 100;
 const TIMEOUT_SECONDS = 3600;
-/** How a problem begins, by its kind; the rest is the node's own sentence. @type {Record<string, string>} */
+/** The label in front of the node's message, by the kind of the problem. @type {Record<string, string>} */
 const KINDS = {
   gone: 'no answer', cancelled: 'cancelled', refused: 'refused', forbidden: 'not allowed', constraint: 'constraint',
   timeout: 'too long', unavailable: 'unavailable', unknown: 'outcome unknown', expired: 'not logged in',
@@ -36,45 +36,44 @@ export class SqlView {
     /** @type {{id: string, controller: AbortController, cancelled: boolean} | null} */
     this.running = null;
     /** @type {Mark[]} */
-    this.errors = [];
+    this.errorMarks = [];
     /** @type {Mark[]} */
-    this.judged = [];
-    this.editor = new Editor(schema);
+    this.verdictMarks = [];
+    this.editor = new Editor(schema, () => this.edited(), (by) => this.step(by));
     this.history = new History(me.user, (sql) => this.open(sql));
     this.parameters = new Parameters();
     this.results = new Results();
-    this.transaction = new Transaction();
+    this.transaction = new Transaction((open) => this.element.classList.toggle('in-transaction', open));
     this.verdict = new Verdict(this.editor, (marks) => {
-      this.judged = marks;
+      this.verdictMarks = marks;
       this.mark();
     });
     this.plan = h('div', { class: 'plan-place', hidden: true });
     this.history.element.hidden = true;
     this.exporting = h('p', { class: 'exporting', hidden: true });
-    this.element = h('div', { class: 'view sql' }, this.toolbar(), this.editor.element,
-      this.parameters.element, this.verdict.element, this.tabs(), this.exporting, this.results.element,
-      this.plan, this.history.element);
-    this.listen();
+    this.element = h('div', { class: 'view sql', onkeydown: (/** @type {KeyboardEvent} */ event) => this.pressed(event) },
+      this.toolbar(), this.editor.element, this.parameters.element, this.verdict.element, this.tabs(),
+      this.exporting, this.results.element, this.plan, this.history.element);
     this.restore();
   }
 
   toolbar() {
     this.go = h('button', { class: 'strong run', id: 'run', title: 'Ctrl-Enter', onclick: () => this.run() }, icon('run'), 'Run');
     this.stop = h('button', { class: 'run', id: 'cancel', title: 'Esc', hidden: true, onclick: () => this.cancel() }, icon('stop'), 'Cancel');
-    this.level = h('select', { id: 'consistency', onchange: () => this.chose() },
-      Object.keys(LEVELS).map((level) => h('option', {}, level)));
-    this.level.value = recall('consistency', 'linearizable');
+    this.consistency = h('select', { id: 'consistency', onchange: () => this.chooseConsistency() },
+      Object.keys(CONSISTENCIES).map((level) => h('option', {}, level)));
+    this.consistency.value = recall('consistency', 'linearizable');
     this.staleness = h('input', { class: 'staleness', inputmode: 'decimal', 'aria-label': 'At most so many seconds old', placeholder: 'any age', title: 'At most so many seconds old' });
-    this.chose();
+    this.chooseConsistency();
     return h('div', { class: 'toolbar', role: 'toolbar', 'aria-label': 'Statement' }, this.go, this.stop,
-      h('label', { class: 'inline' }, h('span', {}, 'Reads'), this.level), this.staleness,
+      h('label', { class: 'inline' }, h('span', {}, 'Reads'), this.consistency), this.staleness,
       h('span', { class: 'space' }), this.transaction.element);
   }
 
-  chose() {
-    const level = /** @type {keyof typeof LEVELS} */ (this.level.value);
+  chooseConsistency() {
+    const level = /** @type {keyof typeof CONSISTENCIES} */ (this.consistency.value);
     this.staleness.hidden = level !== 'stale';
-    this.level.title = LEVELS[level] ?? '';
+    this.consistency.title = CONSISTENCIES[level] ?? '';
     keep('consistency', level);
   }
 
@@ -94,27 +93,23 @@ export class SqlView {
         onclick: () => this.export(/** @type {'csv' | 'json'} */ (format)) }, icon('down'), format)));
   }
 
-  listen() {
-    const { editor } = this;
-    editor.addEventListener('change', () => {
-      this.errors = [];
-      this.parameters.follow(editor.text);
-      this.verdict.soon();
-      this.mark();
-      if (editor.text.length < DRAFT_MAX) keep('draft', editor.text, 'sessionStorage');
-    });
-    editor.addEventListener('earlier', () => this.step(1));
-    editor.addEventListener('later', () => this.step(-1));
-    this.transaction.addEventListener('change', () =>
-      this.element.classList.toggle('in-transaction', this.transaction.id !== null));
-    this.element.addEventListener('keydown', (/** @type {KeyboardEvent} */ event) => {
-      const held = event.ctrlKey || event.metaKey;
-      if (held && event.key === 'Enter') void this.run();
-      else if (held && event.shiftKey && event.key.toLowerCase() === 'e') void this.explain();
-      else if (event.key === 'Escape' && this.running) void this.cancel();
-      else return;
-      event.preventDefault();
-    });
+  edited() {
+    const { text } = this.editor;
+    this.errorMarks = [];
+    this.parameters.follow(text);
+    this.verdict.soon();
+    this.mark();
+    if (text.length < DRAFT_MAX) keep('draft', text, 'sessionStorage');
+  }
+
+  /** @param {KeyboardEvent} event */
+  pressed(event) {
+    const held = event.ctrlKey || event.metaKey;
+    if (held && event.key === 'Enter') void this.run();
+    else if (held && event.shiftKey && event.key.toLowerCase() === 'e') void this.explain();
+    else if (event.key === 'Escape' && this.running) void this.cancel();
+    else return;
+    event.preventDefault();
   }
 
   /** Text survives a reload of the page, and a login in between. */
@@ -154,16 +149,16 @@ export class SqlView {
   }
 
   mark() {
-    this.editor.mark([...this.errors, ...this.judged]);
+    this.editor.mark([...this.errorMarks, ...this.verdictMarks]);
   }
 
   /** The options of a statement. @param {string} sql */
   optionsOf(sql) {
-    const stale = this.level.value === 'stale' && Number(this.staleness.value) > 0;
+    const stale = this.consistency.value === 'stale' && Number(this.staleness.value) > 0;
     return {
       sql,
       parameters: this.parameters.values(sql),
-      consistency: this.level.value,
+      consistency: this.consistency.value,
       max_staleness: stale ? Number(this.staleness.value) : null,
       transaction: this.transaction.id,
       timeout: TIMEOUT_SECONDS,
@@ -173,54 +168,53 @@ export class SqlView {
   async run() {
     const { sql, start } = this.editor.chosen;
     if (this.running || !sql.trim()) return;
-    const running = { id: name(), controller: new AbortController(), cancelled: false };
+    const running = { id: randomId(), controller: new AbortController(), cancelled: false };
     this.show('result');
-    this.errors = [];
+    this.errorMarks = [];
     this.mark();
     this.history.add(sql.trim());
-    this.runs(running);
+    this.setRunning(running);
     this.results.start();
     const timer = setInterval(() => this.results.tick(), 100);
     try {
       const asked = { id: running.id, ...this.optionsOf(sql) };
       const response = await send('POST', 'query', asked, running.controller.signal);
-      this.results.over(await this.read(response, sql, start, running));
+      this.results.finish(await this.read(response, running.id));
     } catch (error) {
       this.failed(error, sql, start, running.cancelled);
     } finally {
       clearInterval(timer);
-      this.runs(null);
+      this.setRunning(null);
       if (/\b(create|drop|alter)\b/i.test(sql)) void this.schema.refresh();
     }
   }
 
   /**
-   * Take the answers as they come.
-   * @param {Response} response @param {string} sql @param {number} start
-   * @param {NonNullable<SqlView['running']>} running
-   * @returns {Promise<string>} what there is to say beyond the statement's own end
+   * Show the lines of the response as they come.
+   * @param {Response} response @param {string} id of the query
+   * @returns {Promise<string>} why the page stopped reading, if it did
    */
-  async read(response, sql, start, running) {
-    let rested = performance.now();
+  async read(response, id) {
+    let yieldedAt = performance.now();
     for await (const [line, letters] of lines(response)) {
-      const told = line.end ?? line.error;
-      if (told !== undefined && 'transaction' in told) this.transaction.told(told.transaction);
+      const outcome = line.end ?? line.error;
+      if (outcome !== undefined) this.transaction.setId(outcome.transaction);
       if (line.error) throw new Refused(200, line.error);
       this.results.take(line, letters);
       if (this.results.full && !line.end) {
-        ask('DELETE', `query/${running.id}`).catch(() => {});
-        return this.results.bound;
+        request('DELETE', `query/${id}`).catch(() => {});
+        return this.results.fullMessage;
       }
-      if (performance.now() - rested > 30) {
-        await new Promise((done) => setTimeout(done));
-        rested = performance.now();
+      if (performance.now() - yieldedAt > 30) {
+        await sleep(0);
+        yieldedAt = performance.now();
       }
     }
     return '';
   }
 
   /** @param {SqlView['running']} running */
-  runs(running) {
+  setRunning(running) {
     this.running = running;
     this.go.hidden = running !== null;
     this.stop.hidden = running === null;
@@ -239,14 +233,14 @@ export class SqlView {
     setTimeout(() => running.controller.abort(), CANCEL_MS);
     // This may overtake the statement, which the node does not know yet then.
     while (this.running === running && !await this.stopped(running)) {
-      await new Promise((done) => setTimeout(done, CANCEL_AGAIN_MS));
+      await sleep(CANCEL_AGAIN_MS);
     }
   }
 
-  /** Whether nothing more can be done to end it. @param {NonNullable<SqlView['running']>} running */
+  /** Send a cancel; return false if it should be repeated. @param {NonNullable<SqlView['running']>} running */
   async stopped(running) {
     try {
-      await ask('DELETE', `query/${running.id}`, undefined, running.controller.signal);
+      await request('DELETE', `query/${running.id}`, undefined, running.controller.signal);
     } catch (error) {
       if (error instanceof ConnectionLost || (error instanceof Refused && error.kind === 'not_found')) return false;
       running.controller.abort();
@@ -260,25 +254,25 @@ export class SqlView {
     const refused = error instanceof Refused ? error : null;
     const unanswered = error instanceof ConnectionLost || error instanceof DOMException;
     const kind = KINDS[refused?.kind ?? (unanswered ? 'gone' : '')] ?? 'error';
-    if (kind === KINDS.transaction_lost) this.transaction.told(null);
+    if (kind === KINDS.transaction_lost) this.transaction.setId(null);
     fill(trouble, h('p', {}, h('span', { class: 'kind' }, kind), ' ',
       error instanceof DOMException ? 'the node did not say in time that it stopped' : message(error), ' ',
       refused === null || refused.start === null ? null : this.placeOf(refused, sql, before)),
     refused?.hint ? h('p', { class: 'hint' }, refused.hint) : null,
     error instanceof ConnectionLost ? h('p', { class: 'hint' }, 'If it was a write, look at the data before you run it again.') : null);
-    this.results.over(cancelled ? 'Cancelled.' : ' ');
+    this.results.finish(cancelled ? 'Cancelled.' : ' ');
   }
 
-  /** Mark where it is wrong, and lead there. @param {Refused} refused @param {string} sql @param {number} before */
+  /** Mark the error's position, and return a button that goes there. @param {Refused} refused @param {string} sql @param {number} before */
   placeOf(refused, sql, before) {
     const place = refused.start ?? 0;
-    const start = before + units(sql, place);
-    const end = before + units(sql, refused.end ?? place + 1);
-    this.errors = [{ start, end: Math.max(end, start + 1), kind: 'error' }];
+    const start = before + utf16Offset(sql, place);
+    const end = before + utf16Offset(sql, refused.end ?? place + 1);
+    this.errorMarks = [{ start, end: Math.max(end, start + 1), kind: 'error' }];
     this.mark();
     const lines = this.editor.text.slice(0, start).split('\n');
     return h('button', { class: 'small', id: 'error-place', onclick: () => this.editor.goTo(start) },
-      `line ${lines.length}, column ${[...lines[lines.length - 1]].length + 1}`);
+      `line ${lines.length}, column ${[...lines.at(-1)].length + 1}`);
   }
 
   async explain() {
@@ -286,12 +280,11 @@ export class SqlView {
     const { sql } = this.editor.chosen;
     if (!sql.trim()) return fill(this.plan, h('p', { class: 'empty' }, 'Write a query; its plan is drawn here.'));
     try {
-      const { nodes } = await ask('POST', 'plan', this.optionsOf(sql));
+      const { nodes } = await request('POST', 'plan', this.optionsOf(sql));
       fill(this.plan, tree(nodes));
     } catch (error) {
       fill(this.plan, h('p', { class: 'result-trouble' }, message(error)));
     }
-    return undefined;
   }
 
   /** Export runs the statement again: one that writes is not run twice by a button. @param {'csv' | 'json'} format */
@@ -299,27 +292,27 @@ export class SqlView {
     const { sql } = this.editor.chosen;
     if (!sql.trim()) return;
     try {
-      const { statements } = await ask('POST', 'check', { sql });
+      const { statements } = await request('POST', 'check', { sql });
       if (statements.length !== 1) return notice('An export is of one statement: select it.', 'bad');
       if (statements[0].kind !== 'read') return notice('An export runs the statement again, and this one is no query.', 'bad');
-      await exported(format, this.optionsOf(sql), this.exporting);
+      await exportResult(format, this.optionsOf(sql), this.exporting);
     } catch (error) {
       notice(message(error), 'bad');
     }
-    return undefined;
   }
 }
 
 /** A name for a query that no other page has. */
-function name() {
+function randomId() {
   return [...crypto.getRandomValues(new Uint8Array(12))].map((byte) => byte.toString(16).padStart(2, '0')).join('');
 }
 
 // The page's open transaction, with buttons to end it.
 
-class Transaction extends EventTarget {
-  constructor() {
-    super();
+class Transaction {
+  /** @param {(open: boolean) => void} onChange */
+  constructor(onChange) {
+    this.onChange = onChange;
     /** @type {string | null} */
     this.id = null;
     this.beginning = false;
@@ -328,49 +321,49 @@ class Transaction extends EventTarget {
     this.age = h('span', { class: 'age', 'aria-hidden': 'true' });
     this.element = h('div', { class: 'transaction', role: 'group', 'aria-label': 'Transaction' });
     setInterval(() => this.tick(), 1000);
-    addEventListener('pagehide', () => this.left());
+    addEventListener('pagehide', () => this.abandon());
     this.draw();
   }
 
   tick() {
     if (this.id === null) return;
     const old = Math.floor((Date.now() - this.since) / 1000);
-    say(this.age, `${Math.floor(old / 60)}:${String(old % 60).padStart(2, '0')}`);
+    setText(this.age, `${Math.floor(old / 60)}:${String(old % 60).padStart(2, '0')}`);
   }
 
   draw() {
     const open = this.id !== null;
     this.element.classList.toggle('open', open);
-    say(this.state, open ? 'in transaction' : 'no transaction');
+    setText(this.state, open ? 'in transaction' : 'no transaction');
     fill(this.element, this.state, this.age,
       open ? [h('button', { class: 'small', onclick: () => this.end('commit') }, 'Commit'),
         h('button', { class: 'small', onclick: () => this.end('rollback') }, 'Roll back')]
         : h('button', { class: 'small', title: 'What runs from here on is one transaction, until it is committed', onclick: () => this.begin() }, 'Begin'));
-    say(this.age, '');
+    setText(this.age, '');
     this.tick();
   }
 
   /** Take the name of the open transaction after a statement. @param {string | null} id */
-  told(id) {
+  setId(id) {
     if (id === this.id) return;
     if (id !== null) this.since = Date.now();
     this.id = id;
     this.draw();
-    this.dispatchEvent(new Event('change'));
+    this.onChange(id !== null);
   }
 
   /** Roll back when the page is closed, so that other writers need not wait. */
-  left() {
+  abandon() {
     if (this.id === null) return;
-    leaving(`transactions/${this.id}/rollback`);
-    this.told(null);
+    sendBeacon(`transactions/${this.id}/rollback`);
+    this.setId(null);
   }
 
   async begin() {
     if (this.beginning) return;
     this.beginning = true;
     try {
-      this.told((await ask('POST', 'transactions')).transaction);
+      this.setId((await request('POST', 'transactions')).transaction);
     } catch (error) {
       notice(`No transaction was begun: ${message(error)}`, 'bad');
     } finally {
@@ -381,13 +374,13 @@ class Transaction extends EventTarget {
   /** @param {'commit' | 'rollback'} how */
   async end(how) {
     try {
-      await ask('POST', `transactions/${this.id}/${how}`);
+      await request('POST', `transactions/${this.id}/${how}`);
       notice(how === 'commit' ? 'Committed.' : 'Rolled back: nothing of the transaction happened.');
-      this.told(null);
+      this.setId(null);
     } catch (error) {
       notice(`${how === 'commit' ? 'Not committed' : 'Not rolled back'}: ${message(error)}`, 'bad');
       // A constraint keeps it open; anything else is its end.
-      if (error instanceof Refused && error.kind !== 'constraint') this.told(null);
+      if (error instanceof Refused && error.kind !== 'constraint') this.setId(null);
     }
   }
 }
@@ -397,47 +390,46 @@ class Transaction extends EventTarget {
 const PAUSE_MS = 350;
 /** A node that is busy or away is asked again. */
 const AGAIN_MS = 2000;
-/** A longer text is judged when it runs. */
-const JUDGED_MAX = 50_000;
+/** A longer text is only checked when it runs. */
+const CHECKED_MAX = 50_000;
 const SHOWN_MAX = 6;
 
 /** @typedef {{start: number, end: number, text: string, why: string, instead: string | null}} Word */
-/** @typedef {{start: number, end: number, kind: string, verdict: 'pure' | 'pinned' | 'refused', words: Word[]}} Judged */
+/** @typedef {{start: number, end: number, kind: string, verdict: 'pure' | 'pinned' | 'refused', words: Word[]}} Checked */
 
 class Verdict {
-  /** @param {import('./editor.js').Editor} editor @param {(marks: import('./editor.js').Mark[]) => void} marked */
-  constructor(editor, marked) {
+  /** @param {Editor} editor @param {(marks: Mark[]) => void} onMarks */
+  constructor(editor, onMarks) {
     this.editor = editor;
-    this.marked = marked;
+    this.onMarks = onMarks;
     this.timer = 0;
     this.element = h('div', { class: 'verdict', role: 'status', 'aria-live': 'polite' });
   }
 
-  /** The text has changed: judge it when the typing rests. */
+  /** The text has changed: check it when the typing pauses. */
   soon(ms = PAUSE_MS) {
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.judge(), ms);
+    this.timer = setTimeout(() => this.check(), ms);
   }
 
-  async judge() {
+  async check() {
     const sql = this.editor.text;
-    if (!sql.trim() || sql.length > JUDGED_MAX) return this.show(sql, []);
+    if (!sql.trim() || sql.length > CHECKED_MAX) return this.show(sql, []);
     try {
-      const { statements } = await ask('POST', 'check', { sql });
+      const { statements } = await request('POST', 'check', { sql });
       if (sql === this.editor.text) this.show(sql, statements);
     } catch (error) {
-      if (sql !== this.editor.text) return undefined;
+      if (sql !== this.editor.text) return;
       this.show(sql, []);
       if (error instanceof ConnectionLost || (error instanceof Refused && error.status >= 429)) this.soon(AGAIN_MS);
     }
-    return undefined;
   }
 
-  /** @param {string} sql @param {Judged[]} statements */
+  /** @param {string} sql @param {Checked[]} statements */
   show(sql, statements) {
     const found = statements.flatMap(({ verdict, words }) => words.map((word) => ({ verdict, word })));
-    this.marked(found.map(({ verdict, word }) => ({
-      start: units(sql, word.start), end: units(sql, word.end),
+    this.onMarks(found.map(({ verdict, word }) => ({
+      start: utf16Offset(sql, word.start), end: utf16Offset(sql, word.end),
       kind: verdict === 'refused' ? 'refused' : 'pinned',
     })));
     fill(this.element,
@@ -465,7 +457,7 @@ class Parameters {
     this.element = h('div', { class: 'parameters', role: 'group', 'aria-label': 'Parameters', hidden: true });
   }
 
-  /** Show fields for what a text needs. @param {string} sql */
+  /** Show a field for each parameter of a text. @param {string} sql */
   follow(sql) {
     const { named, names } = parameters(sql);
     this.element.hidden = names.length === 0;
@@ -495,7 +487,7 @@ class Parameters {
     return h('div', { class: 'parameter' }, h('code', {}, shown), input, kind);
   }
 
-  /** As the node takes them. @param {string} sql @returns {unknown[] | Record<string, unknown> | null} */
+  /** The values in the node's JSON. @param {string} sql @returns {unknown[] | Record<string, unknown> | null} */
   values(sql) {
     const { named, names } = parameters(sql);
     if (names.length === 0) return null;
@@ -518,7 +510,7 @@ function valueOf({ kind, text }) {
   return text;
 }
 
-// A query's plan as a tree; steps that read a whole table are marked.
+// A query's plan as a tree; steps that read a whole table are onMarks.
 
 /** @typedef {{id: number, parent: number, detail: string}} Step */
 
@@ -535,14 +527,14 @@ function tree(steps) {
 function branch(step, steps) {
   const below = steps.filter(({ parent, id }) => parent === step.id && id !== step.id);
   const [verb, ...rest] = step.detail.split(' ');
-  const [kind, why] = judged(step.detail);
+  const [kind, why] = remarkOn(step.detail);
   return h('li', {},
     h('span', { class: `step ${kind}` }, h('b', {}, verb), ` ${rest.join(' ')}`, why ? h('small', {}, why) : null),
     below.length ? h('ul', {}, below.map((each) => branch(each, steps))) : null);
 }
 
 /** @param {string} detail @returns {[string, string]} */
-function judged(detail) {
+function remarkOn(detail) {
   if (/^SCAN (?!CONSTANT)/.test(detail)) {
     return detail.includes('USING') ? ['scan', 'all of an index'] : ['scan', 'every row'];
   }
@@ -554,7 +546,7 @@ function judged(detail) {
 // Earlier statements, kept in this browser for each user.
 
 const KEPT_MAX = 200;
-/** Longer texts are not kept: they are imports, not questions. */
+/** Longer texts are not kept: they are imports, not queries. */
 const LENGTH_MAX = 20_000;
 
 class History {
@@ -572,7 +564,7 @@ class History {
   /** @param {string} sql */
   add(sql) {
     this.place = -1;
-    if (!sql.trim() || sql.length > LENGTH_MAX) return;
+    if (sql.length > LENGTH_MAX) return;
     this.entries = [sql, ...recall(this.key, this.entries).filter((each) => each !== sql)].slice(0, KEPT_MAX);
     keep(this.key, this.entries);
   }
@@ -580,7 +572,7 @@ class History {
   /**
    * Go to an earlier (1) or later (-1) one.
    * @param {number} by
-   * @param {string} now what is in the editor: kept while one looks at others
+   * @param {string} now the editor's text, which is kept meanwhile
    * @returns {string | null}
    */
   step(by, now) {
