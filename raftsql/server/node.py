@@ -104,8 +104,6 @@ class NodeServer:
             allow_fingerprint=settings.allow_fingerprint,
         )
         self.started_at = time.time()
-        self.stopping = False
-        """The node transfers its work, and should get no new requests."""
         self._tasks: set[asyncio.Task[None]] = set()
         self.archiver: Archiver | None = None
         self._archiving: asyncio.Task[None] | None = None
@@ -283,7 +281,6 @@ class NodeServer:
 
     async def transfer_leadership(self) -> None:
         """Transfer leadership before this node stops, so that clients are not interrupted."""
-        self.stopping = True
         replica_loop = self.replica_loop
         if replica_loop is None:
             return

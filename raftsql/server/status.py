@@ -234,9 +234,9 @@ def unready_reason(host: NodeServer) -> str:
         return f"the node belongs to no cluster yet: it {host.bootstrap.waits_for}"
     if replica_loop.failure is not None:
         return failure(host)
-    if host.stopping:
-        return "the node is stopping"
     node = replica_loop.node
+    if node.is_leaving:
+        return "the node is stopping"
     if node.removed:
         return "the node was removed from the cluster"
     if replica_loop.repair.reason:
