@@ -124,6 +124,12 @@ class ReplicaLoop:
 
     transport: Transport
     """Given to `start`."""
+    free_bytes = 0
+    """The free space of this node's disk a second ago."""
+    free_bytes_min = 0
+    """This node is low on disk while less is free, and less than a fifth."""
+    disks_are_full = False
+    """Whether this node leads, and most voters are low on disk."""
 
     def __init__(self, config: Config, stores: Stores) -> None:
         self.config = config
@@ -175,12 +181,6 @@ class ReplicaLoop:
         """The release of each other node, as of its last handshake."""
         self.failure: BaseException | None = None
         self.stopped = asyncio.Event()
-        self.free_bytes = 0
-        """The free space of this node's disk a second ago."""
-        self.free_bytes_min = 0
-        """This node is low on disk while less is free, and less than a fifth."""
-        self.disks_are_full = False
-        """Whether this node leads, and most voters are low on disk."""
         self._applying: tuple[int, float] | None = None
         """The last entry of the running apply, and when that began."""
         self._logged_apply = 0
