@@ -33,7 +33,7 @@ def main(arguments: list[str]) -> int:
     knobs = Knobs(folder / "knobs")
     clocks.install(knobs)
     disks.install(knobs, folder / "undo")
-    give_little_fuel()
+    lower_step_limit()
     keep_a_diary(diary(folder / DIARY))
     if LINKS_VARIABLE in os.environ:
         dial_through(json.loads(os.environ[LINKS_VARIABLE]))
@@ -46,7 +46,7 @@ def main(arguments: list[str]) -> int:
     return program(serve)
 
 
-def give_little_fuel() -> None:
+def lower_step_limit() -> None:
     """Let a runaway write end after milliseconds: its bound is another, and works the same."""
     for setting in ("WRITE_STEPS_MAX", "SCHEMA_STEPS_MAX"):
         os.environ[f"RAFTSQL_{setting}"] = str(STEP_LIMIT * 1_000)

@@ -108,20 +108,20 @@ def _clocks_of_their_own() -> None:
     ClockVFS.xCurrentTimeInt64 = now  # type: ignore[method-assign]
 
 
-def _chance_of_their_own() -> None:
+def _randomness_of_their_own() -> None:
     from raftsql.engine.connection import PinnedEnvironment, SeededRandom
 
     PinnedEnvironment.draw = lambda self: SeededRandom(secrets.randbits(64))  # type: ignore[method-assign]
 
 
-def _fuel_of_their_own() -> None:
+def _step_limits_of_their_own() -> None:
     from raftsql.engine import connection
 
     share = secrets.SystemRandom().uniform(0.3, 1.0)
     connection.approximate_limit = connection.exact_limit = lambda units: max(1, int(units * share))
 
 
-def _no_fuel() -> None:
+def _no_step_limit() -> None:
     from raftsql.engine import connection
 
     connection.approximate_limit = connection.exact_limit = lambda units: connection.NO_LIMIT
@@ -202,18 +202,20 @@ PLANTED: Final = {
     "clocks-of-their-own": Planted(
         "each node applies with its own clock", _clocks_of_their_own, ("sets",), ("kill",),
     ),
-    "chance-of-their-own": Planted(
-        "each node draws its own random numbers", _chance_of_their_own, ("sets",), ("kill",),
+    "randomness-of-their-own": Planted(
+        "each node draws its own random numbers", _randomness_of_their_own, ("sets",), ("kill",),
     ),
-    "fuel-of-their-own": Planted(
+    "step-limits-of-their-own": Planted(
         "each node stops a runaway write where it thinks fit, as a timeout on each of them would",
-        _fuel_of_their_own, ("runaways",), ("kill",),
+        _step_limits_of_their_own, ("runaways",), ("kill",),
     ),
     "changes-lost-by-a-new-leader": Planted(
         "the first changes after a change of leader are not recorded",
         _changes_lost_by_a_new_leader, ("watches",), ("transfer",),
     ),
-    "no-fuel": Planted("a runaway write is not stopped", _no_fuel, ("runaways",), ("kill",)),
+    "no-step-limit": Planted(
+        "a runaway write is not stopped", _no_step_limit, ("runaways",), ("kill",),
+    ),
 }  # fmt: skip
 
 

@@ -17,7 +17,7 @@ from tests.shell.fake import ShellConnection, ShellServer
 
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """No test reads or writes what belongs to whoever runs it."""
+    """No test reads or writes the real home folder."""
     monkeypatch.setenv("HOME", str(tmp_path))
     for name in ("XDG_CONFIG_HOME", "XDG_STATE_HOME", "RAFTSQL_URL", "NO_COLOR", "PAGER"):
         monkeypatch.delenv(name, raising=False)

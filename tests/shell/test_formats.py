@@ -109,7 +109,7 @@ def test_what_would_program_the_terminal_is_shown_as_a_picture() -> None:
         assert not {"\x1b", "\x07", "\x9b", "\u202e"} & set(text)
 
 
-def test_a_row_that_is_wider_than_the_screen_turns_the_result_upright() -> None:
+def test_a_row_that_is_wider_than_the_screen_turns_the_result_vertical() -> None:
     row = ("x" * 30, "y" * 30)
     assert "│" in written("box", ["a", "b"], [row], screen=67)
     assert "1. row" in written("box", ["a", "b"], [row], screen=66)

@@ -42,7 +42,7 @@ def test_once_ends_with_the_next_result_even_when_that_fails(tmp_path: Path) -> 
     assert not output.redirected
 
 
-def test_nobody_reading_standard_output_is_said_to_whoever_writes() -> None:
+def test_a_closed_standard_output_is_reported_to_the_caller() -> None:
     with pytest.raises(OutputClosed):
         Output(Gone()).write(["a"])
 

@@ -68,7 +68,7 @@ def test_a_long_message_is_broken_between_words(server: ShellServer, open_termin
     terminal.see("\n  a_format_of_that_name")
 
 
-def test_a_query_plan_is_a_tree_and_upright_what_it_is(
+def test_a_query_plan_is_a_tree_unless_it_is_shown_vertically(
     server: ShellServer, open_terminal: Open
 ) -> None:
     terminal = open_terminal(server.url)
@@ -223,7 +223,7 @@ def test_the_prompt_says_when_nobody_answers_and_when_somebody_does_again(
     terminal.enter("SELECT 'and ' || 'back' AS x;").see("and back │")
 
 
-def test_a_row_that_is_too_wide_is_shown_upright(server: ShellServer, open_terminal: Open) -> None:
+def test_a_row_that_is_too_wide_is_shown_vertical(server: ShellServer, open_terminal: Open) -> None:
     terminal = open_terminal(server.url, columns=60)
     terminal.type("SELECT hex(zeroblob(20)) AS a, hex(zeroblob(20)) AS b;\r").see("1. row ***")
 

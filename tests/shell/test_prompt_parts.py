@@ -195,7 +195,7 @@ NOWHERE = NodeStatus("a:1")
         ),
     ],
 )
-def test_what_changes_is_told_once(
+def test_a_change_of_the_cluster_is_reported_once(
     before: NodeStatus | None, after: NodeStatus, told: list[str]
 ) -> None:
     assert changes(before, after) == told
@@ -219,7 +219,7 @@ def test_a_pause_is_a_number_of_seconds() -> None:
 def test_the_screen_is_not_cleared_before_there_is_something_to_draw(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Who watches a cluster would else see nothing while a dead node is asked."""
+    """Otherwise the screen would be empty while a dead node is asked."""
     done: list[str] = []
     output = SimpleNamespace(redirected=False, write=lambda _: done.append("cleared"))
     shell: Any = SimpleNamespace(output=output, note=done.append, interactive=True)

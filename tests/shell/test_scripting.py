@@ -50,7 +50,7 @@ def test_several_commands_run_in_their_order(server: ShellServer, tmp_path: Path
     assert (done.returncode, done.stdout, done.stderr) == (0, 'all_of_them\n"1,2,3"\n', "")
 
 
-def test_a_script_that_forgets_to_commit_is_told(server: ShellServer) -> None:
+def test_a_script_that_forgets_to_commit_gets_a_warning(server: ShellServer) -> None:
     run(server.url, "-c", "CREATE TABLE t(a)")
     done = run(server.url, given="BEGIN;\nINSERT INTO t VALUES(1);\n")
     told = "rolled back: the script ended before its transaction did\n"
@@ -59,7 +59,7 @@ def test_a_script_that_forgets_to_commit_is_told(server: ShellServer) -> None:
     assert (done.stdout, done.stderr) == ("a\n2\n", "")
 
 
-def test_who_types_as_for_another_shell_is_told_what_to_type(tmp_path: Path) -> None:
+def test_arguments_meant_for_another_shell_get_a_hint(tmp_path: Path) -> None:
     file = tmp_path / "my.db"
     file.touch()
     for words, instead in (
@@ -202,7 +202,7 @@ def test_text_and_line_ends_travel_unchanged(server: ShellServer) -> None:
 
 
 @pytest.mark.e2e
-def test_a_reader_who_has_seen_enough_is_no_reason_for_a_trace(server: ShellServer) -> None:
+def test_a_closed_pipe_shows_no_traceback(server: ShellServer) -> None:
     command = [*typed("raftsql"), server.url, "--format", "csv", "-c", MANY]
     shell = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert shell.stdout is not None
@@ -329,7 +329,7 @@ def test_a_comment_goes_on_behind_a_carriage_return(server: ShellServer, tmp_pat
 
 
 @pytest.mark.e2e
-def test_who_gives_up_connecting_is_shown_no_trace() -> None:
+def test_an_interrupt_while_connecting_shows_no_traceback() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"raftsql://127.0.0.1:{silent.getsockname()[1]}/"
         command = [*typed("raftsql"), url, "-c", "SELECT 1"]

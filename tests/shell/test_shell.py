@@ -143,7 +143,7 @@ def test_all_that_is_meant_exists() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(commands.SQLITE3_COMMANDS))
-def test_a_command_of_sqlite3s_shell_is_told_what_does_the_same(name: str) -> None:
+def test_a_command_of_sqlite3s_shell_names_its_equivalent(name: str) -> None:
     assert name not in commands.registry()
     with pytest.raises(CommandError) as told:
         commands.find(name)

@@ -55,7 +55,7 @@ def test_only_a_newline_ends_a_comment() -> None:
         assert texts(f"-- it{sign}isn't over\nSELECT 1;") == ["SELECT 1;"]
 
 
-def test_backslash_g_asks_for_rows_upright() -> None:
+def test_backslash_g_asks_for_rows_vertical() -> None:
     assert list(split(["SELECT 1 \\G\nSELECT 2 \\g"])) == [
         Statement("SELECT 1", 1, vertical=True),
         Statement("SELECT 2", 2, vertical=True),
@@ -103,7 +103,7 @@ def test_a_long_script_is_cut_in_time_that_grows_with_its_length() -> None:
 
 
 def test_a_long_text_of_many_lines_is_read_once() -> None:
-    """Looked at anew with each of its lines, a megabyte took two minutes."""
+    """Scanned again with each of its lines, a megabyte took two minutes."""
     text = "INSERT INTO t VALUES('" + "words; and more\n" * 60_000 + "');\n"
     splitter = Splitter()
     lines = [*text.splitlines(keepends=True), "SELECT 1;\n"]

@@ -108,7 +108,7 @@ def sessions(operations: Iterable[Operation]) -> list[Violation]:
     return found
 
 
-STOPPED: Final = "stopped for its fuel"
+STOPPED: Final = "stopped at its step limit"
 """Where a `burn` says this as its place, its work was too much."""
 
 

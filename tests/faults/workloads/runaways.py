@@ -1,6 +1,6 @@
 """Writes that burn more than they may: each is stopped at the same step, or not at all, everywhere.
 
-The suite's nodes give a command little fuel (see `node`), so that what is too much takes
+The suite's nodes have a low step limit (see `node`), so that a runaway write takes
 milliseconds. Whether it was too much follows from the statement alone, never from a clock or from
 how busy a node was; if nodes did not agree, their rows would not be equal in the end.
 """
