@@ -6,6 +6,7 @@ from collections.abc import Callable
 from threading import Thread
 from typing import TypeVar
 
+import apsw
 from msgspec import Struct
 
 from raftsql.replica.executor import JobThread
@@ -51,9 +52,6 @@ class AdmittedRequest(Struct):
     does."""
 
 
-SYNTAX_ERROR = 1
-"""SQLite's code SQLITE_ERROR."""
-
 BODY_BYTES_MAX = 64 << 20
 """The size of a request's log entry. Nodes send an entry to each other in one message."""
 
@@ -71,18 +69,21 @@ class Admission:
 
     def __init__(self, plans: StatementCache) -> None:
         self.plans = plans
-        self._other_plans: StatementCache | None = None
+        self._caches = {
+            mode: plans if mode is plans.mode else StatementCache(mode) for mode in Mode
+        }
         self._thread = JobThread("admission")
         self._loader: Thread | None = None
         self.is_ready = False
         """Whether the parser of writes is loaded, so that the event loop may check requests."""
 
-    async def beside(self, look: Callable[[], T]) -> T:
+    async def in_thread(self, check: Callable[[], T]) -> T:
         """Run a long check in the thread, one at a time."""
-        return await self._thread.run(look)
+        return await self._thread.run(check)
 
     def prepare(self) -> None:
-        """Load the parser of writes in the thread, once there are clients."""
+        """Load the parser of writes, once there are clients. It has a thread of its own, so that
+        reads need not wait for it."""
         if self._loader is None:
             self._loader = Thread(target=self._load, name="sqlglot", daemon=True)
             self._loader.start()
@@ -92,12 +93,8 @@ class Admission:
         self.is_ready = True
 
     def plan(self, sql: str, mode: Mode) -> StatementInfo:
-        """Return the verdict on a text, in this server's mode or the other one. Raises BadValue."""
-        if mode is self.plans.mode:
-            return self.plans.get(sql)
-        if self._other_plans is None:
-            self._other_plans = StatementCache(mode)
-        return self._other_plans.get(sql)
+        """Return the verdict on a text, in any mode. Raises BadValue."""
+        return self._caches[mode].get(sql)
 
     def close(self) -> None:
         self._thread.shutdown(wait=False, cancel_futures=True)
@@ -118,7 +115,7 @@ class Admission:
             many = check_many(run.body)
             plan, command = self.plans.get(many.sql), CommandKind.MANY
             if plan.kind in _NEVER_MANY:
-                return _failed(
+                return sql_error(
                     "executemany runs INSERT, UPDATE, DELETE or REPLACE; use execute to read"
                 )
             statements = [Batch(many, run.body)] if many.rows else []
@@ -143,13 +140,13 @@ class Admission:
                 if plan.control in (Control.BEGIN, Control.COMMIT):
                     continue
                 if plan.kind is StatementKind.TRANSACTION:
-                    return _failed(
+                    return sql_error(
                         f"{piece.text.split()[0].upper()} can't be part of a script: a script "
                         "happens as a whole. Use a transaction instead"
                     )
                 if plan.kind in (StatementKind.EMPTY, StatementKind.SETTING):
                     continue
-                if plan.kind in SHAPING:
+                if plan.kind in SCHEMA_KINDS:
                     kind = StatementKind.DDL
                 statements.append(Statement(piece.text, given.parameters))
                 if len(statements) > STATEMENTS_MAX:
@@ -163,7 +160,7 @@ class Admission:
 
 _NEVER_MANY = StatementKind.READ, StatementKind.TRANSACTION
 
-SHAPING = StatementKind.DDL, StatementKind.MAINTENANCE
+SCHEMA_KINDS = StatementKind.DDL, StatementKind.MAINTENANCE
 """These statements go through whole tables."""
 
 
@@ -180,11 +177,11 @@ def refusal(plan: StatementInfo) -> Failed:
             words = f'near "{word}": syntax error'
         case _:
             return Failed(Refusal.DETERMINISM, 0, plan.message, verdict.position)
-    return Failed(Refusal.SQL, SYNTAX_ERROR, f"{words}. {plan.message}", verdict.position)
+    return Failed(Refusal.SQL, apsw.SQLITE_ERROR, f"{words}. {plan.message}", verdict.position)
 
 
-def _failed(message: str) -> Failed:
-    return Failed(Refusal.SQL, 1, message)
+def sql_error(message: str) -> Failed:
+    return Failed(Refusal.SQL, apsw.SQLITE_ERROR, message)
 
 
 _SETTINGS = [Settings(bits) for bits in range(8)]

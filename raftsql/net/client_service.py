@@ -1,4 +1,5 @@
-"""The client service: the streams of drivers."""
+"""The client service: it authenticates the stream of each driver, reads its messages, and forwards
+requests to the leader where this node does not lead."""
 
 from __future__ import annotations
 
@@ -27,11 +28,16 @@ from raftsql.net.auth import (
 )
 from raftsql.net.client_stream import ClientStream
 from raftsql.net.dialer import PLAIN, Dialer
-from raftsql.net.forwarding import LOOK_SECONDS, LOOKS, Forwardable, Upstream, is_silent
-from raftsql.net.leader_proxy import until
-from raftsql.net.metrics import Client, RequestMetrics, client_called
+from raftsql.net.forwarding import (
+    SILENCE_CHECK_SECONDS,
+    SILENT_CHECKS,
+    Forwardable,
+    Upstream,
+    is_silent,
+)
+from raftsql.net.leader_proxy import leader_address, until
+from raftsql.net.metrics import Client, RequestMetrics, named_client
 from raftsql.net.responses import ResponseQueue
-from raftsql.raft.messages import NO_NODE
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import StepLimits
 from raftsql.sql.admission import StatementCache
@@ -43,14 +49,17 @@ if TYPE_CHECKING:
     from raftsql.net.tracing import Tracing
 
 EXPIRE_SECONDS = 5.0
+"""The time between two searches for idle results and transactions."""
 
 LAST_WRITE_SECONDS_MAX = 1.0
 """The time for a message that is being written when its stream ends."""
 
-GREETING_SECONDS_MAX = 5.0
-"""The time in which a refused client may send its greeting."""
+HELLO_SECONDS_MAX = 5.0
+"""The time in which a refused client may send its Hello."""
 
-GREETING_BYTES_MAX = 64 << 10
+HANDSHAKE_BYTES_MAX = 64 << 10
+"""A message of the handshake: the caller is still unknown, and a few bytes may stand for many
+frames."""
 
 STREAMS_MAX = 20_000
 """Client processes that may be connected to one node."""
@@ -73,23 +82,23 @@ class ClientService:
         """The node is stopping, and begins nothing new."""
         self._upstream: Upstream | None = None
         self._dialer = PLAIN
-        self._sweeper: asyncio.TimerHandle | None = None
-        self._looker: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
+        self._silence_timer: asyncio.TimerHandle | None = None
 
     def attach(self, replica_loop: ReplicaLoop, dialer: Dialer = PLAIN) -> None:
         """Serve clients from this replica: the node belongs to a cluster."""
         self._replica_loop = replica_loop
         self._dialer = dialer
-        self._sweep()
-        self._look()
+        self._expire_idle()
+        self._check_silence()
 
     @property
     def replica_loop(self) -> ReplicaLoop:
         """The replica's loop; only available after `attach`."""
-        assert self._replica_loop is not None, "clients are served once the node has its place"
+        assert self._replica_loop is not None, "clients are served once the node has its cluster"
         return self._replica_loop
 
-    def _check_open(self) -> None:
+    def _check_can_open(self) -> None:
         """Raise CallRefused if no client can connect now."""
         status = grpc.StatusCode.UNAVAILABLE
         if self._replica_loop is None:
@@ -100,21 +109,23 @@ class ClientService:
             status = grpc.StatusCode.RESOURCE_EXHAUSTED
             raise CallRefused("too many clients are connected to this node", status)
 
-    def _sweep(self) -> None:
+    def _expire_idle(self) -> None:
         for stream in self.streams:
             stream.expire(self.replica_loop.node.now)
-        self._sweeper = self.replica_loop.loop.call_later(EXPIRE_SECONDS, self._sweep)
+        self._expiry_timer = self.replica_loop.loop.call_later(EXPIRE_SECONDS, self._expire_idle)
 
-    def _look(self) -> None:
+    def _check_silence(self) -> None:
         self.disconnect_silent_nodes()
-        self._looker = self.replica_loop.loop.call_later(LOOK_SECONDS, self._look)
+        self._silence_timer = self.replica_loop.loop.call_later(
+            SILENCE_CHECK_SECONDS, self._check_silence
+        )
 
     def disconnect_silent_nodes(self) -> None:
         """End the streams of nodes that have been silent for several checks."""
         for stream in self.streams:
             silent = stream.node and is_silent(self.replica_loop.node, stream.node)
-            stream.silent_looks = stream.silent_looks + 1 if silent else 0
-            if stream.silent_looks >= LOOKS:
+            stream.silent_checks = stream.silent_checks + 1 if silent else 0
+            if stream.silent_checks >= SILENT_CHECKS:
                 stream.over.set()
 
     async def drain_clients(self, seconds: float) -> None:
@@ -123,9 +134,9 @@ class ClientService:
         self.is_leaving = True
         if self._replica_loop is not None:
             self._replica_loop.watches.stop()
-        await until(self._have_gone, seconds)
+        await until(self._end_idle_streams, seconds)
 
-    def _have_gone(self) -> bool:
+    def _end_idle_streams(self) -> bool:
         """End the streams of idle clients; return whether all clients are gone."""
         for stream in self.streams:
             if stream.is_idle:
@@ -139,9 +150,7 @@ class ClientService:
 
     def leader_address(self) -> str:
         """Return the leader's address, or an empty string."""
-        leader = self.replica_loop.replica.known_leader
-        member = self.replica_loop.node.membership.members.get(leader)
-        return "" if member is None or leader == NO_NODE else member.address
+        return leader_address(self.replica_loop)
 
     def welcome(self, caller: Caller | None, signature: bytes = b"") -> frames.Welcome:
         user = None if caller is None or caller.is_node else self.authenticator.user_of(caller)
@@ -169,12 +178,14 @@ class ClientService:
                 self._upstream.close()
             node = self.replica_loop.node.id
             self._upstream = Upstream(address, self._upstream_lost, self._dialer, node)
-        self._upstream.forward(client.identity.vouched(frame), client)
+        self._upstream.forward(client.identity.for_leader(frame), client)
         return True
 
-    def take_back(self, frame: frames.Rollback | frames.Cancel, client: ClientStream) -> None:
-        """Tell the leader that a client has given up a forwarded request. The leader holds it for
-        as long as the stream lives, even if it is silent at the moment."""
+    def cancel_forwarded(
+        self, frame: frames.Rollback | frames.Cancel, client: ClientStream
+    ) -> None:
+        """Cancel a forwarded request or transaction. The leader holds it for as long as the stream
+        lives, even if it is silent at the moment."""
         if self._upstream is not None:
             self._upstream.forward(frame, client)
 
@@ -192,13 +203,13 @@ class ClientService:
             self._upstream.close()
             self._upstream = None
         elif self._upstream is not None and not address:
-            self._upstream.doubt()
+            self._upstream.leader_is_silent()
         frame = frames.Leader(address, self.members())
         for stream in self.streams:
             stream.responses.put(frame)
 
     def close(self) -> None:
-        for timer in (self._sweeper, self._looker):
+        for timer in (self._expiry_timer, self._silence_timer):
             if timer is not None:
                 timer.cancel()
         if self._upstream is not None:
@@ -208,15 +219,14 @@ class ClientService:
     # The gRPC method.
 
     async def Connect(self, _: object, context: Context) -> None:
-        peer = context.peer()
         try:
-            self._check_open()
+            self._check_can_open()
         except CallRefused:
-            await _heard_out(context)
+            await _read_hello(context)
             raise
         stream = ClientStream(self)
         writing = asyncio.create_task(stream.responses.drain_to(context.stream))
-        reading = asyncio.create_task(self._read_from(stream, context, peer))
+        reading = asyncio.create_task(self._read_from(stream, context))
         tasks = [reading, asyncio.create_task(stream.over.wait()), writing]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -227,9 +237,9 @@ class ClientService:
             # A status can't follow half a message. This waits only if the client does not read.
             await asyncio.wait([writing], timeout=LAST_WRITE_SECONDS_MAX)
             is_stuck = not writing.done()
-            problem = await _ended(tasks)
+            problem = await _cancel_all(tasks)
         if is_stuck:
-            log.warning("a client does not read its answers: it is cut off")
+            log.warning("a client does not read its answers: it is disconnected")
             raise asyncio.CancelledError
         if isinstance(problem, (DecodeError, msgspec.MsgspecError, ValueError, RecursionError)):
             status = grpc.StatusCode.INVALID_ARGUMENT
@@ -241,10 +251,10 @@ class ClientService:
                 "the client does not read its answers", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
 
-    async def _read_from(self, stream: ClientStream, context: Context, peer: str) -> None:
+    async def _read_from(self, stream: ClientStream, context: Context) -> None:
         """Read the client's messages, as fast as it reads its answers."""
-        await self._greeted(stream, context, peer)
-        self.streams.add(stream)  # After its Welcome, the client is told about new leaders.
+        await self._handshake(stream, context)
+        self.streams.add(stream)  # After its Welcome, the client is notified of new leaders.
         if self.is_leaving:
             stream.over.set()
         reading, wake = self.replica_loop.replica.reads, self.replica_loop.wake_if_due
@@ -258,8 +268,8 @@ class ClientService:
             if reading.has_new:
                 reading.begin()
             wake()
-            is_behind = stream.responses.size > responses.WAITING_BYTES_USUAL
-            return stream.responses.room() if is_behind else None
+            is_behind = stream.responses.size > responses.PAUSE_READING_BYTES
+            return stream.responses.wait_for_reader() if is_behind else None
 
         await context.stream.each(take)
 
@@ -267,39 +277,37 @@ class ClientService:
         await stream.take(batch)
         self.replica_loop.replica.reads.begin()
         self.replica_loop.wake()
-        await stream.responses.room()
+        await stream.responses.wait_for_reader()
 
-    async def _greeted(self, stream: ClientStream, context: Context, peer: str) -> None:
-        message = await context.read()
-        if message is grpc.aio.EOF:
+    async def _handshake(self, stream: ClientStream, context: Context) -> None:
+        """Authenticate the client and welcome it; then handle the frames behind its Hello."""
+        batch = await _handshake_frames(context)
+        if batch is None:
             return
-        if len(message.batch) > GREETING_BYTES_MAX:
-            # The caller is still unknown, and a few bytes may stand for many frames.
-            raise CallRefused(
-                "the first message of a stream is too long", grpc.StatusCode.INVALID_ARGUMENT
-            )
-        batch = frames.decode_client_frames(message.batch)
         if not batch or not isinstance(batch[0], frames.Hello):
             raise CallRefused(
                 "the first frame of a stream is Hello", grpc.StatusCode.INVALID_ARGUMENT
             )
-        if batch[0].protocol != frames.PROTOCOL:
+        hello = batch[0]
+        if hello.protocol != frames.PROTOCOL:
             raise CallRefused(
-                f"protocol {batch[0].protocol} is not spoken here: this server speaks "
+                f"protocol {hello.protocol} is not spoken here: this server speaks "
                 f"{frames.PROTOCOL}. Use a client and a server of the same release"
             )
-        caller = await self._identify(batch[0], stream, context, peer)
-        is_node = caller is not None and caller.is_node
-        if batch[0].forwarded and self.authenticator.is_required and not is_node:
-            raise AuthError("only nodes pass requests on", grpc.StatusCode.PERMISSION_DENIED)
-        self._admit(stream, caller, client_called(batch[0].client, peer))
+        caller, signature = await self._identify(hello, stream, context)
+        if hello.forwarded:
+            if self.authenticator.is_required and (caller is None or not caller.is_node):
+                raise AuthError("only nodes forward requests", grpc.StatusCode.PERMISSION_DENIED)
+            stream.forwarded, stream.node = True, hello.node
+        self._admit(stream, caller, named_client(hello.client, context.peer()))
         context.trust()
-        await stream.take(batch)
+        stream.responses.put(self.welcome(caller, signature))
+        await stream.take(batch[1:])
         self.replica_loop.wake()
 
     def _admit(self, stream: ClientStream, caller: Caller | None, client: Client) -> None:
-        """Give an authenticated client its place. Raises CallRefused."""
-        if not self._has_place(caller):
+        """Accept an authenticated client, unless its user has too many. Raises CallRefused."""
+        if not self._has_share(caller):
             raise CallRefused(
                 "this user has too many client processes at this node: end some, or try another",
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -313,7 +321,7 @@ class ClientService:
     ) -> ClientStream:
         """Return the stream of an authenticated client in this process, which takes its `answers`
         itself. Raises CallRefused."""
-        self._check_open()
+        self._check_can_open()
         stream = ClientStream(self, answers(self))
         self._admit(stream, caller, Client(client, "this node"))
         self.streams.add(stream)
@@ -325,28 +333,28 @@ class ClientService:
         self.replica_loop.wake()
 
     async def _identify(
-        self, hello: frames.Hello, stream: ClientStream, context: Context, peer: str
-    ) -> Caller | None:
-        """Return the caller with a token, or with the proof of a password. Raises AuthError."""
-        authenticator = self.authenticator
+        self, hello: frames.Hello, stream: ClientStream, context: Context
+    ) -> tuple[Caller | None, bytes]:
+        """Return the caller, and this node's signature if the caller has proved a password. Raises
+        AuthError."""
+        authenticator, peer = self.authenticator, context.peer()
         if hello.forwarded:
-            return await authenticator.identify(shown_in(context), peer)
+            return await authenticator.identify(shown_in(context), peer), b""
         if not hello.user or hello.token:
-            return await authenticator.identify(token_in(hello.token), peer)
-        asked = await authenticator.challenge(hello.user, peer)
+            return await authenticator.identify(token_in(hello.token), peer), b""
+        challenge = await authenticator.challenge(hello.user, peer)
         if not authenticator.access().on:
-            return await authenticator.identify("", peer)
-        stream.responses.put(asked)
-        message = await context.read()
-        answer = [] if message is grpc.aio.EOF else frames.decode_client_frames(message.batch)
+            return await authenticator.identify("", peer), b""
+        stream.responses.put(challenge)
+        answer = await _handshake_frames(context)
         if not answer or not isinstance(answer[0], frames.Proof):
             raise AuthError("the password was not proved")
-        user, stream.identity.signature = authenticator.prove(
-            hello.user, asked.nonce, hello.nonce, answer[0].proof, peer
+        user, signature = authenticator.prove(
+            hello.user, challenge.nonce, hello.nonce, answer[0].proof, peer
         )
-        return Caller(user.name, user.number, user.since)
+        return Caller(user.name, user.number, user.since), signature
 
-    def _has_place(self, caller: Caller | None) -> bool:
+    def _has_share(self, caller: Caller | None) -> bool:
         """Whether a user with one more stream leaves as many for the others."""
         free = STREAMS_MAX - len(self.streams)
         if caller is None or caller.is_node or free > len(self.streams):
@@ -357,15 +365,27 @@ class ClientService:
         )
 
 
-async def _heard_out(context: Context) -> None:
-    """Read the greeting of a client before it is refused. gRPC reports only a broken connection,
+async def _handshake_frames(context: Context) -> list[frames.ClientFrame] | None:
+    """Return the frames of the next message, or None at the end of the stream."""
+    message = await context.read()
+    if message is grpc.aio.EOF:
+        return None
+    if len(message.batch) > HANDSHAKE_BYTES_MAX:
+        raise CallRefused(
+            "a message of the handshake is too long", grpc.StatusCode.INVALID_ARGUMENT
+        )
+    return frames.decode_client_frames(message.batch)
+
+
+async def _read_hello(context: Context) -> None:
+    """Read the Hello of a client before it is refused. gRPC reports only a broken connection,
     not the server's reason, to a client that is still sending."""
     with suppress(TimeoutError, grpc.RpcError):
-        async with asyncio.timeout(GREETING_SECONDS_MAX):
+        async with asyncio.timeout(HELLO_SECONDS_MAX):
             await context.read()
 
 
-async def _ended(tasks: list[asyncio.Task[Any]]) -> BaseException | None:
+async def _cancel_all(tasks: list[asyncio.Task[Any]]) -> BaseException | None:
     """Cancel all tasks; return the first error that is not the end of the stream."""
     for task in tasks:
         task.cancel()

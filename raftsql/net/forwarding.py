@@ -71,7 +71,7 @@ class Upstream:
         self._transactions: dict[tuple[int, int], int] = {}
         """This stream's number for each transaction of a client."""
         self._number = 0
-        self.lives = True
+        self.is_alive = True
         """Whether the stream is open, so that the leader still has its transactions and results."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -115,21 +115,21 @@ class Upstream:
             self._ready.set()
 
     def release(self, cursor: int) -> None:
-        if self.lives:
+        if self.is_alive:
             self._waiting.append(frames.Release(cursor))
             self._ready.set()
 
     async def _run(self) -> None:
         try:
             with as_unreachable():
-                await self._converse()
+                await self._exchange()
         except (Unreachable, asyncio.CancelledError, msgspec.MsgspecError) as error:
             log.debug("the stream to the leader at %s ended: %r", self.address, error)
         finally:
             self._lost(self)
             self._end("the connection to the leader was lost meanwhile")
 
-    def doubt(self) -> None:
+    def leader_is_silent(self) -> None:
         """Answer the open requests: the leader is silent, though the stream is not broken.
 
         Another node may still reach the leader. The stream stays, and so do transactions without an
@@ -140,29 +140,29 @@ class Upstream:
             self._waiting.append(frames.Rollback(0, number))
             self._ready.set()
         self._transactions = {k: n for k, n in self._transactions.items() if n not in over}
-        self._give_up("the leader is silent")
+        self._abandon("the leader is silent")
 
     def _end(self, reason: str) -> None:
         """Answer the open requests. Those that were not sent are dropped, and never will be."""
-        self.lives = False
+        self.is_alive = False
         waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
-        self._give_up(reason, {frame.id for frame in waiting if isinstance(frame, Numbered)})
+        self._abandon(reason, {frame.id for frame in waiting if isinstance(frame, Numbered)})
 
-    def _give_up(self, reason: str, kept_back: Container[int] = ()) -> None:
+    def _abandon(self, reason: str, unsent: Container[int] = ()) -> None:
         pending, self._pending = self._pending, {}
         self._numbers.clear()
         for number, (client, request, _, ends) in pending.items():
-            why = Why.NOT_LEADER if number in kept_back else Why.UNKNOWN
+            why = Why.NOT_LEADER if number in unsent else Why.UNKNOWN
             if ends:
-                self._has_ended(client, ends)
+                self._forget_transaction(client, ends)
             client.refuse(request, why, reason)
 
-    def _has_ended(self, client: ClientStream, transaction: int) -> None:
+    def _forget_transaction(self, client: ClientStream, transaction: int) -> None:
         """Forget a transaction that needs no rollback."""
         self._transactions.pop((id(client), transaction), None)
-        client.has_ended(transaction)
+        client.forget_transaction(transaction)
 
-    async def _converse(self) -> None:
+    async def _exchange(self) -> None:
         async with self._dialer.channel(self.address) as channel:
             call = ClientStub(channel).Connect()
             name = "a node of the cluster"
@@ -199,10 +199,10 @@ class Upstream:
             client, request, _, ends = pending
             self._numbers.pop((id(client), request), None)
             if ends and _ends(frame):  # Otherwise the transaction may still be open.
-                self._has_ended(client, ends)
-            client.pass_back(request, msgspec.structs.replace(frame, id=request), self)
+                self._forget_transaction(client, ends)
+            client.relay(request, msgspec.structs.replace(frame, id=request), self)
         elif isinstance(frame, frames.Page) and frame.cursor:
-            self.release(frame.cursor)  # The client was told that the outcome is unknown.
+            self.release(frame.cursor)  # The client has its answer: outcome unknown.
 
     def close(self) -> None:
         """End the stream and answer the open requests. This can't be left to the stream's task: if
@@ -223,7 +223,7 @@ def _ends(frame: frames.ServerFrame) -> bool:
     return outcome_of(frame) is Outcome.DONE
 
 
-class FarRest(NamedTuple):
+class RemoteCursor(NamedTuple):
     """The rest of a result that the leader holds for a client of this node."""
 
     upstream: Upstream
@@ -238,10 +238,10 @@ class FarRest(NamedTuple):
 # knows earlier. Requests and transactions that a silent node forwarded can't go on and may hold the
 # writer: their stream is ended like that of a client that is gone.
 
-LOOK_SECONDS = 0.25
+SILENCE_CHECK_SECONDS = 0.25
 """The time between two checks for silent nodes."""
 
-LOOKS = 3
+SILENT_CHECKS = 3
 """After a pause of this process all nodes seem silent, until it has read their messages."""
 
 

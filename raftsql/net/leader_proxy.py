@@ -55,6 +55,12 @@ def forwarded_for(context: Context) -> int | None:
     return None
 
 
+def leader_address(replica_loop: ReplicaLoop) -> str:
+    """Return the leader's address, or an empty string."""
+    leader = replica_loop.node.membership.members.get(replica_loop.replica.known_leader)
+    return "" if leader is None else leader.address
+
+
 class LeaderService:
     """A service for operators: its node must belong to a cluster, and often be the leader."""
 

@@ -52,8 +52,8 @@ DONE, FAILED, REFUSED = Outcome.DONE, Outcome.FAILED, Outcome.REFUSED
 
 Request = Read | Write | TransactionRequest | None
 
-Asked = tuple[Request, Kind, float]
-"""An open request: itself, its kind, and when it came."""
+OpenRequest = tuple[Request, Kind, float]
+"""An open request, its kind, and the time of its arrival."""
 
 
 class Client(NamedTuple):
@@ -66,25 +66,24 @@ class Client(NamedTuple):
 NAME_CHARACTERS_MAX: Final = 64
 
 
-def client_called(name: str, peer: str) -> Client:
+def named_client(name: str, peer: str) -> Client:
     """Return a client with its own name, shortened and printable for the log."""
     shown = name[:NAME_CHARACTERS_MAX]
     return Client("".join(sign if sign.isprintable() else "?" for sign in shown), peer)
 
 
 Answered = tuple[Kind, float, Outcome, Request, int, Client, str]
-"""An answered request: its kind, when it came, its outcome, itself, the client's number for it, the
-client, and the trace."""
+"""Kind, arrival, outcome, the request, the client's number for it, the client, and the trace."""
 
 _ALIKE: Final = itemgetter(0, 1, 2)
-"""Kind, arrival and outcome: those that agree in them are counted together."""
+"""Requests with the same kind, arrival and outcome are counted together."""
 
 
 class RequestMetrics:
     def __init__(self) -> None:
         self.cells = [[Histogram() for _ in Outcome] for _ in Kind]
         self.rejected = 0
-        """Statements that were refused by their text."""
+        """Statements that were rejected because of their text."""
         self.slow = 0
         self.answered: list[Answered] = []
         """Answers that leave with the next message, and are counted then.
@@ -106,16 +105,16 @@ class RequestMetrics:
         ended = self.answered[:]
         self.answered.clear()
         now = perf_counter()
-        for (kind, came, outcome), group in groupby(ended, _ALIKE):
+        for (kind, arrived, outcome), group in groupby(ended, _ALIKE):
             alike = list(group)
-            self.cells[kind][outcome].add(now - came, len(alike))
-            microseconds = (now - came) * 1e6
+            self.cells[kind][outcome].add(now - arrived, len(alike))
+            microseconds = (now - arrived) * 1e6
             if microseconds > self._slow_us:
                 self.slow += len(alike)
                 for answered in alike:
-                    self._name(answered, microseconds, now)
+                    self._log_slow(answered, microseconds, now)
 
-    def _name(self, answered: Answered, microseconds: float, now: float) -> None:
+    def _log_slow(self, answered: Answered, microseconds: float, now: float) -> None:
         kind, _, outcome, request, number, client, trace = answered
         if now - self._window > 1.0:
             if self._lines > LINES_A_SECOND_MAX:

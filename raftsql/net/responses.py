@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+import apsw
 import msgspec
 
 from raftsql.engine.reader import Page
@@ -20,15 +21,13 @@ if TYPE_CHECKING:
 MESSAGE_BYTES_MAX = 2 << 20
 """Answers beyond this wait for the next message, so that none is too large to receive."""
 
-WAITING_BYTES_USUAL = 8 << 20
+PAUSE_READING_BYTES = 8 << 20
 """While more than this waits, no more requests are read from the client."""
 
 WAITING_BYTES_MAX = 64 << 20
 """Rows beyond this are dropped, and the client may ask for them again. If more than this of other
 answers waits, the stream ends."""
 
-TOO_BIG = 18
-"""SQLite's code for a value that is too long."""
 
 FAILED_TAG = 1
 """The second byte of a packed answer that is an error, which is cheaper to test than to unpack."""
@@ -77,7 +76,7 @@ class ResponseQueue:
             self._frames, self._sizes = [], []
 
     def flush(self) -> None:
-        """Send what waits, if the client has room for it; else leave it to `drain_to`."""
+        """Send the waiting frames if the client's window allows; else leave them to `drain_to`."""
         self._leaves_soon = False
         if self._stream is None or not self._frames:
             return
@@ -88,7 +87,7 @@ class ResponseQueue:
         ):
             self._frames, self._sizes = [], []
             self.size -= size
-            if size > WAITING_BYTES_USUAL:
+            if size > PAUSE_READING_BYTES:
                 self._read.set()
         else:
             self._stream = None
@@ -99,9 +98,9 @@ class ResponseQueue:
         self._finished, self._stream = True, None
         self._ready.set()
 
-    async def room(self) -> None:
+    async def wait_for_reader(self) -> None:
         """Wait until the client has read enough to send more requests."""
-        while self.size > WAITING_BYTES_USUAL:
+        while self.size > PAUSE_READING_BYTES:
             self._read.clear()
             await self._read.wait()
 
@@ -109,7 +108,7 @@ class ResponseQueue:
         """Send the waiting frames, and later ones, until `finish`."""
         while not self._finished:
             if not self._frames:
-                self._stream = stream  # From here on `flush` sends, while the client has room.
+                self._stream = stream  # From here on `flush` sends, while the window is open.
             await self._ready.wait()
             self._ready.clear()
             while self._frames and not self._finished:
@@ -137,55 +136,57 @@ def _portion(sizes: list[int]) -> tuple[int, int]:
 class Responder(msgspec.Struct):
     """Answers one request of a stream."""
 
-    holder: ClientStream
+    stream: ClientStream
     request: int
     """The client's number for it."""
 
     def result(self, answer: bytes, index: int) -> None:
         """Send a packed answer unchanged."""
-        holder = self.holder
-        holder.done(self.request, FAILED if answer[1] == FAILED_TAG else DONE)
-        holder.responses.put(frames.Result(self.request, msgspec.Raw(answer), index), len(answer))
+        stream = self.stream
+        stream.done(self.request, FAILED if answer[1] == FAILED_TAG else DONE)
+        stream.responses.put(frames.Result(self.request, msgspec.Raw(answer), index), len(answer))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         """Send packed rows unchanged, and keep the rest of the result."""
-        holder = self.holder
-        if holder.responses.size + len(page.rows) > WAITING_BYTES_MAX:
+        stream = self.stream
+        if stream.responses.size + len(page.rows) > WAITING_BYTES_MAX:
             if page.more is not None:
                 page.more.close()
-            self.too_much(len(page.rows), index)
+            self.overflow(len(page.rows), index)
             return
-        holder.done(self.request, DONE)
-        cursor = 0 if page.more is None else holder.keep(page.more)
-        holder.responses.put(
+        stream.done(self.request, DONE)
+        cursor = 0 if page.more is None else stream.keep_cursor(page.more)
+        stream.responses.put(
             frames.Page(self.request, page.columns, msgspec.Raw(page.rows), cursor, index, age_ms),
             len(page.rows),
         )
 
     def changes(self, position: str, commits: bytes) -> None:
         """Send packed changes unchanged."""
-        holder = self.holder
-        if holder.responses.size + len(commits) > WAITING_BYTES_MAX:
-            self.too_much(0, 0)
+        stream = self.stream
+        if stream.responses.size + len(commits) > WAITING_BYTES_MAX:
+            self.overflow(0, 0)
             return
-        holder.done(self.request, DONE)
+        stream.done(self.request, DONE)
         frame = frames.Changes(self.request, position, msgspec.Raw(commits))
-        holder.responses.put(frame, len(commits))
+        stream.responses.put(frame, len(commits))
 
-    def too_much(self, size: int, index: int) -> None:
+    def overflow(self, size: int, index: int) -> None:
         """Drop an answer that does not fit, since too many came at once or one row is too large."""
         if size > WAITING_BYTES_MAX:
-            failed = Failed(Refusal.SQL, TOO_BIG, f"a row may hold {WAITING_BYTES_MAX >> 20} MiB")
+            failed = Failed(
+                Refusal.SQL, apsw.SQLITE_TOOBIG, f"a row may hold {WAITING_BYTES_MAX >> 20} MiB"
+            )
             self.result(encode(failed), index)
         else:
             self.refused(Why.OVERLOADED, "too many answers of this client wait to be read")
 
     def refused(self, why: Why, message: str) -> None:
         """Send a refusal with the leader's address, so that the client can go there."""
-        holder = self.holder
-        holder.done(self.request, REFUSED)
-        leader = holder.service.leader_address()
-        holder.responses.put(frames.Refused(self.request, why, message, leader))
+        stream = self.stream
+        stream.done(self.request, REFUSED)
+        leader = stream.service.leader_address()
+        stream.responses.put(frames.Refused(self.request, why, message, leader))
 
 
 def outcome_of(frame: frames.ServerFrame) -> Outcome:

@@ -25,7 +25,7 @@ _READING: Final = {RequestStage.GRANTED: "read index", RequestStage.RUNS: "wait"
 _PARTS: Final[dict[Kind, dict[RequestStage | None, str]]] = {
     Kind.WRITE: _WRITING, Kind.COMMIT: _WRITING, Kind.READ: _READING, Kind.STEP: _READING,
 }  # fmt: skip
-"""The name of the time before a stage; None is the time before the end."""
+"""The name of the child span that ends at a stage; None stands for the end of the request."""
 
 
 class Tracing:
@@ -33,13 +33,13 @@ class Tracing:
         self._tracer = provider.get_tracer(LIBRARY, version)
         self._node = node
 
-    def follow(self, header: str, kind: Kind, came: float) -> Followed | None:
-        """Return a span for a request that came at `came`, by `perf_counter`; None if it is not
+    def start_span(self, header: str, kind: Kind, arrived: float) -> RequestSpan | None:
+        """Return a span for a request that came at `arrived`, by `perf_counter`; None if it is not
         recorded."""
         parent = _parent_of(header)
         if parent is None:
             return None
-        began_ns = time_ns() - int((perf_counter() - came) * 1e9)
+        began_ns = time_ns() - int((perf_counter() - arrived) * 1e9)
         attributes: dict[str, str | int] = {
             "db.system.name": "raftsql",
             "raftsql.node": self._node(),
@@ -48,10 +48,10 @@ class Tracing:
             f"raftsql {kind.name.lower()}", parent, SpanKind.SERVER, attributes,
             start_time=began_ns,
         )  # fmt: skip
-        return Followed(self._tracer, span, kind, began_ns)
+        return RequestSpan(self._tracer, span, kind, began_ns)
 
 
-class Followed:
+class RequestSpan:
     """The span of one request, which the replica informs about its stages."""
 
     __slots__ = ("_began_ns", "_index", "_kind", "_reached", "_since_ns", "_span", "_tracer")
@@ -62,7 +62,7 @@ class Followed:
         self._kind = kind
         self._began_ns = began_ns
         self._since_ns = perf_counter_ns() - (time_ns() - began_ns)
-        """The same moment on the clock that never jumps."""
+        """The same time on the monotonic clock."""
         self._reached: list[tuple[RequestStage, int]] = []
         self._index = 0
 
@@ -80,7 +80,7 @@ class Followed:
 
     @property
     def trace_id(self) -> str:
-        """Return the trace's number in the form that people search for."""
+        """Return the trace's id as tracing tools show it."""
         return f"{self._span.get_span_context().trace_id:032x}"
 
     def end(self, outcome: Outcome | None) -> None:

@@ -11,7 +11,7 @@ import msgspec
 
 from raftsql.engine.reader import Page, ServerCursor
 from raftsql.net.admission import Admission
-from raftsql.net.auth import Audit, Authenticator, Caller
+from raftsql.net.auth import Audit, Authenticator
 from raftsql.net.client_stream import ClientStream
 from raftsql.net.metrics import RequestMetrics
 from raftsql.replica.requests import StepLimits
@@ -70,16 +70,13 @@ class Service:
     def leader_address(self) -> str:
         return self.leader
 
-    def welcome(self, caller: Caller | None, signature: bytes = b"") -> frames.Welcome:
-        return frames.Welcome(frames.PROTOCOL, 1, "7", self.leader, {}, "0")
-
     def forward(self, frame: Any, client: ClientStream) -> bool:
         if not self.leader:
             return False
         self.passed_on.append(frame)
         return True
 
-    def take_back(self, frame: Any, client: ClientStream) -> None:
+    def cancel_forwarded(self, frame: Any, client: ClientStream) -> None:
         self.passed_on.append(frame)
 
 

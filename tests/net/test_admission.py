@@ -146,7 +146,7 @@ def test_the_other_mode_can_be_asked_too(checks: Admission) -> None:
 
 
 async def test_what_takes_long_is_done_one_at_a_time(checks: Admission) -> None:
-    assert await checks.beside(lambda: 5) == 5
+    assert await checks.in_thread(lambda: 5) == 5
     checks.close()
 
 

@@ -335,7 +335,7 @@ async def test_a_client_can_not_claim_to_be_another_user(world: World) -> None:
     identity.caller = await world.authenticator.identify(f"ann:{WORD}", HERE)
     identity.check()
     assert identity.user(run(user=1)) == world.access.users["ann"].number
-    passed_on = identity.vouched(run(user=1))
+    passed_on = identity.for_leader(run(user=1))
     assert isinstance(passed_on, frames.Run)
     assert passed_on.user == world.access.users["ann"].number
 
@@ -345,7 +345,7 @@ def test_a_node_speaks_for_users_that_there_are(world: World) -> None:
     identity.caller = Caller("a node", is_node=True)
     identity.check()
     assert identity.user(run(user=2)) == 2
-    assert int(identity.mark(Settings.FOREIGN_KEYS, run(user=2))) == 0x21
+    assert int(identity.with_user(Settings.FOREIGN_KEYS, run(user=2))) == 0x21
     for nobody in (0, 77):
         with pytest.raises(BadValue):
             identity.user(run(user=nobody))

@@ -16,7 +16,7 @@ from raftsql.net import client_service, responses
 from raftsql.net.auth import Caller, CallRefused
 from raftsql.net.client_service import ClientService
 from raftsql.net.client_stream import ClientStream
-from raftsql.net.forwarding import LOOKS
+from raftsql.net.forwarding import SILENT_CHECKS
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.progress import Progress
@@ -120,6 +120,18 @@ async def test_a_client_from_hello_to_its_end(service: ClientService) -> None:
     assert not service.streams
 
 
+async def test_a_second_hello_does_not_make_a_client_a_node(service: ClientService) -> None:
+    """Only the first one is checked. The status would hide the client's address behind a node's."""
+    wire: Any = Wire()
+    call = asyncio.create_task(service.Connect(None, wire))
+    wire.send(frames.Hello(frames.PROTOCOL), frames.Hello(frames.PROTOCOL, forwarded=True, node=2))
+    assert isinstance(await wire.next(), frames.Welcome)
+    assert (await wire.next()).why == frames.Why.BAD_REQUEST
+    assert [(stream.forwarded, stream.node) for stream in service.streams] == [(False, 0)]
+    wire.hang_up()
+    await ended(call)
+
+
 async def test_every_client_hears_of_a_new_leader(service: ClientService) -> None:
     wire: Any = Wire()
     call = asyncio.create_task(service.Connect(None, wire))
@@ -146,8 +158,10 @@ async def test_what_a_silent_node_holds_for_its_clients_is_let_go(
     assert isinstance(role, Leader)
     role.progress[2] = Progress(next_index=1, heard_at=node.replica_loop.node.now - 60_000)
     heard_at = role.progress[2].heard_at
-    for look in range(2 * LOOKS - 1):  # After a pause of this process it looks again.
-        role.progress[2].heard_at = node.replica_loop.node.now if look == LOOKS - 1 else heard_at
+    for look in range(2 * SILENT_CHECKS - 1):  # After a pause of this process it looks again.
+        role.progress[2].heard_at = (
+            node.replica_loop.node.now if look == SILENT_CHECKS - 1 else heard_at
+        )
         service.disconnect_silent_nodes()
     assert not any(stream.over.is_set() for stream in service.streams)
     service.disconnect_silent_nodes()
@@ -252,7 +266,7 @@ async def test_a_leader_that_is_not_heard_is_told_all_the_same_what_is_to_be_rol
     ]
     for end in ends:
         stream = ClientStream(service)
-        stream._elsewhere.add(5)
+        stream._at_leader.add(5)
         end(stream)
         assert upstream.sent.pop() == frames.Rollback(0, 5)
         assert not upstream.sent
@@ -261,7 +275,7 @@ async def test_a_leader_that_is_not_heard_is_told_all_the_same_what_is_to_be_rol
 async def test_a_client_that_reads_nothing_is_taken_nothing_more_from(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(responses, "WAITING_BYTES_USUAL", 1_000)
+    monkeypatch.setattr(responses, "PAUSE_READING_BYTES", 1_000)
     wire: Any = Wire()
     call = asyncio.create_task(service.Connect(None, wire))
     wire.send(frames.Hello(frames.PROTOCOL))
@@ -357,7 +371,7 @@ async def test_who_came_before_the_node_had_a_place_hears_that_although_it_has_o
 async def test_who_never_says_hello_is_not_waited_for_for_ever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(client_service, "GREETING_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(client_service, "HELLO_SECONDS_MAX", 0.01)
     wire: Any = Wire()
     with pytest.raises(CallRefused):
         await ended(asyncio.create_task(ClientService().Connect(None, wire)))
@@ -415,7 +429,7 @@ def test_a_user_leaves_as_many_streams_to_the_others(monkeypatch: pytest.MonkeyP
         """How many of ten processes of a user are let in."""
         caller = Caller(f"user{number}", number)
         let_in = 0
-        while let_in < 10 and service._has_place(caller):
+        while let_in < 10 and service._has_share(caller):
             service.streams.add(cast("ClientStream", Connected(caller)))
             let_in += 1
         return let_in

@@ -13,7 +13,7 @@ import pytest
 from raftsql.engine import sessions
 from raftsql.net import client_stream, responses
 from raftsql.net.auth import Caller
-from raftsql.net.client_stream import NotNow, StreamIdentity
+from raftsql.net.client_stream import Overloaded, StreamIdentity
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
 from raftsql.replica.requests import StepLimits
@@ -26,7 +26,6 @@ from raftsql_proto.frames import (
     Commit,
     Examine,
     Fetch,
-    Hello,
     Many,
     OpenSession,
     Refused,
@@ -73,11 +72,6 @@ def test_a_vacuum_that_would_fill_the_disk_is_refused(desk: Desk) -> None:
     assert isinstance(refused, Failed)
     assert "VACUUM needs" in refused.message
     assert desk.execute("REINDEX") == Done(-1, 0)
-
-
-def test_hello_is_welcomed(desk: Desk) -> None:
-    (welcome,) = desk.send(Hello(frames.PROTOCOL))
-    assert isinstance(welcome, frames.Welcome)
 
 
 def test_a_script_and_a_statement_for_many_rows(desk: Desk) -> None:
@@ -356,7 +350,7 @@ def test_a_follower_passes_writes_and_transactions_on(follower: Desk) -> None:
 
 
 def test_a_request_is_passed_on_once_only(follower: Desk) -> None:
-    follower.send(Hello(frames.PROTOCOL, forwarded=True))
+    follower.stream.forwarded = True
     refused = follower.execute("INSERT INTO t VALUES (1)")
     assert isinstance(refused, Refused)
     assert (refused.why, refused.leader) == (Why.NOT_LEADER, "n3:1")
@@ -380,10 +374,10 @@ def test_a_transaction_at_the_leader_that_is_ended_by_text_is_not_kept(follower:
     follower.send(follower.run("BEGIN", transaction=3, begin=Begin.DEFERRED))
     follower.send(follower.run("COMMIT", transaction=3))
     assert isinstance(follower.service.passed_on[-1], Commit)
-    follower.stream.has_ended(3)
+    follower.stream.forget_transaction(3)
     follower.send(follower.run("BEGIN", transaction=4, begin=Begin.DEFERRED))
     follower.send(follower.run("ROLLBACK", transaction=4))
-    assert not follower.stream._elsewhere
+    assert not follower.stream._at_leader
 
 
 def test_a_commit_that_is_asked_about_again_is_not_said_to_be_rolled_back(
@@ -428,7 +422,7 @@ class Upstream:
     """A stream to a leader, which has ended or not."""
 
     def __init__(self) -> None:
-        self.lives = True
+        self.is_alive = True
         self.sent: list[Any] = []
         self.released: list[int] = []
 
@@ -445,31 +439,31 @@ def far_page(cursor: int) -> frames.Page:
 
 def test_the_rest_of_a_leaders_result_is_asked_of_that_leader_only(follower: Desk) -> None:
     upstream: Any = Upstream()
-    follower.stream.pass_back(1, far_page(9), upstream)
-    follower.stream.pass_back(2, far_page(9), upstream)
+    follower.stream.relay(1, far_page(9), upstream)
+    follower.stream.relay(2, far_page(9), upstream)
     first, second = follower.received()
     follower.send(Fetch(3, first.cursor))
     assert [frame.cursor for frame in upstream.sent] == [9]
-    upstream.lives = False
+    upstream.is_alive = False
     assert follower.ask(Fetch(4, second.cursor)).why == Why.CURSOR_GONE
 
 
 def test_the_rest_of_a_leaders_result_is_released_there(follower: Desk) -> None:
     upstream: Any = Upstream()
-    follower.stream.pass_back(1, far_page(7), upstream)
-    follower.stream.pass_back(2, far_page(8), upstream)
+    follower.stream.relay(1, far_page(7), upstream)
+    follower.stream.relay(2, far_page(8), upstream)
     first, _ = follower.received()
     follower.send(Release(first.cursor))
     assert upstream.released == [7]
     follower.stream.close()
     assert upstream.released == [7, 8]
-    follower.stream.pass_back(3, far_page(6), upstream)
+    follower.stream.relay(3, far_page(6), upstream)
     assert upstream.released == [7, 8, 6]
 
 
 def test_the_rest_of_a_leaders_result_is_let_go_when_nobody_asks(follower: Desk) -> None:
     upstream: Any = Upstream()
-    follower.stream.pass_back(1, far_page(7), upstream)
+    follower.stream.relay(1, far_page(7), upstream)
     (page,) = follower.received()
     follower.stage.advance(client_stream.CURSOR_MS_MAX + 1)
     follower.stream.expire(follower.stage.now)
@@ -485,7 +479,7 @@ def test_rows_of_the_leader_that_a_client_has_no_room_for_are_refused_not_its_st
     upstream: Any = Upstream()
     rows = msgspec.Raw(encode([["x" * 600]]))
     for number in (1, 2):
-        follower.stream.pass_back(number, frames.Page(number, None, rows, number), upstream)
+        follower.stream.relay(number, frames.Page(number, None, rows, number), upstream)
     assert not follower.stream.responses.is_lost
     page, refused = follower.received()
     assert page.cursor
@@ -641,11 +635,11 @@ def test_a_new_leader_bars_nobody_whose_grant_it_may_not_have_applied(tmp_path: 
         node=SimpleNamespace(log=log, term=2), replica=replica
     )
     run = Run(1, 1, b"")
-    assert not identity.barred(run)
+    assert not identity.write_denial(run)
     log.applied = 6
-    assert identity.barred(run) == "user rea may not write to any table"
+    assert identity.write_denial(run) == "user rea may not write to any table"
     replica.leads = False
-    assert not identity.barred(run), "the leader is to say so"
+    assert not identity.write_denial(run), "the leader is to say so"
     stage.world.close()
 
 
@@ -662,7 +656,7 @@ def test_a_new_leader_knows_that_the_last_one_may_have_opened_sessions(tmp_path:
     for session in (4, 5):
         assert identity.may_use_session(Run(1, 1, b"", session=session))
     for session in (6, 7, 8):
-        with pytest.raises(NotNow, match="not open yet"):
+        with pytest.raises(Overloaded, match="not open yet"):
             identity.may_use_session(Run(1, 1, b"", session=session))
     stage.world.close()
 

@@ -65,11 +65,11 @@ class Client:
         self.ended: list[int] = []
         self.changed = asyncio.Event()
 
-    def pass_back(self, request: int, frame: Any, upstream: Upstream) -> None:
+    def relay(self, request: int, frame: Any, upstream: Upstream) -> None:
         self.back.append((request, frame))
         self.changed.set()
 
-    def has_ended(self, number: int) -> None:
+    def forget_transaction(self, number: int) -> None:
         self.ended.append(number)
 
     def refuse(self, request: int, why: Why, message: str) -> None:
@@ -141,7 +141,7 @@ async def test_who_waits_for_a_silent_leader_is_told_that_nobody_knows(start: St
     client: Any = Client()
     upstream.forward(run(7), client)
     _, sent = await leader.has_heard(2)
-    upstream.doubt()
+    upstream.leader_is_silent()
     assert await client.has_back(1) == [(7, Why.UNKNOWN)]
     await leader.say(result(sent.id))
     upstream.forward(run(8), client)
@@ -160,7 +160,7 @@ async def test_a_transaction_whose_client_was_told_so_is_over_at_the_leader_too(
     _, first, second = await leader.has_heard(3)
     await leader.say(result(second.id))
     await idles.has_back(1)
-    upstream.doubt()
+    upstream.leader_is_silent()
     assert await waits.has_back(1) == [(1, Why.UNKNOWN)]
     upstream.forward(run(2, transaction=6), idles)
     upstream.forward(run(2, transaction=5), waits)
@@ -228,7 +228,7 @@ async def test_a_transaction_whose_commit_is_unknown_is_not_kept(
         await leader.say(frames.Refused(commit.id, Why.UNKNOWN, "no majority has stored it"))
         await client.has_back(2)
     else:
-        upstream.doubt()
+        upstream.leader_is_silent()
         rollback = (await leader.has_heard(4))[-1]  # If it fails there, it would stay open.
         assert rollback == frames.Rollback(0, begun.transaction)
     assert client.ended == [5]
@@ -249,7 +249,7 @@ async def test_rows_that_come_when_nobody_waits_any_more_are_let_go_of(start: St
     client: Any = Client()
     upstream.forward(run(7), client)
     _, sent = await leader.has_heard(2)
-    upstream.doubt()
+    upstream.leader_is_silent()
     await leader.say(frames.Page(sent.id, None, msgspec.Raw(encode([[1]])), cursor=4))
     assert (await leader.has_heard(3))[-1] == frames.Release(4)
 
@@ -267,7 +267,7 @@ async def test_what_was_under_way_when_it_ends_is_unknown(start: Start, end: str
     else:
         leader.ends.set()
     assert await client.has_back(1) == [(1, Why.UNKNOWN)]
-    assert not upstream.lives
+    assert not upstream.is_alive
 
 
 async def test_an_unreachable_leader_answers_nobody_but_all_hear_of_it() -> None:
@@ -364,7 +364,7 @@ async def test_what_waits_together_is_sent_in_messages_that_the_leader_takes(
         upstream.forward(frames.Run(number, frames.Work.EXECUTE, body), client)  # type: ignore[arg-type]
     heard = await leader.has_heard(5)
     assert [len(frame.body) for frame in heard[1:]] == [len(body)] * 4
-    assert upstream.lives
+    assert upstream.is_alive
 
 
 async def test_what_came_just_before_another_leader_was_heard_of_is_answered() -> None:

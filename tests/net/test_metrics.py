@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftsql.net import metrics
-from raftsql.net.metrics import Kind, Outcome, RequestMetrics, client_called, text_of
+from raftsql.net.metrics import Kind, Outcome, RequestMetrics, named_client, text_of
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Many, Statement, encode
@@ -28,7 +28,7 @@ def desk(tmp_path: Path) -> Iterator[Desk]:
     stage.world.close()
 
 
-CLIENT = client_called("reports\n", "ipv4:10.0.0.9:5123")
+CLIENT = named_client("reports\n", "ipv4:10.0.0.9:5123")
 
 
 def counts(request_metrics: RequestMetrics) -> dict[tuple[str, str], int]:
@@ -69,7 +69,7 @@ def test_what_the_leader_answers_is_counted_as_passed_on(tmp_path: Path) -> None
     desk.send(desk.run("DELETE FROM t"))
     (run,) = desk.service.passed_on
     late = frames.Refused(run.id, frames.Why.TIMEOUT, "late", "")
-    desk.stream.pass_back(run.id, late, None)  # type: ignore[arg-type]
+    desk.stream.relay(run.id, late, None)  # type: ignore[arg-type]
     assert counts(desk.service.request_metrics) == {("FORWARDED", "REFUSED"): 1}
     stage.world.close()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import apsw
 import msgspec
 import pytest
 
@@ -83,11 +84,11 @@ async def test_a_message_stays_of_a_size_that_the_client_takes(
 async def test_a_client_that_does_not_read_is_asked_nothing_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(responses, "WAITING_BYTES_USUAL", 100)
+    monkeypatch.setattr(responses, "PAUSE_READING_BYTES", 100)
     pending, wire = queue(), Wire()
     wire.reads.clear()
     pending.put(result(1), 150)
-    room = asyncio.create_task(pending.room())
+    room = asyncio.create_task(pending.wait_for_reader())
     sending = asyncio.create_task(pending.drain_to(wire))
     for _ in range(20):
         await asyncio.sleep(0)
@@ -118,7 +119,7 @@ class Holder:
         self.closed: list[int] = []
         self.service = self
 
-    def keep(self, rest: object) -> int:
+    def keep_cursor(self, rest: object) -> int:
         return 77
 
     def done(self, request: int, outcome: Outcome) -> None:
@@ -154,4 +155,4 @@ async def test_rows_that_can_not_wait_are_refused_and_the_stream_lives(
     assert [second.why, third.why] == [Why.OVERLOADED, Why.OVERLOADED]
     failed = decode_answer(large.answer)
     assert isinstance(failed, Failed)
-    assert failed.code == responses.TOO_BIG
+    assert failed.code == apsw.SQLITE_TOOBIG
