@@ -1,8 +1,8 @@
 """The answers that a transaction got while it only read, and whether they would be the same now.
 
 Such a transaction may write, although others have written since, as long as none of its answers has
-changed. Each answer leaves a digest and the way to ask again. `tables_written` tells which answers
-need no second look; the writer compares the others.
+changed. Each answer leaves a digest and the way to ask again. The writer asks again only where
+`tables_written` has a table of the query.
 """
 
 from __future__ import annotations
@@ -67,20 +67,21 @@ class Answer:
         self._hash = blake2b(digest_size=16)
         if isinstance(page, Page):
             self._hash.update(encode(page.columns))
-            self.go_on(page)
+            self.add_page(page)
 
-    def go_on(self, page: Page | Failed) -> None:
-        """Take one more page."""
+    def add_page(self, page: Page | Failed) -> None:
+        """Add the next page of the result."""
         if isinstance(page, Failed):
             self.is_kept = False  # An error behind rows is not asked for again.
             return
         self._hash.update(_rows_in(page.rows))
         self.length += page.length
         self.size += len(page.rows)
-        self.running = page.more  # Last: another thread may look, and from here on it is complete.
+        self.running = page.more  # Last: another thread may read it, and now it is complete.
 
-    def begins(self, columns: list[Column] | None, rows: Iterator[Any]) -> bool:
-        """Whether a result begins with the same rows, and has more of them if this one had."""
+    def matches(self, columns: list[Column] | None, rows: Iterator[Any]) -> bool:
+        """Return whether a result begins with the same rows, and has more of them if this one
+        had."""
         again = blake2b(encode(columns), digest_size=16)
         for _ in range(self.length):
             row = next(rows, None)
@@ -92,7 +93,7 @@ class Answer:
 
 
 def _rows_in(packed: bytes) -> memoryview:
-    """Packed rows without the mark that says how many they are."""
+    """Return packed rows without the msgpack header that counts them."""
     mark = packed[0]
     return memoryview(packed)[5 if mark == 0xDD else 3 if mark == 0xDC else 1 :]
 
@@ -107,7 +108,7 @@ class Answers:
         self._others: dict[str, Answer] = {}
         """Answers that can't be compared, by text: the tables of the text decide."""
         self.is_full = False
-        """Whether of the last of them the tables are not known either."""
+        """Whether even the texts are too many to keep, so that no answer is known to hold."""
         self._size = self._texts_size = 0
 
     def __iter__(self) -> Iterator[Answer]:
@@ -119,7 +120,7 @@ class Answers:
 
     def add(self, sql: str, parameters: Parameters, page: Page | Failed) -> Answer | None:
         """Keep an answer, and return it if its further pages count too."""
-        if isinstance(page, Failed) and page.code in _OF_PARAMETERS:
+        if isinstance(page, Failed) and page.code in _BINDING_CODES:
             return None
         self._size += size_of(sql, parameters)
         if len(self._kept) < ANSWERS_MAX and self._size <= ANSWERS_BYTES_MAX:
@@ -133,7 +134,7 @@ class Answers:
         return None
 
 
-_OF_PARAMETERS: Final = frozenset({apsw.SQLITE_RANGE, apsw.SQLITE_MISUSE})
+_BINDING_CODES: Final = frozenset({apsw.SQLITE_RANGE, apsw.SQLITE_MISUSE})
 
 
 def size_of(sql: str, parameters: Parameters) -> int:
@@ -146,13 +147,13 @@ def size_of(sql: str, parameters: Parameters) -> int:
 
 
 def tables_written(
-    entries: Iterable[Entry], plans: Mapping[str, CachedStatement], settings: int
+    entries: Iterable[Entry], cache: Mapping[str, CachedStatement], settings: int
 ) -> frozenset[str] | None:
-    """The tables that these commands may have changed, through triggers and foreign keys too; None
-    where that is not known, or the schema may have changed.
+    """Return the tables that these commands may have changed, through triggers and foreign keys
+    too; None where that is not known, or the schema may have changed.
 
-    `plans` are of the schema and the `settings` that hold now. A change of either has emptied them,
-    and a command that changes the schema is never among them.
+    `cache` is of the schema and the `settings` that hold now. A change of either has emptied it,
+    and a command that changes the schema is never in it.
     """
     texts: set[str] = set()
     for entry in entries:
@@ -168,12 +169,12 @@ def tables_written(
             return None
     found: set[str] = set()
     for sql in texts:
-        plan = plans.get(sql)
-        if plan is None and leading_word(sql) in _SAVEPOINTS:
+        cached = cache.get(sql)
+        if cached is None and leading_word(sql) in _SAVEPOINTS:
             continue
-        if plan is None or plan.writes_virtual or (CHANGES_SCHEMA, "") in plan.uses:
+        if cached is None or cached.writes_virtual or (CHANGES_SCHEMA, "") in cached.uses:
             return None
-        found.update(table for need, table in plan.uses if need == WRITES)
+        found.update(table for need, table in cached.uses if need == WRITES)
     return frozenset(found)
 
 
@@ -186,21 +187,21 @@ _SAVEPOINTS: Final = frozenset({"SAVEPOINT", "RELEASE", "ROLLBACK"})
 def changed_answer(
     statements: Statements, answers: Answers, written: frozenset[str] | None
 ) -> Answer | None:
-    """The first answer that may be another one after these tables were written to."""
+    """Return the first answer that may be another one after these tables were written to."""
     if answers.is_full:
         *_, last = answers
         return last
     rows = size = 0
     for answer in answers:
         try:
-            plan = statements.describe(answer.sql)
-            if not _may_see(plan, answer.sql, written, statements):
+            cached = statements.describe(answer.sql)
+            if not _may_see(cached, answer.sql, written, statements):
                 continue
             rows, size = rows + answer.length, size + answer.size
             if (
                 not answer.is_kept
                 or answer.running in answers.half_read
-                or plan.uses_counters  # The writer's changes() is not its client's.
+                or cached.uses_counters  # The writer's changes() is not its client's.
                 or rows > COMPARED_ROWS_MAX
                 or size > COMPARED_BYTES_MAX
             ):
@@ -210,7 +211,7 @@ def changed_answer(
                 if answer.failed is not None:
                     deque(islice(cursor, ROWS_MAX), maxlen=0)  # It failed in its first page.
                     return answer
-                if not answer.begins(plan.columns, cursor):
+                if not answer.matches(cached.columns, cursor):
                     return answer
             finally:
                 cursor.close(force=True)
@@ -229,19 +230,20 @@ def _fails_alike(answer: Answer, now: Failed) -> bool:
 
 
 def _may_see(
-    plan: CachedStatement, sql: str, written: frozenset[str] | None, statements: Statements
+    cached: CachedStatement, sql: str, written: frozenset[str] | None, statements: Statements
 ) -> bool:
-    """Whether a query may read something of these tables."""
-    if plan.explains:
+    """Return whether a query may read something of these tables."""
+    if cached.explains:
         return False  # A query plan is no data.
-    reads = {table for need, table in plan.uses if need == READS}
+    reads = {table for need, table in cached.uses if need == READS}
     if written is None:
         return bool(reads) or leading_word(sql) == "PRAGMA"
     return any(table in written or _shows_others(table, statements) for table in reads)
 
 
 def _shows_others(table: str, statements: Statements) -> bool:
-    """Whether reading a table may show rows of another one, unseen by SQLite's authorizer."""
+    """Return whether reading a table may show rows of another one, unseen by SQLite's
+    authorizer."""
     if table in statements.schema.virtual or table.startswith("pragma_"):
         return True
     return table.startswith("sqlite_") and table not in CATALOGUES

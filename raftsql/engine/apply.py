@@ -74,7 +74,7 @@ from raftsql.sql.commands import (
 
 BATCH_ENTRIES_MAX: Final = 2_000
 """Entries that share one transaction at most. A session keeps the answers of all of them until it
-ends, and looks through them where they are many."""
+ends, and searches them where they are many."""
 
 WRITTEN_MAX: Final = 16 * 1024 * 1024
 """After so many bytes a transaction takes no more commands."""
@@ -139,7 +139,7 @@ class StateMachine(Writer):
     @property
     def in_transaction(self) -> bool:
         """Whether SQLite's transaction is open for interactive transactions."""
-        return bool(self.pipeline.members) and not self.pipeline.torn
+        return bool(self.pipeline.transactions) and not self.pipeline.needs_replay
 
     @property
     def newest_change(self) -> int:
@@ -148,7 +148,7 @@ class StateMachine(Writer):
 
     def close(self) -> None:
         """Close the database without a checkpoint; the open transaction is rolled back."""
-        self.pipeline.clear()
+        self.pipeline.transactions.clear()
         super().close()
 
     def apply(
@@ -166,7 +166,7 @@ class StateMachine(Writer):
         `budget` units, as a VERIFY is, raises BudgetExceeded with the answers so far; apply the
         rest with a larger budget.
         """
-        assert not self.in_transaction, "entries can't be applied beside an open transaction"
+        assert not self.in_transaction, "entries can't be applied while a transaction is open"
         answers: list[bytes | None] = []
         steps = self.steps
         with self.guard:
@@ -263,7 +263,7 @@ class StateMachine(Writer):
             assert entry.index == index, f"entry {entry.index} can't follow {index - 1}"
             if entry.kind != COMMAND:
                 if entry.kind == MEMBERSHIP:
-                    self.take_membership(entry.payload)
+                    self.set_membership(entry.payload)
                 answered(None)
                 continue
             payload = entry.payload
@@ -314,7 +314,7 @@ class StateMachine(Writer):
 
         Such a write has failed. The log says so in a later entry (`CommandKind.FAILED`).
         """
-        assert not self.in_transaction, "entries can't be applied beside an open transaction"
+        assert not self.in_transaction, "entries can't be applied while a transaction is open"
         self._check_next(entry)
         header = header_of(entry.payload)
         with self.guard:
@@ -330,13 +330,13 @@ class StateMachine(Writer):
                 )
                 if client and self.sessions.lookup(client, sequence, acknowledged) is None:
                     self.sessions.record(entry.index, client, sequence, acknowledged, CRASHED)
-                self.note_failed(entry.index)
+                self.record_skipped(entry.index)
             self.commit(entry)
 
     def begin_transaction(
         self, settings: Settings, counters: Counters = ZERO_COUNTERS
     ) -> OpenTransaction:
-        """Open an interactive transaction on top of the sealed ones.
+        """Open an interactive transaction on top of the proposed ones.
 
         No entry can be applied until all of them have ended or `unwind` was called.
         """
@@ -345,7 +345,7 @@ class StateMachine(Writer):
     def unwind(self, upto: int) -> None:
         """Roll back SQLite's transaction, so that entries up to this index can be applied.
 
-        They contain the sealed transactions; the others are replayed when they continue.
+        They contain the proposed transactions; the others are replayed when they continue.
         """
         with self.guard:
             self.pipeline.unwind(upto)

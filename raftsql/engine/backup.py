@@ -37,7 +37,7 @@ def checksum_of(path: Path) -> Checksum:
 
 def remove_internals(path: Path) -> None:
     """Drop the system tables from a file that no other connection has open."""
-    connection = _unguarded(path)
+    connection = _open_writable(path)
     renamed = _free_prefix(connection)
     connection.pragma("writable_schema", True)
     # An index of theirs is found by its name while its table is parsed, so it is renamed alike.
@@ -50,7 +50,7 @@ def remove_internals(path: Path) -> None:
         (INTERNAL_PREFIX, renamed),
     )
     connection.close()
-    connection = _unguarded(path)
+    connection = _open_writable(path)
     for name in tables_called(connection, renamed):
         connection.execute(f"DROP TABLE {quoted(name)}")
     connection.close()
@@ -65,7 +65,7 @@ def _free_prefix(connection: apsw.Connection) -> str:
     return prefix
 
 
-def _unguarded(path: Path) -> apsw.Connection:
+def _open_writable(path: Path) -> apsw.Connection:
     connection = add_functions(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE))
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
     # The file is worthless until this is done, so nothing of it need survive a crash.
@@ -74,13 +74,13 @@ def _unguarded(path: Path) -> apsw.Connection:
     return connection
 
 
-_ROWS_A_STEP: Final = 64
-"""Fetched at a time, since what decodes damaged text may not stay in force across a yield."""
+_FETCHED_ROWS: Final = 64
+"""Fetched at a time, since `exact_text` may not stay in force across a yield."""
 
 
 def dump(connection: apsw.Connection) -> Iterator[str]:
-    """Statements that make an equal database of an empty one, each with its semicolon."""
-    assert connection.in_transaction, "a dump is of one moment: hold a read transaction"
+    """Yield statements that make an equal database of an empty one, each with its semicolon."""
+    assert connection.in_transaction, "a dump needs a read transaction"
     with exact_text():
         objects: list[Any] = connection.execute(
             "SELECT type, name, rootpage, sql FROM sqlite_schema"
@@ -102,7 +102,7 @@ def dump(connection: apsw.Connection) -> Iterator[str]:
         yield (
             f"INSERT INTO sqlite_schema(type, name, tbl_name, rootpage, sql) VALUES ({values});\n"
         )
-    if any(_counts(sql) for _, sql in tables):
+    if any(_has_autoincrement(sql) for _, sql in tables):
         yield "DELETE FROM sqlite_sequence;\n"
         yield from _rows(connection, "sqlite_sequence")
     for kind in ("index", "view", "trigger"):
@@ -125,9 +125,9 @@ def _table(connection: apsw.Connection, name: str, sql: str | None) -> Iterator[
     yield from _rows(connection, name)
 
 
-def _counts(sql: str | None) -> bool:
-    """Whether a table has AUTOINCREMENT: with the first of them SQLite makes sqlite_sequence, which
-    stays when they are dropped, and nothing else makes it."""
+def _has_autoincrement(sql: str | None) -> bool:
+    """Return whether a table has AUTOINCREMENT: with the first of them SQLite makes
+    sqlite_sequence, which stays when they are dropped, and nothing else makes it."""
     return any(token.kind is WORD and token.key == "AUTOINCREMENT" for token in tokenize(sql or ""))
 
 
@@ -138,7 +138,7 @@ def _rows(connection: apsw.Connection, name: str) -> Iterator[str]:
         cursor = connection.execute(f"SELECT {columns} FROM main.{quoted(name)} NOT INDEXED")
     while True:
         with exact_text():
-            rows = list(islice(cursor, _ROWS_A_STEP))
+            rows = list(islice(cursor, _FETCHED_ROWS))
         if not rows:
             return
         for row in rows:

@@ -4,7 +4,7 @@ While the cluster is watched, SQLite's preupdate hook reports each changed row, 
 an entry are stored in the transaction that applies it. So every node has the same changes under the
 same log index, however it came to them, and a restart loses none.
 
-SQLite tells virtual tables what it undoes: failed statements, savepoints, transactions. So the
+SQLite notifies virtual tables of each undo: failed statements, savepoints, transactions. So the
 recorder is also a virtual table, without rows. Recording begins and ends with an entry of the log,
 since the hook changes how many steps a DELETE takes.
 """
@@ -32,11 +32,11 @@ WATCHED_MS: Final = 3_600_000
 """Changes are recorded for so long after a client has last watched, and kept for so long."""
 
 KEPT_BYTES_MAX: Final = 64 << 20
-"""Bytes of changes that are kept; the oldest make room for new ones."""
+"""Bytes of changes that are kept; the oldest are dropped for new ones."""
 
 ENTRY_BYTES_MAX: Final = 4 << 20
-"""Bytes of changes that are recorded of one entry. Of what it changes beyond them, clients are told
-to read the tables again."""
+"""Bytes of changes that are recorded of one entry. After a larger one, clients have to read the
+tables again."""
 
 TOO_MANY: Final = f"the transaction changed more than {ENTRY_BYTES_MAX >> 20} MiB of rows"
 
@@ -50,7 +50,7 @@ COMPUTED: Final = (
 UNDO_TABLE: Final = "sqlite_raftsql_undo"
 
 JOIN: Final = f"INSERT INTO {UNDO_TABLE} SELECT 1 WHERE 0"
-"""Makes SQLite tell the recorder what it undoes in the open transaction."""
+"""Makes SQLite notify the recorder of each undo in the open transaction."""
 
 _TABLES_SQL: Final = (
     "SELECT t.name, t.sql, c.name, c.hidden FROM main.sqlite_schema t, pragma_table_xinfo(t.name) c"
@@ -103,7 +103,7 @@ NO_CHANGES: Final = _encode([])
 # For clients.
 
 PAGE_BYTES: Final = 1 << 20
-"""Bytes of changes that are looked through for one answer; those of one entry stay together."""
+"""Bytes of changes that are scanned for one answer; those of one entry stay together."""
 
 READ_AGAIN: Final = (
     ": read the tables again, and go on from the raftsql_position() of the same transaction"
@@ -128,7 +128,7 @@ class ChangePage(NamedTuple):
     """The changes after a position."""
 
     upto: int
-    """The last entry that was looked at."""
+    """The last entry that was scanned."""
     commits: list[tuple[int, int, list[Any]]]
     """Index, clock and changes of each entry with wanted ones."""
 
@@ -142,7 +142,7 @@ def parse_position(position: str) -> tuple[str, int] | None:
 
 
 def changes_lost(why: str) -> Failed:
-    """Return the answer to a client that can't be told all changes."""
+    """Return the answer to a client that can't get all changes."""
     return Failed(Refusal.CHANGES_LOST, 0, why + READ_AGAIN)
 
 
@@ -157,7 +157,7 @@ def changes_since(
             f" {WATCHED_MS // 60_000} minutes and {KEPT_BYTES_MAX >> 20} MiB"
         )
     tables = frozenset(map(folded, wanted.tables))
-    heard: dict[str, bool] = {}
+    is_visible: dict[str, bool] = {}
     found = ChangePage(since, [])
     size = 0
     for index, clock_ms, packed in connection.execute(
@@ -166,17 +166,17 @@ def changes_since(
         selected: list[Any] = []
         for change in _decode(packed):
             kind, table, old, _ = change
-            if table not in heard:
-                heard[table] = _is_heard(table, tables, rights)
-            if not heard[table]:
+            if table not in is_visible:
+                is_visible[table] = _is_visible(table, tables, rights)
+            if not is_visible[table]:
                 continue
             if kind == "lost":
                 if found.commits:
                     return found
                 return changes_lost(f"{table}, entry {index}: {msgspec.msgpack.decode(old)}")
-            told = _narrowed(change, wanted.columns) if wanted.columns else change
-            if told is not None:
-                selected.append(told)
+            narrowed = _narrowed(change, wanted.columns) if wanted.columns else change
+            if narrowed is not None:
+                selected.append(narrowed)
         found = found._replace(upto=index)
         if selected:
             found.commits.append((index, clock_ms, selected))
@@ -186,7 +186,7 @@ def changes_since(
     return found
 
 
-def _is_heard(table: str, tables: frozenset[str], rights: Rights | None) -> bool:
+def _is_visible(table: str, tables: frozenset[str], rights: Rights | None) -> bool:
     name = folded(table)
     return (not tables or name in tables) and (
         rights is None or rights.problem({(READS, name)}, {name: name}) is None
@@ -208,7 +208,7 @@ def _narrowed(change: Any, columns: tuple[str, ...]) -> Any:
 def filter_error(
     connection: apsw.Connection, wanted: ChangeFilter, rights: Rights | None
 ) -> Failed | None:
-    """Return why there will be no changes of a wanted table or column."""
+    """Return the error for a wanted table or column that will have no changes, if any."""
     for table in wanted.tables:
         name = folded(table)
         if rights is not None and (why := rights.problem({(READS, name)}, {name: name})):
@@ -217,19 +217,19 @@ def filter_error(
             system_tables.COLUMNS, (table,), can_cache=False
         ).fetchall()
         if not found:
-            return _absent(f"no such table: {table}")
+            return _sql_error(f"no such table: {table}")
         kind, rootpage = found[0][:2]
         if kind == "view" or not rootpage or name.startswith("sqlite_"):
-            return _absent(f"{table} has no rows of its own: watch the tables that it reads")
+            return _sql_error(f"{table} has no rows of its own: watch the tables that it reads")
         if any(hidden == _VIRTUAL_COLUMN for *_, hidden in found):
-            return _absent(f"{table} can't be watched: {COMPUTED}")
+            return _sql_error(f"{table} can't be watched: {COMPUTED}")
         missing = set(wanted.columns).difference(column for _, _, column, _ in found)
         if missing:
-            return _absent(f"no such column: {table}.{min(missing)}")
+            return _sql_error(f"no such column: {table}.{min(missing)}")
     return None
 
 
-def _absent(why: str) -> Failed:
+def _sql_error(why: str) -> Failed:
     return Failed(Refusal.SQL, apsw.SQLITE_ERROR, why)
 
 
@@ -286,7 +286,7 @@ class Recorder:
         connection.preupdate_hook(self._changed, id=self)
         statements.recorder = self
 
-    # What SQLite reports.
+    # SQLite's reports of changes.
 
     def _changed(self, update: apsw.PreUpdate) -> None:
         table = self._tables.get(update.table_name)
@@ -338,7 +338,8 @@ class Recorder:
         self._records.append(_Recorded(self._entry, clock_ms, table, kind == "lost", packed))
 
     def _is_lost(self, table: str) -> bool:
-        """Whether clients have to read the table again after this entry, whatever else it does."""
+        """Return whether clients have to read the table again after this entry, whatever else it
+        does."""
         index = self._pinned.index
         if index != self._entry[0]:
             self._entry, self._entry_bytes, self._lost = [index], 0, frozenset()
@@ -349,7 +350,7 @@ class Recorder:
         self._add("lost", table, why, None)
         self._lost |= {table}
 
-    # What SQLite undoes, told to the virtual table.
+    # The methods of the virtual table, by which SQLite reports each undo.
 
     def Create(self, *_: Any) -> tuple[str, Recorder]:
         return "CREATE TABLE undo(marks)", self
@@ -381,10 +382,10 @@ class Recorder:
         pass
 
     def RollbackTo(self, level: int) -> None:
-        self._return(self._marks[level])
+        self._restore(self._marks[level])
 
     def Rollback(self) -> None:
-        self._return(self._begun)
+        self._restore(self._begun)
 
     def _mark(self) -> _Mark:
         return (
@@ -396,21 +397,20 @@ class Recorder:
             self._tables,
         )
 
-    def _return(self, mark: _Mark) -> None:
+    def _restore(self, mark: _Mark) -> None:
         length, self._entry, self._entry_bytes, self.waiting_bytes, self._lost, self._tables = mark
         del self._records[length:]
 
     # The end of a transaction.
 
-    def name(self, index: int) -> None:
+    def set_index(self, index: int) -> None:
         """Give the last transaction its place in the log."""
         if self._records and not self._records[-1].entry[0]:
             self._records[-1].entry[0] = index
         self._entry = [-1]
 
     def save(self) -> None:
-        """Store what was recorded. What is kept depends on the log alone, and not on which entries
-        were applied together."""
+        """Store the records. The result depends on the log alone, not on the batches of a node."""
         if not self._records:
             return
         for (index,), group in groupby(self._records, itemgetter(0)):
@@ -427,7 +427,7 @@ class Recorder:
             self._drop_oldest(clock_ms)
 
     def _drop_oldest(self, clock_ms: int) -> None:
-        """Drop what is too old or too much. The first row stays to tell where the others begin."""
+        """Drop changes that are too old or too many. The first row marks where the others begin."""
         while len(rows := self._own(system_tables.OLDEST_CHANGES)) > 1:
             (first, _, size), (_, self._oldest_ms, _) = rows
             if self._kept_bytes <= KEPT_BYTES_MAX and clock_ms - self._oldest_ms <= WATCHED_MS:

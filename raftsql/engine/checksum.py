@@ -1,4 +1,5 @@
-"""A checksum of the schema and of all rows, to tell whether two databases have the same content.
+"""A checksum of the schema and of all rows, to find out whether two databases have the same
+content.
 
 It is logical: page layout, free pages, indexes and the cluster's tables do not count, so a vacuumed
 copy, a backup and a rebuilt node agree. Each value counts with its type, and invalid UTF-8 by its
@@ -10,7 +11,7 @@ The work is done in steps, in one read transaction; callers may stop between two
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -81,7 +82,7 @@ class Difference(msgspec.Struct, array_like=True, frozen=True):
 
 
 def compare(left: Checksum, right: Checksum) -> Difference:
-    """Name what differs between two databases; the result is false when nothing does."""
+    """Return the difference of two databases, which is false if they are equal."""
     names = sorted(left.tables.keys() | right.tables.keys())
     return Difference(
         schema=left.schema != right.schema,
@@ -97,40 +98,38 @@ def checksum_file(
     cluster: bool = False,
     vfs: str = "",
 ) -> Checksum:
-    """Sum a database as it is now; `begun` hears its position, and nothing that is applied later is
-    summed. `between` is called between two steps, and what it raises ends the work."""
+    """Return the checksum of a database as it is now, after reporting its position to `begun`."""
     connection = open_connection(path, ConnectionKind.SERVICE, vfs=vfs)
     try:
         connection.execute("BEGIN")
         begun(system_tables.position(connection)[0])
-        steps = in_steps(connection, cluster=cluster)
-        while (found := next(steps)) is None:
-            between()
-        return found
+        return compute(connection, between, cluster=cluster)
     except apsw.Error as error:
         raise stop_for(path, error) from error
     finally:
         connection.close(True)
 
 
-def compute(connection: apsw.Connection, *, cluster: bool = False) -> Checksum:
-    """Sum the whole database in one go."""
-    return next(found for found in in_steps(connection, cluster=cluster) if found is not None)
-
-
-def in_steps(connection: apsw.Connection, *, cluster: bool = False) -> Generator[Checksum | None]:
-    """Sum the database, and yield None after every STEP_BYTES and the sum at the end."""
-    assert connection.in_transaction, "a checksum is of one moment: hold a read transaction"
+def compute(
+    connection: apsw.Connection,
+    between: Callable[[], None] = lambda: None,
+    *,
+    cluster: bool = False,
+) -> Checksum:
+    """Return the checksum of a read snapshot. `between` is called after every STEP_BYTES, and may
+    raise to end the work."""
+    assert connection.in_transaction, "a checksum needs a read transaction"
+    tables = _cluster_checksums(connection) if cluster else {}
     with exact_text():
-        schema = _schema_digest(connection)
-        names = list(_summed_tables(connection))
-    tables = _cluster_sums(connection) if cluster else {}
-    for name in names:
-        tables[name] = yield from _table_sum(connection, name)
-    yield Checksum(schema, tables)
+        schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
+        for name, kind in sorted(schema.kinds.items()):
+            is_left_out = folded(name) in schema.segments or name.startswith(INTERNAL_PREFIX)
+            if kind in ("table", "shadow") and not is_left_out:
+                tables[name] = _table_checksum(connection, name, between)
+        return Checksum(_schema_digest(connection), tables)
 
 
-def _cluster_sums(connection: apsw.Connection) -> dict[str, TableChecksum]:
+def _cluster_checksums(connection: apsw.Connection) -> dict[str, TableChecksum]:
     position, clock_ms = system_tables.position(connection)
     facts = connection.execute("SELECT * FROM sqlite_raftsql_facts ORDER BY name").fetchall()
     contents: dict[str, list[Any]] = {
@@ -162,38 +161,16 @@ def _schema_digest(connection: apsw.Connection) -> bytes:
     return digest.digest()
 
 
-def _summed_tables(connection: apsw.Connection) -> Iterator[str]:
-    """Every table with rows of its own, in the order of their names."""
-    schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
-    for name, kind in sorted(schema.kinds.items()):
-        is_left_out = folded(name) in schema.segments or name.startswith(INTERNAL_PREFIX)
-        if kind in ("table", "shadow") and not is_left_out:
-            yield name
-
-
-def _table_sum(connection: apsw.Connection, name: str) -> Generator[None, None, TableChecksum]:
+def _table_checksum(
+    connection: apsw.Connection, name: str, between: Callable[[], None]
+) -> TableChecksum:
+    """Return the checksum of a table's rows, in the order of its key."""
+    # A virtual generated column is computed from the others; computing it may even fail.
+    columns = ", ".join(stored_columns(connection, name, (PLAIN, GENERATED_STORED)))
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
-    rows = 0
-    buffer = bytearray()
-    with exact_text():
-        cursor = connection.execute(_query(connection, name))
-    while True:
-        with exact_text():
-            count, finished = _fill(cursor, buffer)
-        rows += count
-        digest.update(buffer)
-        buffer.clear()
-        if finished:
-            return TableChecksum(rows, digest.digest())
-        yield
-
-
-def _fill(cursor: apsw.Cursor, buffer: bytearray) -> tuple[int, bool]:
-    """Encode rows until a step is full; a row costs its own memory and no more."""
-    encode_into = _encoder.encode_into
-    count = 0
-    for row in cursor:
-        count += 1
+    encode_into, buffer, rows = _encoder.encode_into, bytearray(), 0
+    for row in connection.execute(f"SELECT {columns} FROM main.{quoted(name)} NOT INDEXED"):
+        rows += 1
         start = len(buffer)
         try:
             encode_into(row, buffer, start)
@@ -201,12 +178,15 @@ def _fill(cursor: apsw.Cursor, buffer: bytearray) -> tuple[int, bool]:
             del buffer[start:]
             buffer += _canonical(row)
         if len(buffer) >= STEP_BYTES:
-            return count, False
-    return count, True
+            digest.update(buffer)
+            buffer.clear()
+            between()
+    digest.update(buffer)
+    return TableChecksum(rows, digest.digest())
 
 
 def _canonical(row: tuple[Any, ...]) -> bytes:
-    """A row that may hold damaged text; the same bytes as the fast way when it holds none."""
+    """Encode a row that may hold invalid UTF-8; without any, as `encode_into` does."""
     return _encoder.encode(
         [
             msgspec.msgpack.Ext(_DAMAGED_TEXT, text_bytes(value))
@@ -215,10 +195,3 @@ def _canonical(row: tuple[Any, ...]) -> bytes:
             for value in row
         ]
     )
-
-
-def _query(connection: apsw.Connection, name: str) -> str:
-    """All rows by the table's own tree, which is the order of its key."""
-    # A virtual generated column is computed from the others; computing it may even fail.
-    columns = stored_columns(connection, name, (PLAIN, GENERATED_STORED))
-    return f"SELECT {', '.join(columns)} FROM main.{quoted(name)} NOT INDEXED"

@@ -37,24 +37,24 @@ if TYPE_CHECKING:
     from raftsql.engine.functions import Functions
     from raftsql.engine.regexp import Pattern
 
-FORMAT_VERSION: Final = 2
-"""Changed with every change of what apply computes, or of the internal tables."""
+FORMAT_VERSION: Final = 3
+"""Raised with every change of the results of apply, or of the internal tables."""
 
 UNIX_EPOCH_JULIAN_MS: Final = 210_866_760_000_000
 """1970-01-01 in the milliseconds since noon of 24 November 4714 BC that SQLite counts in."""
 
 STATEMENTS_CACHED: Final = 128
 """Prepared statements a connection keeps; a prepare costs as much as five small inserts. apsw
-looks through all of them each time: with 500, that was a quarter of what a small insert costs."""
+scans all of them each time: with 500, that was a quarter of what a small insert costs."""
 
 CALL_STEPS: Final = 30
-"""What a call of a function that is written in Python costs, in steps of SQLite's machine."""
+"""The cost of calling a function that is written in Python, in steps of SQLite's machine."""
 
 DATE_STEPS: Final = 150
-"""The same of one that reads a date."""
+"""The same for a function that reads a date."""
 
 LIMITS: Final[dict[int, int]] = {
-    # What a message carries. Small enough that no node runs out of memory over one value, since
+    # The size of a message. Small enough that no node runs out of memory over one value, since
     # running out is not the same on every node and would stop it.
     apsw.SQLITE_LIMIT_LENGTH: LENGTH_MAX,
     apsw.SQLITE_LIMIT_SQL_LENGTH: 16 * 1024 * 1024,
@@ -62,7 +62,7 @@ LIMITS: Final[dict[int, int]] = {
     apsw.SQLITE_LIMIT_COMPOUND_SELECT: 500,
     apsw.SQLITE_LIMIT_EXPR_DEPTH: 1_000,
     apsw.SQLITE_LIMIT_FUNCTION_ARG: 1_000,
-    # Matching costs text times pattern in one step, which no fuel counts: with SQLite's 50,000 a
+    # Matching costs text times pattern in one step, which no limit counts: with SQLite's 50,000 a
     # megabyte of text takes 90 s, with this 1.8 s.
     apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 1_000,
     apsw.SQLITE_LIMIT_TRIGGER_DEPTH: 1_000,
@@ -140,7 +140,7 @@ class ClockVFS(apsw.VFS):
     """The base VFS with a clock that is set, instead of one that runs.
 
     It also counts what is written, and notes whether a write to a file failed, which distinguishes
-    SQLITE_FULL of the disk from SQLITE_FULL of row numbers.
+    SQLITE_FULL of the disk from SQLITE_FULL of rowids.
     """
 
     def __init__(self, base: str) -> None:
@@ -155,14 +155,14 @@ class ClockVFS(apsw.VFS):
         return UNIX_EPOCH_JULIAN_MS + self.clock_ms
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
-        return _WatchedFile(self, name, flags)
+        return _CountingFile(self, name, flags)
 
 
 _SCRATCH: Final = apsw.SQLITE_OPEN_TEMP_JOURNAL | apsw.SQLITE_OPEN_TRANSIENT_DB
 """Files in which a statement sorts rows or keeps them for itself."""
 
 
-class _WatchedFile(apsw.VFSFile):
+class _CountingFile(apsw.VFSFile):
     def __init__(
         self, vfs: ClockVFS, name: str | apsw.URIFilename | None, flags: list[int]
     ) -> None:
@@ -186,7 +186,7 @@ class _WatchedFile(apsw.VFSFile):
 
 
 class CallScope:
-    """What the function calls of one command share; on other connections, all of them do."""
+    """The state that the function calls of one command share; on a reader, all of its calls."""
 
     def __init__(self, seed: int) -> None:
         self.random = SeededRandom(seed)
@@ -194,7 +194,7 @@ class CallScope:
         """Compiled patterns of REGEXP. Their cost counts, so no command may find those of another,
         which a node that was restarted does not have."""
         self.steps = 0
-        """Work that the progress handler was not told of yet."""
+        """Work that was not reported to the progress handler yet."""
 
 
 class FunctionHost:
@@ -213,7 +213,7 @@ class FunctionHost:
         self._functions: Functions | None = None
 
     def scope(self) -> CallScope:
-        """Return what the calls of the current command share."""
+        """Return the state that the calls of the current command share."""
         if self.current is None:
             self.current = CallScope(self.seed)
         return self.current
@@ -287,7 +287,7 @@ class PinnedEnvironment(FunctionHost):
         """The log index of the command, by which its changes are recorded; 0: it has none yet."""
 
     def report_to(self, connection: apsw.Connection, steps: StepBudget, interval: int) -> None:
-        """Let a meter count the steps of SQLite and the added functions, and the written bytes."""
+        """Let `steps` count the steps of SQLite and the added functions, and the written bytes."""
         connection.set_progress_handler(steps, interval)
         self._progress, self._interval = steps, interval
         self.vfs.steps = steps
@@ -299,7 +299,7 @@ class PinnedEnvironment(FunctionHost):
         self.current = None
 
     def randomblob(self, *arguments: apsw.SQLiteValue) -> bytes:
-        """SQL's `randomblob(N)`, which returns at least one byte."""
+        """Compute SQL's `randomblob(N)`, which returns at least one byte."""
         count = integer_of(arguments[0])
         if count > LENGTH_MAX:
             raise coded(apsw.TooBigError("string or blob too big"), apsw.SQLITE_TOOBIG)
@@ -319,7 +319,7 @@ class PinnedEnvironment(FunctionHost):
 
 
 def _refused(*_: apsw.SQLiteValue) -> apsw.SQLiteValue:
-    """Stands for functions of the local build, which the authorizer misses in column defaults.
+    """Replace the functions of the local build, which the authorizer misses in column defaults.
 
     Not being innocuous, it may not be used in a schema at all while trusted_schema is off.
     """
@@ -341,34 +341,34 @@ def open_writer(
     pinned = PinnedEnvironment(base)
     connection = open_connection(path, ConnectionKind.WRITER, vfs=pinned.vfs.vfs_name)
     pinned.install(connection)
-    watch = Authorizer()
-    connection.authorizer = watch.writing
-    return connection, pinned, watch
+    authorizer = Authorizer()
+    connection.authorizer = authorizer.writing
+    return connection, pinned, authorizer
 
 
 def _require_utc() -> None:
     """Refuse to compute in a zone of this machine's own: the modifiers `localtime` and `utc` ask
     for the process's zone, which nothing in a command can pin."""
     connection = apsw.Connection(":memory:")
-    seconds = range(0, 2**31, 2**31 // 97)  # Some 97 moments of 68 years, in summer and winter.
+    seconds = range(0, 2**31, 2**31 // 97)  # Some 97 times of 68 years, in summer and winter.
     differs = "SELECT datetime(?1, 'unixepoch') != datetime(?1, 'unixepoch', 'localtime')"
-    if any(connection.execute(differs, (moment,)).fetchall() != [(0,)] for moment in seconds):
+    if any(connection.execute(differs, (second,)).fetchall() != [(0,)] for second in seconds):
         raise MachineStopped(
             "this process is not in UTC, so `localtime` would differ between nodes: start it with"
             " TZ=UTC in its environment"
         )
 
 
-def open_connection(path: Path, role: ConnectionKind, *, vfs: str = "") -> apsw.Connection:
-    """Open the database in a role. `vfs` names another VFS than the system's, for tests.
+def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.Connection:
+    """Open the database for a purpose. `vfs` names another VFS than the system's, for tests.
 
     Readers keep the system's clock and random numbers: they change no row.
     """
-    writes = role is ConnectionKind.WRITER
+    writes = kind is ConnectionKind.WRITER
     mode = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
     connection = apsw.Connection(
         str(path),
-        flags=apsw.SQLITE_OPEN_READONLY if role is ConnectionKind.READER else mode,
+        flags=apsw.SQLITE_OPEN_READONLY if kind is ConnectionKind.READER else mode,
         vfs=vfs or None,
         statementcachesize=STATEMENTS_CACHED,
     )
@@ -377,12 +377,12 @@ def open_connection(path: Path, role: ConnectionKind, *, vfs: str = "") -> apsw.
     for switch, setting in SWITCHES.items():
         connection.config(switch, setting)
     if writes:
-        _shape(connection)
+        _set_format(connection)
     for pragma, value in PRAGMAS.items():
         connection.execute(f"PRAGMA {pragma} = {value}")
-    if role is ConnectionKind.SERVICE:
+    if kind is ConnectionKind.SERVICE:
         add_functions(connection)
-    if role is ConnectionKind.READER:
+    if kind is ConnectionKind.READER:
         connection.execute("PRAGMA query_only = ON")
     return connection
 
@@ -403,7 +403,7 @@ PRAGMAS: Final[dict[str, str]] = {
 }
 
 
-def _shape(connection: apsw.Connection) -> None:
+def _set_format(connection: apsw.Connection) -> None:
     """Set the file's format, which no command may change."""
     connection.reserve_bytes("main", CHECKSUM_BYTES)
     connection.execute("PRAGMA page_size = 4096")
@@ -420,7 +420,7 @@ def hide_addresses(cursor: apsw.Cursor) -> None:
 
 
 def _without_address(_: apsw.Cursor, row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The operand of an opcode for a virtual table is `vtab:` and the table's address."""
+    """Remove the address from the operand `vtab:…` of an opcode for a virtual table."""
     return tuple("vtab" if str(value).startswith("vtab:") else value for value in row)
 
 
@@ -501,43 +501,43 @@ Undecodable = UnicodeDecodeError | UnicodeEncodeError | UnicodeTranslateError
 
 Handler = Callable[[Undecodable], tuple[str | bytes, int]]
 
-_rule: ContextVar[Handler | None] = ContextVar("how undecodable text is read", default=None)
+_handler: ContextVar[Handler | None] = ContextVar("how undecodable text is read", default=None)
 
 _REPLACE: Handler = codecs.lookup_error("replace")
 
 _ESCAPE: Handler = codecs.lookup_error("surrogateescape")
 
 
-def _strict_unless_told(error: Undecodable) -> tuple[str | bytes, int]:
-    rule = _rule.get()
-    if rule is None or not isinstance(error, UnicodeDecodeError):
+def _strict_by_default(error: Undecodable) -> tuple[str | bytes, int]:
+    handler = _handler.get()
+    if handler is None or not isinstance(error, UnicodeDecodeError):
         raise error
-    return rule(error)
+    return handler(error)
 
 
-codecs.register_error("strict", _strict_unless_told)
+codecs.register_error("strict", _strict_by_default)
 
 
-begin_replacing: Final = partial(_rule.set, _REPLACE)
-"""Read invalid UTF-8 as U+FFFD in this thread or task, until `end_replacing`, which takes what this
-returns."""
+begin_replacing: Final = partial(_handler.set, _REPLACE)
+"""Read invalid UTF-8 as U+FFFD in this thread or task, until `end_replacing`, which takes the
+returned token."""
 
-end_replacing: Final = _rule.reset
+end_replacing: Final = _handler.reset
 
 
 @contextmanager
-def _read_by(rule: Handler) -> Iterator[None]:
-    token = _rule.set(rule)
+def _decoding_with(handler: Handler) -> Iterator[None]:
+    token = _handler.set(handler)
     try:
         yield
     finally:
-        _rule.reset(token)
+        _handler.reset(token)
 
 
-replacing_text: Final = partial(_read_by, _REPLACE)
+replacing_text: Final = partial(_decoding_with, _REPLACE)
 """Read invalid UTF-8 as U+FFFD, as clients see it."""
 
-exact_text: Final = partial(_read_by, _ESCAPE)
+exact_text: Final = partial(_decoding_with, _ESCAPE)
 """Read invalid bytes as lone surrogates, which `text_bytes` turns back into the bytes."""
 
 
@@ -547,7 +547,7 @@ def text_bytes(text: str) -> bytes:
 
 
 def has_invalid_bytes(text: str) -> bool:
-    """Whether a text that was read inside `exact_text` has bytes that are not UTF-8."""
+    """Return whether a text that was read inside `exact_text` has bytes that are not UTF-8."""
     return not text.isascii() and any("\udc80" <= letter <= "\udcff" for letter in text)
 
 
@@ -577,10 +577,10 @@ ENDLESS: Final = NO_LIMIT - 1
 # (`GrowthLimit`).
 
 UNIT_BYTES: Final = 32 * 1024
-"""What a command may add for each unit of its step limit."""
+"""The bytes that a command may add for each unit of its step limit."""
 
 BYTES_MIN: Final = 512 * 1024 * 1024
-"""What a command may add, however small its step limit is."""
+"""The bytes that a command may add, however small its step limit is."""
 
 SHARED_BYTES: Final = 128 * 1024 * 1024
 """Far below the least limit, so that every node notices a command that exceeds it."""
@@ -594,7 +594,7 @@ LOCK_BYTE: Final = 1 << 30
 
 
 class GrowthLimit:
-    """How many pages a command may fill."""
+    """The limit of the pages that a command may fill."""
 
     def __init__(self, own: Callable[[str], list[Any]]) -> None:
         """`own` runs a statement without the authorizer."""
@@ -640,8 +640,8 @@ class StepBudget:
         """Units that the caller's budget has left; below 0 it is spent. Each caller sets it, and
         takes it back."""
         self.cancelled: Callable[[], bool] | None = None
-        """Tells that the client has given up, which ends the budget. Set only for statements that
-        are not in the log yet."""
+        """Returns whether the client has cancelled, which ends the budget. Set only for statements
+        that are not in the log yet."""
         self.interrupted = False
         """Set by any thread when the node shuts down, which ends the budget."""
         self.offset_max = NO_LIMIT

@@ -19,6 +19,12 @@ import apsw
 from raftsql.sql.commands import Failed, Refusal
 
 
+def code_of(error: BaseException) -> int:
+    """Return SQLite's extended result code; SQLITE_INTERNAL if the error is not SQLite's."""
+    code: int = getattr(error, "extendedresult", apsw.SQLITE_INTERNAL)
+    return code
+
+
 class MachineStopped(Exception):
     """This node can't go on: nothing of the batch was committed, and the machine is unusable.
 
@@ -31,37 +37,36 @@ class DatabaseDamaged(MachineStopped):
 
     def __init__(self, path: Path, error: Exception) -> None:
         what = f"{path}: {error}"
-        if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA:
+        if code_of(error) == apsw.SQLITE_IOERR_DATA:
             what = f"{place_of_fault(path)}: a page does not match its checksum"
         super().__init__(
             f"the database is damaged: {what}. Remove this node from the cluster, move its data"
-            " directory away, and let it join anew: it is sent what the others hold. Where it was"
+            " directory away, and let it join again: it gets a copy from the others. If it was"
             " the only node, restore the newest backup into a new cluster"
         )
 
 
 def stop_for(path: Path, error: apsw.Error) -> MachineStopped:
-    """Why a database can't be used (any more) after an error that is this node's own."""
+    """Return the reason to stop after an error that is this node's own."""
     if is_damage(error):
         return DatabaseDamaged(path, error)
-    extended: int = getattr(error, "extendedresult", 0)
-    return MachineStopped(f"the database {path} failed: {error} (SQLite's code {extended})")
+    return MachineStopped(f"the database {path} failed: {error} (SQLite's code {code_of(error)})")
 
 
 def is_damage(error: apsw.Error) -> bool:
-    """Whether SQLite found that a file does not hold what was written to it."""
-    extended: int = getattr(error, "extendedresult", 0)
-    return extended == apsw.SQLITE_IOERR_DATA or extended & 0xFF in _DAMAGE
-
-
-_DAMAGE: Final = frozenset({apsw.SQLITE_NOTADB, apsw.SQLITE_CORRUPT})
+    """Return whether SQLite found that a file does not hold what was written to it."""
+    code = code_of(error)
+    return code == apsw.SQLITE_IOERR_DATA or code & 0xFF in (
+        apsw.SQLITE_NOTADB,
+        apsw.SQLITE_CORRUPT,
+    )
 
 
 class Diverged(MachineStopped):
     """A replayed transaction changed a different number of rows here than on the leader."""
 
 
-_SURROUNDINGS: Final = frozenset(
+_OF_ENVIRONMENT: Final = frozenset(
     {
         apsw.SQLITE_PERM,
         apsw.SQLITE_BUSY,
@@ -74,22 +79,22 @@ _SURROUNDINGS: Final = frozenset(
         apsw.SQLITE_NOTADB,
     }
 )
-"""Primary result codes that tell of the disk, the memory or another process, and not of the rows. A
+"""Primary result codes that concern the disk, the memory or another process, and not the rows. A
 page that does not match its checksum is SQLITE_IOERR_DATA."""
 
 
 def is_repairable(error: BaseException) -> bool:
-    """Whether another node's snapshot mends what has stopped the state machine: the disk is sound,
-    and the rows are not, or SQLite can't do with them what it is asked to."""
+    """Return whether another node's snapshot repairs an error: the disk is sound, and the rows are
+    wrong or make SQLite fail."""
     if isinstance(error, Diverged):
         return True
     if isinstance(error, apsw.Error):
-        return getattr(error, "extendedresult", apsw.SQLITE_IOERR) & 0xFF not in _SURROUNDINGS
+        return getattr(error, "extendedresult", apsw.SQLITE_IOERR) & 0xFF not in _OF_ENVIRONMENT
     return error.__cause__ is not None and is_repairable(error.__cause__)
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:
-    """Whether an allocation failed, here or in SQLite."""
+    """Return whether an allocation failed, here or in SQLite."""
     if isinstance(error, MemoryError | apsw.NoMemError):
         return True
     return error is not None and is_out_of_memory(error.__cause__)
@@ -148,12 +153,12 @@ REFERRED_TO: Final = (
     ": rows of other tables refer to this one. Delete them first, or write PRAGMA foreign_keys ="
     " OFF before the transaction"
 )
-"""Programs for SQLite drop such a table, to make it anew, while its foreign keys are off."""
+"""Programs for SQLite drop such a table, to create it again, while its foreign keys are off."""
 
 STEP_LIMIT_EXCEEDED: Final = Failed(
     Refusal.STEP_LIMIT,
     apsw.SQLITE_INTERRUPT,
-    "the statement took more steps, or wrote more, than one may or the disk has room for, and was"
+    "the statement took more steps, or wrote more, than one may or the disk has space for, and was"
     " undone: do it in parts, or have an administrator raise write_steps_max or schema_steps_max",
 )
 
@@ -161,7 +166,7 @@ STEP_LIMIT_EXCEEDED: Final = Failed(
 def answer_to(error: Exception, sql: str, *, refusal: str | None, disk_is_sound: bool) -> Failed:
     """Translate an error that is the same on every node; raise MachineStopped for any other.
 
-    `refusal` is the authorizer's reason; `disk_is_sound` tells SQLITE_FULL for want of row numbers
+    `refusal` is the authorizer's reason; `disk_is_sound` separates SQLITE_FULL for want of rowids
     (an AUTOINCREMENT that reached the last) from a full disk.
     """
     if refusal is not None:
@@ -171,8 +176,8 @@ def answer_to(error: Exception, sql: str, *, refusal: str | None, disk_is_sound:
     if isinstance(error, BINDING_ERRORS):
         return Failed(Refusal.SQL, apsw.SQLITE_MISUSE, f"the parameters do not fit: {error}")
     assert isinstance(error, apsw.Error), f"only SQL errors are answers, not {error!r}"
-    code: int = getattr(error, "result", apsw.SQLITE_INTERNAL)
-    extended: int = getattr(error, "extendedresult", code)
+    extended = code_of(error)
+    code = extended & 0xFF
     exhausted = code == apsw.SQLITE_FULL and disk_is_sound
     # A virtual table's own contents contradict each other. Users can bring that about with plain
     # SQL (FTS5's external content), on every node alike; stopping would stop the whole cluster,
@@ -191,7 +196,7 @@ def answer_to(error: Exception, sql: str, *, refusal: str | None, disk_is_sound:
 
 
 def _has_memory() -> bool:
-    """Whether this node can allocate the largest block that SQLite ever requests."""
+    """Return whether this node can allocate the largest block that SQLite ever requests."""
     try:
         mmap.mmap(-1, 1 << 31).close()
     except OSError:
@@ -218,7 +223,7 @@ _last: Final[dict[str, int]] = {}
 
 
 def _record_fault(code: int, message: str) -> None:
-    """Everything else in there has reached its caller as an error, and may quote people's SQL."""
+    """Remember a checksum fault. Other messages reach their callers, and may quote users' SQL."""
     if code == apsw.SQLITE_IOERR_DATA and (found := _FAULT.fullmatch(message)):
         _last[found[2]] = int(found[1])
 

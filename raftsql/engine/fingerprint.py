@@ -70,7 +70,7 @@ _PRINTED: Final = ("%.17g", "%!.20g", "%.15g", "%.3f", "%!.0f", "%e")
 
 
 def arguments() -> list[float]:
-    """The edges, and a few hundred numbers between them by a rule that no build can change."""
+    """Return the edge cases and 300 more numbers, by a rule that no build can change."""
     drawn, state = list(_EDGES), 1
     for _ in range(300):
         state = state * 6364136223846793005 + 1442695040888963407 & (1 << 64) - 1
@@ -81,12 +81,12 @@ def arguments() -> list[float]:
 
 
 def probe() -> str:
-    """A digest of what SQLite answers here to all of it."""
+    """Return the digest of this build's floating-point results."""
     return digest(apsw.Connection(":memory:"))
 
 
 def digest(connection: apsw.Connection) -> str:
-    """The same, asked of a connection."""
+    """Return the digest of a connection's floating-point results."""
     return hashlib.sha256(msgspec.msgpack.encode(_results(connection))).hexdigest()
 
 

@@ -34,7 +34,7 @@ PATTERN_LENGTH_MAX: Final = 10_000
 DATE_LENGTH_MAX: Final = 100
 
 BYTES_A_STEP: Final = 32
-"""What hashing or copying text costs, beside the steps of SQLite's machine."""
+"""The bytes of text whose hashing or copying costs as much as one step of SQLite's machine."""
 
 SHORT_LENGTH: Final = 1_000
 
@@ -63,17 +63,17 @@ _HEX_PAIRS: Final = re.compile("[^0-9A-Fa-f]*+(?:[0-9A-Fa-f]{2}[^0-9A-Fa-f]*+)*+
 
 
 def _is_short(value: Value) -> TypeGuard[str]:
-    """Whether it is a text as most are, for which nothing has to be counted or converted."""
+    """Return whether it is a text as most are, for which nothing has to be counted or converted."""
     return type(value) is str and len(value) < SHORT_LENGTH and value.isascii()
 
 
 def _size(text: str) -> int:
-    """The bytes of a text."""
+    """Return the length of a text in bytes."""
     return len(text if text.isascii() else text.encode())
 
 
 def _letters(text: str) -> frozenset[str]:
-    """The letters of a text, which ends for SQLite at the first NUL."""
+    """Return the letters of a text, which ends for SQLite at the first NUL."""
     return frozenset(text.partition("\0")[0])
 
 
@@ -108,7 +108,7 @@ class Functions:
     # Text
 
     def regexp(self, pattern: Value, text: Value) -> int:
-        """`text REGEXP pattern`."""
+        """Compute `text REGEXP pattern`."""
         source, patterns = self._text(pattern), self._host.scope().patterns
         try:
             compiled = patterns.get(source)
@@ -203,7 +203,7 @@ class Functions:
     sha512 = _hashing("sha512")
 
     def _text(self, value: Value) -> str:
-        """Read a value as text. What is not UTF-8 becomes U+FFFD, as clients see it."""
+        """Read a value as text. Invalid UTF-8 becomes U+FFFD, as clients see it."""
         match value:
             case str():
                 self._spend(len(value) // BYTES_A_STEP)
@@ -239,7 +239,7 @@ class Functions:
         return 1 / tangent if tangent else None
 
     def rand(self) -> float:
-        """A number from 0 up to 1, without 1."""
+        """Return a number from 0 up to 1, without 1."""
         return (self._host.draw().word() >> 11) * 2.0**-53
 
     def uuidv4(self) -> str:
@@ -257,60 +257,56 @@ class Functions:
 
     # Dates and times
 
-    def django_date_extract(self, part: Value, moment: Value) -> int | None:
-        return self.django_datetime_extract(part, moment, None, None)
+    def django_date_extract(self, part: Value, when: Value) -> int | None:
+        return self.django_datetime_extract(part, when, None, None)
 
     def django_datetime_extract(
-        self, part: Value, moment: Value, zone: Value, stored: Value
+        self, part: Value, when: Value, zone: Value, stored: Value
     ) -> int | None:
-        found = self._moment(moment, zone, stored)
+        found = self._in_zone(when, zone, stored)
         return None if found is None else _choose(_PARTS, part)(found)
 
-    def django_time_extract(self, part: Value, moment: Value) -> int | None:
-        found = _time_of(moment)
+    def django_time_extract(self, part: Value, when: Value) -> int | None:
+        found = _time_of(when)
         return None if found is None else _choose(_TIME_PARTS, part)(found)
 
-    def django_date_trunc(
-        self, unit: Value, moment: Value, zone: Value, stored: Value
-    ) -> str | None:
-        found = self._moment(moment, zone, stored)
+    def django_date_trunc(self, unit: Value, when: Value, zone: Value, stored: Value) -> str | None:
+        found = self._in_zone(when, zone, stored)
         return None if found is None else _choose(_DAYS, unit)(found).isoformat()
 
     def django_datetime_trunc(
-        self, unit: Value, moment: Value, zone: Value, stored: Value
+        self, unit: Value, when: Value, zone: Value, stored: Value
     ) -> str | None:
-        found = self._moment(moment, zone, stored)
+        found = self._in_zone(when, zone, stored)
         if found is None:
             return None
         if unit in _TIMES:
             return f"{found.date().isoformat()} {_choose(_TIMES, unit)(found.time())}"
         return f"{_choose(_DAYS, unit)(found).isoformat()} 00:00:00"
 
-    def django_time_trunc(
-        self, unit: Value, moment: Value, zone: Value, stored: Value
-    ) -> str | None:
-        whole = self._moment(moment, zone, stored)
-        found = _time_of(moment) if whole is None else whole.time()
+    def django_time_trunc(self, unit: Value, when: Value, zone: Value, stored: Value) -> str | None:
+        whole = self._in_zone(when, zone, stored)
+        found = _time_of(when) if whole is None else whole.time()
         return None if found is None else _choose(_TIMES, unit)(found)
 
-    def django_datetime_cast_date(self, moment: Value, zone: Value, stored: Value) -> str | None:
-        found = self._moment(moment, zone, stored)
+    def django_datetime_cast_date(self, when: Value, zone: Value, stored: Value) -> str | None:
+        found = self._in_zone(when, zone, stored)
         return None if found is None else found.date().isoformat()
 
-    def django_datetime_cast_time(self, moment: Value, zone: Value, stored: Value) -> str | None:
-        found = self._moment(moment, zone, stored)
+    def django_datetime_cast_time(self, when: Value, zone: Value, stored: Value) -> str | None:
+        found = self._in_zone(when, zone, stored)
         return None if found is None else found.time().isoformat()
 
     def django_time_diff(self, left: Value, right: Value) -> int | None:
-        """The microseconds from `right` to `left`."""
+        """Return the microseconds from `right` to `left`."""
         one, other = _time_of(left), _time_of(right)
         if one is None or other is None:
             return None
         return (datetime.combine(date.min, one) - datetime.combine(date.min, other)) // _MICROSECOND
 
     def django_timestamp_diff(self, left: Value, right: Value) -> int | None:
-        """The microseconds from `right` to `left`."""
-        one, other = _moment_of(left), _moment_of(right)
+        """Return the microseconds from `right` to `left`."""
+        one, other = _datetime_of(left), _datetime_of(right)
         return None if one is None or other is None else (one - other) // _MICROSECOND
 
     def django_format_dtdelta(
@@ -331,9 +327,9 @@ class Functions:
             return left / right if right else None
         raise _error(f"django_format_dtdelta has no operator {sign[:20]!r}")
 
-    def _moment(self, moment: Value, zone: Value, stored: Value) -> datetime | None:
-        """Read a moment that is in the zone `stored`, and show its date and time in `zone`."""
-        found = _moment_of(moment)
+    def _in_zone(self, when: Value, zone: Value, stored: Value) -> datetime | None:
+        """Read a timestamp that is in the zone `stored`, and show its date and time in `zone`."""
+        found = _datetime_of(when)
         if found is None or (zone is None and stored is None):
             return found
         origin = str(stored or "UTC")
@@ -394,7 +390,7 @@ class Variance:
         self._squares += sign * whole * whole
 
     def value(self) -> float | None:
-        """The answer for what was added so far; NULL for too few numbers."""
+        """Return the result for the values so far; NULL for too few numbers."""
         divisor = self._count - self._of_sample
         if divisor <= 0 or self._infinite:
             return None
@@ -447,8 +443,8 @@ def _shifted(sign: str, left: Value, right: Value) -> str | None:
         raise _error("the result is no date of the years 1 to 9999") from None
 
 
-def _clock(moment: date) -> time:
-    return moment.time() if isinstance(moment, datetime) else time()
+def _clock(when: date) -> time:
+    return when.time() if isinstance(when, datetime) else time()
 
 
 def _date_or_duration(value: Value) -> date | timedelta | None:
@@ -458,10 +454,10 @@ def _date_or_duration(value: Value) -> date | timedelta | None:
             return timedelta(microseconds=value)
         except OverflowError:
             return None
-    moment = _moment_of(value)
-    if moment is None or ":" in str(value):
-        return moment
-    return moment.date()
+    when = _datetime_of(value)
+    if when is None or ":" in str(value):
+        return when
+    return when.date()
 
 
 def _parsed(pattern: re.Pattern[str], build: Callable[..., Chosen], value: Value) -> Chosen | None:
@@ -477,7 +473,7 @@ def _parsed(pattern: re.Pattern[str], build: Callable[..., Chosen], value: Value
         return None
 
 
-def _moment_of(value: Value) -> datetime | None:
+def _datetime_of(value: Value) -> datetime | None:
     return _parsed(_DATE, datetime, value)
 
 
@@ -512,27 +508,27 @@ _TIME_PARTS: Final[dict[str, Callable[[Any], int]]] = {
 }
 
 _PARTS: Final[dict[str, Callable[[datetime], int]]] = {
-    "year": lambda moment: moment.year,
-    "iso_year": lambda moment: moment.isocalendar().year,
-    "quarter": lambda moment: (moment.month + 2) // 3,
-    "month": lambda moment: moment.month,
-    "week": lambda moment: moment.isocalendar().week,
-    "day": lambda moment: moment.day,
-    "week_day": lambda moment: moment.isoweekday() % 7 + 1,
-    "iso_week_day": lambda moment: moment.isoweekday(),
+    "year": lambda when: when.year,
+    "iso_year": lambda when: when.isocalendar().year,
+    "quarter": lambda when: (when.month + 2) // 3,
+    "month": lambda when: when.month,
+    "week": lambda when: when.isocalendar().week,
+    "day": lambda when: when.day,
+    "week_day": lambda when: when.isoweekday() % 7 + 1,
+    "iso_week_day": lambda when: when.isoweekday(),
     **_TIME_PARTS,
 }
 
 _DAYS: Final[dict[str, Callable[[datetime], date]]] = {
-    "year": lambda moment: date(moment.year, 1, 1),
-    "quarter": lambda moment: date(moment.year, (moment.month - 1) // 3 * 3 + 1, 1),
-    "month": lambda moment: date(moment.year, moment.month, 1),
-    "week": lambda moment: moment.date() - timedelta(days=moment.weekday()),
-    "day": lambda moment: moment.date(),
+    "year": lambda when: date(when.year, 1, 1),
+    "quarter": lambda when: date(when.year, (when.month - 1) // 3 * 3 + 1, 1),
+    "month": lambda when: date(when.year, when.month, 1),
+    "week": lambda when: when.date() - timedelta(days=when.weekday()),
+    "day": lambda when: when.date(),
 }
 
 _TIMES: Final[dict[str, Callable[[time], str]]] = {
-    "hour": lambda moment: f"{moment.hour:02d}:00:00",
-    "minute": lambda moment: f"{moment.hour:02d}:{moment.minute:02d}:00",
-    "second": lambda moment: moment.isoformat("seconds"),
+    "hour": lambda when: f"{when.hour:02d}:00:00",
+    "minute": lambda when: f"{when.hour:02d}:{when.minute:02d}:00",
+    "second": lambda when: when.isoformat("seconds"),
 }

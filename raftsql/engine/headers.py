@@ -1,4 +1,4 @@
-"""The header of a command in the log, decoded, and what it tells about an entry."""
+"""Decodes the header of a command in the log. An unknown version or kind stops the node."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ from raftsql.engine.connection import (
     coded,
     open_connection,
 )
-from raftsql.engine.errors import SAME_EVERYWHERE, MachineStopped, position_of, stop_for
+from raftsql.engine.errors import SAME_EVERYWHERE, MachineStopped, code_of, position_of, stop_for
 from raftsql.engine.schema import OBJECTS_SQL, Schema
 from raftsql.raft.messages import Position
 from raftsql.sql.access import READS, Access, Rights, folded
@@ -43,14 +43,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PROGRESS_STEPS: Final = 50_000
-"""Steps of SQLite's machine between two questions whether time is up: about a millisecond."""
+"""Steps of SQLite's machine between two checks of the deadline: about a millisecond."""
 
 ROWS_MAX: Final = 10_000
 
 BYTES_MAX: Final = 256 * 1024
 """The default size of a page: cheap for each row, and small enough for any memory."""
 
-TEXT_KNOWN_MAX: Final = 16 * 1024
+TEXT_CACHED_MAX: Final = 16 * 1024
 """Characters of a text that is remembered. Of longer ones no compiled form is kept either, and a
 program that writes its values into the text sends another one each time."""
 
@@ -60,8 +60,8 @@ _ARRAY_MARK: Final = 0xDD
 """msgpack's array with a length of 32 bits, so that the length can be filled in afterwards."""
 
 _SCHEMA_SQL: Final = "SELECT 1 FROM sqlite_schema LIMIT 0"
-"""Has SQLite look whether the schema it remembers still holds. Of an EXPLAIN it does not look, and
-tells of tables and indexes as they were; nor of a PRAGMA that finds nothing there."""
+"""Makes SQLite check whether its copy of the schema is current. It does not check for an EXPLAIN,
+which would show old tables and indexes, nor for a PRAGMA that finds nothing."""
 
 NOT_WATCHED: Final = (
     "no changes are kept, since no client watches: begin to watch, then read the tables and this"
@@ -78,7 +78,7 @@ _NO_ROWS: Final = _encode(())
 
 
 class ReadCancelled(Exception):
-    """The read was cancelled: its time was up, or its client has given up."""
+    """The read was cancelled: its time was up, or its client has cancelled it."""
 
 
 class SnapshotClosed(ReadCancelled):
@@ -127,13 +127,13 @@ class _NotOneQuery(ValueError):
 
 
 class Limits(NamedTuple):
-    """The size of one page of a result, and what cancels the read."""
+    """The size of one page of a result, and the reasons to cancel the read."""
 
     rows_max: int = ROWS_MAX
     bytes_max: int = BYTES_MAX
     expired: Expired | None = None
     multiplied_max: int = LENGTH_MAX
-    """The length of a value from which on a query is cut that calls one of
+    """The length of a value from which on a query is cancelled that calls one of
     `MULTIPLYING_FUNCTIONS`."""
 
 
@@ -162,12 +162,12 @@ class ServerCursor:
         self._cursor = cursor
         self._rows: Iterator[Row] = chain(ahead, cursor)
         """Rows that were fetched ahead, then the cursor's."""
-        self.moment: ReadSnapshot | None = None
-        """What keeps the snapshot open."""
+        self.snapshot: ReadSnapshot | None = None
+        """The read snapshot that it belongs to."""
         self.answer: Answer | None = None
         """The transaction's record of the result."""
         self.began_ms: int | None = None
-        """When its client got the first page; its owner sets it."""
+        """The time at which its client got the first page; its owner sets it."""
 
     def fill(self, limits: Limits) -> Page:
         """Pack rows until a page is full, at least one."""
@@ -189,25 +189,25 @@ class ServerCursor:
 
     def next_page(self, limits: Limits = DEFAULT_LIMITS) -> Page | Failed:
         """Return the next page; after the last one, or an error, the cursor is closed."""
-        assert self.moment is not None, "a snapshot holds the result"
-        reader = self.moment.enter()
+        assert self.snapshot is not None, "a snapshot holds the result"
+        reader = self.snapshot.enter()
         page = None
         try:
-            if self not in self.moment.running:
+            if self not in self.snapshot.running:
                 raise ReadCancelled("this result was closed")
             page = reader.next(self, limits)
             if self.answer is not None:
-                self.answer.go_on(page)
+                self.answer.add_page(page)
             return page
         finally:
             if cursor_of(page) is None:
-                self.moment.end(self)
-            self.moment.leave(reader)
+                self.snapshot.end(self)
+            self.snapshot.leave(reader)
 
     def close(self) -> None:
         """Discard the remaining rows."""
-        if self.moment is not None:
-            self.moment.drop(self)
+        if self.snapshot is not None:
+            self.snapshot.drop(self)
 
     def end(self) -> None:
         """Close SQLite's cursor, which ends its read snapshot."""
@@ -226,13 +226,13 @@ class Reader:
         self._internal = True
         """Set while raftsql's own statements run."""
         self._expired: Expired | None = None
-        """Tells whether the running query is late; None while none runs."""
+        """Returns whether the running query is late; None while none runs."""
         self._queries = 0
         """Number of queries and pages so far."""
-        self._looked_at = 0
+        self._queries_seen = 0
         """That number as `cancel_if_late` found it last."""
-        self._cuts = 0
-        """How often it has cancelled that query."""
+        self._cancels = 0
+        """The number of times that it has cancelled that query."""
         self._counters = NO_COUNTERS
         self._access = access
         self._rights: Rights | None = None
@@ -242,10 +242,10 @@ class Reader:
         """The version of `_schema`, whose virtual tables have been used once."""
         self._problem: str | None = None
         """The reason of a missing right."""
-        self._begun = ""
+        self._text = ""
         """The text of the last query, as SQLite cut it; empty without one."""
-        self._known: dict[str, list[Column]] = {}
-        """The columns of each text that is known to be a query, and to tell nothing of the schema
+        self._columns_by_text: dict[str, list[Column]] = {}
+        """The columns of each text that is known to be a query, and to show nothing of the schema
         (see `_may_tell_schema`)."""
         self._multiplying: dict[str, None] = {}
         """Texts that call one of `MULTIPLYING_FUNCTIONS`, the last used at the end: at least those
@@ -258,15 +258,15 @@ class Reader:
         """Whether SQLite compiled something since it was last set to false: it asks then."""
         self._described = False
         """Whether the cursor was described before its first step. apsw keeps that description, also
-        when the step compiles the query anew."""
+        when the step compiles the query again."""
         self._pragma = ""
-        """The name, if what it compiled last is a PRAGMA. Only questions are let through."""
+        """The name of the PRAGMA that was compiled last, if it was one. Only reading ones pass."""
         try:
             self.connection = open_connection(path, ConnectionKind.READER, vfs=vfs)
         except apsw.Error as error:
             raise ReadBroken(f"{path} can't be opened for reading: {error}") from error
         self._install(self.connection)
-        system_tables.shadows(self.connection)
+        system_tables.hide(self.connection)
         self._internal = False
 
     def _install(self, connection: apsw.Connection) -> None:
@@ -278,54 +278,47 @@ class Reader:
         for name, answered in counters.items():
             connection.create_scalar_function(name, answered, 0, flags=apsw.SQLITE_INNOCUOUS)
         connection.create_scalar_function("raftsql_position", self._position, 0)
-        FunctionHost(self._look, PROGRESS_STEPS).install(connection)
+        FunctionHost(self._is_expired, PROGRESS_STEPS).install(connection)
         connection.authorizer = self._authorize
         connection.exec_trace = self._before_first_step
-        connection.set_progress_handler(self._look, PROGRESS_STEPS)
+        connection.set_progress_handler(self._is_expired, PROGRESS_STEPS)
 
-    def control(self, sql: str) -> list[tuple[Any, ...]]:
-        """Run BEGIN (the first query after it takes the snapshot), COMMIT or another statement that
-        may stay in the cache, since clients learn nothing by it."""
-        self._internal = True
+    def control(self, sql: str, *, can_cache: bool = True) -> list[Row]:
+        """Run one of raftsql's own statements, such as BEGIN. It may be cached only if a client
+        that sends the same text learns nothing by it."""
+        internal, self._internal = self._internal, True
         try:
-            return self.connection.execute(sql).fetchall()
+            return self.connection.execute(sql, can_cache=can_cache).fetchall()
         except apsw.Error as error:
-            raise _raised(error) from error
+            raise _exception_for(error) from error
         finally:
-            self._internal = False
+            self._internal = internal
 
     def position(self) -> Position:
         """Return the applied position of the snapshot; takes the snapshot if there is none."""
-        ((index, term, _),) = self._own(system_tables.POSITION_SQL)
+        ((index, term, _),) = self.control(system_tables.POSITION_SQL, can_cache=False)
         return Position(index=index, term=term)
 
     def _position(self, *_: apsw.SQLiteValue) -> str:
-        """SQL's `raftsql_position()`: from where a client that has read this state may watch."""
-        found = self._inside(watched)
+        """Compute `raftsql_position()`, from which a client that has read this state may watch."""
+        internal, self._internal = self._internal, True
+        try:
+            found = watched(self.connection)
+        finally:
+            self._internal = internal
         if not found.until_ms:
             raise coded(apsw.SQLError(NOT_WATCHED), apsw.SQLITE_ERROR)
         return found.position(self.position().index)
 
     def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
         """Run a job of raftsql's own, to its end. A client's definition may fail in it."""
-        self._expired = None  # It was for the last query.
-        try:
-            return self._inside(job)
-        except ReadBroken as broken:
-            return answer(broken.__cause__ or broken, "")
-
-    def _inside(self, job: Callable[[apsw.Connection], T]) -> T:
-        internal, self._internal = self._internal, True
+        self._expired, self._internal = None, True
         try:
             return job(self.connection)
         except apsw.Error as error:
-            raise _raised(error) from error
+            return query_failure(error, "")
         finally:
-            self._internal = internal
-
-    def _own(self, sql: str) -> list[tuple[Any, ...]]:
-        # Not from the cache, nor into it: a client could send the same text.
-        return self._inside(lambda connection: connection.execute(sql, can_cache=False).fetchall())
+            self._internal = False
 
     def first(
         self, sql: str, parameters: Parameters, counters: ConnectionCounters, limits: Limits
@@ -338,19 +331,19 @@ class Reader:
         try:
             rights = access.rights(counters.user) if access.users else None
             if rights is not None:
-                return self._first_within(rights, sql, parameters, limits)
+                return self._first_restricted(rights, sql, parameters, limits)
             try:
-                page = self._attempt(sql, parameters, limits)
+                page = self._execute(sql, parameters, limits)
             except UnicodeDecodeError:
                 # Nothing was shown of it yet, so it may begin again, reading what is not UTF-8.
                 with connection.replacing_text():
-                    page = self._attempt(sql, parameters, limits)
+                    page = self._execute(sql, parameters, limits)
             if page is None:
                 if not self.connection.in_transaction:
                     self.control("BEGIN")
                     self.control("PRAGMA schema_version")
                 # The snapshot is taken, and with it the schema: the description fits the run.
-                page = self._attempt(sql, parameters, limits, settled=True)
+                page = self._execute(sql, parameters, limits, settled=True)
                 assert page is not None, "a query under a settled schema has its columns"
             return page
         finally:
@@ -359,25 +352,25 @@ class Reader:
                 self._multiplies = False
                 self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, LENGTH_MAX)
 
-    def _multiply(self) -> None:
-        """The query calls one of `MULTIPLYING_FUNCTIONS`."""
+    def _limit_lengths(self) -> None:
+        """Limit the values of a query that calls one of `MULTIPLYING_FUNCTIONS`."""
         self._multiplies = True
-        if self._begun:  # Before, its parameters are bound, and it could not be remembered.
+        if self._text:  # Before, its parameters are bound, and it could not be remembered.
             self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, self._length_max)
 
-    def _first_within(
+    def _first_restricted(
         self, rights: Rights, sql: str, parameters: Parameters, limits: Limits
     ) -> Page | Failed:
-        """The same for a user who may not read everything: compiled anew each time, under a schema
-        that can't change, so that SQLite reports all that it reads."""
+        """Run the query of a user who may not read everything. It is compiled each time, under a
+        schema that can't change, so that SQLite reports all that it reads."""
         if not self.connection.in_transaction:
             self.control("BEGIN")
         version = self.control("PRAGMA schema_version")
         if version != self._schema_version:
-            self._schema = Schema(self._own(OBJECTS_SQL))
+            self._schema = Schema(self.control(OBJECTS_SQL, can_cache=False))
             for first_use in self._schema.first_uses:
                 with suppress(Exception):
-                    self._own(first_use)
+                    self.control(first_use, can_cache=False)
             self._schema_version = version
         joined = {(READS, folded(table)) for table in joined_tables(sql)}  # SQLite reports none.
         problem = rights.problem(joined, self._schema.governing)
@@ -386,7 +379,7 @@ class Reader:
         self._rights, self._problem = rights, None
         try:
             with connection.replacing_text():
-                page = self._attempt(sql, parameters, limits, settled=True)
+                page = self._execute(sql, parameters, limits, settled=True)
         finally:
             self._rights = None
         if self._problem is not None:
@@ -396,28 +389,28 @@ class Reader:
         assert page is not None, "a query under a settled schema has its columns"
         return page
 
-    def _attempt(
+    def _execute(
         self, sql: str, parameters: Parameters, limits: Limits, *, settled: bool = False
     ) -> Page | Failed | None:
-        """None when there are no rows, and the columns may be those of an older schema."""
-        self._begun = ""
+        """Run a query. Return None if it has no rows and its columns may be of an older schema."""
+        self._text = ""
         self._compiled = self._described = False
         cursor: apsw.Cursor | None = None
         page: Page | None = None
-        tells_schema = sql not in self._known and _may_tell_schema(sql)
+        shows_schema = sql not in self._columns_by_text and _may_show_schema(sql)
         try:
-            if tells_schema:
+            if shows_schema:
                 self.control(_SCHEMA_SQL)
-            can_cache = self._rights is None and not tells_schema
+            can_cache = self._rights is None and not shows_schema
             cursor = self.connection.execute(sql, parameters, can_cache=can_cache)
-            if not self._begun:
+            if not self._text:
                 return Failed(Refusal.SQL, apsw.SQLITE_MISUSE, "there is no statement in it")
-            columns = self._known[self._begun]
+            columns = self._columns_by_text[self._text]
             if self._compiled and not settled:
-                anew = self._anew(cursor)
-                if anew is None:
+                recompiled = self._recompiled_columns(cursor)
+                if recompiled is None:
                     return None
-                columns = anew
+                columns = recompiled
             page = _first_page(sql, columns, cursor, limits)
             return page
         except UnicodeDecodeError:
@@ -425,23 +418,23 @@ class Reader:
         except (apsw.Error, TypeError, ValueError, OverflowError, KeyError) as error:
             if isinstance(error, apsw.TooBigError) and self._length_max < LENGTH_MAX:
                 raise ReadCancelled("it compares long values") from error
-            return answer(error, sql)
+            return query_failure(error, sql)
         finally:
-            if self._multiplies and self._rights is None and len(self._begun) <= TEXT_KNOWN_MAX:
-                self._multiplying.pop(self._begun, None)
-                self._multiplying[self._begun] = None
+            if self._multiplies and self._rights is None and len(self._text) <= TEXT_CACHED_MAX:
+                self._multiplying.pop(self._text, None)
+                self._multiplying[self._text] = None
                 if len(self._multiplying) > STATEMENTS_CACHED:
                     del self._multiplying[next(iter(self._multiplying))]
             fails = page is None and self._compiled
-            if fails or tells_schema or len(self._begun) > TEXT_KNOWN_MAX:
-                self._known.pop(self._begun, None)
+            if fails or shows_schema or len(self._text) > TEXT_CACHED_MAX:
+                self._columns_by_text.pop(self._text, None)
             if page is None and cursor is not None:
                 cursor.close(force=True)
 
-    def _anew(self, cursor: apsw.Cursor) -> list[Column] | None:
-        """The columns of a query that was compiled again by its first step.
+    def _recompiled_columns(self, cursor: apsw.Cursor) -> list[Column] | None:
+        """Return the columns of a query that was compiled again by its first step.
 
-        That is what SQLite does with one from the cache when the schema has changed. (Virtual
+        SQLite does that with one from the cache when the schema has changed. (Virtual
         tables compile statements of their own then, which looks the same.) If it has rows it can
         be described now. If it was described before, or that step was its last one, it must run
         once more.
@@ -452,7 +445,7 @@ class Reader:
             described = cursor.get_description()
         except apsw.ExecutionCompleteError:
             return None
-        columns = self._known[self._begun] = _columns(described)
+        columns = self._columns_by_text[self._text] = _columns(described)
         return columns
 
     def next(self, cursor: ServerCursor, limits: Limits) -> Page | Failed:
@@ -463,22 +456,22 @@ class Reader:
             with connection.replacing_text():
                 return cursor.fill(limits)
         except (apsw.Error, _NotOneQuery) as error:
-            return answer(error, cursor.sql)
+            return query_failure(error, cursor.sql)
         finally:
             self._expired = None
 
     def cancel_if_late(self) -> int:
         """Cancel a query that has run since the last call of this, from another thread, if it is
-        late. It asks so itself, but only after thousands of steps, each of which may copy a value
-        of 64 MiB. Return how often this one was cancelled so far."""
-        if self._queries != self._looked_at or not self._look():
-            self._looked_at, self._cuts = self._queries, 0
+        late. It checks that itself, but only after thousands of steps, each of which may copy a
+        value of 64 MiB. Return how often this one was cancelled so far."""
+        if self._queries != self._queries_seen or not self._is_expired():
+            self._queries_seen, self._cancels = self._queries, 0
         else:
-            self.cut()
-            self._cuts += 1
-        return self._cuts
+            self.cancel()
+            self._cancels += 1
+        return self._cancels
 
-    def cut(self) -> None:
+    def cancel(self) -> None:
         """Cancel the running query, from any thread."""
         with suppress(apsw.ConnectionClosedError):
             self.connection.interrupt()
@@ -487,7 +480,7 @@ class Reader:
         """Close the connection, and cancel a running query."""
         self.connection.close(force=True)
 
-    def _look(self) -> bool:
+    def _is_expired(self) -> bool:
         return self._expired is not None and self._expired()
 
     def _authorize(
@@ -498,7 +491,7 @@ class Reader:
         self._compiled = True
         name = folded(first or "")
         self._pragma = name if action == apsw.SQLITE_PRAGMA else ""
-        if self._rights is not None and not self._begun:
+        if self._rights is not None and not self._text:
             uses = uses_of(action, name, second)
             uses |= {(READS, table) for table in self._schema.joins.get(folded(by or ""), ())}
             problem = self._rights.problem(uses, self._schema.governing)
@@ -506,25 +499,25 @@ class Reader:
                 self._problem = problem
                 return DENY
         if action == apsw.SQLITE_FUNCTION and (second or "").upper() in MULTIPLYING_FUNCTIONS:
-            self._multiply()
+            self._limit_lengths()
         return verdict_in_query(action, name, second, schema)
 
     def _before_first_step(self, cursor: apsw.Cursor, sql: str, _: object) -> bool:
         if self._internal:
             return True
-        if self._begun or self._compiled or sql not in self._known:
-            self._judge(cursor, sql)
+        if self._text or self._compiled or sql not in self._columns_by_text:
+            self._check_query(cursor, sql)
             self._compiled = False
         else:
-            self._begun = sql
+            self._text = sql
         if self._multiplies or sql in self._multiplying:
-            self._multiply()
+            self._limit_lengths()
         return True
 
-    def _judge(self, cursor: apsw.Cursor, sql: str) -> None:
+    def _check_query(self, cursor: apsw.Cursor, sql: str) -> None:
         if not cursor.has_vdbe:
             return
-        if self._begun:
+        if self._text:
             raise _NotOneQuery("one query at a time: there is a second statement")
         described = cursor.get_description()
         self._described = True
@@ -535,21 +528,21 @@ class Reader:
         connection.hide_addresses(cursor)
         if self._pragma == "database_list":
             cursor.row_trace = _without_path
-        if len(self._known) >= STATEMENTS_CACHED:
-            self._known.clear()
-        self._known[sql] = _columns(described)
-        self._begun = sql
+        if len(self._columns_by_text) >= STATEMENTS_CACHED:
+            self._columns_by_text.clear()
+        self._columns_by_text[sql] = _columns(described)
+        self._text = sql
 
 
 def _without_path(_: apsw.Cursor, row: Row) -> Row:
-    """A database without a file, as one in memory. EXPLAIN would tell the path too."""
+    """Show a database without its path, as if it were in memory."""
     return tuple("" if str(value).startswith("/") else value for value in row)
 
 
-def _may_tell_schema(sql: str) -> bool:
-    """Whether it may be an EXPLAIN or a PRAGMA. They are not cached: an EXPLAIN that was prepared
-    before the schema changed reads memory that is gone, and ends the process; and that something is
-    a PRAGMA is seen when it is compiled."""
+def _may_show_schema(sql: str) -> bool:
+    """Return whether it may be an EXPLAIN or a PRAGMA. They are not cached: an EXPLAIN that was
+    prepared before the schema changed reads memory that is gone, and ends the process; and that
+    something is a PRAGMA is seen when it is compiled."""
     folded = sql.lower()  # Ten times as fast as a pattern.
     return "explain" in folded or "pragma" in folded
 
@@ -559,7 +552,7 @@ def _columns(described: Described) -> list[Column]:
 
 
 def _first_page(sql: str, columns: list[Column], cursor: apsw.Cursor, limits: Limits) -> Page:
-    """Most results have one row or none, and need no cursor kept and no page filled."""
+    """Return the first page. Most results have one row or none, and need no `ServerCursor`."""
     row = next(cursor, None)
     if row is None:
         return Page(columns, _NO_ROWS, 0, None)
@@ -574,7 +567,7 @@ _ANSWERED: Final = SAME_EVERYWHERE.union(
         apsw.SQLITE_ABORT,
         apsw.SQLITE_READONLY,
         apsw.SQLITE_MISUSE,
-        # A sort that found no room, in memory or in the folder for temporary files: the query's
+        # A sort that found no space, in memory or in the folder for temporary files: the query's
         # fault or its neighbours', and the database was only read.
         apsw.SQLITE_FULL,
         apsw.SQLITE_NOMEM,
@@ -582,7 +575,7 @@ _ANSWERED: Final = SAME_EVERYWHERE.union(
 )
 
 
-def answer(error: BaseException, sql: str) -> Failed:
+def query_failure(error: BaseException, sql: str) -> Failed:
     """Return the answer to an error of a query; raise any other error."""
     if isinstance(error, KeyError):
         return Failed(Refusal.SQL, apsw.SQLITE_RANGE, f"there is no value for parameter {error}")
@@ -590,24 +583,18 @@ def answer(error: BaseException, sql: str) -> Failed:
         return Failed(Refusal.SQL, apsw.SQLITE_MISUSE, str(error))
     if isinstance(error, apsw.BindingsError):
         return Failed(Refusal.SQL, apsw.SQLITE_RANGE, str(error))
-    code = _code(error)
+    code = code_of(error)
     if code & 0xFF not in _ANSWERED and code != apsw.SQLITE_CORRUPT_VTAB:
-        raise _raised(error) from error
+        raise _exception_for(error) from error
     return Failed(Refusal.SQL, code, str(error), position_of(error, sql))
 
 
-def _raised(error: apsw.Error) -> Exception:
-    code = _code(error)
+def _exception_for(error: apsw.Error) -> Exception:
+    code = code_of(error)
     match code & 0xFF:
         case apsw.SQLITE_INTERRUPT:
-            return ReadCancelled("the read was given up")
+            return ReadCancelled("the read was cancelled")
         case apsw.SQLITE_BUSY | apsw.SQLITE_LOCKED:
             return ReadBusy(str(error))
         case _:
             return ReadBroken(f"{error} ({code})")
-
-
-def _code(error: apsw.Error) -> int:
-    """SQLite's extended code. An error that did not come from SQLite has none: believe nothing."""
-    code: int = getattr(error, "extendedresult", apsw.SQLITE_INTERNAL)
-    return code

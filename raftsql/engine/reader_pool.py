@@ -1,9 +1,9 @@
 """The pool of read-only connections, and the read snapshots that clients hold.
 
-Readers run beside the writer (WAL). An open read snapshot keeps the WAL from starting over, so
-connections and snapshots are bounded in number, and callers bound their time. Nothing here waits:
-without a free connection, `ReadBusy` is raised at once. Any thread may call; a snapshot belongs to
-one thread at a time.
+Readers run concurrently with the writer (WAL). An open read snapshot keeps the WAL from starting
+over, so connections and snapshots are bounded in number, and callers bound their time. Nothing here
+waits: without a free connection, `ReadBusy` is raised at once. Any thread may call; a snapshot
+belongs to one thread at a time.
 """
 
 from __future__ import annotations
@@ -74,8 +74,8 @@ class ReadSnapshot:
         """The applied position of a transaction's snapshot."""
         self._readers = readers
         self._slot = deque([reader])
-        self._cut = False
-        self._left = False
+        self._is_closed = False
+        self._is_finished = False
         self._dropped: deque[ServerCursor] = deque()
         self.running: set[ServerCursor] = set()
         """Half-read results, which end with the snapshot."""
@@ -96,9 +96,9 @@ class ReadSnapshot:
         try:
             page = reader.first(sql, parameters, counters, limits)
             answer = self.answers.add(sql, parameters, page)
-            if (rest := cursor_of(page)) is not None:
-                rest.answer = answer
-                self.hold(rest)
+            if (cursor := cursor_of(page)) is not None:
+                cursor.answer = answer
+                self.hold(cursor)
             return page
         finally:
             self.leave(reader)
@@ -113,10 +113,10 @@ class ReadSnapshot:
         try:
             return self._slot.pop()
         except IndexError:
-            if self._cut:
+            if self._is_closed:
                 raise SnapshotClosed(
                     "the read snapshot is closed: perhaps the database was replaced, or others"
-                    " needed room for their results"
+                    " needed its place for their results"
                 ) from None
             raise SnapshotInUse("the read snapshot is in use by another call") from None
 
@@ -124,16 +124,16 @@ class ReadSnapshot:
         """Put the connection back, and do the closing that was requested meanwhile."""
         while self._dropped:
             self.end(self._dropped.popleft())
-        if self._cut or (self._left and not self.running):
-            self._cut = True
+        if self._is_closed or (self._is_finished and not self.running):
+            self._is_closed = True
             for cursor in self.running:
                 cursor.end()
             self.running.clear()
-            self._readers.let_go(self, reader)
+            self._readers.release(self, reader)
             return
         self._slot.append(reader)
-        if self._dropped or self._cut or (self._left and not self.running):
-            self._look()  # A request since the check above has not found it in its slot.
+        if self._dropped or self._is_closed or (self._is_finished and not self.running):
+            self._settle()  # A request since the check above has not found it in its slot.
 
     def end(self, cursor: ServerCursor) -> None:
         """End a result; the caller has the connection."""
@@ -143,20 +143,20 @@ class ReadSnapshot:
 
     def hold(self, cursor: ServerCursor) -> None:
         """Keep the snapshot open for the rest of a result."""
-        cursor.moment = self
+        cursor.snapshot = self
         self.running.add(cursor)
 
     def finish(self) -> None:
         """Close the snapshot as soon as its half-read results have ended."""
-        self._left = True
-        self._look()
+        self._is_finished = True
+        self._settle()
 
     def drop(self, cursor: ServerCursor) -> None:
         """End a result now, or when the connection is back in its slot."""
         self._dropped.append(cursor)
-        self._look()
+        self._settle()
 
-    def _look(self) -> None:
+    def _settle(self) -> None:
         try:
             reader = self._slot.pop()
         except IndexError:
@@ -165,8 +165,8 @@ class ReadSnapshot:
 
     def close(self) -> None:
         """Close the snapshot now, or as soon as the call that uses it ends."""
-        self._cut = True
-        self._look()
+        self._is_closed = True
+        self._settle()
 
 
 T = TypeVar("T")
@@ -192,9 +192,9 @@ class Readers:
         self._idle: deque[Reader] = deque()
         self._unopened: deque[None] = deque([None] * connections_max)
         self._free_holds: deque[None] = deque([None] * held_max)
-        self._moments: dict[ReadSnapshot, None] = {}
+        self._snapshots: dict[ReadSnapshot, None] = {}
         """In the order in which they were opened."""
-        self._out: set[Reader] = set()
+        self._in_use: set[Reader] = set()
         self._taking: deque[None] = deque()
         """One for each connection that is being taken and may be open already."""
         self._closed = False
@@ -238,8 +238,8 @@ class Readers:
                     if not held:
                         self._give_back(reader)
         except BaseException:
-            for rest in filter(None, map(cursor_of, pages)):
-                rest.close()
+            for cursor in filter(None, map(cursor_of, pages)):
+                cursor.close()
             raise
         return pages
 
@@ -255,42 +255,44 @@ class Readers:
     def open_snapshot(self, user: int = 0) -> ReadSnapshot:
         """Open a read snapshot of the newest state, for the statements of one transaction."""
         reader = self._take()
-        moment: ReadSnapshot | None = None
+        snapshot: ReadSnapshot | None = None
         try:
             reader.control("BEGIN")
-            moment = self._hold(reader, user, reader.position())
+            snapshot = self._hold(reader, user, reader.position())
         finally:
-            if moment is None:
+            if snapshot is None:
                 self._give_back(reader)
-        return moment
+        return snapshot
 
     @property
     def holds(self) -> int:
         """Number of open read snapshots, each of which keeps the WAL from starting over."""
-        return len(self._moments)
+        return len(self._snapshots)
 
     @property
     def outstanding(self) -> int:
         """Number of connections in use. After `close`, 0 means that all are closed."""
-        return len(self._taking) + len(self._out)  # In this order: it goes from one to the other.
+        return len(self._taking) + len(
+            self._in_use
+        )  # In this order: it goes from one to the other.
 
     def close(self) -> None:
         """Close idle connections and snapshots now, and cancel running reads with ReadCancelled."""
         self._closed = True
-        for moment in list(self._moments):
-            moment.close()
-        for reader in list(self._out):
-            reader.cut()
+        for snapshot in list(self._snapshots):
+            snapshot.close()
+        for reader in list(self._in_use):
+            reader.cancel()
         self._close_idle()
 
     def cancel_late(self) -> int:
         """Cancel the late ones of the queries that have run since the last call of this. Return the
         number of those that have ignored it for long."""
-        return sum(reader.cancel_if_late() >= CANCELS_MAX for reader in tuple(self._out))
+        return sum(reader.cancel_if_late() >= CANCELS_MAX for reader in tuple(self._in_use))
 
-    def let_go(self, moment: ReadSnapshot, reader: Reader) -> None:
+    def release(self, snapshot: ReadSnapshot, reader: Reader) -> None:
         """Take back the connection of a snapshot that has ended."""
-        self._moments.pop(moment, None)
+        self._snapshots.pop(snapshot, None)
         self._free_holds.append(None)
         self._give_back(reader)
 
@@ -300,12 +302,12 @@ class Readers:
         if isinstance(page, Failed) or page.more is None:
             return page
         try:
-            moment = self._hold(reader, query.counters.user)
+            snapshot = self._hold(reader, query.counters.user)
         except ReadBusy:
             page.more.end()
             raise
-        moment.hold(page.more)
-        moment.finish()  # With this result.
+        snapshot.hold(page.more)
+        snapshot.finish()  # With this result.
         return page
 
     def _take(self) -> Reader:
@@ -317,7 +319,7 @@ class Readers:
                 reader = self._idle.pop()
             except IndexError:
                 reader = self._open()
-            self._out.add(reader)
+            self._in_use.add(reader)
             return reader
         finally:
             self._taking.pop()
@@ -351,7 +353,7 @@ class Readers:
         finally:
             if self._closed:
                 self._close_idle()
-            self._out.discard(reader)
+            self._in_use.discard(reader)
 
     def _close_idle(self) -> None:
         with suppress(IndexError):
@@ -363,17 +365,17 @@ class Readers:
             self._free_holds.pop()
         except IndexError:
             self._take_from_others(user)
-        moment = ReadSnapshot(self, reader, user, position)
-        self._moments[moment] = None
-        return moment
+        snapshot = ReadSnapshot(self, reader, user, position)
+        self._snapshots[snapshot] = None
+        return snapshot
 
     def _take_from_others(self, user: int) -> None:
         """Close the oldest idle snapshot of the user that holds the most, for one that holds
         less."""
-        moments = list(self._moments)
-        held = Counter(moment.user for moment in moments)
+        snapshots = list(self._snapshots)
+        held = Counter(snapshot.user for snapshot in snapshots)
         most, count = held.most_common(1)[0]
-        idle = [moment for moment in moments if moment.user == most and moment.is_idle]
+        idle = [snapshot for snapshot in snapshots if snapshot.user == most and snapshot.is_idle]
         if idle and count > held[user] + 1:
             idle[0].close()
         try:

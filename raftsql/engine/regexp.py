@@ -26,17 +26,17 @@ WORK_MAX: Final = 20_000_000
 """Length of the text times parts of the pattern: some seconds at worst."""
 
 KEPT_MAX: Final = 30_000
-"""Numbers kept in the states of one pattern: about a megabyte. Then it begins anew."""
+"""Numbers kept in the states of one pattern: about a megabyte. Then they are dropped."""
 
 STATE_KEEPS: Final = 30
-"""What a state takes beside its nodes, in numbers."""
+"""The size of a state without its nodes, in numbers."""
 
 PART_STEPS: Final = 100
-"""What it costs to read a part of the pattern, in steps of SQLite's machine, or to look whether a
-character is in a set."""
+"""The cost of parsing a part of the pattern, or of testing whether a character is in a set, in
+steps of SQLite's machine."""
 
 MISS_STEPS: Final = 50
-"""What a new transition costs, and 8 for each part that it passes."""
+"""The cost of a new transition, plus 8 for each part that it passes."""
 
 END: Final = ""
 """Stands for the end of the text among its characters."""
@@ -50,7 +50,7 @@ class PatternError(ValueError):
 
 
 def is_word(character: str) -> bool:
-    """Whether it is a letter, a digit or an underscore."""
+    """Return whether it is a letter, a digit or an underscore."""
     if character.isascii():
         return character.isalnum() or character == "_"
     return ucd_3_2_0.category(character)[0] in "LN"
@@ -88,7 +88,7 @@ _NAMED_CLASSES: Final[dict[str, Callable[[str], bool]]] = {
 _ESCAPES: Final = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v"}
 
 
-class _Some(NamedTuple):
+class _CharacterClass(NamedTuple):
     """Characters between bounds or of a class, or all others."""
 
     ranges: tuple[tuple[str, str], ...] = ()
@@ -106,7 +106,8 @@ class _Some(NamedTuple):
 
 
 def _forms(character: str) -> set[str]:
-    """A character in small and in capital form, where both are in the table that never changes."""
+    """Return a character in small and in capital form, where both are in the table that never
+    changes."""
     forms = {character}
     for form in (character.lower(), character.upper(), character.upper().lower()):
         if len(form) == 1 and ucd_3_2_0.category(form) != "Cn":
@@ -114,14 +115,14 @@ def _forms(character: str) -> set[str]:
     return forms if ucd_3_2_0.category(character) != "Cn" else {character}
 
 
-_Characters = frozenset[str] | _Some
+_Characters = frozenset[str] | _CharacterClass
 
-_Look = Callable[[str, str], bool]
+_Assertion = Callable[[str, str], bool]
 """A condition on the characters before and after a place."""
 
-_ANY: Final = _Some((("\0", "\U0010ffff"),))
+_ANY: Final = _CharacterClass((("\0", "\U0010ffff"),))
 
-_NO_LINE_END: Final = _Some((("\n", "\n"),), excluded=True)
+_NO_LINE_END: Final = _CharacterClass((("\n", "\n"),), excluded=True)
 
 
 # The syntax tree of a pattern.
@@ -141,7 +142,7 @@ class _Repeat(NamedTuple):
     most: int | None
 
 
-_Tree = _Characters | _Look | _Sequence | _Choice | _Repeat
+_Tree = _Characters | _Assertion | _Sequence | _Choice | _Repeat
 
 
 def _in_word(symbol: str) -> bool:
@@ -152,7 +153,7 @@ def _at_start(before: str, _: str) -> bool:
     return before == END
 
 
-_LOOKS: Final[dict[str, _Look]] = {
+_ASSERTIONS: Final[dict[str, _Assertion]] = {
     "A": _at_start,
     "Z": lambda _, after: after == END,
     "b": lambda before, after: _in_word(before) != _in_word(after),
@@ -162,7 +163,7 @@ _LOOKS: Final[dict[str, _Look]] = {
     "y": lambda before, after: _in_word(before) != _in_word(after),
 }
 
-_EDGES: Final[dict[str, _Look]] = {
+_ANCHORS: Final[dict[str, _Assertion]] = {
     "^": _at_start,
     "$": lambda _, after: after in (END, LAST_LINE_END),
     "^m": lambda before, _: before in (END, "\n"),
@@ -279,7 +280,7 @@ class _Parser:
             case ".":
                 return _ANY if "s" in self.flags else _NO_LINE_END
             case "^" | "$":
-                return _EDGES[character + "m" * ("m" in self.flags)]
+                return _ANCHORS[character + "m" * ("m" in self.flags)]
         return self._literal(character)
 
     def _literal(self, character: str) -> _Tree:
@@ -315,21 +316,23 @@ class _Parser:
 
     def _escape(self) -> _Tree:
         character = self._next()
-        if character in _LOOKS:
+        if character in _ASSERTIONS:
             self.place += 1
-            return _LOOKS[character]
+            return _ASSERTIONS[character]
         if character and character in "123456789":
             raise self._error("references to groups are not supported")
         found = self._escaped()
         return self._literal(found) if isinstance(found, str) else found
 
-    def _escaped(self) -> str | _Some:
+    def _escaped(self) -> str | _CharacterClass:
         """Return the character or the class that stands behind a backslash."""
         character = self._next()
         self.place += 1
         if character.lower() in _CLASSES and character:
             test = _CLASSES[character.lower()]
-            return _Some((), (_ascii(test) if "a" in self.flags else test,), character.isupper())
+            return _CharacterClass(
+                (), (_ascii(test) if "a" in self.flags else test,), character.isupper()
+            )
         if character in _ESCAPES:
             return _ESCAPES[character]
         if character == "0":
@@ -351,19 +354,19 @@ class _Parser:
         while is_first or not self._take("]"):
             is_first = False
             low = self._member()
-            if isinstance(low, _Some):
+            if isinstance(low, _CharacterClass):
                 tests.append(low.__contains__)
                 continue
-            high: str | _Some = low
+            high: str | _CharacterClass = low
             if self._next() == "-" and self.pattern[self.place + 1 : self.place + 2] != "]":
                 self.place += 1
                 high = self._member()
-            if isinstance(high, _Some) or high < low:
+            if isinstance(high, _CharacterClass) or high < low:
                 raise self._error("a range of characters has no order")
             ranges.append((low, high))
-        return _Some(tuple(ranges), tuple(tests), excluded, "i" in self.flags)
+        return _CharacterClass(tuple(ranges), tuple(tests), excluded, "i" in self.flags)
 
-    def _member(self) -> str | _Some:
+    def _member(self) -> str | _CharacterClass:
         character = self._next()
         if not character:
             raise self._error("a bracket is not closed")
@@ -373,7 +376,7 @@ class _Parser:
             if test is None:
                 raise self._error("no such class of characters")
             self.place = end + 2
-            return _Some((), (test,))
+            return _CharacterClass((), (test,))
         self.place += 1
         return self._escaped() if character == "\\" else character
 
@@ -383,7 +386,7 @@ class _Node(NamedTuple):
 
     characters: int | None
     """Their place among the sets of the pattern."""
-    holds: _Look | None
+    holds: _Assertion | None
     following: tuple[int, ...]
 
 
@@ -392,7 +395,7 @@ _MATCH: Final = 0
 
 
 class _Decided(Exception):
-    """What follows in the text changes nothing any more."""
+    """The rest of the text can't change the result."""
 
 
 class _State(dict[str, "_State"]):
@@ -414,11 +417,11 @@ class _State(dict[str, "_State"]):
 
 _FOUND: Final = _State(None, (), END)
 
-_LOST: Final = _State(None, (), END)
+_NOT_FOUND: Final = _State(None, (), END)
 
 
 class Pattern:
-    """A compiled pattern. `spend` is told of the work, in steps, and may raise to end it."""
+    """A compiled pattern. It reports its work in steps to `spend`, which may raise to end it."""
 
     def __init__(self, pattern: str, spend: Callable[[int], None]) -> None:
         self._spend = spend
@@ -430,13 +433,13 @@ class Pattern:
         self._entry = self._make(tree, _MATCH)
         spend(self._made * PART_STEPS)
         self._is_anchored = _is_anchored(tree)
-        self._looks = any(node.holds is not None for node in self._nodes)
+        self._has_assertions = any(node.holds is not None for node in self._nodes)
         self._begin()
 
     def _begin(self) -> None:
         self._kept = 0
         self._members: dict[str, tuple[bool, ...]] = {}
-        """Which sets a character is in."""
+        """For each character, whether it is in each of the sets."""
         self._states: dict[tuple[tuple[int, ...], str], _State] = {}
         self._start = self._state({self._entry}, END)
 
@@ -448,7 +451,7 @@ class Pattern:
                 f"the pattern has more than {NODES_MAX} parts, repeated ones counted"
             )
         match tree:
-            case frozenset() | _Some():
+            case frozenset() | _CharacterClass():
                 place = self._sets.setdefault(tree, len(self._sets))
                 return self._add(_Node(place, None, (following,)))
             case _Sequence(parts):
@@ -501,7 +504,7 @@ class Pattern:
         return state is _FOUND
 
     def step(self, state: _State, symbol: str) -> _State:
-        """Find out where a character leads from a state."""
+        """Return the state that a character leads to."""
         character, before = symbol[:1], state.before
         waiting, seen, reached = list(state.nodes), set(state.nodes), set[int]()
         found = False
@@ -525,7 +528,7 @@ class Pattern:
             return _FOUND
         if not self._is_anchored:
             reached.add(self._entry)
-        return self._state(reached, character) if reached else _LOST
+        return self._state(reached, character) if reached else _NOT_FOUND
 
     def _sets_of(self, character: str) -> tuple[bool, ...]:
         found = self._members.get(character)
@@ -538,7 +541,7 @@ class Pattern:
 
     def _state(self, nodes: set[int], before: str) -> _State:
         # Two letters before a place are alike to every condition.
-        if not self._looks:
+        if not self._has_assertions:
             before = END
         elif before not in (END, "\n"):
             before = "w" if is_word(before) else "-"
@@ -554,7 +557,7 @@ class Pattern:
 
 
 def _is_anchored(tree: _Tree) -> bool:
-    """Whether a match can only begin where the text does."""
+    """Return whether a match can only begin where the text does."""
     match tree:
         case _Sequence(parts):
             return bool(parts) and _is_anchored(parts[0])

@@ -28,7 +28,7 @@ from raftsql.engine.connection import (
     open_connection,
     replacing_text,
 )
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import MachineStopped, code_of
 from raftsql.engine.headers import header_of
 from raftsql.engine.reader import PROGRESS_STEPS
 from raftsql.engine.schema import (
@@ -57,9 +57,9 @@ CHANGED: Final = (
     "up, or it is damaged. If you know that it was written to, `raftsql restore --changed` takes it"
 )
 
-_UNSUMMED: Final = f"error code={apsw.SQLITE_IOERR_DATA}"
+_CHECKSUM_FAULT: Final = f"error code={apsw.SQLITE_IOERR_DATA}"
 
-LOOKING_CACHE_KIB: Final = 16_000
+INSPECTION_CACHE_KIB: Final = 16_000
 """The check looks up every row in every index. With SQLite's default of 2 MB it would read most
 pages again, and take a third longer."""
 
@@ -107,11 +107,11 @@ def inspect(
         with path.open("rb") as file:
             if broken := header_problem(file.read(FILE_HEADER_BYTES), path.stat().st_size):
                 return [Problem("file", broken)]
-        connection = _open_to_look(path, expired)
+        connection = _open_to_inspect(path, expired)
     except (apsw.Error, OSError) as error:
         return [Problem("file", f"it can't be opened: {error}")]
     try:
-        # The schema first: it is short, and says what the pages' check would have to compute.
+        # The schema first: it is short, and its expressions run in the check of the pages.
         found = list(_schema_problems(connection, mode)) or list(_quoting_problems(connection))
         if harmless is not None and not found:
             harmless()
@@ -127,16 +127,11 @@ def inspect(
 
 def describe_damage(error: Exception) -> str:
     """Describe the damage behind an error while pages were read."""
-    if (
-        isinstance(error, apsw.Error)
-        and getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA
-    ):
-        return CHANGED
-    return f"it is damaged: {error}"
+    return CHANGED if code_of(error) == apsw.SQLITE_IOERR_DATA else f"it is damaged: {error}"
 
 
 def header_problem(header: bytes, size: int | None = None) -> str:
-    """Return what is wrong with a file by its header, and its size if known; or ""."""
+    """Return the fault that a file's header shows, and its size if known; or ""."""
     if len(header) < FILE_HEADER_BYTES or not header.startswith(SQLITE_FILE):
         return "it is no SQLite database"
     page = snapshot.page_size(header)
@@ -145,18 +140,20 @@ def header_problem(header: bytes, size: int | None = None) -> str:
     if size is not None and size % page:
         return "it ends within a page: a part of it is missing"
     pages = int.from_bytes(header[28:32], "big")
-    is_told = pages and header[24:28] == header[92:96]  # Else an old SQLite has written to it.
-    if size is not None and is_told and size < pages * page:
+    has_page_count = (
+        pages and header[24:28] == header[92:96]
+    )  # Else an old SQLite has written to it.
+    if size is not None and has_page_count and size < pages * page:
         return f"it ends after {size // page} of its {pages} pages: the rest is missing"
     return ""
 
 
-def _open_to_look(path: Path, expired: Callable[[], bool] | None) -> apsw.Connection:
+def _open_to_inspect(path: Path, expired: Callable[[], bool] | None) -> apsw.Connection:
     connection = snapshot.open_immutable(path)
     _harden(connection)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
     connection.execute("PRAGMA query_only = ON")
-    connection.authorizer = _may_look
+    connection.authorizer = _authorize_inspection
     if expired is not None:
         connection.set_progress_handler(expired, PROGRESS_STEPS)
     return connection
@@ -174,24 +171,24 @@ def _harden(connection: apsw.Connection) -> None:
     connection.execute("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0")
 
 
-_LOOKS: Final = frozenset(
+_INSPECTION_PRAGMAS: Final = frozenset(
     # The last three of these are what full-text tables ask for themselves.
     {"integrity_check", "table_list", "page_count", "page_size", "data_version", "user_version"}
     | {"cache_size"}
-    # And what tells which tables have row numbers.
+    # These show which tables have rowids.
     | {"table_xinfo", "index_list"}
 )
 
 
-def _may_look(
+def _authorize_inspection(
     action: int, first: str | None, second: str | None, schema: str | None, by: str | None
 ) -> int:
-    """Allow what the check of pages needs, including writes that virtual tables prepare: the
+    """Allow the actions of the check of pages, including writes that virtual tables prepare: the
     connection is read-only."""
     if action == apsw.SQLITE_FUNCTION:
         allowed = ascii_capitals(second or "") in ALLOWED_FUNCTIONS
     elif action == apsw.SQLITE_PRAGMA:
-        allowed = (first or "").lower() in _LOOKS
+        allowed = (first or "").lower() in _INSPECTION_PRAGMAS
     else:
         allowed = action not in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH)
     return OK if allowed else DENY
@@ -251,7 +248,7 @@ def _quoting_problems(connection: apsw.Connection) -> Iterator[Problem]:
     ).fetchall()
     with closing(add_functions(apsw.Connection(":memory:"))) as empty:
         _harden(empty)
-        empty.authorizer = _may_look
+        empty.authorizer = _authorize_inspection
         # To define takes a few steps.
         empty.set_progress_handler(lambda: True, PROGRESS_STEPS)
         for kind, name, sql in definitions:
@@ -277,7 +274,7 @@ def _misquoted(empty: apsw.Connection, kind: str, name: str, sql: str) -> str | 
 _TEXT_MEANT: Final = "should this be a string literal"
 """SQLite's error for a name in double quotes that is no column."""
 
-_REQUOTE: Final = "Create it anew with the text in single quotes"
+_REQUOTE: Final = "Create it again with the text in single quotes"
 
 
 def _shown(value: Any) -> str:
@@ -285,23 +282,23 @@ def _shown(value: Any) -> str:
 
 
 def _rowid_problems(connection: apsw.Connection) -> Iterator[Problem]:
-    """After the last row number SQLite numbers rows at random, which differs between nodes."""
+    """Find tables with the last rowid, after which SQLite numbers rows at random."""
     for name in tables_called(connection, ""):
         number = rowid_name(connection, name)
         highest = f"SELECT 1 FROM main.{quoted(name)} WHERE {number} > ?"
         if number is not None and connection.execute(highest, (ROWID_MAX,)).fetchall():
             yield Problem(
                 f"table {_shown(name)}",
-                f"it has a row numbered {ROWID_MAX + 1}, after which SQLite numbers rows at random:"
+                f"it has a rowided {ROWID_MAX + 1}, after which SQLite numbers rows at random:"
                 " give that row another number",
             )
 
 
 def _page_problems(connection: apsw.Connection) -> Iterator[Problem]:
     with replacing_text():
-        connection.execute(f"PRAGMA cache_size = -{LOOKING_CACHE_KIB}")
+        connection.execute(f"PRAGMA cache_size = -{INSPECTION_CACHE_KIB}")
         for (finding,) in connection.execute(f"PRAGMA integrity_check({FINDINGS_MAX})"):
-            if _UNSUMMED in str(finding):
+            if _CHECKSUM_FAULT in str(finding):
                 yield Problem("file", CHANGED)
                 return
             if finding != "ok" and not str(finding).startswith(HARMLESS_FINDINGS):
@@ -318,30 +315,26 @@ def recorded_answer(live: Path, entry: Entry) -> bytes | None:
 
 
 def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
-    """Give an inspected file what the cluster keeps in the database at `live`, as it is after
-    the RESTORE in `entry`: its place in the log, and its answer, which is returned.
+    """Give an inspected file the system tables of the database at `live`, as they are after the
+    RESTORE in `entry`, and return that command's answer.
 
-    Everything before `entry` must be applied to `live`, and `answered` have said None. It may be
-    done again after a crash at any point: each step of it is a transaction of its own. It leaves
-    `path` closed and ready to be installed. What it costs does not depend on the size of the file;
-    what does is `copy_with_checksums`, which comes before.
+    All entries before it must be applied to `live`, and `recorded_answer` must be None. It may run
+    again after a crash at any point, since each step is a transaction of its own. It leaves `path`
+    closed and ready to be installed. Its cost does not depend on the size of the file, unlike that
+    of `copy_with_checksums`, which comes before.
     """
-    source: apsw.Connection | None = None
-    target: apsw.Connection | None = None
     try:
         snapshot.detach_wal(path)
-        source = open_connection(live, ConnectionKind.SERVICE)
-        target = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE, vfs=vfs or None)
-        _harden(target)
-        target.execute("PRAGMA journal_mode = DELETE; PRAGMA synchronous = FULL")
-        system_tables.create(target)
-        _take_over(source, target, entry)
+        with (
+            closing(open_connection(live, ConnectionKind.SERVICE)) as source,
+            closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE, vfs or None)) as target,
+        ):
+            _harden(target)
+            target.execute("PRAGMA journal_mode = DELETE; PRAGMA synchronous = FULL")
+            system_tables.create(target)
+            _copy_cluster_state(source, target, entry)
     except (apsw.Error, OSError) as error:
         raise MachineStopped(f"{path.name} can't be prepared: {error}") from error
-    finally:
-        for connection in (source, target):
-            if connection is not None:
-                connection.close(True)
     return DONE
 
 
@@ -397,7 +390,7 @@ def copy_with_checksums(
 
 def _first_page(original: apsw.Connection, path: Path) -> bytes:
     """Return the first page of an empty database with the same settings, and with checksums. It is
-    made at `path`, since the VFS sums what is written to a file."""
+    made at `path`, since the VFS adds checksums only to pages of files."""
     with closing(apsw.Connection(str(path))) as empty:
         empty.execute("PRAGMA synchronous = OFF")
         empty.reserve_bytes("main", CHECKSUM_BYTES)
@@ -409,7 +402,7 @@ def _first_page(original: apsw.Connection, path: Path) -> bytes:
     return page
 
 
-def _take_over(source: apsw.Connection, target: apsw.Connection, entry: Entry) -> None:
+def _copy_cluster_state(source: apsw.Connection, target: apsw.Connection, entry: Entry) -> None:
     header = header_of(entry.payload)
     source.execute("BEGIN")
     target.execute("BEGIN IMMEDIATE")
@@ -447,7 +440,7 @@ def _copy_rows(name: str, source: apsw.Connection, target: apsw.Connection) -> N
 
 _READY: Final = "-ready"
 
-_BESIDE: Final = ("-wal", "-shm", "-journal")
+_JOURNAL_SUFFIXES: Final = ("-wal", "-shm", "-journal")
 
 
 def sibling_path(path: Path, suffix: str) -> Path:
@@ -477,7 +470,7 @@ def finish_install(live: Path, disk: Disk) -> bool:
     ready = sibling_path(live, _READY)
     if not ready.exists():
         return False
-    for suffix in _BESIDE:
+    for suffix in _JOURNAL_SUFFIXES:
         disk.remove(sibling_path(live, suffix))
     disk.sync_folder(live.parent)
     disk.rename(ready, live)

@@ -1,6 +1,6 @@
-"""Questions about tables to the schema, and the check for the last rowid.
+"""The facts that raftsql derives from the schema, and the check for the last rowid.
 
-The answers come from sqlite_schema. `pragma_table_list` is never used: it compiles every view to
+The facts come from sqlite_schema. `pragma_table_list` is never used: it compiles every view to
 count its columns, which can take minutes for views of views.
 """
 
@@ -22,7 +22,7 @@ from raftsql.sql.names import closings, joined_tables, tables_read
 from raftsql_proto.tokens import quoted, tokenize, word
 
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
-"""The names of the row number; a column with such a name hides it."""
+"""The names of the rowid; a column with such a name hides it."""
 
 OBJECTS_SQL: Final = (
     "SELECT type, name, tbl_name, sql, rootpage = 0 FROM sqlite_schema WHERE sql IS NOT NULL"
@@ -201,7 +201,7 @@ PLAIN, GENERATED_STORED = 0, 3
 
 
 def stored_columns(connection: apsw.Connection, table: str, kinds: Collection[int]) -> list[str]:
-    """Return the columns of these kinds, after the row number if no column shows it."""
+    """Return the columns of these kinds, after the rowid if no column shows it."""
     found = connection.execute("SELECT name, hidden FROM pragma_table_xinfo(?)", (table,))
     columns = [quoted(str(name)) for name, hidden in found.fetchall() if hidden in kinds]
     rowid = _hidden_rowid(connection, table)
@@ -214,12 +214,12 @@ HAS_ROWID_SQL: Final = (
     " AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'"
     "   AND name NOT IN (SELECT name FROM sqlite_schema WHERE type = 'index'))"
 )
-"""Whether a table has row numbers. In a table WITHOUT ROWID the index of the primary key is the
+"""Whether a table has rowids. In a table WITHOUT ROWID the index of the primary key is the
 table itself, and so not in the schema."""
 
 
 def rowid_name(connection: apsw.Connection, table: str) -> str | None:
-    """Return a name of the table's row number, also if a column shows it; None without one."""
+    """Return a name of the table's rowid, also if a column shows it; None without one."""
     if not _shows_rowid(connection, table):
         return _hidden_rowid(connection, table)
     key = "SELECT name FROM pragma_table_xinfo(?) WHERE pk"
@@ -228,7 +228,7 @@ def rowid_name(connection: apsw.Connection, table: str) -> str | None:
 
 
 def _hidden_rowid(connection: apsw.Connection, table: str) -> str | None:
-    """Return a name of the table's row number, unless a column shows it."""
+    """Return a name of the table's rowid, unless a column shows it."""
     has_row_numbers = connection.execute(HAS_ROWID_SQL, (table,)).fetchall() == [(1,)]
     if not has_row_numbers or _shows_rowid(connection, table):
         return None
@@ -238,10 +238,10 @@ def _hidden_rowid(connection: apsw.Connection, table: str) -> str | None:
 
 
 def _shows_rowid(connection: apsw.Connection, table: str) -> bool:
-    """Whether the primary key is the row number, and not something with an index of its own.
+    """Return whether the primary key is the rowid, and not something with an index of its own.
 
     The type says too little: `INTEGER PRIMARY KEY DESC`, and an INTEGER that is one of several in a
-    primary key, have indexes beside a row number that nothing shows.
+    primary key, have indexes beside a rowid that nothing shows.
     """
     ((keyed, indexed),) = connection.execute(
         "SELECT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE pk),"
@@ -252,7 +252,7 @@ def _shows_rowid(connection: apsw.Connection, table: str) -> bool:
 
 
 def feeds_index(sql: str) -> bool:
-    """Whether a text defines an index or a computed column, which may be indexed."""
+    """Return whether a text defines an index or a computed column, which may be indexed."""
     tokens = tokenize(sql)
     if word(tokens, 1) == "TABLE":
         return bool(computed_in(sql))
@@ -283,12 +283,12 @@ def computed_in(sql: str) -> list[str]:
 # would cost 0.5 µs; statements that can't choose a large number are recognised and not watched.
 
 ROWID_MAX: Final = (1 << 63) - 2
-"""The highest row number that a command may write."""
+"""The highest rowid that a command may write."""
 
 ROWID_TOO_HIGH: Final = Failed(
     Refusal.DETERMINISM,
     apsw.SQLITE_FULL,
-    f"the row number {ROWID_MAX + 1} can't be used: SQLite would number later rows at random",
+    f"the rowid {ROWID_MAX + 1} can't be used: SQLite would number later rows at random",
 )
 
 _UNSURE: Final = frozenset({"Program", "VUpdate", "RowCell"})
@@ -298,7 +298,7 @@ _LOOPS: Final = frozenset({"Next", "Prev", "Yield", "VNext", "SorterNext", "RowS
 
 
 def hides_rowids(program: list[Any], *, sets_rowid: bool) -> bool:
-    """Whether a statement could write a chosen row number that its own answer does not tell.
+    """Return whether a statement could write a chosen rowid that its own answer does not show.
 
     `program` is the result of EXPLAIN; `sets_rowid` says that last_insert_rowid() is the row's.
     """
@@ -308,5 +308,5 @@ def hides_rowids(program: list[Any], *, sets_rowid: bool) -> bool:
     written = {row[2] for row in program if row[1] == "OpenWrite"}
     if names & _LOOPS and any(row[1] == "NewRowid" and row[2] in written for row in program):
         return True  # After the highest number, SQLite numbers the next row at random.
-    # Without this opcode SQLite chooses the row number, or keeps the old one.
+    # Without this opcode SQLite chooses the rowid, or keeps the old one.
     return "MustBeInt" in names and (bool(names & _LOOPS) or not sets_rowid)

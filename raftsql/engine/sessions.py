@@ -2,7 +2,7 @@
 once, and a retry gets the first answer (Raft thesis, section 6.3).
 
 Each write says up to which sequence number its client has seen all answers (`acknowledged`).
-Answers above are kept; a write at or below it is refused. What is kept follows from the log alone.
+Answers above are kept; a write at or below it is refused. This follows from the log alone.
 The answers of one batch share one row, so a batch costs one insert and one delete instead of a
 write per command. Floors and times are not stored: each session's newest record carries them.
 
@@ -36,7 +36,7 @@ SESSION_BYTES_MAX: Final = 4 << 20
 rows."""
 
 RECORD_BYTES: Final = 256
-"""The memory that a kept answer takes beside its own bytes."""
+"""The memory that a kept answer takes in addition to its own bytes."""
 
 KEEP_MS_MAX: Final = 24 * 3_600_000
 """The longest time that a silent session may ask to be kept."""
@@ -109,7 +109,7 @@ def owner_of(nonce: bytes) -> int:
 
 
 class Share(msgspec.Struct, eq=False):
-    """The part of the room for sessions and answers that one user takes."""
+    """The sessions and the memory for answers that one user takes."""
 
     sessions: int = 0
     kept_bytes: int = 0
@@ -118,18 +118,18 @@ class Share(msgspec.Struct, eq=False):
     never acknowledged yet."""
 
 
-class Client(msgspec.Struct, eq=False):
+class Session(msgspec.Struct, eq=False):
     """One session."""
 
     number: int
     nonce: bytes
     keep_ms: int
-    heard_ms: int
+    active_ms: int
     share: Share
     owner: int
     """The number of its user; 0 while the cluster has no users."""
     acknowledged: int = 0
-    buried: int = 0
+    dropped_upto: int = 0
     """`acknowledged` as of the last batch: answers up to it are gone from `answers`."""
     answers: dict[int, Record] = {}
     """By sequence; within a batch, some may be acknowledged already."""
@@ -145,8 +145,8 @@ class Sessions:
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._cursor = connection.cursor()
-        self.clients: dict[int, Client] = {}
-        self._by_nonce: dict[bytes, Client] = {}
+        self.clients: dict[int, Session] = {}
+        self._by_nonce: dict[bytes, Session] = {}
         self._shares: dict[int, Share] = {}
         """By the user's number."""
         self.kept_bytes = 0
@@ -158,9 +158,9 @@ class Sessions:
         self._pinned_by: dict[int, int] = {}
         """The number of sessions that need a row, by its key."""
         self._sizes: dict[int, int] = {}
-        self._held = 0
-        self._held_max = WASTE_MIN
-        self._dead: list[int] = []
+        self._stored_bytes = 0
+        self._stored_bytes_max = WASTE_MIN
+        self._unused_rows: list[int] = []
         self._newest = -1
         self.age_ms = 0
         """The steady time that leaders have counted: no clock that is set can expire a session."""
@@ -168,15 +168,15 @@ class Sessions:
 
     def move(self, connection: apsw.Connection) -> None:
         """Continue with another connection to the same file."""
-        assert not self.fresh, "what was noted belongs to a transaction of the old connection"
+        assert not self.fresh, "fresh records belong to a transaction of the old connection"
         self._connection = connection
         self._cursor = connection.cursor()
 
     def _load(self) -> None:
         self.age_ms = int(system_tables.fact(self._connection, system_tables.AGE) or 0)
         rows: Any = self._connection.execute(system_tables.SESSIONS)
-        for number, nonce, keep_ms, heard_ms in rows:
-            self._admit(number, nonce, keep_ms, heard_ms)
+        for number, nonce, keep_ms, active_ms in rows:
+            self._add(number, nonce, keep_ms, active_ms)
         rows = self._connection.execute(system_tables.ANSWERS)
         for key, packed in rows:
             records = _decode_records(packed) if packed else []
@@ -185,26 +185,26 @@ class Sessions:
             self._pin(key, records, sum(len(record[5]) for record in records))
             self._newest = key
         for client in self.clients.values():
-            self._bury(client)
+            self._drop_acknowledged(client)
             self._recount(client)
             if client.answers:
                 client.share.unused.discard(client.number)
 
-    def _admit(self, number: int, nonce: bytes, keep_ms: int, heard_ms: int) -> Client:
+    def _add(self, number: int, nonce: bytes, keep_ms: int, active_ms: int) -> Session:
         owner = owner_of(nonce)
         share = self._shares.setdefault(owner, Share())
         share.sessions += 1
         share.unused.add(number)
-        client = Client(number, nonce, keep_ms, heard_ms, share, owner)
+        client = Session(number, nonce, keep_ms, active_ms, share, owner)
         self.clients[number] = self._by_nonce[nonce] = client
         return client
 
-    def _count(self, client: Client, more: int) -> None:
+    def _count(self, client: Session, more: int) -> None:
         client.kept_bytes += more
         client.share.kept_bytes += more
         self.kept_bytes += more
 
-    def _recount(self, client: Client) -> None:
+    def _recount(self, client: Session) -> None:
         self._count(client, _memory_of(client.answers.values()) - client.kept_bytes)
 
     def _remember(self, record: Record) -> None:
@@ -212,7 +212,7 @@ class Sessions:
         if client is not None:
             client.answers[record[2]] = record
             client.acknowledged = max(client.acknowledged, record[3])
-            client.heard_ms = max(client.heard_ms, record[4])
+            client.active_ms = max(client.active_ms, record[4])
 
     def lookup(self, session: int, sequence: int, acknowledged: int = 0) -> bytes | None:
         """Return the answer to a write that must not be applied again, or None for a new write.
@@ -230,17 +230,19 @@ class Sessions:
             return record[5]
         return CROWDED if self._is_crowded(client, max(client.acknowledged, acknowledged)) else None
 
-    def _is_crowded(self, client: Client, acknowledged: int) -> bool:
+    def _is_crowded(self, client: Session, acknowledged: int) -> bool:
         if len(client.answers) >= OUTSTANDING_MAX and (
             sum(sequence > acknowledged for sequence in client.answers) >= OUTSTANDING_MAX
         ):
             return True
         if self.kept_bytes < CROWDED_BYTES:
             return False
-        return not self._has_room(client, RECORD_BYTES - _acknowledged_bytes(client, acknowledged))
+        return not self._fits_share(
+            client, RECORD_BYTES - _acknowledged_bytes(client, acknowledged)
+        )
 
-    def _has_room(self, client: Client, more: int) -> bool:
-        """Whether a user that takes so much more leaves as much for the others."""
+    def _fits_share(self, client: Session, more: int) -> bool:
+        """Return whether a user that takes so much more leaves as much for the others."""
         return client.share.kept_bytes + more <= KEPT_BYTES_MAX - self.kept_bytes - more
 
     def record(
@@ -267,11 +269,11 @@ class Sessions:
         self.fresh.append(record)
         self.fresh_bytes += len(answer)
 
-    def _keeps(self, client: Client, size: int, released: int) -> bool:
+    def _keeps(self, client: Session, size: int, released: int) -> bool:
         return (
             size <= ANSWER_BYTES_MAX
             and client.kept_bytes + size - released <= SESSION_BYTES_MAX
-            and self._has_room(client, RECORD_BYTES + size - released)
+            and self._fits_share(client, RECORD_BYTES + size - released)
         )
 
     def undo(self) -> None:
@@ -279,7 +281,7 @@ class Sessions:
         for record in self.fresh:
             client = self.clients[record[1]]
             del client.answers[record[2]]
-            client.acknowledged = client.buried
+            client.acknowledged = client.dropped_upto
         for session in {record[1] for record in self.fresh}:
             client = self.clients[session]
             self._recount(client)
@@ -293,57 +295,57 @@ class Sessions:
         fresh = self.fresh
         packed = encode(fresh) if fresh else b""
         if self._newest not in self._pinned_by:
-            self._dead.append(self._newest)
+            self._unused_rows.append(self._newest)
         self._newest = index
         for client in self._pin(index, fresh, self.fresh_bytes):
-            self._bury(client)
+            self._drop_acknowledged(client)
         self.fresh, self.fresh_bytes = [], 0
         # Rows are deleted first, so that the new one takes their pages and none changes hands.
-        if self._dead:
-            for key in self._dead:
+        if self._unused_rows:
+            for key in self._unused_rows:
                 self._cursor.execute(system_tables.DROP_BATCH, (key,))
-            self._dead.clear()
+            self._unused_rows.clear()
         self._cursor.execute(system_tables.KEEP_BATCH, (index, term, clock_ms, packed))
-        if self._held > self._held_max:
+        if self._stored_bytes > self._stored_bytes_max:
             self._rewrite(index, term, clock_ms)
 
-    def _pin(self, key: int, records: list[Record], answers_bytes: int) -> list[Client]:
+    def _pin(self, key: int, records: list[Record], answers_bytes: int) -> list[Session]:
         """Count the sessions that need a row, and return them."""
-        # Clocks never go back, so a session was last heard of in its last record.
+        # Clocks never go back, so a session's last record has its latest time.
         if len(set(map(_SESSION, records))) == 1:
-            heard = {records[-1][1]: records[-1][4]}
+            active = {records[-1][1]: records[-1][4]}
             highest = {records[-1][1]: max(map(_SEQUENCE, records))}
         else:
-            heard = {record[1]: record[4] for record in records}
+            active = {record[1]: record[4] for record in records}
             highest = dict(sorted([record[1:3] for record in records]))
         clients = []
         for session, sequence in highest.items():
             client = self.clients.get(session)
             if client is not None:
                 client.pins.append((sequence, key))
-                client.heard_ms = max(client.heard_ms, heard[session])
+                client.active_ms = max(client.active_ms, active[session])
                 clients.append(client)
         if clients:
             self._pinned_by[key] = len(clients)
             self._sizes[key] = size = len(records) * RECORD_BYTES + answers_bytes
-            self._held += size
+            self._stored_bytes += size
         return clients
 
-    def _bury(self, client: Client) -> None:
+    def _drop_acknowledged(self, client: Session) -> None:
         """Forget acknowledged answers, and rows that hold no others."""
         acknowledged, answers = client.acknowledged, client.answers
-        if acknowledged == client.buried:
+        if acknowledged == client.dropped_upto:
             return
-        if acknowledged - client.buried <= len(answers):
+        if acknowledged - client.dropped_upto <= len(answers):
             forget = answers.pop
-            for sequence in range(client.buried + 1, acknowledged + 1):
+            for sequence in range(client.dropped_upto + 1, acknowledged + 1):
                 forget(sequence, None)
         else:
             client.answers = {s: record for s, record in answers.items() if s > acknowledged}
-        client.buried = acknowledged
+        client.dropped_upto = acknowledged
         self._release(client, acknowledged)
 
-    def _release(self, client: Client, acknowledged: int) -> None:
+    def _release(self, client: Session, acknowledged: int) -> None:
         pins = client.pins
         # A row after one that is still needed stays too: that costs space, and saves a search.
         while pins and pins[0][0] <= acknowledged:
@@ -351,51 +353,53 @@ class Sessions:
             self._pinned_by[key] -= 1
             if self._pinned_by[key] == 0:
                 del self._pinned_by[key]
-                self._held -= self._sizes.pop(key)
+                self._stored_bytes -= self._sizes.pop(key)
                 if key != self._newest:
-                    self._dead.append(key)
+                    self._unused_rows.append(key)
 
     def _rewrite(self, index: int, term: int, clock_ms: int) -> None:
         """Move the unacknowledged records into one row, so that the others can be deleted."""
-        living = sorted(r for client in self.clients.values() for r in client.answers.values())
-        answers_bytes = sum(len(record[5]) for record in living)
-        self._held_max = 4 * (len(living) * RECORD_BYTES + answers_bytes) + WASTE_MIN
-        if self._held <= self._held_max:
+        kept = sorted(r for client in self.clients.values() for r in client.answers.values())
+        answers_bytes = sum(len(record[5]) for record in kept)
+        self._stored_bytes_max = 4 * (len(kept) * RECORD_BYTES + answers_bytes) + WASTE_MIN
+        if self._stored_bytes <= self._stored_bytes_max:
             return
         if answers_bytes > FRESH_BYTES_MAX:
-            self._held_max = 2 * self._held  # Too long for one row: they stay where they are.
+            self._stored_bytes_max = (
+                2 * self._stored_bytes
+            )  # Too long for one row: they stay where they are.
             return
         for key in {*self._pinned_by, index}:
             self._cursor.execute(system_tables.DROP_BATCH, (key,))
         self._pinned_by.clear()
         self._sizes.clear()
-        self._held = 0
+        self._stored_bytes = 0
         for client in self.clients.values():
             client.pins.clear()
-        self._cursor.execute(system_tables.KEEP_BATCH, (index, term, clock_ms, encode(living)))
-        self._pin(index, living, answers_bytes)
+        self._cursor.execute(system_tables.KEEP_BATCH, (index, term, clock_ms, encode(kept)))
+        self._pin(index, kept, answers_bytes)
 
-    def open(self, wish: OpenSession, index: int) -> bytes:
+    def open(self, request: OpenSession, index: int) -> bytes:
         """Open a session, or find the one that the same nonce has opened."""
-        client = self._by_nonce.get(wish.nonce)
+        client = self._by_nonce.get(request.nonce)
         if client is None:
-            owner = owner_of(wish.nonce)
-            if not self._has_place(owner):
-                self._make_room(owner)
-            if not self._has_place(owner):
+            owner = owner_of(request.nonce)
+            if not self._may_open(owner):
+                self._evict(owner)
+            if not self._may_open(owner):
                 return FULL
-            client = self._admit(index, wish.nonce, wish.keep_ms, self.age_ms)
-        client.heard_ms = self.age_ms
-        row = (client.number, client.nonce, client.keep_ms, client.heard_ms)
+            client = self._add(index, request.nonce, request.keep_ms, self.age_ms)
+        client.active_ms = self.age_ms
+        row = (client.number, client.nonce, client.keep_ms, client.active_ms)
         self._connection.execute(system_tables.KEEP_SESSION, row)
         return encode(Opened(client.number))
 
-    def _has_place(self, owner: int) -> bool:
-        """Whether a user with one more session leaves as many for the others."""
+    def _may_open(self, owner: int) -> bool:
+        """Return whether a user with one more session leaves as many for the others."""
         share = self._shares.get(owner)
         return share is None or share.sessions < SESSIONS_MAX - len(self.clients)
 
-    def _make_room(self, owner: int) -> None:
+    def _evict(self, owner: int) -> None:
         """Close the user's oldest unused session, or else all expired ones.
 
         The client of an unused session loses nothing: it can open another one.
@@ -432,13 +436,13 @@ class Sessions:
 
     def _close_expired(self) -> None:
         for client in list(self.clients.values()):
-            if client.heard_ms + client.keep_ms < self.age_ms:
+            if client.active_ms + client.keep_ms < self.age_ms:
                 self.close(client.number)
 
     def contents(self) -> list[tuple[int, bytes, int, int, int, list[Record]]]:
         """Return all sessions in order: equal on nodes that have applied the same log."""
         return [
-            (c.number, c.nonce, c.keep_ms, c.heard_ms, c.acknowledged, sorted(c.answers.values()))
+            (c.number, c.nonce, c.keep_ms, c.active_ms, c.acknowledged, sorted(c.answers.values()))
             for c in sorted(self.clients.values(), key=lambda c: c.number)
         ]
 
@@ -447,7 +451,7 @@ def _memory_of(records: Iterable[Record]) -> int:
     return sum(RECORD_BYTES + len(record[5]) for record in records)
 
 
-def _acknowledged_bytes(client: Client, acknowledged: int) -> int:
+def _acknowledged_bytes(client: Session, acknowledged: int) -> int:
     """Return the memory of the answers that are newly acknowledged."""
     answers, first = client.answers, client.acknowledged + 1
     if acknowledged == first:  # One write at a time is what most clients do.

@@ -13,13 +13,18 @@ import struct
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
-from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 import apsw
 
 from raftsql.engine import system_tables
-from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, add_functions, open_connection
+from raftsql.engine.connection import (
+    CHECKSUM_BYTES,
+    LOCK_BYTE,
+    ConnectionKind,
+    add_functions,
+    open_connection,
+)
 from raftsql.engine.errors import DatabaseDamaged, is_damage
 from raftsql.raft.messages import SnapshotMeta
 
@@ -38,7 +43,7 @@ READ_BYTES: Final = 1 << 20
 
 
 def live_bytes(path: Path) -> int:
-    """The size that VACUUM would give the database, as of the last checkpoint."""
+    """Return the size that VACUUM would give the database, as of the last checkpoint."""
     with path.open("rb") as file:
         header = file.read(FILE_HEADER_BYTES)
     if len(header) < FILE_HEADER_BYTES:
@@ -57,7 +62,7 @@ def copy(
 ) -> SnapshotMeta:
     """Copy a database to `target`, a new file, and return its position and membership.
 
-    `between` hears the progress between two steps. An error, also one of `between`, ends the copy
+    `between` gets the progress between two steps. An error, also one of `between`, ends the copy
     and removes the file: DatabaseDamaged for a damaged page, OSError if the disk is full.
     """
     assert not target.exists(), f"{target} is in the way"
@@ -71,7 +76,7 @@ def copy(
             opened.callback(made.close)
             # An incomplete copy need not survive a crash.
             made.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-            _sum_from_the_start(source, made)
+            _enable_checksums(source, made)
             backup = made.backup("main", source, "main")
             opened.callback(backup.close, True)
             unsynced_pages = 0
@@ -94,7 +99,7 @@ def copy(
     return meta
 
 
-def _sum_from_the_start(source: apsw.Connection, made: apsw.Connection) -> None:
+def _enable_checksums(source: apsw.Connection, made: apsw.Connection) -> None:
     """Enable page checksums before the first page is written.
 
     The VFS enables them when it sees page 1, which a copy may write last. A source without reserved
@@ -113,7 +118,7 @@ def meta_of(connection: apsw.Connection) -> SnapshotMeta:
 
 
 SQLITE_FILE: Final = b"SQLite format 3\0"
-"""How a database file begins."""
+"""The first bytes of a database file."""
 
 _PAGE_SIZE_AT: Final = slice(16, 18)
 
@@ -134,7 +139,7 @@ def page_size(header: bytes) -> int:
 
 
 def has_snapshot_format(header: bytes) -> bool:
-    """Whether a file has the format of a snapshot: page checksums, and no WAL."""
+    """Return whether a file has the format of a snapshot: page checksums, and no WAL."""
     return (
         len(header) >= FILE_HEADER_BYTES
         and header[_RESERVED_AT] == CHECKSUM_BYTES
@@ -170,21 +175,18 @@ def new_digest() -> _Hash:
 # would disappear without an error. A file without a WAL must have the length that its header says.
 # With a WAL it may be shorter, by pages that are in the WAL only.
 
-_LOCKS_AT: Final = 1 << 30
-"""The page at this byte is never written: SQLite locks it."""
-
-_WAL_HEADER: Final = Struct(">16x8s8x")
+_WAL_HEADER: Final = struct.Struct(">16x8s8x")
 """The salts, which each frame of this run of the WAL repeats."""
 
-_FRAME_HEADER: Final = Struct(">I4x8s8x")
+_FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
 """The page's number, and the salts."""
 
 
 def check_last_page(path: Path) -> None:
     """Stop before a file that ends within a page. A crash may leave one, but only beside the WAL or
     the journal that makes it whole again."""
-    beside = [path.with_name(path.name + suffix) for suffix in ("-wal", "-journal")]
-    if not path.exists() or any(each.exists() and each.stat().st_size for each in beside):
+    journals = [path.with_name(path.name + suffix) for suffix in ("-wal", "-journal")]
+    if not path.exists() or any(each.exists() and each.stat().st_size for each in journals):
         return
     size = path.stat().st_size
     with path.open("rb") as file:
@@ -199,7 +201,7 @@ def check_all_pages(connection: apsw.Connection, path: Path) -> None:
     """Stop before a file that lacks pages which its WAL does not have either."""
     size = path.stat().st_size
     page, count = (int(connection.pragma(name)) for name in ("page_size", "page_count"))
-    beyond = set(range(size // page + 1, count + 1)) - {_LOCKS_AT // page + 1}
+    beyond = set(range(size // page + 1, count + 1)) - {LOCK_BYTE // page + 1}
     if beyond and (gone := beyond - _pages_in_wal(path, page)):
         short = ValueError(
             f"it ends at byte {size}, and lacks {len(gone)} of the {count} pages of {page} bytes"
@@ -208,7 +210,7 @@ def check_all_pages(connection: apsw.Connection, path: Path) -> None:
 
 
 def _pages_in_wal(path: Path, page: int) -> set[int]:
-    """The pages of which the WAL has a version. It reads the frames' headers alone."""
+    """Return the pages of which the WAL has a version. It reads the frames' headers alone."""
     wal = path.with_name(path.name + "-wal")
     found: set[int] = set()
     with wal.open("rb") as file:

@@ -31,6 +31,7 @@ from raftsql.engine.errors import (
     STEP_LIMIT_EXCEEDED,
     BudgetExceeded,
     answer_to,
+    code_of,
 )
 from raftsql.engine.schema import (
     HAS_ROWID_SQL,
@@ -207,7 +208,7 @@ class Statements:
         """Whether the schema was changed since SQLite last loaded it from the file."""
         self.unflushed = False
         """Whether a virtual table may have rows in memory since the last flush."""
-        self.wrote_virtual = False
+        self._wrote_virtual = False
         """Whether a virtual table was written to since the transaction began."""
         self._changes_before = 0
         """The result of changes() until a statement has changed rows."""
@@ -551,7 +552,7 @@ class Statements:
 
     def _before_first_step(self, cached: CachedStatement) -> None:
         if cached.writes_virtual:
-            self.unflushed = self.wrote_virtual = True
+            self.unflushed = self._wrote_virtual = True
         if cached.uses_counters or self.schema.uses_counters:
             self.counters_read = True
             if self._changes_before > 0:
@@ -629,15 +630,18 @@ class Statements:
     def after_undo(self) -> None:
         """Have the schema loaded again after virtual tables were written: until then FTS5 keeps a
         `rank` setting that was rolled back."""
-        self.schema_changed = self.schema_changed or self.wrote_virtual
+        self.schema_changed = self.schema_changed or self._wrote_virtual
 
-    def reload_schema(self) -> None:
-        """Load a changed schema again, as a restarted node does.
+    def end_transaction(self) -> None:
+        """Load a changed schema again after COMMIT or ROLLBACK, as a restarted node does.
 
         The order of SQLite's tables in memory depends on their history, and old statistics stay
         until then, which would show in ANALYZE and in query plans. Inside a transaction it would
         separate full-text tables from their rows in memory.
         """
+        self.unflushed = self._wrote_virtual = False
+        if not self.schema_changed:
+            return
         self.schema_changed = False
         self.own("PRAGMA writable_schema = RESET")
         # Setting it expires all prepared statements, which point into the schema that is gone.
@@ -659,7 +663,7 @@ class Statements:
     def set_access(self, access: Access) -> None:
         """Replace users and grants, and forget all cached texts."""
         self._access = access
-        self.read_schema()
+        self._clear_cache()
         self.set_user(self._user)
 
     def set_user(self, user: int) -> None:
@@ -735,7 +739,7 @@ class Statements:
         if not isinstance(error, apsw.Error) or isinstance(error, BINDING_ERRORS):
             return False
         foreseen = isinstance(error, apsw.ConstraintError)
-        if foreseen and getattr(error, "extendedresult", 0) != apsw.SQLITE_CONSTRAINT_DATATYPE:
+        if foreseen and code_of(error) != apsw.SQLITE_CONSTRAINT_DATATYPE:
             return False
         cached = self.cache.get(sql) or (self._compiled if self._text == sql else None)
         return cached is not None and not cached.reads

@@ -2,7 +2,7 @@
 
 Their names begin with `sqlite_raftsql_`, so SQLite refuses to drop, alter or index them. In
 sqlite_schema their type is `TABLE`: SQLite takes it for `table`, and programs that list all tables
-`WHERE type = 'table'` don't meet them. Both need a writable schema for a moment; nothing else does.
+`WHERE type = 'table'` don't meet them. Both need a writable schema briefly; nothing else does.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CREATE TABLE sqlite_raftsql_sessions(
     number INTEGER PRIMARY KEY,
     nonce BLOB NOT NULL,
     keep_ms INTEGER NOT NULL,
-    heard_ms INTEGER NOT NULL
+    active_ms INTEGER NOT NULL
 ) STRICT;
 CREATE TABLE sqlite_raftsql_history(
     log_index INTEGER PRIMARY KEY,
@@ -51,7 +51,7 @@ POSITION_SQL: Final = (
     "SELECT log_index, term, clock_ms FROM main.sqlite_raftsql_position"
     " ORDER BY log_index DESC LIMIT 1"
 )
-"""The applied index, its term and its clock: what tells a reader which moment it sees."""
+"""The applied index, its term and its clock, which identify a read snapshot."""
 
 MEMBERSHIP: Final = "membership"
 
@@ -67,7 +67,7 @@ WATCHED: Final = "watched"
 """Whether changes are recorded: `Watched` of `raftsql.engine.changes`."""
 
 ACCESS: Final = "access"
-"""Facts that this room keeps for itself; others may keep theirs under other names."""
+"""Users and grants: `Access` of `raftsql.sql.access`."""
 
 
 class FormatUnknown(Exception):
@@ -106,17 +106,17 @@ def listed(connection: apsw.Connection) -> Iterator[None]:
         _define(connection, _SET_TYPE.format("TABLE"))
 
 
-_SHADOWS: Final = "".join(
+_STAND_INS: Final = "".join(
     f"CREATE TEMP TABLE {definition};"
     for definition in re.findall(r"CREATE TABLE (.*?);", TABLES, re.DOTALL)
 )
 
 
-def shadows(connection: apsw.Connection) -> None:
-    """Put empty tables of the same names before ours, for those who read with this connection: what
-    no schema is said of, SQLite takes from `temp`."""
+def hide(connection: apsw.Connection) -> None:
+    """Hide our tables from a reader behind empty ones of the same names: SQLite looks for a name
+    without a schema in `temp` first."""
     connection.execute("PRAGMA query_only = OFF")
-    _define(connection, _SHADOWS)
+    _define(connection, _STAND_INS)
     connection.execute("PRAGMA query_only = ON")
 
 
@@ -139,12 +139,12 @@ KEEP_FACT: Final = "INSERT OR REPLACE INTO sqlite_raftsql_facts VALUES (?, ?)"
 
 
 def keep_fact(connection: apsw.Connection, name: str, value: bytes) -> None:
-    """Keep a small thing beside the rows, within the transaction that is open."""
+    """Store a fact in the open transaction."""
     connection.execute(KEEP_FACT, (name, value))
 
 
 def failed_entries(connection: apsw.Connection) -> list[int]:
-    """Return the newest entries that were passed over, since they ended processes."""
+    """Return the newest entries that were skipped, since they ended processes."""
     found = fact(connection, FAILED)
     return msgspec.msgpack.decode(found, type=list[int]) if found else []
 
@@ -155,7 +155,7 @@ def access(connection: apsw.Connection) -> Access:
 
 
 def position(connection: apsw.Connection) -> tuple[Position, int]:
-    """The last applied place in the log, and the clock of the last command."""
+    """Return the last applied place in the log, and the clock of the last command."""
     index, term, clock_ms = connection.execute(POSITION_SQL).get
     return Position(index=index, term=term), clock_ms
 
@@ -166,10 +166,10 @@ DROP_BATCH: Final = "DELETE FROM sqlite_raftsql_position WHERE log_index = ?"
 
 
 ANSWERS: Final = "SELECT log_index, answers FROM sqlite_raftsql_position ORDER BY log_index"
-"""Where each batch ended, and its answers."""
+"""The last index of each batch, and its answers."""
 
 SESSIONS: Final = (
-    "SELECT number, nonce, keep_ms, heard_ms FROM sqlite_raftsql_sessions ORDER BY number"
+    "SELECT number, nonce, keep_ms, active_ms FROM sqlite_raftsql_sessions ORDER BY number"
 )
 
 KEEP_SESSION: Final = "INSERT OR REPLACE INTO sqlite_raftsql_sessions VALUES (?, ?, ?, ?)"

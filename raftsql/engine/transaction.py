@@ -12,7 +12,7 @@ from shutil import disk_usage
 from typing import Final
 
 import apsw
-import msgspec
+from msgspec.structs import replace
 
 from raftsql.engine.answers import (
     COMPARED_UNITS_MAX,
@@ -50,10 +50,16 @@ many rows of parameters counts once."""
 LONG_UNITS: Final = 20
 """A statement that takes more makes its transaction too long to replay within milliseconds."""
 
+QUICK_STATEMENTS: Final = 64
+"""Statements of a pipeline that can be replayed within milliseconds, if none of them was long."""
+
+QUICK_BYTES: Final = 1 << 20
+"""The same limit for their texts and parameters."""
+
 ABORTED: Final = Failed(
     Refusal.SQL,
     apsw.SQLITE_ABORT_ROLLBACK,
-    "an error has ended this transaction; nothing of it happened. ROLLBACK, then begin anew",
+    "an error has ended this transaction; nothing of it happened. ROLLBACK, then begin again",
     ended=True,
 )
 
@@ -63,6 +69,14 @@ TOO_LONG: Final = Failed(
     f"a transaction holds at most {LOGGED_MAX} statements: COMMIT what is done and go on in"
     " another, or send rows of one statement together (executemany), which counts once"
     " for many rows",
+)
+
+OVERRULED: Final = encode(
+    Failed(
+        Refusal.SQL,
+        apsw.SQLITE_ABORT,
+        "the transaction was undone: its leader had other rows than the majority of the nodes",
+    )
 )
 
 DONE: Final = encode(Done(-1, 0))
@@ -77,37 +91,36 @@ class OpenTransaction:
     def __init__(self, pipeline: Pipeline, settings: Settings, counters: Counters) -> None:
         self._pipeline = pipeline
         self._writer = writer = pipeline.writer
-        self.logged: list[LoggedStatement] = []
-        """Those that its command repeats."""
-        self.size = 0
-        """About the bytes of their texts and parameters."""
-        self._clock_ms = writer.clock_ms
         self.settings = int(settings)
         self.counters = counters
         self._uses_counters = False
-        """Whether a statement may have read `past`, so that the command has to contain it."""
+        """Whether a statement may have read `counters`, so that the command has to contain them."""
+        self.logged: list[LoggedStatement] = []
+        """The statements that its command repeats."""
+        self.size = 0
+        """About the bytes of their texts and parameters."""
+        self._clock_ms = writer.clock_ms
+        self._moves_savepoints = False
         self.is_long = False
         """Whether a statement exceeded its caller's budget, or LONG_UNITS."""
         self.aborted = False
         """Whether an error has ended it, so that only `roll_back` is possible."""
         self.is_open = True
-        self.is_proposed = False
-        """Whether its command is in the log, so that no statement can be added."""
         self.index = 0
-        """The log index of its command, once sealed."""
-        self._header: Header | None = None
+        """The log index of its command once it is proposed; then no statement can be added."""
+        self._header: Header
         self.is_recorded = False
         """Whether its answer is recorded in its session, in the open SQLite transaction."""
-        self._moves_savepoints = False
-        with self._writer.guard:
+        with writer.guard:
             pipeline.join(self)
 
     @property
     def is_quick(self) -> bool:
         """Whether it can continue without a long replay."""
-        return not self._pipeline.torn or self._pipeline.is_quick
+        return not self._pipeline.needs_replay or self._pipeline.is_quick
 
     def can_log(self, count: int) -> bool:
+        """Return whether it may take so many more statements."""
         return len(self.logged) + count <= LOGGED_MAX
 
     def execute(
@@ -123,32 +136,84 @@ class OpenTransaction:
         """Run one statement now. After an error the transaction stays open where SQLite keeps it
         open, with the rows of a batch before the failed one.
 
-        BudgetExceeded is raised beyond `budget` units, or once it is `unwanted`. The statement was
+        BudgetExceeded is raised beyond `budget` units, or once it is `cancelled`. The statement was
         undone then, and may run again with a larger budget.
         """
         assert self.is_open, "the transaction has ended"
-        assert not self.is_proposed, "its command is in the log"
+        assert not self.index, "its command is in the log"
         if self.aborted:
             return ABORTED
         if len(self.logged) >= LOGGED_MAX:
             return TOO_LONG
         self._clock_ms = max(self._clock_ms, clock_ms)
-        steps = self._writer.steps
-        with self._writer.guard:
-            if self._pipeline.torn:
-                self._mend(budget)
+        writer, steps = self._writer, self._writer.steps
+        with writer.guard:
+            if self._pipeline.needs_replay:
+                self._pipeline.replay(budget)
             steps.budget, steps.cancelled = NO_LIMIT if budget is None else budget, cancelled
+            writer.pinned.set(self._clock_ms, seed)
+            steps.start(step_limit, is_exact=True)
             try:
-                return self._execute(statement, seed, step_limit)
+                return self._execute(statement, seed)
             except BudgetExceeded:
                 self.is_long = True
-                # SQLite rolls back the whole transaction if it interrupts a write: `_mend` then
-                # replays it when there is time. A batch is always undone as a whole.
-                if isinstance(statement, Batch) or not self._writer.connection.in_transaction:
+                # SQLite rolls back the whole transaction if it interrupts a write, and it is
+                # replayed when there is time. A batch is always undone as a whole.
+                if isinstance(statement, Batch) or not writer.connection.in_transaction:
                     self._pipeline.unwind()
                 raise
             finally:
                 steps.budget, steps.cancelled = NO_LIMIT, None
+
+    def _execute(self, statement: Statement | Batch, seed: int) -> Done | Failed:
+        """Run a statement, and log it if the other nodes have to repeat it."""
+        writer, statements = self._writer, self._writer.statements
+        before, total = writer.connection.total_changes(), statements.total
+        answer: Done | Failed
+        try:
+            answer, is_logged = statements.in_transaction(statement)
+            if writer.steps.budget < 0:
+                writer.roll_back()
+                raise BudgetExceeded  # A virtual table has ignored the interrupt.
+            if answer.changes >= 0:
+                latest = writer.connection.changes()
+                counted = statements.counted_since(total, answer.changes, latest)
+                answer = replace(answer, counted=counted) if counted else answer
+        except COMMAND_ERRORS as error:
+            answer, is_logged = self._failure(error, statement), not writer.steps.exhausted
+        self.is_long = self.is_long or writer.steps.used > LONG_UNITS
+        self._moves_savepoints |= writer.authorizer.moves_savepoints
+        self._uses_counters |= statements.counters_read or bool(statements.schema.virtual)
+        if is_logged and not self.aborted:
+            if isinstance(statement, Batch):
+                sql, parameters, many = "", None, statement.body
+            else:
+                sql, parameters, many = statement.sql, statement.parameters, b""
+            self.size += len(many) or size_of(sql, parameters)
+            changes, failed = statements.changed_since(before), isinstance(answer, Failed)
+            self.logged.append(
+                LoggedStatement(sql, parameters, self._clock_ms, seed, changes, failed, many)
+            )
+        return answer
+
+    def _failure(self, error: Exception, statement: Statement | Batch) -> Failed:
+        writer, statements = self._writer, self._writer.statements
+        interrupted = isinstance(error, apsw.InterruptError) or writer.steps.exhausted
+        if interrupted and statements.may_leave_rows(error, statement.sql):
+            writer.roll_back()  # As SQLite does, unless it was a function that took too long.
+        failed = statements.failure(error, statement.sql)
+        if isinstance(statement, Batch):
+            failed = replace(failed, row=statements.failed_row)
+        if statements.must_undo(error) or not writer.connection.in_transaction:
+            self._abort()
+        elif writer.steps.exhausted and statements.unflushed:
+            self._abort()  # It may have written before it stopped, and no node can repeat that.
+        statements.after_undo()
+        return replace(failed, ended=self.aborted)
+
+    def _abort(self) -> None:
+        self.aborted = True
+        self._pipeline.unwind()
 
     def changed_answer(
         self,
@@ -163,107 +228,45 @@ class OpenTransaction:
         """Return the first answer that these entries may have changed, or None if all still hold.
         None for `entries` stands for more than can be examined. BudgetExceeded as in `execute`."""
         writer, steps = self._writer, self._writer.steps
-        with self._writer.guard:
-            if self._pipeline.torn:
-                self._mend(budget)
+        with writer.guard:
+            if self._pipeline.needs_replay:
+                self._pipeline.replay(budget)
             steps.budget, steps.cancelled = NO_LIMIT if budget is None else budget, cancelled
             writer.pinned.set(max(self._clock_ms, clock_ms), seed)
             steps.start(COMPARED_UNITS_MAX)
-            plans = writer.statements.cache
-            written = None if entries is None else tables_written(entries, plans, self.settings)
+            cache = writer.statements.cache
+            written = None if entries is None else tables_written(entries, cache, self.settings)
             try:
                 return changed_answer(writer.statements, answers, written)
             finally:
                 steps.budget, steps.cancelled = NO_LIMIT, None
 
-    def _mend(self, budget: int | None) -> None:
-        """Replay the transaction, which was rolled back; BudgetExceeded if that may be long."""
-        if budget is not None and not self._pipeline.is_quick:
-            raise BudgetExceeded
-        self._pipeline.mend()
-
-    def _execute(self, statement: Statement | Batch, seed: int, step_limit: int) -> Done | Failed:
-        writer, statements = self._writer, self._writer.statements
-        writer.pinned.set(self._clock_ms, seed)
-        writer.steps.start(step_limit, is_exact=True)
-        before, total = writer.connection.total_changes(), statements.total
-        answer: Done | Failed
-        try:
-            answer, is_logged = statements.in_transaction(statement)
-            if writer.steps.budget < 0:
-                writer.roll_back()
-                raise BudgetExceeded  # A virtual table has ignored the interrupt.
-            if answer.changes >= 0:
-                latest = writer.connection.changes()
-                counted = statements.counted_since(total, answer.changes, latest)
-                answer = msgspec.structs.replace(answer, counted=counted) if counted else answer
-        except COMMAND_ERRORS as error:
-            answer, is_logged = self._failure(error, statement), not writer.steps.exhausted
-        self.is_long = self.is_long or writer.steps.used > LONG_UNITS
-        self._moves_savepoints |= writer.authorizer.moves_savepoints
-        self._uses_counters |= statements.counters_read or bool(statements.schema.virtual)
-        if is_logged and not self.aborted:
-            changes = statements.changed_since(before)
-            self._note(statement, seed, changes, failed=isinstance(answer, Failed))
-        return answer
-
-    def _failure(self, error: Exception, statement: Statement | Batch) -> Failed:
-        writer = self._writer
-        interrupted = isinstance(error, apsw.InterruptError) or writer.steps.exhausted
-        if interrupted and writer.statements.may_leave_rows(error, statement.sql):
-            writer.roll_back()  # As SQLite does, unless it was a function that took too long.
-        failed = writer.statements.failure(error, statement.sql)
-        if isinstance(statement, Batch):
-            failed = msgspec.structs.replace(failed, row=writer.statements.failed_row)
-        if writer.statements.must_undo(error) or not writer.connection.in_transaction:
-            self._abort()
-        elif writer.steps.exhausted and writer.statements.unflushed:
-            self._abort()  # It may have written before it stopped, and no node can repeat that.
-        writer.statements.after_undo()
-        return msgspec.structs.replace(failed, ended=self.aborted)
-
-    def _abort(self) -> None:
-        self.aborted = True
-        self._pipeline.unwind()
-
-    def _note(self, statement: Statement | Batch, seed: int, changes: int, *, failed: bool) -> None:
-        if isinstance(statement, Batch):
-            sql, parameters, many = "", None, statement.body
-            self.size += len(many)
-        else:
-            sql, parameters, many = statement.sql, statement.parameters, b""
-            self.size += size_of(sql, parameters)
-        self.logged.append(
-            LoggedStatement(sql, parameters, self._clock_ms, seed, changes, failed, many)
-        )
-
-    def body(self) -> TransactionBody:
-        return TransactionBody(self.logged, self.counters if self._uses_counters else None)
-
     def commit_error(self, *, budget: int | None = None) -> Failed | None:
         """Return the error that COMMIT would have now; call it right before proposing."""
         assert self.is_open, "the transaction has ended"
-        assert not self.is_proposed, "its command is in the log"
+        assert not self.index, "its command is in the log"
         if self.aborted:
             return ABORTED
-        with self._writer.guard:
-            if self._pipeline.torn:
-                self._mend(budget)
-            return self._writer.statements.deferred_key_error() or self._unwritable()
-
-    def _unwritable(self) -> Failed | None:
-        """Return the error of a full-text table that can't write its pending rows: in the log, such
-        a COMMIT would stop every node."""
         statements = self._writer.statements
-        gathering = statements.unflushed
-        try:
-            statements.flush()
-        except COMMAND_ERRORS as error:
-            failed = statements.failure(error, "COMMIT")
-            self._abort()
+        with self._writer.guard:
+            if self._pipeline.needs_replay:
+                self._pipeline.replay(budget)
+            failed = statements.deferred_key_error()
+            if failed is not None or not statements.unflushed:
+                return failed
+            # A full-text table may be unable to write the rows that it has in memory. In the log,
+            # such a COMMIT would stop every node.
+            try:
+                statements.flush()
+                statements.unflushed = True  # So that no other transaction begins on top of it.
+            except COMMAND_ERRORS as error:
+                failed = statements.failure(error, "COMMIT")
+                self._abort()
             return failed
-        statements.unflushed = gathering  # `seal` allows no other transaction on top of it.
-        return None
+
+    def body(self) -> TransactionBody:
+        """Return the body of its command."""
+        return TransactionBody(self.logged, self.counters if self._uses_counters else None)
 
     def proposed(self, index: int, payload: bytes) -> bool:
         """Record the log index of its command. Return whether another transaction may begin on top.
@@ -272,52 +275,37 @@ class OpenTransaction:
         between and see another state; nor if the session may refuse the command, or if a replay
         would be long.
         """
-        self.is_proposed, self.index = True, index
-        self._header = header_of(payload)
+        self.index, self._header = index, header_of(payload)
         pipeline, writer = self._pipeline, self._writer
         if writer.recorder is not None:
-            writer.recorder.name(index)
-        if pipeline.torn or not pipeline.is_quick or self._moves_savepoints:
+            writer.recorder.set_index(index)
+        if pipeline.needs_replay or not pipeline.is_quick or self._moves_savepoints:
             return False
         if writer.statements.schema_changed or writer.statements.unflushed:
             return False
-        self.is_recorded = self._note_new()
+        self.is_recorded = self._record_if_new()
         return self.is_recorded
 
-    def _note_new(self) -> bool:
-        """Record the answer in the session; false if the session refuses the command."""
-        header = self._header
-        assert header is not None, "it was sealed"
-        if header.session and (
-            self._writer.sessions.lookup(header.session, header.sequence, header.acknowledged)
-            is not None
-        ):
+    def _record_if_new(self) -> bool:
+        """Record the answer; return False if the session refuses the command."""
+        header, lookup = self._header, self._writer.sessions.lookup
+        if header.session and lookup(header.session, header.sequence, header.acknowledged):
             return False
-        self.note()
+        self.record()
         return True
 
-    def note(self) -> None:
+    def record(self) -> None:
         """Advance the log's clock, and record the answer in the session."""
-        header = self._header
-        assert header is not None, "what is noted was sealed"
+        header, record = self._header, self._writer.sessions.record
         self._writer.advance_clock(max(header.clock_ms, self._clock_ms))
         if header.session:
-            self._writer.sessions.record(
-                self.index,
-                header.session,
-                header.sequence,
-                header.acknowledged,
-                DONE,
-            )
+            record(self.index, header.session, header.sequence, header.acknowledged, DONE)
 
     def roll_back(self) -> None:
-        if not self.is_open:
-            return
         self.is_open = False
-        if self not in self._pipeline.members:
-            return  # `unwind` has left it to the log.
-        with self._writer.guard:
-            self._pipeline.leave(self)
+        if self in self._pipeline.transactions:  # Else it has ended, or is left to the log.
+            with self._writer.guard:
+                self._pipeline.leave(self)
 
     def commit(self, entries: Sequence[Entry]) -> list[bytes | None]:
         """Commit it, and those it has begun on top of, as the application of their entries.
@@ -325,89 +313,73 @@ class OpenTransaction:
         Its own entry is the last. No other transaction may have begun on top, and the other entries
         must not be commands.
         """
-        pipeline, writer, entry = self._pipeline, self._writer, entries[-1]
-        assert self.is_proposed, "only what was sealed can be committed"
-        assert pipeline.members[-1] is self, "others have begun upon it"
-        assert entry.index == self.index, "the entry is another command's"
-        if pipeline.torn or not (self.is_recorded or self._note_new()):
+        pipeline, writer = self._pipeline, self._writer
+        assert entries[-1].index == self.index, "the last entry is not its command"
+        assert pipeline.transactions[-1] is self, "others have begun on top of it"
+        if pipeline.needs_replay or not (self.is_recorded or self._record_if_new()):
             # The session refuses the command (a retry, or an unknown session), or an unwind has
             # undone the statements: do here what other nodes do with the entries.
-            with self._writer.guard:
+            with writer.guard:
                 pipeline.unwind(self.index)
             return pipeline.apply(entries)
-        with self._writer.guard:
-            answers = self._take(entries)
-            writer.authorizer.savepoints = False
-            writer.commit(entry)
-        for member in pipeline.members:
-            member.is_open = False
-        pipeline.clear()
-        return answers
-
-    def _take(self, entries: Sequence[Entry]) -> list[bytes | None]:
-        """The answers of these entries; what is no command is done now."""
-        commands = [entry.index for entry in entries if entry.kind == COMMAND]
-        assert commands == [member.index for member in self._pipeline.members], (
-            "another command can't be applied beside an open transaction"
-        )
-        for entry in entries:
-            if entry.kind == MEMBERSHIP:
-                self._writer.take_membership(entry.payload)
+        with writer.guard:
+            commands = [entry.index for entry in entries if entry.kind == COMMAND]
+            assert commands == [each.index for each in pipeline.transactions], (
+                "another command can't be applied while a transaction is open"
+            )
+            for entry in entries:
+                if entry.kind == MEMBERSHIP:
+                    writer.set_membership(entry.payload)
+            writer.commit(entries[-1])
+        for transaction in pipeline.transactions:
+            transaction.is_open = False
+        pipeline.transactions.clear()
         return [DONE if entry.kind == COMMAND else None for entry in entries]
 
 
-# Transactions on top of each other. A sealed transaction waits for the quorum, which takes longer
-# than most of what clients do, so the next one begins on top of it. All of them share SQLite's open
-# transaction, and each keeps its statements in memory. SQLite commits them together (`commit`) once
-# the log has committed all. If the first ones have to be applied earlier, the SQLite transaction is
-# rolled back (`unwind`), their entries are applied as on any node, and the rest is replayed
-# (`mend`). Results that clients have seen stay true, since the rows below are the same as before.
-
-QUICK_STEPS: Final = 64
-"""Statements of a chain that can be replayed within milliseconds, if none of them was long."""
-
-QUICK_BYTES: Final = 1 << 20
-"""The same limit for their texts and parameters."""
-
-
 class Pipeline:
-    """The open transactions of one writer, oldest first.
+    """The open transactions of one writer, oldest first. All but the newest are proposed.
 
-    All but the newest are sealed.
+    A proposed transaction waits for the quorum, which takes longer than most of what clients do, so
+    the next one begins on top of it. All of them share SQLite's open transaction, and each keeps
+    its statements in memory. SQLite commits them together once the log has committed all. If the
+    first ones have to be applied earlier, SQLite's transaction is rolled back (`unwind`), their
+    entries are applied as on any node, and the rest is replayed (`replay`). Results that clients
+    have seen stay true, since the rows below are the same as before.
     """
 
     def __init__(self, writer: Writer, apply: Apply) -> None:
         self.writer = writer
         self.apply = apply
-        self.members: list[OpenTransaction] = []
-        self.torn = False
-        """Whether SQLite's transaction was rolled back and has to be replayed."""
+        self.transactions: list[OpenTransaction] = []
+        self.needs_replay = False
+        """Whether SQLite's transaction was rolled back while transactions are open."""
 
     @property
     def is_quick(self) -> bool:
         """Whether it can be replayed within milliseconds."""
-        steps = size = 0
-        for member in self.members:
-            steps += len(member.logged)
-            size += member.size
-            if member.is_long:
+        count = size = 0
+        for transaction in self.transactions:
+            count += len(transaction.logged)
+            size += transaction.size
+            if transaction.is_long:
                 return False
-        return steps <= QUICK_STEPS and size <= QUICK_BYTES
+        return count <= QUICK_STATEMENTS and size <= QUICK_BYTES
 
     def join(self, transaction: OpenTransaction) -> None:
         """Begin a transaction on top of the others."""
-        if not self.members:
+        if not self.transactions:
             self.writer.begin(transaction.settings)
             self._bound_growth()
         else:
-            assert self.members[-1].is_proposed, "only what can't change any more is built upon"
-            assert transaction.settings == self.members[-1].settings, "settings hold for all"
-        if not self.torn:
+            assert self.transactions[-1].index, "the newest transaction may still change"
+            assert transaction.settings == self.transactions[-1].settings, "settings hold for all"
+        if not self.needs_replay:
             self._start(transaction)
-        self.members.append(transaction)
+        self.transactions.append(transaction)
 
     def _bound_growth(self) -> None:
-        """Let the open transactions take half of the disk's free room, in WAL and database. Other
+        """Let the open transactions take half of the disk's free space, in WAL and database. Other
         nodes do what this one did, so they need no limit."""
         writer = self.writer
         writer.steps.offset_max = writer.wal_bytes + disk_usage(writer.path.parent).free // 4
@@ -417,83 +389,60 @@ class Pipeline:
         self.writer.statements.reset_counters(transaction.counters)
         self.writer.authorizer.savepoints = True
 
-    def mend(self) -> None:
-        """Replay SQLite's transaction, which was rolled back, as the other nodes will."""
+    def replay(self, budget: int | None) -> None:
+        """Run all transactions again, as the other nodes will. With a budget, raise BudgetExceeded
+        if that may be long."""
+        if budget is not None and not self.is_quick:
+            raise BudgetExceeded
         writer = self.writer
-        writer.begin(self.members[0].settings)
+        writer.begin(self.transactions[0].settings)
         clock_ms = writer.clock_ms
         writer.steps.start(ENDLESS)
-        for member in self.members:
-            self._start(member)
-            for number, step in enumerate(member.body().steps, start=1):
-                replay_statement(writer, number, step)
-            if member.is_proposed:
+        for transaction in self.transactions:
+            self._start(transaction)
+            for number, logged in enumerate(transaction.logged, start=1):
+                replay_statement(writer, number, logged)
+            if transaction.index:
                 writer.statements.deferred_key_error()  # Resets the count of open keys.
-            if member.is_recorded:
-                member.note()
+            if transaction.is_recorded:
+                transaction.record()
                 clock_ms = writer.clock_ms
         self._bound_growth()
-        writer.clock_ms = clock_ms  # It moves when a transaction is sealed, and not before.
-        self.torn = False
+        writer.clock_ms = clock_ms  # It moves when a transaction is proposed, and not before.
+        self.needs_replay = False
 
     def unwind(self, upto: int = 0) -> None:
-        """Roll back SQLite's transaction; the log applies the members up to that entry."""
-        self.writer.authorizer.savepoints = False
+        """Roll back SQLite's transaction; the log applies the transactions up to that entry."""
         self.writer.rollback_batch()
-        self.members = [m for m in self.members if not m.is_proposed or m.index > upto]
-        self.torn = bool(self.members)
+        self.transactions = [each for each in self.transactions if not 0 < each.index <= upto]
+        self.needs_replay = bool(self.transactions)
 
     def leave(self, transaction: OpenTransaction) -> None:
-        self.writer.authorizer.savepoints = False
-        self.members.remove(transaction)
-        if transaction.logged or transaction.is_proposed or not self.members:
-            self.writer.rollback_batch()
-            self.torn = bool(self.members)
-
-    def clear(self) -> None:
-        """Remove all transactions, after a commit or before the database is closed."""
-        self.writer.authorizer.savepoints = False
-        self.members.clear()
-        self.torn = False
-
-
-# The replay of a transaction from the log. Each statement runs under its own clock and seed, and
-# its changes are compared with those on the leader. A difference means that the rows of the nodes
-# differ: this node stops.
-
-
-OVERRULED: Final = encode(
-    Failed(
-        Refusal.SQL,
-        apsw.SQLITE_ABORT,
-        "the transaction was undone: its leader had other rows than the majority of the nodes",
-    )
-)
+        self.transactions.remove(transaction)
+        if transaction.logged or transaction.index or not self.transactions:
+            self.unwind()
 
 
 def replay(
     writer: Writer, body: TransactionBody, settings: int, *, overruled: bool = False
 ) -> bytes:
-    """Run the statements of a transaction in the open SQLite transaction.
+    """Run a transaction of the log in the open SQLite transaction, and return its answer.
 
-    Those of an `overruled` one, whose leader had other rows than the majority of the nodes, do what
-    they do on the majority's, and nothing if that can't be committed.
+    An `overruled` one had a leader with other rows than the majority of the nodes. Its statements
+    are not compared, and it has no effect if their result can't be committed.
     """
     statements = writer.statements
     statements.reset_counters(body.counters or ZERO_COUNTERS)
     writer.authorizer.savepoints = True
     writer.steps.start(ENDLESS)  # The leader has shown that it ends.
-    try:
-        for number, step in enumerate(body.steps, start=1):
-            try:
-                replay_statement(writer, number, step)
-            except Diverged:
-                if not overruled:
-                    raise
-                if not writer.connection.in_transaction:
-                    break
-    finally:
-        writer.authorizer.savepoints = False
+    for number, logged in enumerate(body.statements, start=1):
+        try:
+            replay_statement(writer, number, logged)
+        except Diverged:
+            if not overruled:
+                raise
+            if not writer.connection.in_transaction:
+                break
     if writer.connection.in_transaction and statements.deferred_key_error() is None:
         return DONE
     if not overruled:
@@ -503,23 +452,24 @@ def replay(
     return OVERRULED
 
 
-def replay_statement(writer: Writer, number: int, step: LoggedStatement) -> None:
-    """Run one statement again; Diverged if its changes differ from the leader's."""
+def replay_statement(writer: Writer, number: int, logged: LoggedStatement) -> None:
+    """Run one statement again under its own clock and seed. Raise Diverged if its changes differ
+    from the leader's, since the rows of the nodes differ then."""
     connection, statements = writer.connection, writer.statements
-    writer.advance_clock(step.clock_ms)
-    writer.pinned.set(step.clock_ms, step.seed)
+    writer.advance_clock(logged.clock_ms)
+    writer.pinned.set(logged.clock_ms, logged.seed)
     before = connection.total_changes()
-    statement = Batch(decode_many(step.many), step.many) if step.many else step
+    statement = Batch(decode_many(logged.many), logged.many) if logged.many else logged
     failed = False
     try:
         statements.in_transaction(statement)
     except COMMAND_ERRORS as error:
-        statements.failure(error, step.sql)
+        statements.failure(error, logged.sql)
         statements.after_undo()
         failed = True
     changes = statements.changed_since(before)
-    if (changes, failed) != (step.changes, step.failed) or not connection.in_transaction:
+    if (changes, failed) != (logged.changes, logged.failed) or not connection.in_transaction:
         raise Diverged(
-            f"statement {number} of a transaction changed {changes} rows (failed: {failed}),"
-            f" but {step.changes} (failed: {step.failed}) on the leader: {statement.sql[:200]}"
+            f"statement {number} of a transaction changed {changes} rows (failed: {failed}), but"
+            f" {logged.changes} (failed: {logged.failed}) on the leader: {statement.sql[:200]}"
         )

@@ -84,23 +84,23 @@ class Writer:
         """Whether it is closed, by its owner or by an error."""
         self.steps = StepBudget()
         self.overruled = 0
-        """The index of a transaction that is not compared with what its leader saw, since the
+        """The index of a transaction that is not compared with its leader's results, since the
         leader's rows were wrong; 0: none."""
         self.wal_bytes = 0
         """Bytes of the WAL that a checkpoint has not yet moved, as of the last commit."""
         self._connect()
         self.applied, self.clock_ms = system_tables.position(self.connection)
         self.membership = system_tables.fact(self.connection, system_tables.MEMBERSHIP) or b""
-        self.access = system_tables.access(self.connection)
         self.sessions = Sessions(self.connection)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         """The same four as the last commit left them."""
-        self._admit()
 
     def _connect(self) -> None:
         self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self._vfs)
         system_tables.create(self.connection)
         self.statements = Statements(self.connection, self.pinned, self.authorizer, self.steps)
+        self.access = system_tables.access(self.connection)
+        self.statements.set_access(self.access)
         self._control = self.connection.cursor()
         # A restored file keeps the size that its pages have.
         self._wal_page_bytes = self.connection.pragma("page_size") + WAL_HEADER_BYTES
@@ -117,10 +117,6 @@ class Writer:
         self.wal_bytes = pages * self._wal_page_bytes
         return apsw.SQLITE_OK
 
-    def _admit(self) -> None:
-        if self.access.on:
-            self.statements.set_access(self.access)
-
     def reconnect(self) -> None:
         """Replace the connection by a fresh one, which counts steps as on any other node.
 
@@ -132,7 +128,6 @@ class Writer:
         self._connect()
         self.pinned.index = index
         old.close()
-        self._admit()
         self.sessions.move(self.connection)
 
     def close(self) -> None:
@@ -143,7 +138,7 @@ class Writer:
     def begin(self, settings: int) -> None:
         """Open a transaction with a client's settings, and enable the authorizer."""
         if settings not in (self.settings, UNSET):
-            self._follow(settings)
+            self._set_settings(settings)
         self.authorizer.internal = True
         self._control.execute("BEGIN IMMEDIATE")
         if self.recorder is not None:
@@ -152,9 +147,9 @@ class Writer:
             self.statements.own("PRAGMA defer_foreign_keys = ON")
         self.steps.start(NO_LIMIT)
         self.steps.offset_max = NO_LIMIT
-        self.authorizer.internal = False
+        self.authorizer.internal = self.authorizer.savepoints = False
 
-    def _follow(self, settings: int) -> None:
+    def _set_settings(self, settings: int) -> None:
         """Apply the settings of a command; SQLite accepts them between transactions only."""
         if self.settings == UNSET or (settings ^ self.settings) & SETTINGS_ALL:
             keys = int(bool(settings & Settings.FOREIGN_KEYS))
@@ -169,13 +164,13 @@ class Writer:
         """Advance the log's clock, which never goes back."""
         self.clock_ms = max(self.clock_ms, clock_ms)
 
-    def take_membership(self, membership: bytes) -> None:
+    def set_membership(self, membership: bytes) -> None:
         """Store a membership in the open transaction."""
         self.membership = membership
         self.statements.own(system_tables.KEEP_FACT, [system_tables.MEMBERSHIP, membership])
 
-    def note_failed(self, index: int) -> None:
-        """Store in the open transaction that an entry was passed over."""
+    def record_skipped(self, index: int) -> None:
+        """Store in the open transaction that an entry was skipped."""
         newest = [*system_tables.failed_entries(self.connection), index][-FAILED_MAX:]
         system_tables.keep_fact(self.connection, system_tables.FAILED, encode(newest))
 
@@ -188,13 +183,11 @@ class Writer:
         """
         before = self.access
         self.access = changed(before, change, by=by, index=index)
-        internal, self.authorizer.internal = self.authorizer.internal, True
         self.connection.pragma("secure_delete", True)
         system_tables.keep_fact(self.connection, system_tables.ACCESS, encode(self.access))
         self.connection.pragma("secure_delete", False)
         if isinstance(change, RemoveUser):
             self.sessions.close_of(before.users[change.name].number)
-        self.authorizer.internal = internal
         self.statements.set_access(self.access)
 
     def watch(self, index: int, seed: int) -> None:
@@ -231,18 +224,16 @@ class Writer:
             self.recorder.save()
         self.sessions.save(last.index, last.term, self.clock_ms)
         if self.statements.schema_changed and self.authorizer.readers_are_stale:
-            self._tell_readers()
+            self._invalidate_readers()
         self._control.execute("COMMIT")
         self.applied = Position(index=last.index, term=last.term)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
-        self.statements.unflushed = self.statements.wrote_virtual = False
-        if self.statements.schema_changed:
-            self.statements.reload_schema()
+        self.statements.end_transaction()
         if bool(self.watched.until_ms) != (self.recorder is not None):
             self.reconnect()  # SQLite compiles statements differently for a hook.
 
-    def _tell_readers(self) -> None:
-        """Make readers load the schema again: SQLite does not tell them about new statistics of
+    def _invalidate_readers(self) -> None:
+        """Make readers load the schema again: SQLite does not notify them of new statistics of
         ANALYZE."""
         version = self.connection.pragma("schema_version")
         self.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
@@ -269,6 +260,4 @@ class Writer:
             self.connection.execute("ROLLBACK")
         self.statements.growth.end()
         self.statements.after_undo()
-        self.statements.unflushed = self.statements.wrote_virtual = False
-        if self.statements.schema_changed:
-            self.statements.reload_schema()
+        self.statements.end_transaction()

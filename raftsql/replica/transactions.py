@@ -431,7 +431,7 @@ class ClientTransaction:
         done = self.open.body()
         # Its reads are confirmed by the log as well: they may be of a commit that is still on its
         # way, and only a majority knows whether this node leads.
-        if not (done.steps or self.seen):
+        if not (done.statements or self.seen):
             self.end(Why.TRANSACTION_GONE, "the transaction is over")
             write.reply.result(NOTHING_DONE, 0)
             return

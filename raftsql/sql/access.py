@@ -41,18 +41,18 @@ NAME_MAX: Final = 64
 """Characters of a user's name: it stands in logs and in lists."""
 
 _OF_ALL_TABLES: Final = frozenset({"dbstat", "bytecode", "tables_used", "pragma_foreign_key_check"})
-"""They show pages or row numbers of all tables, so a grant for some tables is not enough."""
+"""They show pages or rowids of all tables, so a grant for some tables is not enough."""
 
 CATALOGUES: Final = frozenset(
     {"sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema"}
 )
-"""Every user may read what tables there are: drivers and tools ask."""
+"""Every user may read the list of tables: drivers and tools ask."""
 
 _FOLD: Final = {letter: letter + 32 for letter in range(ord("A"), ord("Z") + 1)}
 
 
 def folded(name: str) -> str:
-    """A table's name as SQLite compares it: only ASCII letters have another case."""
+    """Return a table's name as SQLite compares it: only ASCII letters have another case."""
     return name.translate(_FOLD)
 
 
@@ -106,7 +106,7 @@ class Rights(NamedTuple):
     tables: dict[str, Role]
 
     def problem(self, uses: Iterable[Use], known: Mapping[str, str]) -> str | None:
-        """Return why a statement with these uses may not run, or None.
+        """Return the reason why a statement with these uses may not run, or None.
 
         `known` maps every table and view to the table whose grant counts: for the tables beneath a
         virtual one, that is the virtual one. Other names belong to the statement itself, or are

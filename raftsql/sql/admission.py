@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from raftsql.sql.classify import (
-    Class,
+    Classification,
     Mode,
     SettingChange,
     SettingHeld,
@@ -52,7 +52,7 @@ class StatementInfo(NamedTuple):
     """Whether it may call changes(), total_changes() or last_insert_rowid()."""
 
 
-_PAST: Final = re.compile("changes|last_insert_rowid", re.IGNORECASE)
+_COUNTERS: Final = re.compile("changes|last_insert_rowid", re.IGNORECASE)
 
 TEXTS_MAX: Final = 4_096
 """Texts in one generation of the cache."""
@@ -73,9 +73,9 @@ def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
         decided, verdict = judge(text, mode)
         message = ""
     except StatementRefused as refused:
-        decided, verdict = Class(StatementKind.REFUSED), refused.verdict
+        decided, verdict = Classification(StatementKind.REFUSED), refused.verdict
         message = refusal_message(text, verdict)
-    uses_counters = _PAST.search(text) is not None
+    uses_counters = _COUNTERS.search(text) is not None
     return StatementInfo(
         text, decided.kind, verdict, decided.control, decided.setting, message, uses_counters
     )
@@ -84,9 +84,8 @@ def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
 class StatementCache:
     """A bounded cache of the decisions, by text."""
 
-    def __init__(self, mode: Mode = Mode.PINNED, *, texts_max: int = TEXTS_MAX) -> None:
+    def __init__(self, mode: Mode = Mode.PINNED) -> None:
         self.mode = mode
-        self._texts_max = texts_max
         self._young: dict[str, StatementInfo] = {}
         self._old: dict[str, StatementInfo] = {}
         self._characters = 0
@@ -103,7 +102,7 @@ class StatementCache:
         found = self._old.get(text) or statement_info(text, self.mode)
         if len(text) > KEPT_CHARACTERS_MAX:
             return found
-        if len(self._young) >= self._texts_max or self._characters > CHARACTERS_MAX:
+        if len(self._young) >= TEXTS_MAX or self._characters > CHARACTERS_MAX:
             self._old, self._young, self._characters = self._young, {}, 0
         self._young[text] = found
         self._characters += len(text)
@@ -124,7 +123,7 @@ LENGTH_MAX: Final = 64 * 1024 * 1024
 
 _KINDS: Final = frozenset({int, str, bytes, float, bool, type(None)})
 
-# msgspec checks these while it decodes, at no price. It can't tell a union of text and bytes apart,
+# msgspec checks these while it decodes, at no price. It can't decode a union of text and bytes,
 # so bytes, like everything out of range, fall through to the slower check with its better words.
 _Plain = Annotated[int, msgspec.Meta(ge=INTEGER_MIN, le=INTEGER_MAX)] | float | str | bool | None
 
@@ -176,10 +175,6 @@ def check(parameters: Parameters, where: str = "") -> None:
 _UNREADABLE: Final = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 
 
-_Row = tuple[str, Parameters]
-"""Parameters, after the words that tell their place in an error."""
-
-
 def _checking(
     plain: Any,
     exact: Callable[[bytes], T],
@@ -193,7 +188,7 @@ def _checking(
             try:
                 return decode(body)
             except _UNREADABLE:
-                pass  # The slower way says what is wrong.
+                pass  # The slower way finds the fault.
         try:
             found = exact(body)
         except _UNREADABLE as error:
@@ -221,7 +216,7 @@ check_script: Final = _checking(
 
 
 def _fault(value: Any) -> str:
-    """Return what is wrong with a value, or ""."""
+    """Return the fault of a value, or ""."""
     if type(value) is int:
         fits = INTEGER_MIN <= value <= INTEGER_MAX
         return "" if fits else f"{value} does not fit into SQLite's 64-bit integer"

@@ -38,10 +38,10 @@ of the lengths of two values: with two of megabytes, hours, in which nothing can
 ADDED_AGGREGATES: Final = words(
     "any_value bit_and bit_or bit_xor stddev_pop stddev_samp var_pop var_samp"
 )
-"""The same of aggregates, which have one argument."""
+"""Aggregates that every node adds, each with one argument."""
 
 PLAIN_AGGREGATES: Final = words("any_value bit_and bit_or bit_xor")
-"""Those of them that are no window functions: nothing can be taken away from their answers."""
+"""The aggregates that are no window functions: nothing can be taken away from their answers."""
 
 UNSTABLE_FUNCTIONS: Final = words(
     """
@@ -49,8 +49,8 @@ UNSTABLE_FUNCTIONS: Final = words(
     django_datetime_trunc django_time_trunc rand uuidv4
     """
 )
-"""Those of them that no index and no generated column may use: a release with new time zones would
-find other rows there than it computes."""
+"""Added functions that no index and no generated column may use: a release with new time zones
+would find other rows there than it computes."""
 
 RANDOM_FUNCTIONS: Final = frozenset({"RAND", "RANDOM", "RANDOMBLOB", "UUIDV4"})
 
@@ -78,12 +78,13 @@ DETERMINISTIC_FUNCTIONS: Final = (
     | (frozenset(ADDED_FUNCTIONS) - RANDOM_FUNCTIONS)
 )
 """The same rows give the same answer. `changes()`, `total_changes()` and
-`last_insert_rowid()` are among them: what they answer travels with the command."""
+`last_insert_rowid()` are among them: their results travel with the command."""
 
 MULTIPLYING_FUNCTIONS: Final = words(
     "geopoly_overlap geopoly_within glob json_patch jsonb_patch like"
 )
-"""Those that still take so long. Patterns of LIKE and GLOB are bounded."""
+"""Functions that may take as long as the product of two lengths. Patterns of LIKE and GLOB are
+bounded."""
 
 CLOCK_WORDS: Final = frozenset({"CURRENT_DATE", "CURRENT_TIME", "CURRENT_TIMESTAMP"})
 """Keywords that read the clock; they take no parentheses."""
@@ -215,7 +216,7 @@ LOCAL_PRAGMAS: Final = words(
     pragma_list quick_check
     """
 )
-"""Reads that tell about the asked node; they may take an argument. Not inside a write."""
+"""Reads that describe the asked node; they may take an argument. Not inside a write."""
 
 SETTING_PRAGMAS: Final = dict(Settings.__members__)
 """The settings of a session."""
@@ -306,7 +307,7 @@ GET_PRAGMAS: Final = WRITE_PRAGMAS | frozenset(REFUSED_TO_SET)
 class Fulfilled(NamedTuple):
     """A setting that every node already has."""
 
-    wishes: str
+    values: str
     """The accepted values; empty accepts any number."""
     row: str | int | None = None
     """The row that SQLite answers, if it answers one."""
@@ -349,8 +350,8 @@ def fulfilled(name: str, value: str) -> Fulfilled | None:
     found = FULFILLED_PRAGMAS.get(name)
     if found is None:
         return None
-    if found.wishes:
-        return found if value.upper() in found.wishes.split() else None
+    if found.values:
+        return found if value.upper() in found.values.split() else None
     return found if value.removeprefix("-").isdecimal() else None
 
 

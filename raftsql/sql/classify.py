@@ -5,7 +5,7 @@ own "read-only" does not help here: it holds for BEGIN, ATTACH and `PRAGMA forei
 
 Only statements that produce the same rows everywhere enter the log. The check reads tokens and
 needs no schema. Clock and randomness are pinned for every command, so statements that use them
-pass. What can't be pinned is rejected with its place, the reason and an alternative. SQLite's
+pass. Anything else is rejected with its place, the reason and an alternative. SQLite's
 authorizer catches at apply what tokens can't show, such as a function inside a view. A write is
 read twice, by its tokens and by sqlglot's tree (`sql/tree.py`). In strict mode the order of rows
 must be explicit as well.
@@ -50,7 +50,7 @@ from raftsql.sql.allowlist import (
 )
 from raftsql.sql.commands import Settings
 from raftsql.sql.names import Name, NameKind, closings, direct, names
-from raftsql.sql.tree import reading_of
+from raftsql.sql.tree import findings_of
 from raftsql_proto.tokens import (
     KEYWORDS,
     OPERATOR,
@@ -76,7 +76,7 @@ from raftsql_proto.tokens import (
 
 
 class Mode(Enum):
-    """How a cluster treats statements that depend on clock, random numbers and order."""
+    """A cluster's treatment of statements that depend on clock, random numbers and order."""
 
     PINNED = "pinned"
     """Each command contains clock and seed, so SQL keeps its meaning and replicas stay equal."""
@@ -123,7 +123,7 @@ def line_and_column(text: str, position: int) -> tuple[int, int]:
 
 
 def refusal_message(text: str, refused: Rejected) -> str:
-    """Say a refusal in one or two plain sentences."""
+    """Return a refusal as one or two plain sentences."""
     line, column = line_and_column(text, refused.position)
     return (
         f"{refused.what} at {line}:{column} is refused: {refused.why}. Instead, {refused.instead}."
@@ -131,7 +131,7 @@ def refusal_message(text: str, refused: Rejected) -> str:
 
 
 NOT_SQL: Final = "no SQL statement begins so"
-"""Why a text is refused that is no statement at all: an error of syntax, not a rule of ours."""
+"""The reason to refuse a text that is no statement at all: a syntax error, not a rule of ours."""
 
 _OF_OTHERS: Final = {
     "COPY": "import a file at the prompt, by .import, and export by .once",
@@ -147,14 +147,14 @@ _OF_OTHERS: Final = {
     "TRUNCATE": "write DELETE FROM, without WHERE",
     "USE": "leave it out: a cluster has one database",
 }
-"""Statements that other databases have, and what does the same here."""
+"""Statements that other databases have, and their equivalents here."""
 
 
 class StatementKind(Enum):
-    """Where a statement runs."""
+    """The kind of a statement, which decides where it runs."""
 
     READ = "read"
-    """SELECT, VALUES, EXPLAIN, a PRAGMA that only tells: a reader runs it."""
+    """SELECT, VALUES, EXPLAIN, a PRAGMA that only reads: a reader runs it."""
     WRITE = "write"
     """INSERT, REPLACE, UPDATE, DELETE, and PRAGMA user_version = …: through the log."""
     DDL = "ddl"
@@ -165,7 +165,7 @@ class StatementKind(Enum):
     """A PRAGMA that is a setting of the session, asked for or given a value; or one that gives a
     setting the value that it has."""
     MAINTENANCE = "maintenance"
-    """VACUUM, ANALYZE, REINDEX: through the log, never beside other statements."""
+    """VACUUM, ANALYZE, REINDEX: through the log, never together with other statements."""
     REFUSED = "refused"
     EMPTY = "empty"
     """Nothing but spaces and comments."""
@@ -179,14 +179,14 @@ class SettingChange(NamedTuple):
 
 
 class SettingHeld(NamedTuple):
-    """A setting that has the wished value on every node, and what a PRAGMA for it answers."""
+    """A setting that has the requested value on every node, and the row that its PRAGMA returns."""
 
     name: str
     row: str | int | None
 
 
-class Class(NamedTuple):
-    """A statement's kind and what else its first words tell."""
+class Classification(NamedTuple):
+    """A statement's kind and, for some kinds, its meaning."""
 
     kind: StatementKind
     control: Control = Control.NONE
@@ -207,25 +207,25 @@ def refuse(tokens: list[Token], place: int, what: str, reason: Reason) -> NoRetu
     raise StatementRefused(Rejected(what, token.start, token.end - token.start, *reason))
 
 
-def classify(tokens: list[Token]) -> Class:
-    """Say what one statement's tokens (without a semicolon at the end) are.
+def classify(tokens: list[Token]) -> Classification:
+    """Return the kind of one statement, from its tokens without the final semicolon.
 
     Raises StatementRefused for a statement that has no place in a cluster.
     """
     if not tokens:
-        return Class(StatementKind.EMPTY)
+        return Classification(StatementKind.EMPTY)
     match word(tokens, 0):
         case "SELECT" | "VALUES":
-            return Class(StatementKind.READ)
+            return Classification(StatementKind.READ)
         case "INSERT" | "REPLACE" | "UPDATE" | "DELETE":
-            return Class(StatementKind.WRITE)
+            return Classification(StatementKind.WRITE)
         case "WITH":
-            return Class(_after_with(tokens))
+            return Classification(_after_with(tokens))
         case "CREATE" | "ALTER" | "DROP":
             _check_definition(tokens)
-            return Class(StatementKind.DDL)
+            return Classification(StatementKind.DDL)
         case "BEGIN" | "COMMIT" | "END" | "ROLLBACK" | "SAVEPOINT" | "RELEASE":
-            return Class(StatementKind.TRANSACTION, _control(tokens))
+            return Classification(StatementKind.TRANSACTION, _control(tokens))
         case "PRAGMA":
             return _pragma(tokens)
         case "EXPLAIN":
@@ -234,7 +234,7 @@ def classify(tokens: list[Token]) -> Class:
             into = next((place for place in (1, 2) if word(tokens, place) == "INTO"), 0)
             if first == "VACUUM" and into:
                 refuse(tokens, into, "VACUUM INTO", _OWN_FILE)
-            return Class(StatementKind.MAINTENANCE)
+            return Classification(StatementKind.MAINTENANCE)
         case "ATTACH" | "DETACH" as first:
             refuse(tokens, 0, first, _SECOND_FILE)
         case first:
@@ -260,7 +260,7 @@ def _after_with(tokens: list[Token]) -> StatementKind:
 
 USES_MAX: Final = 10_000
 """Uses of one name in a definition. Renaming takes SQLite time proportional to their square,
-which no fuel counts: so many take 3 s, and ten times as many minutes."""
+which no step limit covers: so many take 3 s, and ten times as many minutes."""
 
 NEW_NAME_MAX: Final = 255
 """Characters of a name that takes another's place: each time it does, the rest is moved along."""
@@ -294,7 +294,7 @@ def _check_definition(tokens: list[Token]) -> None:
 
 
 def alters_at(tokens: list[Token]) -> int:
-    """The place where an ALTER TABLE says what it does: behind `t`, or `main.t`."""
+    """Return the place where an ALTER TABLE says what it does: behind `t`, or `main.t`."""
     return 5 if len(tokens) > 5 and tokens[3].key == "." else 3
 
 
@@ -319,13 +319,13 @@ def _check_alteration(tokens: list[Token]) -> None:
 
 
 def explained(tokens: list[Token]) -> list[Token]:
-    """The statement behind an EXPLAIN; any other as it is."""
+    """Return the statement behind an EXPLAIN; any other as it is."""
     if word(tokens, 0) != "EXPLAIN":
         return tokens
     return tokens[3:] if (word(tokens, 1), word(tokens, 2)) == ("QUERY", "PLAN") else tokens[1:]
 
 
-def _explain(tokens: list[Token]) -> Class:
+def _explain(tokens: list[Token]) -> Classification:
     rest = explained(tokens)
     if not rest or word(rest, 0) == "EXPLAIN":
         refuse(tokens, 0, "EXPLAIN", Reason("no statement follows it", "add one to explain"))
@@ -333,7 +333,7 @@ def _explain(tokens: list[Token]) -> Class:
     if word(rest, 0) == "PRAGMA":
         why = "a PRAGMA may take effect even when it is only explained"
         refuse(rest, 0, "EXPLAIN PRAGMA", Reason(why, "run it, or leave it out"))
-    return Class(StatementKind.READ)
+    return Classification(StatementKind.READ)
 
 
 def _control(tokens: list[Token]) -> Control:
@@ -349,30 +349,30 @@ _NO_CONTROL: Final = Reason(
 )
 
 
-def _pragma(tokens: list[Token]) -> Class:
+def _pragma(tokens: list[Token]) -> Classification:
     place, value = pragma_of(tokens)
     if not is_name(tokens, place):
         refuse(tokens, place, "PRAGMA", Reason("no name follows it", "write PRAGMA name"))
     name = ascii_capitals(tokens[place].key)
     what = f"PRAGMA {name.lower()}"
     if name in SCHEMA_PRAGMAS or name in LOCAL_PRAGMAS or (value is None and name in GET_PRAGMAS):
-        return Class(StatementKind.READ)
+        return Classification(StatementKind.READ)
     if name in SETTING_PRAGMAS:
         wanted = None if value is None else boolean(value)
         if value is not None and wanted is None:
             vague = Reason("its value is neither on nor off", "write ON or OFF")
             refuse(tokens, place + 2, what, vague)
         change = SettingChange(SETTING_PRAGMAS[name], wanted)
-        return Class(StatementKind.SETTING, setting=change)
+        return Classification(StatementKind.SETTING, setting=change)
     if name in WRITE_PRAGMAS:
-        return Class(StatementKind.WRITE)
+        return Classification(StatementKind.WRITE)
     if name in HINTS:
-        return Class(StatementKind.SETTING, setting=SettingHeld(name.lower(), None))
+        return Classification(StatementKind.SETTING, setting=SettingHeld(name.lower(), None))
     if name in REFUSED_PRAGMAS:
         refuse(tokens, place, what, REFUSED_PRAGMAS[name])
     held = fulfilled(name, value or "")
     if held is not None:
-        return Class(StatementKind.SETTING, setting=SettingHeld(name.lower(), held.row))
+        return Classification(StatementKind.SETTING, setting=SettingHeld(name.lower(), held.row))
     if name in REFUSED_TO_SET:
         refuse(tokens, place, f"setting {what}", REFUSED_TO_SET[name])
     shown = what if name.isascii() and len(name) <= 40 else "this PRAGMA"
@@ -405,10 +405,10 @@ _DATE_LITERAL: Final = re.compile(r"[-+0-9.]")
 
 _CATALOGUES: Final = ("SQLITE_SCHEMA", "SQLITE_MASTER")
 
-_PURE: Final = Deterministic()
+_DETERMINISTIC: Final = Deterministic()
 
 
-def judge(text: str, mode: Mode) -> tuple[Class, Deterministic | Pinned]:
+def judge(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pinned]:
     """Classify and judge one statement, from its text alone. Raises StatementRefused."""
     tokens = list(islice(tokens_of(text), TOKENS_MAX + 1))
     if len(tokens) > TOKENS_MAX:
@@ -425,9 +425,9 @@ def judge(text: str, mode: Mode) -> tuple[Class, Deterministic | Pinned]:
     if found.kind is StatementKind.READ:
         return found, _scan(explained(statement), is_logged=False)
     if found.kind not in (StatementKind.WRITE, StatementKind.DDL):
-        return found, _PURE
+        return found, _DETERMINISTIC
     verdict = _judge_write(statement, mode)
-    _read_again(text, statement, mode)
+    _check_tree(text, statement, mode)
     return found, verdict
 
 
@@ -470,9 +470,9 @@ _UNPINNED: Final = Reason(
 )
 
 
-def _read_again(text: str, tokens: list[Token], mode: Mode) -> None:
+def _check_tree(text: str, tokens: list[Token], mode: Mode) -> None:
     """Judge the names in a write's syntax tree by the same lists."""
-    seen = reading_of(text, tokens)
+    seen = findings_of(text, tokens)
     if seen is None:
         return
     if seen.only_reads:
@@ -521,7 +521,7 @@ def _scan(tokens: list[Token], *, is_logged: bool) -> Deterministic | Pinned:
             _check_name(token, name, is_logged)
         if token.key in PINNED_FUNCTIONS and _is_pinned(tokens, ends, name):
             calls.append(Call(token.key, token.start))
-    return Pinned(tuple(calls)) if calls else _PURE
+    return Pinned(tuple(calls)) if calls else _DETERMINISTIC
 
 
 def _check_name(token: Token, name: Name, is_logged: bool) -> None:
@@ -611,7 +611,7 @@ def _is_pinned(tokens: list[Token], ends: dict[int, int], name: Name) -> bool:
 
 
 def _reads_clock(tokens: list[Token], ends: dict[int, int], place: int) -> bool:
-    """Whether a date function may be asked for the present time."""
+    """Return whether a date function may be asked for the present time."""
     found: list[list[Token]] = [[]]
     for inside in direct(tokens, ends, place + 1):
         if tokens[inside].key == "," and tokens[inside].kind is OPERATOR:
@@ -633,7 +633,7 @@ def _is_date_literal(argument: list[Token]) -> bool:
 
 
 def _check_module(tokens: list[Token]) -> None:
-    """Judge the module of CREATE VIRTUAL TABLE and what its arguments name."""
+    """Judge the module of CREATE VIRTUAL TABLE and the tables that its arguments name."""
     if [token.key for token in tokens[:3]] != ["CREATE", "VIRTUAL", "TABLE"]:
         return
     places = range(4, len(tokens))
@@ -667,7 +667,7 @@ def _check_page_numbers(tokens: list[Token]) -> None:
 
 
 def _is_every_column(before: Token) -> bool:
-    """Whether a star after this token stands for all columns, and does not multiply."""
+    """Return whether a star after this token stands for all columns, and does not multiply."""
     if before.kind is WORD:
         return before.key in ("SELECT", "DISTINCT", "ALL")
     return before.kind is OPERATOR and before.key in (",", ".")
@@ -686,8 +686,8 @@ _AGGREGATE: Final = Reason(
 
 
 _NO_ROWS, _UNSORTED, _CHOSEN = range(3)
-"""What a LIMIT would cut at a depth of parentheses. Without a FROM there is one row to keep; behind
-ORDER BY, and inside EXISTS (…), the choice makes no difference."""
+"""The rows that a LIMIT would cut at a depth of parentheses. Without a FROM there is one row to
+keep; behind ORDER BY, and inside EXISTS (…), the choice makes no difference."""
 
 
 def _check_order(tokens: list[Token]) -> None:
@@ -723,7 +723,7 @@ _BRINGS_ROWS: Final = words("FROM UPDATE DELETE UNION EXCEPT INTERSECT")
 def _has_order(
     tokens: list[Token], ends: dict[int, int], windows: dict[str, bool], opening: int
 ) -> bool:
-    """Whether an aggregate's parentheses, or the window behind them, say an order."""
+    """Return whether an aggregate's parentheses, or the window behind them, say an order."""
     if _says_order(tokens, ends, opening):
         return True
     place = ends[opening] + 1
@@ -751,5 +751,5 @@ def _ordered_windows(tokens: list[Token], ends: dict[int, int]) -> dict[str, boo
 
 
 def _says_order(tokens: list[Token], ends: dict[int, int], opening: int) -> bool:
-    """Whether ORDER BY stands directly inside these parentheses."""
+    """Return whether ORDER BY stands directly inside these parentheses."""
     return any(word(tokens, place) == "ORDER" for place in direct(tokens, ends, opening))

@@ -1,7 +1,7 @@
 """The commands that the log holds: a fixed header, and the body that the client packed.
 
 The leader puts the header in front of the body (`encode_command`) and changes nothing in the body.
-The header holds what the leader decided for all nodes: clock and seed, session and sequence number,
+The header holds the leader's decisions for all nodes: clock and seed, session and sequence number,
 the settings of the connection, and the step limit. Frames and answers that clients see are defined
 in `raftsql_proto.frames`.
 """
@@ -43,9 +43,11 @@ class CommandKind(IntEnum):
     SCRIPT = 3
     """Several statements, all or nothing: body is a list of `Statement`."""
     WITH_COUNTERS = 4
-    """One of the above that may ask what its client's connection did before: see `following`."""
+    """One of the above that may read the counters of its client's connection: see
+    `with_counters`."""
     TRANSACTION = 5
-    """An interactive transaction, with what each statement did on the leader: `Transaction`."""
+    """An interactive transaction, with what each statement did on the leader:
+    body is `TransactionBody`."""
     OPEN_SESSION = 6
     """Registers a client: body is `OpenSession`. The answer is its number."""
     EXPIRE_SESSIONS = 7
@@ -62,16 +64,15 @@ class CommandKind(IntEnum):
     """Changes users or grants: body is a `Change` of `raftsql.sql.access`."""
     CLOSE_SESSION = 12
     """Forgets the session of a program that ends: body is its number."""
-    SET_CLOCK = 14
-    """Sets the log's clock, also back: body is the time in ms."""
     FAILED = 13
     """Says that an earlier entry failed, which ended the processes that applied it: body is its
     index."""
-
+    SET_CLOCK = 14
+    """Sets the log's clock, also back: body is the time in ms."""
     WATCH = 15
     """Records changes for clients from this entry on, or goes on recording them. No body."""
     RECOVERED = 16
-    """Says that a majority was lost: entries that clients were told of may be gone. No body."""
+    """Says that a majority was lost: entries that clients have seen may be gone. No body."""
 
 
 GENTLY: Final = b"gently"
@@ -88,8 +89,7 @@ _BOOKKEEPING: Final = frozenset(CommandKind) - {
 """Their changes are invisible to statements."""
 
 HEADER: Final = struct.Struct("<BBHIqQQQQ")
-"""version, kind, settings, fuel in thousands of steps, clock in ms, seed, session, sequence,
-acknowledged.
+"""version, kind, settings, step limit in units, clock in ms, seed, session, sequence, acknowledged.
 
 Settings are those of the connection, and the number of its user above them (`of_user`).
 `acknowledged` is the highest sequence up to which the client has seen every answer: those are
@@ -145,7 +145,7 @@ ZERO_COUNTERS: Final = Counters()
 class TransactionBody(msgspec.Struct, array_like=True, frozen=True):
     """An interactive transaction from its first write to its COMMIT."""
 
-    steps: list[LoggedStatement]
+    statements: list[LoggedStatement]
     counters: Counters | None = None
 
 
@@ -175,9 +175,7 @@ class Restore(msgspec.Struct, array_like=True, frozen=True):
     size_bytes: int
 
 
-_encoder = msgspec.msgpack.Encoder()
-
-encode = _encoder.encode
+encode = msgspec.msgpack.Encoder().encode
 
 decode_statement = msgspec.msgpack.Decoder(Statement).decode
 
@@ -222,22 +220,21 @@ def encode_command(
     return header + body
 
 
-_PAST: Final = struct.Struct("<Bqqq")
+_COUNTERS: Final = struct.Struct("<Bqqq")
 
 
 def with_counters(kind: CommandKind, body: bytes, counters: Counters) -> bytes:
-    """Return the body of a WITH_COUNTERS command: the kind, the past and the body of another
-    one."""
+    """Return the body of a WITH_COUNTERS command, which wraps another one."""
     return (
-        _PAST.pack(kind, counters.last_insert_rowid, counters.changes, counters.total_changes)
+        _COUNTERS.pack(kind, counters.last_insert_rowid, counters.changes, counters.total_changes)
         + body
     )
 
 
 def split_counters(body: memoryview) -> tuple[int, memoryview, Counters]:
-    """Return kind, body and past of a WITH_COUNTERS command."""
-    kind, *counters = _PAST.unpack_from(body)
-    return kind, body[_PAST.size :], Counters(*counters)
+    """Return kind, body and counters of a WITH_COUNTERS command."""
+    kind, *counters = _COUNTERS.unpack_from(body)
+    return kind, body[_COUNTERS.size :], Counters(*counters)
 
 
 class _Counted(msgspec.Struct, array_like=True):
@@ -262,8 +259,8 @@ def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
         case CommandKind.SCRIPT:
             return [(each.sql, 1) for each in decode_script(body)]
         case CommandKind.TRANSACTION:
-            steps = decode_transaction(body).steps
-            return [_counted(step.many) if step.many else (step.sql, 1) for step in steps]
+            logged = decode_transaction(body).statements
+            return [_counted(each.many) if each.many else (each.sql, 1) for each in logged]
         case _:
             return []
 
@@ -274,5 +271,5 @@ def _counted(body: bytes | memoryview) -> tuple[str, int]:
 
 
 def changes_data(payload: bytes) -> bool:
-    """Whether statements can see the changes of a command."""
+    """Return whether statements can see the changes of a command."""
     return payload[1] not in _BOOKKEEPING

@@ -1,8 +1,8 @@
 """The functions that a statement calls and the tables that it reads, found in its tokens.
 
 A name before a parenthesis can be a function, a table with arguments, a table in a definition or
-the type of a column. Where tokens do not tell, the kind of the name says so, and callers assume the
-more dangerous case.
+the type of a column. Where tokens do not decide it, the kind of the name says so, and callers
+assume the more dangerous case.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ _MOVES: Final = _CLAUSES | words("FROM JOIN ON USING")
 
 _NOTHING: Final = Token(SEMICOLON, ";", 0, 0)
 
-# Where in a FROM clause a parenthesis level is.
+# The part of a FROM clause that a level of parentheses is in.
 _OUTSIDE, _TABLES, _CONSTRAINT = range(3)
 
 
@@ -102,7 +102,7 @@ def names(tokens: list[Token], ends: dict[int, int]) -> Iterator[Name]:
 
 
 def _is_called_window(tokens: list[Token], place: int) -> bool:
-    """Whether WINDOW is a name here, as it is to SQLite unless `name AS` follows."""
+    """Return whether WINDOW is a name here, as it is to SQLite unless `name AS` follows."""
     if tokens[place].key != "WINDOW":
         return False
     name, following = (*tokens[place + 1 : place + 3], _NOTHING, _NOTHING)[:2]
@@ -137,7 +137,8 @@ def _opens_table(before: Token) -> bool:
 def _role(
     tokens: list[Token], ends: dict[int, int], place: int, before: Token, level: int
 ) -> NameKind | None:
-    """The role of the name at a place; None for columns, keywords and strings that name nothing."""
+    """Return the role of the name at a place; None for columns, keywords and strings that name
+    nothing."""
     token = tokens[place]
     is_word = before.kind is WORD
     if is_word and before.key in _TARGET_BEFORE:
@@ -163,7 +164,7 @@ def _is_dot(token: Token) -> bool:
 
 
 def _names_list(tokens: list[Token], ends: dict[int, int], place: int, before: Token) -> bool:
-    """Whether this is the second or a later table of a WITH list: `, name(columns) AS (`."""
+    """Return whether this is the second or a later table of a WITH list: `, name(columns) AS (`."""
     if before.key != "," or before.kind is not OPERATOR:
         return False
     end = ends[place + 1] + 1
@@ -174,7 +175,7 @@ def _names_list(tokens: list[Token], ends: dict[int, int], place: int, before: T
 
 
 def joined_tables(text: str) -> set[str]:
-    """The tables that a statement reads, in capitals, if it joins any by USING or NATURAL.
+    """Return the tables that a statement reads, in capitals, if it joins any by USING or NATURAL.
 
     SQLite's authorizer is not asked about the columns that are compared then, though a FULL JOIN
     returns them: a user could read a table without the right to it.
@@ -184,18 +185,19 @@ def joined_tables(text: str) -> set[str]:
 
 
 def tables_read(text: str) -> set[str]:
-    """The tables that a statement reads, in capitals."""
+    """Return the tables that a statement reads, in capitals."""
     tokens = tokenize(text)
     named = names(tokens, closings(tokens))
     return {ascii_capitals(tokens[name.place].key) for name in named if name.role is NameKind.TABLE}
 
 
 FULL_TEXT_FUNCTIONS: Final = words("bm25 highlight snippet fts5_get_locale matchinfo offsets")
-"""They find the row that they tell of by a number that their first argument gives."""
+"""They find their row by the cursor number in their first argument."""
 
 
 def exposes_cursor(text: str, own: Collection[str]) -> bool:
-    """Whether a statement may use the number that a full-text table's column of its own name holds.
+    """Return whether a statement may use the number that a full-text table's column of its own name
+    holds.
 
     It counts the searches of this process, so no row may follow from it. The column is for `MATCH`,
     for the first argument of a full-text function, and for an INSERT's list of columns; and such a
@@ -223,7 +225,7 @@ def exposes_cursor(text: str, own: Collection[str]) -> bool:
 
 
 def _names_table(tokens: list[Token], place: int) -> bool:
-    """Whether a name is what follows UPDATE, `t.…`, or `t MATCH …`."""
+    """Return whether a name is a table's: in `UPDATE t`, `t.…`, or `t MATCH …`."""
     before = [token.key for token in tokens[max(0, place - 3) : place]]
     following = tokens[place + 1] if place + 1 < len(tokens) else _NOTHING
     is_updated = before[-1:] == ["UPDATE"] or (before[:2] == ["UPDATE", "OR"] and len(before) == 3)
@@ -231,7 +233,7 @@ def _names_table(tokens: list[Token], place: int) -> bool:
 
 
 def _listed(tokens: list[Token], ends: dict[int, int], place: int) -> range:
-    """The table behind INTO, and its columns in parentheses."""
+    """Return the table behind INTO, and its columns in parentheses."""
     end = place + 1
     if end < len(tokens) and _is_dot(tokens[end]):
         end += 2
@@ -241,7 +243,7 @@ def _listed(tokens: list[Token], ends: dict[int, int], place: int) -> range:
 
 
 def _sole_name(tokens: list[Token], place: int) -> int | None:
-    """The place of the name that is all of an argument, perhaps behind its table's name."""
+    """Return the place of the name that is all of an argument, perhaps behind its table's name."""
     while place + 2 < len(tokens) and _is_dot(tokens[place + 1]):
         place += 2
     is_all = place + 1 < len(tokens) and tokens[place + 1].key in (",", ")")
@@ -251,7 +253,7 @@ def _sole_name(tokens: list[Token], place: int) -> int | None:
 def closings(tokens: list[Token]) -> dict[int, int]:
     """Map opening parentheses to closing ones, by places; an unclosed one to the last token.
 
-    Made once a statement: to look for each end anew takes quadratic time on nested calls.
+    Made once a statement: to look for each end separately takes quadratic time on nested calls.
     """
     ends = {}
     open_places = []
@@ -267,7 +269,7 @@ def closings(tokens: list[Token]) -> dict[int, int]:
 
 
 def direct(tokens: list[Token], ends: dict[int, int], opening: int) -> Iterator[int]:
-    """The places directly inside a parenthesis; what stands in deeper ones is stepped over."""
+    """Yield the places directly inside a parenthesis, without those in deeper ones."""
     place, end = opening + 1, ends[opening]
     while place < end:
         yield place

@@ -1,4 +1,4 @@
-"""The second reading of a write: what sqlglot's syntax tree shows.
+"""The second reading of a write, by sqlglot's syntax tree.
 
 The tree can only add a refusal, and it is never turned back into SQL. Statements that sqlglot can't
 read (triggers, virtual tables, REPLACE) are judged by their tokens alone; see
@@ -33,7 +33,7 @@ REMEMBERED_CHARACTERS_MAX: Final = 2_048
 """Characters of a shape that is remembered."""
 
 
-class Reading(NamedTuple):
+class TreeFindings(NamedTuple):
     """The findings in the tree of a statement. Names are as they were written."""
 
     functions: frozenset[str]
@@ -44,7 +44,7 @@ class Reading(NamedTuple):
     """A LIMIT on rows of a table that no ORDER BY sorts."""
 
 
-def reading_of(text: str, tokens: list[Token]) -> Reading | None:
+def findings_of(text: str, tokens: list[Token]) -> TreeFindings | None:
     """Return sqlglot's findings, or None if it can't read the statement or the shape is long."""
     shape = shape_of(text, tokens)
     if len(shape) > CHARACTERS_MAX:
@@ -53,7 +53,7 @@ def reading_of(text: str, tokens: list[Token]) -> Reading | None:
 
 
 def shape_of(text: str, tokens: list[Token]) -> str:
-    """The statement without what no reading of its tree depends on.
+    """Return the statement without the parts that its findings don't depend on.
 
     Strings stay where they name a table, and the number 0, since LIMIT 0 keeps no rows.
     """
@@ -89,13 +89,13 @@ def load() -> None:
     _read("SELECT 1")
 
 
-def _read(shape: str) -> Reading | None:
+def _read(shape: str) -> TreeFindings | None:
     import sqlglot  # Not before it is needed: see `load`.
     from sqlglot import exp
 
     try:
         tree = sqlglot.parse_one(shape, read="sqlite")
-    except Exception:  # A foreign parser's failure, whichever it is, means: no testimony.
+    except Exception:  # Any failure of the parser means that it has no findings.
         return None
     if isinstance(tree, exp.Command):
         return None
@@ -107,7 +107,7 @@ def _read(shape: str) -> Reading | None:
             functions.add(_NAMES.get(node.key, node.key))
         elif not isinstance(node.parent, exp.Table):
             functions.add(node.name)
-    return Reading(
+    return TreeFindings(
         frozenset(functions),
         frozenset(tables),
         isinstance(tree, exp.Query),

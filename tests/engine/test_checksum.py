@@ -192,8 +192,11 @@ def test_a_big_table_takes_many_steps_and_can_be_left_between_two(tmp_path: Path
         " INSERT INTO dense SELECT 'n', i, zeroblob(100000) FROM n"
     )
     with connection:
-        assert sum(1 for _ in checksum.in_steps(connection)) >= 10
-        next(checksum.in_steps(connection))
+        pauses: list[None] = []
+        checksum.compute(connection, lambda: pauses.append(None))
+        assert len(pauses) >= 9
+        with pytest.raises(StopIteration):
+            checksum.compute(connection, iter(()).__next__)
         assert checksum.compute(connection).tables["dense"].rows == 48
 
 

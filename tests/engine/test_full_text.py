@@ -7,6 +7,7 @@ checksum sums may not follow from where a node happened to end its transactions.
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -14,7 +15,7 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.engine import checksum
+from raftsql.engine import checksum, restore, system_tables
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.sql.commands import Done, Failed, Refusal, decode_answer
@@ -357,3 +358,29 @@ def test_capitals_in_a_tables_name_hide_nothing_that_differs(
     answer = bench.sql(f"INSERT INTO t {query.format(name)}")
     assert isinstance(answer, Failed)
     assert answer.refusal is Refusal.DETERMINISM
+
+
+def test_a_restored_file_with_fts3_and_fts4_stays_equal_on_all_nodes(tmp_path: Path) -> None:
+    foreign = tmp_path / "foreign.db"
+    with closing(apsw.Connection(str(foreign))) as connection:
+        connection.execute(
+            "CREATE VIRTUAL TABLE three USING fts3(a); CREATE VIRTUAL TABLE four USING fts4(a);"
+            " CREATE TABLE found(x); INSERT INTO three VALUES ('alpha');"
+            " INSERT INTO four VALUES ('alpha'); INSERT INTO four(four) VALUES ('automerge=2')"
+        )
+    assert restore.inspect(foreign) == []
+    log, chance = Log(), Random(1)
+    for table in ("three", "four") * 20:
+        log.sql(f"INSERT INTO {table} VALUES (?)", [words(chance)])
+        log.sql(f"INSERT INTO found SELECT matchinfo({table}) FROM {table} WHERE a MATCH 'alpha'")
+    log.sql("INSERT INTO found SELECT count(*) FROM four_segdir")
+    answers = {}
+    for size in (1, 13):
+        path = tmp_path / f"by {size}.db"
+        restore.copy_with_checksums(foreign, path)
+        with closing(apsw.Connection(str(path))) as connection:
+            system_tables.create(connection)
+        answers[size] = [decode_answer(a or b"") for a in fed(path, log, size, restarts=size > 1)]
+    assert answers[1] == answers[13]
+    assert [type(answer) for answer in answers[1]] == [Done] * 80 + [Failed]
+    assert not checksum.compare(summed(tmp_path / "by 1.db"), summed(tmp_path / "by 13.db"))

@@ -92,7 +92,7 @@ def test_a_trigger_that_joins_by_name_opens_nothing(bench: Bench) -> None:
 
 
 def test_broken_foreign_keys_tell_no_row_numbers_of_tables_without_a_grant(bench: Bench) -> None:
-    """A row number is often a column's value."""
+    """A rowid is often a column's value."""
     bench.script("CREATE TABLE p(a INTEGER PRIMARY KEY)", "CREATE TABLE mine(b REFERENCES p)")
     bench.sql("CREATE TABLE secret(number INTEGER PRIMARY KEY, a REFERENCES p)")
     bench.sql("INSERT INTO secret VALUES (123456789, 4)", settings=Settings(0))

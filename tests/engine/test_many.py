@@ -73,7 +73,7 @@ def test_a_batch_is_one_step_with_the_clients_own_bytes(bench: Any) -> None:
     sent = batch(INSERT, [(n, f"b{n}") for n in range(1, 1001)])
     assert run(open_, sent) == Done(1000, 1000, counted=(1, 1000))
     assert run(open_, "SELECT count(*), count(DISTINCT c) FROM t").rows == [[1000, 1000]]
-    (step,) = open_.body().steps
+    (step,) = open_.body().statements
     assert step.many is sent.body
     assert (step.sql, step.parameters, step.changes) == ("", None, 1000)
     committed(bench, open_)
@@ -445,7 +445,7 @@ def test_beside_a_virtual_table_rows_count_alike_whoever_has_met_their_text(
     for _ in range(3):
         open_ = bench.machine.begin_transaction(ON)
         run(open_, batch("INSERT INTO t VALUES (?)", [(n,) for n in range(count)]))
-        assert [step.changes for step in open_.body().steps] == [count]
+        assert [step.changes for step in open_.body().statements] == [count]
         committed(bench, open_)
 
 

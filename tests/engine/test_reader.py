@@ -15,7 +15,7 @@ from raftsql.engine.reader import (
     ReadBusy,
     ReadCancelled,
     ServerCursor,
-    answer,
+    query_failure,
 )
 from raftsql.engine.reader_pool import Readers
 from raftsql.sql.commands import Column, Failed, Refusal
@@ -75,7 +75,7 @@ def test_pages_hold_what_their_limits_say_and_every_row_once(
 )
 def test_what_is_not_about_the_query_is_raised(error: apsw.Error, raised: type[Exception]) -> None:
     with pytest.raises(raised):
-        answer(error, "SELECT 1")
+        query_failure(error, "SELECT 1")
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_what_is_not_about_the_query_is_raised(error: apsw.Error, raised: type[E
     ],
 )
 def test_what_is_about_the_query_is_its_answer(error: Exception) -> None:
-    found = answer(error, "SELECT 1")
+    found = query_failure(error, "SELECT 1")
     assert isinstance(found, Failed)
     assert found.refusal is Refusal.SQL
     assert found.code

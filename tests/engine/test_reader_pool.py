@@ -878,7 +878,7 @@ def test_a_long_statement_is_undone_alone_and_its_transaction_goes_on(
     run(open_, "ROLLBACK TO s")
     assert run(open_, INSERT, ["z"], budget=UNITS) == Done(1, 6)
     steps = open_.body()
-    assert len(steps.steps) == 6
+    assert len(steps.statements) == 6
     assert open_.commit_error() is None
     entry = bench.log.append(CommandKind.TRANSACTION, steps)
     open_.proposed(entry.index, entry.payload)

@@ -136,7 +136,7 @@ def test_what_the_cluster_refuses_is_refused_in_a_file(
     ],
 )
 def test_an_index_that_a_later_column_would_change_is_refused(path: Path, statement: str) -> None:
-    assert "Create it anew with the text in single quotes" in reasons(made(path, statement))
+    assert "Create it again with the text in single quotes" in reasons(made(path, statement))
 
 
 def test_names_and_harmless_texts_in_double_quotes_pass(path: Path) -> None:

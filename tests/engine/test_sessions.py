@@ -304,7 +304,7 @@ def test_rows_pinned_by_idle_sessions_are_gathered(
 ) -> None:
     waste = 50 * sessions.RECORD_BYTES
     monkeypatch.setattr(sessions, "WASTE_MIN", waste)
-    bench.machine.sessions._held_max = waste
+    bench.machine.sessions._stored_bytes_max = waste
     idle = [bench.apply(bench.log.open_session(b"idle %d" % n)).session for n in range(8)]
     sequence = 0
     for number in idle:

@@ -165,7 +165,9 @@ def test_a_file_that_ends_within_a_page_is_not_opened(whole: Path, bytes_cut: in
     """SQLite would read zeros where the end of the last page was."""
     with whole.open("r+b") as file:
         file.truncate(whole.stat().st_size - bytes_cut)
-    with pytest.raises(DatabaseDamaged, match=r"a\.db: it ends within a page, at byte \d+.*anew"):
+    with pytest.raises(
+        DatabaseDamaged, match=r"a\.db: it ends within a page, at byte \d+.*join again"
+    ):
         StateMachine.open(whole)
 
 
@@ -176,7 +178,7 @@ def test_a_file_whose_header_says_pages_that_no_database_has_is_damaged(
     content = bytearray(whole.read_bytes())
     content[16:18] = size.to_bytes(2, "big")
     whole.write_bytes(content)
-    with pytest.raises(DatabaseDamaged, match=r"a\.db.*anew"):
+    with pytest.raises(DatabaseDamaged, match=r"a\.db.*join again"):
         StateMachine.open(whole)
 
 
@@ -200,7 +202,9 @@ def test_a_file_that_was_cut_is_found_beside_a_filled_wal(grown: Bench, bytes_cu
     with grown.path.open("r+b") as file:
         file.truncate(grown.path.stat().st_size - bytes_cut)
     pages = -(-bytes_cut // PAGE)
-    with pytest.raises(DatabaseDamaged, match=rf"lacks {pages} of the \d+ pages of 4096.*anew"):
+    with pytest.raises(
+        DatabaseDamaged, match=rf"lacks {pages} of the \d+ pages of 4096.*join again"
+    ):
         StateMachine.open(grown.path)
 
 

@@ -118,7 +118,7 @@ def test_a_byte_order_mark_hides_no_write_from_the_replicas(pair: Pair, before: 
     open_one = pair.leader.machine.begin_transaction(ON)
     assert pair.run(open_one, before + "INSERT INTO t(b) VALUES (1)") == Done(1, 1)
     assert pair.run(open_one, before + "CREATE TABLE v(a)").changes == -1
-    assert len(open_one.body().steps) == 2
+    assert len(open_one.body().statements) == 2
     pair.commit(open_one)
     assert pair.leader.rows("SELECT b FROM t, (SELECT count(*) FROM v)") == [(1,)]
 
@@ -273,7 +273,7 @@ def test_a_savepoint_is_not_allowed_once_the_transaction_has_ended(pair: Pair) -
 
 def test_other_entries_can_not_be_applied_beside_an_open_transaction(pair: Pair) -> None:
     open_one = pair.leader.machine.begin_transaction(ON)
-    with pytest.raises(AssertionError, match="beside an open transaction"):
+    with pytest.raises(AssertionError, match="while a transaction is open"):
         pair.leader.machine.apply([pair.leader.log.sql("INSERT INTO u VALUES (1)")])
     open_one.roll_back()
 
@@ -321,7 +321,9 @@ def test_a_replica_that_counts_other_changes_stops(pair: Pair) -> None:
     pair.run(open_one, "INSERT INTO u VALUES (1), (2)")
     steps = open_one.body()
     open_one.roll_back()
-    steps.steps[0] = type(steps.steps[0])("INSERT INTO u VALUES (1)", None, 1, 1, 2, False)
+    steps.statements[0] = type(steps.statements[0])(
+        "INSERT INTO u VALUES (1)", None, 1, 1, 2, False
+    )
     entry = pair.leader.log.append(CommandKind.TRANSACTION, steps)
     applied = pair.follower.applied
     with pytest.raises(Diverged, match="changed 1 rows"):

@@ -138,7 +138,7 @@ def test_a_file_that_is_no_database_is_named(tmp_path: Path, whole: Path, conten
     shutil.copytree(whole, folder)
     (folder / "database.db").write_bytes(content)
     (folder / "database.db-wal").unlink()
-    with pytest.raises(MachineStopped, match=r"database\.db: .*let it join anew"):
+    with pytest.raises(MachineStopped, match=r"database\.db: .*let it join again"):
         used(folder)
 
 

@@ -129,8 +129,9 @@ def test_a_text_asked_for_again_is_the_same_plan() -> None:
     assert first == statement_info("SELECT 1")
 
 
-def test_the_memory_is_bounded_and_keeps_what_is_used() -> None:
-    plans = StatementCache(texts_max=10)
+def test_the_memory_is_bounded_and_keeps_what_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "TEXTS_MAX", 10)
+    plans = StatementCache()
     kept = plans.get("SELECT 'kept'")
     for number in range(1_000):
         plans.get(f"SELECT {number}")
@@ -138,8 +139,9 @@ def test_the_memory_is_bounded_and_keeps_what_is_used() -> None:
         assert len(plans) <= 20
 
 
-def test_what_is_no_longer_used_is_forgotten() -> None:
-    plans = StatementCache(texts_max=10)
+def test_what_is_no_longer_used_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "TEXTS_MAX", 10)
+    plans = StatementCache()
     first = plans.get("SELECT 'once'")
     for number in range(100):
         plans.get(f"SELECT {number}")

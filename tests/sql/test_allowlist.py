@@ -43,7 +43,7 @@ def test_no_list_names_a_pragma_that_sqlite_does_not_have() -> None:
 @pytest.mark.parametrize("name", sorted(allowlist.FULFILLED_PRAGMAS))
 def test_a_wish_that_is_fulfilled_answers_with_what_holds(name: str, tmp_path: Path) -> None:
     """As many rows as SQLite answers with."""
-    wish = allowlist.FULFILLED_PRAGMAS[name].wishes.split()
+    wish = allowlist.FULFILLED_PRAGMAS[name].values.split()
     text = f"PRAGMA {name} = '{wish[-1] if wish else '-2000'}'"
     decided = statement_info(text)
     assert decided.kind is StatementKind.SETTING

@@ -11,21 +11,23 @@ from raftsql.sql import classify, tree
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import CLOCK_FUNCTIONS, CLOCK_WORDS, PINNED_FUNCTIONS, REFUSED_FUNCTIONS
 from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected
-from raftsql.sql.tree import Reading, shape_of
+from raftsql.sql.tree import TreeFindings, shape_of
 from raftsql_proto.tokens import tokenize
 from tests.sql import statements as s
 
 WRITES = [*s.lines(s.PURE_WRITES), *s.lines(s.PINNED_WRITES)]
 
 
-def reading_of(text: str) -> Reading | None:
-    return tree.reading_of(text, tokenize(text))
+def findings_of(text: str) -> TreeFindings | None:
+    return tree.findings_of(text, tokenize(text))
 
 
 def test_the_tree_shows_calls_tables_and_limits() -> None:
-    seen = reading_of("DELETE FROM t WHERE a IN (SELECT substr(b, random()) FROM 'u' LIMIT 1)")
-    assert seen == Reading(frozenset({"substring", "random"}), frozenset({"t", "u"}), False, True)
-    seen = reading_of("INSERT INTO t SELECT total_changes(), CURRENT_TIMESTAMP FROM json_each(?)")
+    seen = findings_of("DELETE FROM t WHERE a IN (SELECT substr(b, random()) FROM 'u' LIMIT 1)")
+    assert seen == TreeFindings(
+        frozenset({"substring", "random"}), frozenset({"t", "u"}), False, True
+    )
+    seen = findings_of("INSERT INTO t SELECT total_changes(), CURRENT_TIMESTAMP FROM json_each(?)")
     assert seen is not None
     assert seen.functions == {"total_changes", "current_timestamp"}
     assert seen.tables == {"t", "json_each"}
@@ -33,16 +35,16 @@ def test_the_tree_shows_calls_tables_and_limits() -> None:
 
 @pytest.mark.parametrize("text", ["REPLACE INTO t VALUES (1)", "SELECT ((", "EXPLAIN SELECT 1", ""])
 def test_what_sqlglot_can_not_read_has_no_testimony(text: str) -> None:
-    assert reading_of(text) is None
+    assert findings_of(text) is None
 
 
 def test_most_writes_of_the_table_can_be_read() -> None:
-    assert sum(reading_of(text) is not None for text in WRITES) > len(WRITES) * 0.9
+    assert sum(findings_of(text) is not None for text in WRITES) > len(WRITES) * 0.9
 
 
 @pytest.mark.parametrize("text", WRITES)
 def test_the_tree_sees_no_call_that_tokens_miss(text: str) -> None:
-    seen = reading_of(text)
+    seen = findings_of(text)
     if seen is not None and {name.upper() for name in seen.functions} & classify._ALWAYS_PINNED:
         assert isinstance(statement_info(text).verdict, Pinned)
 
@@ -60,7 +62,7 @@ def test_strict_mode_lets_through_what_both_find_pure(text: str) -> None:
     "name", sorted(REFUSED_FUNCTIONS | PINNED_FUNCTIONS - set(CLOCK_FUNCTIONS))
 )
 def test_the_tree_tells_what_may_be_refused_by_sqlites_name(name: str) -> None:
-    seen = reading_of(f"UPDATE t SET a = {name}" + "()" * (name not in CLOCK_WORDS))
+    seen = findings_of(f"UPDATE t SET a = {name}" + "()" * (name not in CLOCK_WORDS))
     assert seen is not None
     told = "RANDOM" if name == "RAND" else name  # sqlglot has one name for both.
     assert {each.upper() for each in seen.functions} == {told}
@@ -103,7 +105,7 @@ def _nested(seeds: range) -> None:
         few = chance.sample(PIECES.replace("\n", "|").strip("|").split("|"), chance.randint(1, 3))
         pieces = [chance.choice(few) for _ in range(60)]
         close = [")" * piece.count("(") for piece in reversed(pieces)]
-        reading_of("UPDATE t SET a = " + "".join(pieces) + "1" + "".join(close))
+        findings_of("UPDATE t SET a = " + "".join(pieces) + "1" + "".join(close))
 
 
 def test_no_nesting_takes_sqlglot_for_ever() -> None:
