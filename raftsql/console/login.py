@@ -20,7 +20,6 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-import raftsql
 from raftsql.http.errors import Problem, as_problem, busy
 from raftsql.http.loopback import LoopbackCluster
 from raftsql.http.messages import JsonResponse, peer_of
@@ -70,6 +69,7 @@ class BrowserSession:
         self.key = key
         """The hash of its cookie."""
         self.caller = caller
+        self.user_name = "" if caller is None else caller.name
         self.created = now
         self.touched = now
         self.queries: dict[str, RunningQuery] = {}
@@ -108,14 +108,15 @@ class BrowserSession:
             found.touched = monotonic()
 
     def _check(self) -> None:
-        """A request may have been admitted just before the session ended."""
+        """Refuse a request that was admitted just before the session ended."""
         if self.ended.is_set():
             raise Problem(401, "expired", "log in again")
 
     def keep_bookmark(self, connection: AsyncConnection) -> None:
         """Remember the newest state that a connection has read."""
-        if _entry_of(connection.bookmark) >= _entry_of(self.bookmark):
-            self.bookmark = connection.bookmark
+        if self.bookmark:
+            connection.bookmark = self.bookmark  # It keeps the newer of the two.
+        self.bookmark = connection.bookmark
 
     def transaction(self, name: str) -> PageTransaction:
         found = self.transactions.get(name)
@@ -163,7 +164,7 @@ class BrowserSessions:
         self._authenticator = authenticator
         self._clusters = clusters
         self._clock = clock
-        self.idle_seconds = idle_seconds
+        self._idle_seconds = idle_seconds
         self._sessions: dict[bytes, BrowserSession] = {}
         """The most recently used one is last."""
 
@@ -175,8 +176,8 @@ class BrowserSessions:
 
     async def begin(self, caller: Caller | None) -> tuple[str, BrowserSession]:
         """Begin a session and return its cookie, which is not kept."""
-        name = caller.name if caller is not None else ""
-        own = [s for s in self._sessions.values() if (s.caller.name if s.caller else "") == name]
+        name = "" if caller is None else caller.name
+        own = [session for session in self._sessions.values() if session.user_name == name]
         if len(own) >= SESSIONS_OF_ONE_MAX:
             await self.end(own[0])
         if len(self._sessions) >= SESSIONS_MAX:
@@ -198,7 +199,7 @@ class BrowserSessions:
     def _has_expired(self, session: BrowserSession) -> bool:
         now = self._clock()
         return (
-            now - session.touched > self.idle_seconds
+            now - session.touched > self._idle_seconds
             or now - session.created > LIFE_SECONDS_MAX
             or not self.has_user(session)
         )
@@ -234,12 +235,6 @@ class BrowserSessions:
 
 def _hashed(cookie: str) -> bytes:
     return hashlib.sha256(cookie.encode("utf-8", "surrogatepass")).digest()
-
-
-def _entry_of(bookmark: str) -> int:
-    """Return the log entry in a bookmark."""
-    parts = bookmark.split(":")
-    return int(parts[2]) if len(parts) > 2 else -1
 
 
 @dataclass(slots=True)
@@ -317,8 +312,7 @@ def _set_cookie(request: ConsoleRequest, answer: Response, cookie: str) -> None:
 
 async def logout(request: ConsoleRequest) -> Response:
     session = request.session
-    name = session.caller.name if session.caller is not None else ""
-    request.console.host.audit.record("logout", user=name, peer=request.peer)
+    request.console.host.audit.record("logout", user=session.user_name, peer=request.peer)
     await request.console.sessions.end(session)
     answer = JsonResponse({})
     _set_cookie(request, answer, "")
@@ -340,7 +334,6 @@ def _describe(request: ConsoleRequest, session: BrowserSession) -> dict[str, obj
         "role": None if user is None else user.role.name.lower(),
         "users": host.authenticator.access().on,
         "node_id": host.bootstrap.me.node or None,
-        "version": raftsql.__version__,
         "address": host.settings.advertise,
         "archive": host.archiver is not None,
         "keywords": sorted(KEYWORDS),

@@ -39,10 +39,10 @@ from raftsql.sql.access import Role
 from raftsql_proto import admin_pb2
 from raftsql_wire.client import only_answer
 
-log = logging.getLogger("raftsql.console")
-
 if TYPE_CHECKING:
     from raftsql.console.app import Console
+
+log = logging.getLogger("raftsql.console")
 
 ASK_SECONDS: Final = 1.0
 """The time for an answer; a slower member is shown as it was."""
@@ -86,15 +86,15 @@ class StatusPoller:
         if replica_loop is None:
             return
         members = replica_loop.node.membership.members
-        for node, known in list(self.members.items()):
-            if node not in members or members[node].address != known.address:
+        for node, polled in list(self.members.items()):
+            if node not in members or members[node].address != polled.address:
                 self.members.pop(node).close()
         for node, member in members.items():
-            known = self.members.setdefault(node, PolledMember(member.address))
+            polled = self.members.setdefault(node, PolledMember(member.address))
             if node == replica_loop.node.id:
-                known.answered(describe(self._host), None)
-            elif known.request is None or known.request.done():
-                known.request = asyncio.create_task(_ask(known, self._host.bootstrap.me.dialer))
+                polled.answered(describe(self._host), None)
+            elif polled.request is None or polled.request.done():
+                polled.request = asyncio.create_task(_ask(polled, self._host.bootstrap.me.dialer))
 
     async def wait(self, seconds: float) -> None:
         running = [m.request for m in self.members.values() if m.request and not m.request.done()]
@@ -106,9 +106,9 @@ class StatusPoller:
             self.members.popitem()[1].close()
 
 
-async def _ask(known: PolledMember, dialer: Dialer) -> None:
+async def _ask(polled: PolledMember, dialer: Dialer) -> None:
     """Ask a node for its status. The latency does not count the time to connect."""
-    method = dialer.channel(known.address).stream_stream(
+    method = dialer.channel(polled.address).stream_stream(
         "/raftsql.v1.Admin/Status",
         admin_pb2.StatusRequest.SerializeToString,
         admin_pb2.StatusReply.FromString,
@@ -118,7 +118,7 @@ async def _ask(known: PolledMember, dialer: Dialer) -> None:
         status = msgspec.json.decode((await only_answer(call)).json, type=NodeStatus)
     except (grpc.aio.AioRpcError, msgspec.DecodeError):
         return
-    known.answered(status, asyncio.get_running_loop().time() - call.made_at)
+    polled.answered(status, asyncio.get_running_loop().time() - call.made_at)
 
 
 def rates(members: Iterable[PolledMember]) -> dict[str, float | None]:
@@ -178,7 +178,6 @@ def cluster_state(own: NodeStatus, polled: Mapping[int, PolledMember]) -> dict[s
     return {
         "leader": leader or None,
         "term": term,
-        "node_id": own.node_id,
         "members": members,
         "writer_held_by": msgspec.to_builtins(holder),
         "rates": rates(polled.values()),
@@ -272,7 +271,7 @@ class Monitor:
         self._poller = StatusPoller(console.host)
         self.events: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
         self.listeners: set[Listener] = set()
-        self._wanted = asyncio.Event()
+        self._has_listener = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._leader = (NO_NODE, 0)
         """The last known leader, and its term."""
@@ -282,7 +281,7 @@ class Monitor:
 
     def start(self) -> None:
         self._host.peers.observers.append(self)
-        self._tasks = list(map(asyncio.create_task, (self._poll(), self._watch_counters())))
+        self._tasks = [asyncio.create_task(each()) for each in (self._poll, self._watch_counters)]
 
     async def close(self) -> None:
         if self in self._host.peers.observers:
@@ -306,9 +305,10 @@ class Monitor:
 
     def membership_changed(self, texts: list[str]) -> None:
         """Record changes of the membership, but not the members at the start."""
-        texts, self._knows_members = (texts if self._knows_members else []), True
-        for text in texts:
-            self.record("membership", text)
+        if self._knows_members:
+            for text in texts:
+                self.record("membership", text)
+        self._knows_members = True
 
     def record(self, kind: str, text: str) -> None:
         """Keep an event and send it to all pages."""
@@ -342,11 +342,11 @@ class Monitor:
         loop = asyncio.get_running_loop()
         while True:
             if not self.listeners:
-                self._wanted.clear()
+                self._has_listener.clear()
                 self._poller.disconnect()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(UNWATCHED_SECONDS):
-                        await self._wanted.wait()
+                        await self._has_listener.wait()
             began = loop.time()
             try:
                 self._poller.poll()
@@ -362,13 +362,13 @@ class Monitor:
         """Send the members' state to all pages, if they were asked lately."""
         if not self._poller.members or self._host.replica_loop is None:
             return
-        shown = cluster_state(describe(self._host), self._poller.members)
-        self._record_alarms(shown["alarms"])
-        packed = _event("cluster", shown)
-        for_users = _event("cluster", without_names(shown))
+        state = cluster_state(describe(self._host), self._poller.members)
+        self._record_alarms(state["alarms"])
+        for_admins = _event("cluster", state)
+        for_users = _event("cluster", without_names(state))
         for listener in self.listeners:
             is_admin = self._host.authenticator.has_role(listener.caller, Role.ADMIN)
-            listener.cluster = packed if is_admin else for_users
+            listener.cluster = for_admins if is_admin else for_users
             listener.changed.set()
 
     def _record_alarms(self, alarms: list[str]) -> None:
@@ -398,12 +398,12 @@ class Monitor:
         """Yield states and events for a page while its session is valid, and a table's rows."""
         listener = Listener(session.caller)
         self.listeners.add(listener)
-        self._wanted.set()
+        self._has_listener.set()
         session.listeners.add(listener.changed)
         sessions = self._console.sessions
-        following = (
-            asyncio.create_task(self._follow_table(listener, session, table)) if table else None
-        )
+        following = None
+        if table:
+            following = asyncio.create_task(self._follow_table(listener, session, table))
         try:
             yield b": the console\nretry: 1000\n\n"
             while not session.ended.is_set():

@@ -98,6 +98,9 @@ class RunningQuery:
         self.pieces = pieces
         self._name = self.options.id or f"unnamed-{id(self)}"
         self._parameters = parameters(self.options.parameters)
+        self._piece = Piece("", 0, 0)
+        """The statement that runs."""
+        self._cursor: AsyncCursor | None = None
         self._is_cancelled = self._is_closed = self._holds_result = False
         self._waiting: asyncio.Timeout | None = None
         """Ends the wait for the node when the query is cancelled."""
@@ -153,55 +156,55 @@ class RunningQuery:
 
     async def _statement(self, piece: Piece) -> AsyncGenerator[bytes, None]:
         """Yield a statement's columns and rows and set `_summary`, or raise its Problem."""
-        began = perf_counter()
-        cursor, count = self.connection.cursor(), 0
-        try:
-            await self.execute(piece, cursor)
-            if cursor.description is not None:
-                yield json_line({"columns": results.column_names(cursor)})
-                self.hold(cursor)
-                while rows := await self.fetch(piece, cursor):
-                    count += len(rows)
+        began, count = perf_counter(), 0
+        cursor = await self.execute(piece)
+        if cursor.description is not None:
+            yield json_line({"columns": results.column_names(cursor)})
+            while rows := await self.fetch(cursor):
+                count += len(rows)
+                encoding_began = perf_counter()
+                for line in results.chunks(rows):
+                    await self.console.throttle.pause(encoding_began)
+                    yield line
                     encoding_began = perf_counter()
-                    for line in results.chunks(rows):
-                        await self.console.throttle.pause(encoding_began)
-                        yield line
-                        encoding_began = perf_counter()
-        finally:
-            await release(cursor)
         self._summary = {
             "rows": count,
             "changes": cursor.rowcount if cursor.rowcount >= 0 else None,
             "seconds": round(perf_counter() - began, 6),
         }
 
-    async def execute(self, piece: Piece, cursor: AsyncCursor) -> None:
+    async def execute(self, piece: Piece) -> AsyncCursor:
         """Run a statement. Its first rows wait in the cursor."""
-        step = cursor.execute(
-            piece.text,
-            self._parameters,
-            consistency=self.options.consistency,
-            timeout=self._timeout,
+        cursor = self.connection.cursor()
+        self._piece, self._cursor = piece, cursor
+        consistency, timeout = self.options.consistency, self._timeout
+        await self._wait(
+            cursor.execute(piece.text, self._parameters, consistency=consistency, timeout=timeout)
         )
-        await self._wait(piece, step)
+        if cursor._has_more_pages and not self._holds_result:  # The node keeps a read snapshot.
+            if self.console.held_results >= HELD_MAX:
+                raise busy("too many large results are being read: wait for one, or cancel it")
+            self._holds_result = True
+            self.console.held_results += 1
+        return cursor
 
-    async def fetch(self, piece: Piece, cursor: AsyncCursor) -> list[Any]:
+    async def fetch(self, cursor: AsyncCursor) -> list[Any]:
         """Return the next rows, or none after the last."""
-        return await self._wait(piece, cursor.fetchmany(results.CHUNK_ROWS))
+        return await self._wait(cursor.fetchmany(results.CHUNK_ROWS))
 
-    async def _wait(self, piece: Piece, step: Coroutine[Any, Any, T]) -> T:
+    async def _wait(self, step: Coroutine[Any, Any, T]) -> T:
         """Await a call of the driver. Raise a Problem if it fails or the query is cancelled."""
         if self._is_cancelled:
             step.close()
-            raise self._cancelled(piece)
+            raise self._cancelled()
         try:
             async with asyncio.timeout(None) as self._waiting:
                 return await step
         except Error as error:
-            raise problem_in(piece, error) from error
+            raise problem_in(self._piece, error) from error
         except TimeoutError:
             if self._is_cancelled:
-                raise self._cancelled(piece) from None
+                raise self._cancelled() from None
             raise
         finally:
             self._waiting = None
@@ -212,25 +215,16 @@ class RunningQuery:
             self._waiting.reschedule(0.0)
         self._is_cancelled = True
 
-    def _cancelled(self, piece: Piece) -> Problem:
+    def _cancelled(self) -> Problem:
         if self.connection.transaction_lost:
             outcome = ", and its transaction rolled back"
         elif self.connection.in_transaction:
             outcome = "; the transaction goes on"
-        elif traits_of(piece.text).reads:
+        elif traits_of(self._piece.text).reads:
             outcome = ""
         else:
             outcome = ", and may have been carried out all the same: look at the data"
         return Problem(409, "cancelled", f"it was cancelled{outcome}")
-
-    def hold(self, cursor: AsyncCursor) -> None:
-        """Count a result with more rows to come, for which the node keeps a read snapshot."""
-        if not cursor._has_more_pages or self._holds_result:
-            return
-        if self.console.held_results >= HELD_MAX:
-            raise busy("too many large results are being read: wait for one, or cancel it")
-        self._holds_result = True
-        self.console.held_results += 1
 
     async def _open_transaction(self) -> str | None:
         """Return the name of the open transaction; one that the text began gets its name here."""
@@ -263,8 +257,12 @@ class RunningQuery:
         if self._transaction is not None:
             self._transaction.busy -= 1
             self._transaction.touched = monotonic()
-        if self._transaction is None or self._transaction.name not in self.session.transactions:
-            await self.connection.close()
+        try:
+            if self._cursor is not None:
+                await release(self._cursor)
+        finally:
+            if self._transaction is None or self._transaction.name not in self.session.transactions:
+                await self.connection.close()
 
 
 def problem_in(piece: Piece, error: Error) -> Problem:
@@ -287,8 +285,6 @@ CHARACTERS_MAX: Final = 512 << 10
 PLAN_ROWS_MAX: Final = 5_000
 PLAN_SECONDS: Final = 10.0
 VERDICTS: Final = {Deterministic: "pure", Pinned: "pinned", Rejected: "refused"}
-
-KINDS: Final = {StatementKind.DDL: "schema"}
 PINNED: Final = (
     "the time and random numbers are chosen once and sent to every node with the statement"
 )
@@ -306,21 +302,21 @@ async def check(request: ConsoleRequest) -> Response:
 def verdicts(sql: str, mode: Mode) -> list[dict[str, Any]]:
     found = []
     for piece in islice(split(sql), STATEMENTS_MAX):
-        decided = statement_info(piece.text, mode)
+        info = statement_info(piece.text, mode)
         found.append(
             {
                 "start": piece.start,
                 "end": piece.end,
-                "kind": KINDS.get(decided.kind, decided.kind.value),
-                "verdict": VERDICTS[type(decided.verdict)],
-                "words": _words(decided, piece.start),
+                "kind": info.kind.value,
+                "verdict": VERDICTS[type(info.verdict)],
+                "words": _words(info, piece.start),
             }
         )
     return found
 
 
-def _words(decided: StatementInfo, start: int) -> list[dict[str, Any]]:
-    match decided.verdict:
+def _words(info: StatementInfo, start: int) -> list[dict[str, Any]]:
+    match info.verdict:
         case Pinned(calls):
             places = [(c.position, len(c.name), PINNED, "") for c in calls]
         case Rejected(_, position, length, why, instead):
@@ -331,7 +327,7 @@ def _words(decided: StatementInfo, start: int) -> list[dict[str, Any]]:
         {
             "start": start + position,
             "end": start + position + length,
-            "text": decided.text[position : position + length][:200],
+            "text": info.text[position : position + length][:200],
             "why": why,
             "instead": instead,
         }
@@ -345,18 +341,18 @@ def _pieces(sql: str) -> list[Piece]:
 
 async def explain(request: ConsoleRequest) -> Response:
     """Return SQLite's query plan for a statement, in the open transaction if there is one."""
-    console, given = request.console, request.body
-    if len(given.sql) > CHARACTERS_MAX:
+    console, options = request.console, request.body
+    if len(options.sql) > CHARACTERS_MAX:
         raise Problem(413, "too_large", "the text is too long to be explained")
-    pieces = await console.run_if_long(given.sql, _pieces)
+    pieces = await console.run_if_long(options.sql, _pieces)
     if len(pieces) != 1:
         raise bad_request("only one statement can be explained at a time")
     piece, prefix = pieces[0], "EXPLAIN QUERY PLAN "
-    values = parameters(given.parameters)
+    values = parameters(options.parameters)
     if not values:  # A plan needs none.
         values = [None] * len(await console.run_if_long(piece.text, numbered_parameters))
     try:
-        async with request.session.lend(given.transaction) as connection:
+        async with request.session.lend(options.transaction) as connection:
             cursor = await read_recent(connection, prefix + piece.text, values, PLAN_SECONDS)
             rows = await cursor.fetchmany(PLAN_ROWS_MAX)
     except Error as error:
@@ -364,10 +360,10 @@ async def explain(request: ConsoleRequest) -> Response:
             error.position -= len(prefix)
         problem = problem_in(piece, error)
         mode = Mode(console.host.settings.mode)
-        decided = await console.run_if_long(piece.text, lambda text: statement_info(text, mode))
-        if problem.status == 400 and isinstance(decided.verdict, Rejected):
+        info = await console.run_if_long(piece.text, lambda text: statement_info(text, mode))
+        if problem.status == 400 and isinstance(info.verdict, Rejected):
             # The node's message has a position in the text with the prefix.
-            problem.args = (refusal_message(piece.text, decided.verdict),)
+            problem.args = (refusal_message(piece.text, info.verdict),)
         raise problem from error
     return JsonResponse(
         {"nodes": [{"id": row[0], "parent": row[1], "detail": row[3]} for row in rows]}
@@ -451,15 +447,9 @@ async def _exported_cursor(query: RunningQuery) -> AsyncCursor:
         raise bad_request("only one statement can be exported at a time")
     if await query.console.run_if_long(query.pieces[0].text, _returns_no_rows):
         raise bad_request("the statement returns no rows to export; it was not run")
-    cursor = query.connection.cursor()
-    await query.execute(query.pieces[0], cursor)
+    cursor = await query.execute(query.pieces[0])
     if cursor.description is None:
         raise bad_request("the statement returns no rows to export")
-    try:
-        query.hold(cursor)
-    except Problem:
-        await release(cursor)
-        raise
     return cursor
 
 
@@ -479,7 +469,7 @@ async def _file(query: RunningQuery, cursor: AsyncCursor, kind: str) -> AsyncGen
     file = results.ResultFile([column[0] for column in cursor.description or ()], kind)
     try:
         yield file.head
-        while rows := await query.fetch(query.pieces[0], cursor):
+        while rows := await query.fetch(cursor):
             began = perf_counter()
             part = await console.run_in_thread(partial(file.write, rows))
             await console.throttle.pause(began)
@@ -487,5 +477,3 @@ async def _file(query: RunningQuery, cursor: AsyncCursor, kind: str) -> AsyncGen
         yield file.end()
     except Problem as error:
         raise ResponseAborted from error
-    finally:
-        await release(cursor)

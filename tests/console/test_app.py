@@ -28,7 +28,7 @@ async def test_verdicts_mark_the_words_they_are_about(tmp_path: Path) -> None:
         sql = "SELECT 1; INSERT INTO t VALUES (random()); CREATE TABLE a(b); ATTACH 'x' AS y; BEGIN"
         found = (await browser.post("/api/check", {"sql": sql})).json["statements"]
         assert [(one["kind"], one["verdict"]) for one in found] == [
-            ("read", "pure"), ("write", "pinned"), ("schema", "pure"), ("refused", "refused"),
+            ("read", "pure"), ("write", "pinned"), ("ddl", "pure"), ("refused", "refused"),
             ("transaction", "pure"),
         ]  # fmt: skip
         (word,) = found[1]["words"]

@@ -21,8 +21,8 @@ async def test_who_need_not_log_in_is_somebody_all_the_same(tmp_path: Path) -> N
         browser = Browser(node.address)
         reply = await browser.get("/api/me")
         assert reply.status == 200
-        assert reply.json | {"version": 0, "address": 0, "keywords": [], "functions": []} == {
-            "user": None, "role": None, "users": False, "node_id": 1, "version": 0, "address": 0,
+        assert reply.json | {"address": 0, "keywords": [], "functions": []} == {
+            "user": None, "role": None, "users": False, "node_id": 1, "address": 0,
             "keywords": [], "functions": [], "archive": False,
         }  # fmt: skip
         cookie = reply.headers["set-cookie"]

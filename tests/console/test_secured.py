@@ -62,6 +62,21 @@ async def test_every_member_is_seen_from_every_node(consoles: Consoles) -> None:
         stream.leave()
 
 
+async def test_every_node_shows_whose_transaction_has_the_writer(consoles: Consoles) -> None:
+    ann = await consoles.browser(1).login("ann", PASSWORDS["ann"])
+    lines = await ann.query("BEGIN; INSERT INTO orders(what) VALUES ('held')")
+    for number in (1, 2, 3):
+        root = await consoles.browser(number).login("root", PASSWORDS["root"])
+        stream = await root.open("GET", "/api/events")
+        async with asyncio.timeout(30):
+            async for name, state in stream.events():
+                if name == "cluster" and state["writer_held_by"]:
+                    break
+        assert state["writer_held_by"]["user"] == "ann"
+        stream.leave()
+    await ann.post(f"/api/transactions/{lines[-1]['end']['transaction']}/rollback")
+
+
 async def test_rights_are_the_same_at_every_node(consoles: Consoles) -> None:
     for number in (1, 2, 3):
         ann = consoles.browser(number)

@@ -17,7 +17,7 @@ from raftsql.http.loopback import LoopbackStream
 from raftsql.server import web
 from tests.console.browsing import PASSWORD, Served, served, until
 from tests.http.client import execute
-from tests.http.test_strangers import basic, sql_of
+from tests.http.test_limits import basic, sql_of
 
 COUNT = (
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n LIMIT {}) SELECT count(*) FROM n"

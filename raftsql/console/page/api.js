@@ -161,7 +161,6 @@ export function sleep(ms) {
  * @typedef {object} Cluster
  * @property {number | null} leader
  * @property {number} term
- * @property {number} node_id
  * @property {Member[]} members
  * @property {{writes: number, reads: number, write_p50_ms: number | null, write_p99_ms: number | null}} rates
  * @property {string[]} alarms
