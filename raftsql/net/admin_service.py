@@ -1,6 +1,6 @@
 """The operators' service: status, metrics, members, leadership, compaction, backup and restore.
 
-A call that only the leader can carry out is passed on to it.
+A call that only the leader can carry out is forwarded to it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,13 @@ from raftsql.net import backup_service
 from raftsql.net.auth import CALLER, Authenticator, CallRefused
 from raftsql.net.backup_service import Backups
 from raftsql.net.file_transfer import FileTransfer
-from raftsql.net.leader_proxy import LeaderService, RetryLater, propose, transfer_leadership
+from raftsql.net.leader_proxy import (
+    LeaderService,
+    RetryLater,
+    leader_address,
+    propose,
+    transfer_leadership,
+)
 from raftsql.net.restore_service import Restores
 from raftsql.raft.membership import Change, DemoteMember, PromoteMember, RemoveMember
 from raftsql.raft.messages import NO_NODE
@@ -28,17 +34,14 @@ from raftsql.sql.classify import Mode
 from raftsql.sql.commands import CommandKind, encode
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
-from raftsql_wire.client import Channel
 from raftsql_wire.server import Context
-
-Reply = TypeVar("Reply")
 
 CHANGE_SECONDS_MAX = 10.0
 
 TRANSFER_SECONDS_MAX = 5.0
 
 Request = TypeVar("Request")
-
+Reply = TypeVar("Reply")
 Here = Callable[["AdminService", Request], Awaitable[Reply]]
 
 
@@ -51,12 +54,12 @@ def by_leader(
     def decorate(serve: Here[Request, Reply]) -> Callable[..., Awaitable[Reply]]:
         @wraps(serve)
         async def answer(service: AdminService, request: Request, context: Context) -> Reply:
-            def remote(channel: Channel) -> Any:
-                return getattr(AdminStub(channel), serve.__name__)
 
             limit = getattr(request, "timeout_ms", 0) / 1000 or seconds
             here = partial(serve, service, request)
-            return await service.lead(context, here, remote, request, limit, repeatable=repeatable)
+            return await service.lead(
+                context, serve.__name__, request, here, limit, repeatable=repeatable
+            )
 
         return answer
 
@@ -65,6 +68,8 @@ def by_leader(
 
 class AdminService(LeaderService):
     """Answers status and metrics at once, and other calls after `attach`."""
+
+    _stub = AdminStub
 
     def __init__(self, describe: Callable[[], Any], authenticator: Authenticator) -> None:
         """`describe` returns the node's status."""
@@ -213,8 +218,8 @@ class AdminService(LeaderService):
         """Replace the database by a file, on all nodes; only the leader accepts this call."""
         replica_loop, restores = self.running, self.attached(self._restores)
         if not replica_loop.replica.leads:
-            leader = replica_loop.node.membership.members.get(replica_loop.replica.known_leader)
-            where = f"ask the leader at {leader.address}" if leader else "no leader is known"
+            leader = leader_address(replica_loop)
+            where = f"ask the leader at {leader}" if leader else "no leader is known"
             raise CallRefused(f"only the leader restores: {where}")
         return restores.run(parts)
 
@@ -240,7 +245,7 @@ def without_names(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def as_json(value: object) -> str:
-    """Return indented JSON, which people read too."""
+    """Return JSON, indented for operators."""
     return msgspec.json.format(msgspec.json.encode(value), indent=2).decode()
 
 
@@ -262,11 +267,11 @@ async def change_membership(replica_loop: ReplicaLoop, change: Change) -> NotCha
     any."""
     done: asyncio.Future[NotChanged | None] = replica_loop.loop.create_future()
 
-    def tell(problem: NotChanged | None) -> None:
+    def finish(problem: NotChanged | None) -> None:
         if not done.done():
             done.set_result(problem)
 
-    replica_loop.replica.change(change, tell)
+    replica_loop.replica.change(change, finish)
     replica_loop.wake()
     try:
         async with asyncio.timeout(CHANGE_SECONDS_MAX):

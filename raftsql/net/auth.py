@@ -1,7 +1,7 @@
 """Authentication and authorization of clients and nodes: passwords, tokens, the right that each
 gRPC method requires, and the audit log.
 
-Failed attempts slow down further ones from the same place.
+Failed attempts slow down further ones from the same address.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ FAILURES_FREE: Final = 4
 
 PAUSE_SECONDS_MAX: Final = 60.0
 
-CULPRITS_MAX: Final = 10_000
+FAILURE_RECORDS_MAX: Final = 10_000
 """Pairs of user and address whose failures are remembered."""
 
 CHECKS_MAX: Final = 32
@@ -54,6 +54,16 @@ CHALLENGE_SECONDS: Final = 30.0
 
 WRONG: Final = "the user or the password is wrong"
 """It does not say which of the two, since that would reveal the users' names."""
+
+PREFIX: Final = "rt1."
+"""The beginning of every token."""
+
+TOKEN_SECONDS: Final = 900
+
+LOGIN_SECONDS_MAX: Final = 12 * 3_600
+"""The time after a login in which a token gives another one. Then the password is needed again."""
+
+log = logging.getLogger("raftsql.audit")
 
 
 class AuthError(CallRefused):
@@ -68,7 +78,7 @@ class Caller:
     is_node: bool = False
     """The caller is a node, which acts for its own clients."""
     login_ms: int = field(default=0, compare=False)
-    """When the password was proved; 0: just now."""
+    """The time at which the password was proved; 0: just now."""
 
 
 CALLER: ContextVar[Caller | None] = ContextVar("raftsql_caller", default=None)
@@ -99,8 +109,8 @@ callers itself, if it has to."""
 QUIET: Final = frozenset({"/raftsql.v1.Users/List", "/raftsql.v1.Admin/Metrics"})
 """Frequent calls of admins that change nothing. The audit log leaves them out."""
 
-STRANGERS_BYTES_MAX: Final = 64 << 10
-"""A longer request of an unauthorized caller is not noted in the audit log."""
+REFUSED_BYTES_MAX: Final = 64 << 10
+"""A longer request of an unauthorized caller is not recorded in the audit log."""
 
 REFUSED_SECONDS: Final = 1.0
 """The time for the request of a refused caller to arrive."""
@@ -111,7 +121,7 @@ class _Failures(msgspec.Struct):
     free_at: float = 0.0
 
 
-async def _at_once() -> None:
+async def _no_catch_up() -> None:
     """Return at once: a node alone has nothing to catch up with."""
 
 
@@ -131,24 +141,24 @@ class Authenticator:
         secret the node trusts no other one."""
         self.audit = audit
         self.secret = secret or new_secret()
-        self._demands = always_required
+        self._always_required = always_required
         self._clock = clock
         self._steady = steady
         self.access: Callable[[], Access] = lambda: NO_USERS
         """Returns users and grants as of now: an object that is replaced, never changed."""
-        self._catch_up: Callable[[], Awaitable[None]] = _at_once
+        self._catch_up: Callable[[], Awaitable[None]] = _no_catch_up
         self._failures: dict[tuple[str, str], _Failures] = {}
         self._thread = JobThread("password")
         self._checks: Counter[str] = Counter()
         """Passwords that wait for their check, by address."""
-        self._unmatched = scram.Verifier(
+        self._dummy_verifier = scram.Verifier(
             scram.COST, scram.BLOCK, *(secrets.token_bytes(size) for size in (16, 32, 32))
         )
         """Matches no password. It stands for unknown users, so that names are not revealed."""
         self._nonce_key = secrets.token_bytes(32)
 
     def attach(
-        self, access: Callable[[], Access], catch_up: Callable[[], Awaitable[None]] = _at_once
+        self, access: Callable[[], Access], catch_up: Callable[[], Awaitable[None]] = _no_catch_up
     ) -> None:
         """Use these users from now on. `catch_up` waits for the newest ones, for a bounded time."""
         self.access = access
@@ -156,31 +166,31 @@ class Authenticator:
 
     @property
     def is_required(self) -> bool:
-        return self._demands or bool(self.access().users)
+        return self._always_required or bool(self.access().users)
 
     def close(self) -> None:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     # Authentication.
 
-    async def identify(self, shown: str, peer: str) -> Caller | None:
+    async def identify(self, credentials: str, peer: str) -> Caller | None:
         """Return the caller with this token or user:password, or None without authentication.
         Raises AuthError."""
-        if shown and not self.is_required and not self.secret.is_proof(shown):
+        if credentials and not self.is_required and not self.secret.is_proof(credentials):
             await self._catch_up()  # Only a cluster with users has passwords.
         if not self.is_required:
             return None
-        if not shown:
-            raise AuthError(self._who_are_you())
-        if shown.startswith(PREFIX) and ":" not in shown:
-            return self._by_token(shown)
-        name, colon, password = shown.partition(":")
+        if not credentials:
+            raise AuthError(self._login_advice())
+        if credentials.startswith(PREFIX) and ":" not in credentials:
+            return self._by_token(credentials)
+        name, colon, password = credentials.partition(":")
         if not (name and colon):
-            raise AuthError(self._who_are_you())
+            raise AuthError(self._login_advice())
         user = await self.login(name, password, peer)
         return Caller(user.name, user.number, user.since)
 
-    def _who_are_you(self) -> str:
+    def _login_advice(self) -> str:
         if self.access().on:
             return "this cluster has users: give a user and a password"
         return (
@@ -188,10 +198,10 @@ class Authenticator:
             "one on its own machine, with `raftsql user add NAME --role admin`"
         )
 
-    def _by_token(self, shown: str) -> Caller:
-        if self.secret.is_proof(shown):
+    def _by_token(self, credentials: str) -> Caller:
+        if self.secret.is_proof(credentials):
             return Caller("a node", is_node=True)
-        claim = read_token(self.secret, shown, self._now_ms())
+        claim = read_token(self.secret, credentials, self._now_ms())
         user = None if claim is None else self.access().users.get(claim.user)
         if claim is None or user is None or user.since != claim.since:
             raise AuthError("the token has expired, or is not valid: log in again")
@@ -202,35 +212,35 @@ class Authenticator:
 
     async def login(self, name: str, password: str, peer: str) -> User:
         """Check a password, which takes a while. Raises AuthError."""
-        culprit = (name[:256], _place(peer))
-        self._check_pause(culprit)
-        if self._checks[culprit[1]] >= CHECKS_MAX - self._checks.total():
+        attempt = (name[:256], _host_of(peer))
+        self._check_pause(attempt)
+        if self._checks[attempt[1]] >= CHECKS_MAX - self._checks.total():
             raise AuthError(
                 "too many logins at once: try again", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
         user = self.access().users.get(name)
-        is_right = await self._matches(user, password, culprit[1])
+        is_right = await self._matches(user, password, attempt[1])
         if not is_right:
             # This node may not have applied the newest user or password yet.
             await self._catch_up()
         while (now := self.access().users.get(name)) is not user:
             # The user may have changed during the check; the newest state counts.
-            user, is_right = now, await self._matches(now, password, culprit[1])
-        return self._judged(user if is_right else None, culprit, peer)
+            user, is_right = now, await self._matches(now, password, attempt[1])
+        return self._finish_login(user if is_right else None, attempt, peer)
 
-    async def _matches(self, user: User | None, password: str, place: str) -> bool:
-        self._checks[place] += 1
+    async def _matches(self, user: User | None, password: str, host: str) -> bool:
+        self._checks[host] += 1
         try:
             verifier = self._verifier(user)
             return await self._thread.run(verifier.matches, password)
         finally:
-            self._checks[place] -= 1
+            self._checks[host] -= 1
             self._checks += Counter()  # Addresses without a check are forgotten.
 
     def _verifier(self, user: User | None) -> scram.Verifier:
-        """Return what there is of a user's password. Raises AuthError."""
+        """Return the verifier of a user's password. Raises AuthError."""
         if user is None:
-            return self._unmatched
+            return self._dummy_verifier
         try:
             return decode_verifier(self.secret.decrypt(user.secret))
         except AnotherSecret:
@@ -242,7 +252,7 @@ class Authenticator:
 
     async def challenge(self, name: str, peer: str) -> frames.Challenge:
         """Return what a client needs to prove a user's password. Raises AuthError."""
-        self._check_pause((name[:256], _place(peer)))
+        self._check_pause((name[:256], _host_of(peer)))
         await self._catch_up()
         user = self.access().users.get(name)
         verifier = self._verifier(user)
@@ -260,8 +270,8 @@ class Authenticator:
     ) -> tuple[User, bytes]:
         """Check the proof of a password, which takes no time. Return the user, and the signature
         that shows the client that this node knows the user. Raises AuthError."""
-        culprit = (name[:256], _place(peer))
-        self._check_pause(culprit)
+        attempt = (name[:256], _host_of(peer))
+        self._check_pause(attempt)
         ends, signed = nonce[:24], nonce[24:]
         if not hmac.compare_digest(self._signed(ends), signed) or (
             struct.unpack_from("<d", ends)[0] < self._steady()
@@ -270,10 +280,10 @@ class Authenticator:
         user = self.access().users.get(name)
         message = scram.message_of(name, client_nonce, nonce)
         signature = self._verifier(user).signature(message, proof)
-        return self._judged(user if signature else None, culprit, peer), signature or b""
+        return self._finish_login(user if signature else None, attempt, peer), signature or b""
 
-    def _check_pause(self, culprit: tuple[str, str]) -> None:
-        failures = self._failures.get(culprit)
+    def _check_pause(self, attempt: tuple[str, str]) -> None:
+        failures = self._failures.get(attempt)
         wait_s = failures.free_at - self._steady() if failures is not None else 0.0
         if wait_s > 0:
             raise AuthError(
@@ -281,13 +291,13 @@ class Authenticator:
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
             )
 
-    def _judged(self, user: User | None, culprit: tuple[str, str], peer: str) -> User:
-        """Note the outcome of a login; without a user it has failed. Raises AuthError."""
+    def _finish_login(self, user: User | None, attempt: tuple[str, str], peer: str) -> User:
+        """Record the outcome of a login; without a user it has failed. Raises AuthError."""
         if user is None:
-            self._failed(culprit)
-            self.audit.record("login", user=culprit[0], peer=peer, outcome="refused: " + WRONG)
+            self._count_failure(attempt)
+            self.audit.record("login", user=attempt[0], peer=peer, outcome="refused: " + WRONG)
             raise AuthError(WRONG)
-        self._failures.pop(culprit, None)
+        self._failures.pop(attempt, None)
         self.audit.record("login", user=user.name, peer=peer)
         return user
 
@@ -295,33 +305,34 @@ class Authenticator:
         """Return the hash of a password as the cluster keeps it, encrypted."""
         return self.secret.encrypt(await self._thread.run(hash_password, password))
 
-    def _failed(self, culprit: tuple[str, str]) -> None:
-        failures = self._failures.pop(culprit, None) or _Failures()
+    def _count_failure(self, attempt: tuple[str, str]) -> None:
+        failures = self._failures.pop(attempt, None) or _Failures()
         failures.count += 1
         beyond = failures.count - FAILURES_FREE
         if beyond > 0:
             pause_s = min(2.0 ** (beyond - 1), PAUSE_SECONDS_MAX)
             failures.free_at = self._steady() + pause_s
-        while len(self._failures) >= CULPRITS_MAX:
+        while len(self._failures) >= FAILURE_RECORDS_MAX:
             self._failures.pop(next(iter(self._failures)))
-        self._failures[culprit] = failures
+        self._failures[attempt] = failures
 
     # Authorization.
 
     @asynccontextmanager
     async def authorize(self, context: Context) -> AsyncIterator[None]:
-        """Authorize the caller of a gRPC method before its request is read, since a stranger's may
-        not be large. Calls of administrators are noted in the audit log when they end."""
+        """Authorize the caller of a gRPC method before its request is read, since an unknown
+        caller's may not be large. Calls of administrators are recorded in the audit log when they
+        end."""
         method = context.method
         needs = REQUIRED.get(method, Role.ADMIN)
-        if method in PEERS and not self.secret.is_proof(shown_in(context)):
+        if method in PEERS and not self.secret.is_proof(credentials_in(context)):
             raise AuthError("the caller does not show the secret of this cluster's nodes")
         if needs is None:
             yield
             return
         caller, outcome = None, "done"
         try:
-            caller = await self.identify(shown_in(context), context.peer())
+            caller = await self.identify(credentials_in(context), context.peer())
             self.check_role(caller, needs)
             context.trust()
             CALLER.set(caller)
@@ -333,7 +344,7 @@ class Authenticator:
                 await _read_refused(context)
             raise
         except BaseException:
-            outcome = f"refused: {context.problem}" if context.problem else "broken off"
+            outcome = f"refused: {context.problem}" if context.problem else "aborted"
             raise
         finally:
             if needs is Role.ADMIN and method not in QUIET:
@@ -349,7 +360,7 @@ class Authenticator:
         removed."""
         if caller is None:
             if self.is_required:
-                raise AuthError(self._who_are_you())
+                raise AuthError(self._login_advice())
             return None
         user = self.access().users.get(caller.name)
         if user is None or (user.number, user.since) != (caller.number, caller.since):
@@ -402,19 +413,19 @@ async def _read_refused(context: Context) -> None:
     with suppress(CallRefused, TimeoutError):
         async with asyncio.timeout(REFUSED_SECONDS):
             data = await context.stream.read()
-        if data and len(data) <= STRANGERS_BYTES_MAX:
+        if data and len(data) <= REFUSED_BYTES_MAX:
             context.request = unpacked(context.handler.request_deserializer, data)
 
 
-def shown_in(context: Context) -> str:
+def credentials_in(context: Context) -> str:
     """Return the token or user:password of a call, or an empty string."""
     for name, value in context.invocation_metadata():
         if name == "authorization":
-            kind, _, shown = str(value).partition(" ")
+            kind, _, credentials = str(value).partition(" ")
             if kind.lower() == "bearer":
-                return token_in(shown.strip()) or PREFIX
+                return as_token(credentials.strip()) or PREFIX
             if kind.lower() == "basic":
-                return _basic(shown.strip())
+                return _basic(credentials.strip())
     return ""
 
 
@@ -425,14 +436,14 @@ def _basic(text: str) -> str:
         return ":"
 
 
-def _place(peer: str) -> str:
+def _host_of(peer: str) -> str:
     """Return the address of a caller without its port, which differs for each connection."""
     return peer.rpartition(":")[0]
 
 
 def is_local(peer: str) -> bool:
     """Whether a caller is on this machine, which is so if its address can be bound here."""
-    kind, _, host = _place(peer).partition(":")
+    kind, _, host = _host_of(peer).partition(":")
     if kind == "unix":
         return True
     host = unquote(host).removeprefix("[").removesuffix("]")
@@ -444,6 +455,8 @@ def is_local(peer: str) -> bool:
         return False
     return bool(host)
 
+
+# Passwords and tokens.
 
 decode_verifier: Final = msgspec.msgpack.Decoder(scram.Verifier).decode
 
@@ -461,27 +474,18 @@ def problem_of_password(password: str) -> str | None:
     return None
 
 
-PREFIX: Final = "rt1."
-
-
-def token_in(shown: str) -> str:
+def as_token(credentials: str) -> str:
     """Return a token, or one that is never valid if the text is something else."""
-    return shown if not shown or shown.startswith(PREFIX) else PREFIX
-
-
-TOKEN_SECONDS: Final = 900
-
-LOGIN_SECONDS_MAX: Final = 12 * 3_600
-"""The time after a login in which a token gives another one. Then the password is needed again."""
+    return credentials if not credentials or credentials.startswith(PREFIX) else PREFIX
 
 
 class Claim(msgspec.Struct, array_like=True, frozen=True):
     expires_ms: int
     user: str
     since: int
-    """When the user's password was set: an older token is invalid."""
+    """The version of the user's password: an older token is invalid."""
     login_ms: int
-    """When the password was proved."""
+    """The time at which the password was proved."""
 
 
 def read_token(secret: ClusterSecret, token: str, now_ms: int) -> Claim | None:
@@ -504,7 +508,7 @@ def _bytes(text: str) -> bytes:
     return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
 
 
-log = logging.getLogger("raftsql.audit")
+# The audit log.
 
 
 class Audit:
@@ -512,7 +516,6 @@ class Audit:
 
     def __init__(self, path: str = "") -> None:
         """Raises OSError if the file can't be opened."""
-        self._path = path
         self._file: IO[str] | None = None
         self.node = 0
         """The node's number, or 0 before it has one."""
@@ -526,7 +529,7 @@ class Audit:
             file = open(path, "a", encoding="utf-8")  # noqa: SIM115
             Path(path).chmod(0o600)
         self.close()
-        self._path, self._file = path, file
+        self._file = file
 
     def record(
         self, event: str, *, user: str, peer: str, outcome: str = "done", **what: Any

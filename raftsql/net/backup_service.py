@@ -2,8 +2,8 @@
 
 A backup is a copy of this node's database, taken in steps while writes go on. Its file has no name
 any more when its first byte is sent, so nothing is left behind. Compression and conversion to SQL
-are the client's work. For a comparison, each node sums its rows at the same log entry; nodes that
-differ from the majority, and nodes without an answer, are named.
+are the client's work. For a comparison, each node computes a checksum at the same log entry; nodes
+that differ from the majority, and nodes without an answer, are named.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple, TypeVar
+from typing import IO, Any, Final, NamedTuple
 
 import apsw
 
@@ -24,7 +24,7 @@ from raftsql.engine.errors import DatabaseDamaged
 from raftsql.engine.snapshot import new_digest
 from raftsql.net.auth import CallRefused
 from raftsql.net.dialer import Unreachable
-from raftsql.net.file_transfer import FileTransfer, PeerFileDamaged, sum_of
+from raftsql.net.file_transfer import FileTransfer, PeerFileDamaged, checksum_at
 from raftsql.net.leader_proxy import NotProposed, catch_up, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.background_jobs import JobCancelled, NoChecksum
@@ -33,15 +33,22 @@ from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import GENTLY, CommandKind
 from raftsql_proto import admin_pb2
 
-T = TypeVar("T")
-
 BACKUPS_MAX: Final = 2
 """At the same time. Each needs space for a copy of the database."""
 
 FRESH_SECONDS: Final = 10.0
+"""The time for this node to catch up before a backup."""
 
-TELL_SECONDS: Final = 0.5
+PROGRESS_SECONDS: Final = 0.5
 """How often the progress of a copy is reported."""
+
+VERIFY_SECONDS: Final = 600.0
+
+STOP_SECONDS: Final = 0.5
+"""The time that a leader goes on although its own database is damaged or differs, so that the
+answer still leaves."""
+
+log = logging.getLogger("raftsql.net")
 
 
 class NoBackup(CallRefused):
@@ -53,7 +60,7 @@ class Backups:
 
     def __init__(self, replica_loop: ReplicaLoop) -> None:
         self._replica_loop = replica_loop
-        self._under_way = 0
+        self._running = 0
         self._number = 0
         for leftover in replica_loop.stores.datadir.folder.glob("backup-*.copy"):
             leftover.unlink(missing_ok=True)
@@ -63,7 +70,7 @@ class Backups:
         async with self._job(stale=stale) as job:
             copying = asyncio.create_task(job.thread.run(job.open_copy))
             try:
-                while not (await asyncio.wait([copying], timeout=TELL_SECONDS))[0]:
+                while not (await asyncio.wait([copying], timeout=PROGRESS_SECONDS))[0]:
                     yield admin_pb2.BackupPart(copied_percent=job.percent)
             finally:
                 copying.cancel()
@@ -86,9 +93,9 @@ class Backups:
 
     @asynccontextmanager
     async def _job(self, *, stale: bool) -> AsyncIterator[_Job]:
-        if self._under_way >= BACKUPS_MAX:
+        if self._running >= BACKUPS_MAX:
             raise NoBackup(f"{BACKUPS_MAX} backups are under way here; try again later")
-        self._under_way += 1
+        self._running += 1
         self._number += 1
         job = _Job(self._replica_loop, self._number)
         try:
@@ -101,7 +108,7 @@ class Backups:
         except (JobCancelled, NotProposed, apsw.Error, OSError) as error:
             raise NoBackup(str(error)) from error
         finally:
-            self._under_way -= 1
+            self._running -= 1
             job.close()
 
 
@@ -114,17 +121,17 @@ class _Job:
         self.last_index = 0
         self.thread = JobThread("backup")
         self.percent = 0
-        self._is_over = False
+        self._is_closed = False
         self._file: IO[bytes] | None = None
 
     def copy(self) -> None:
         self.last_index = self._replica_loop.installer.copy_database(
-            self.target, self._heard
+            self.target, self._on_progress
         ).last.index
 
-    def _heard(self, percent: int) -> None:
+    def _on_progress(self, percent: int) -> None:
         self.percent = percent
-        if self._is_over:
+        if self._is_closed:
             raise JobCancelled("no client waits for the copy")
 
     def open_copy(self) -> tuple[IO[bytes], int]:
@@ -143,21 +150,15 @@ class _Job:
 
     def close(self) -> None:
         """Release everything, after the thread's current job."""
-        self._is_over = True
+        self._is_closed = True
         self.thread.submit(self._end)
         self.thread.shutdown(wait=False)
 
 
-log = logging.getLogger("raftsql.net")
-
-VERIFY_SECONDS: Final = 600.0
-
-STOP_SECONDS: Final = 0.5
-"""How long a leader goes on whose own database is damaged, or differs, so that the answer still
-leaves."""
+# The comparison of all nodes.
 
 
-class Sum(NamedTuple):
+class NodeChecksum(NamedTuple):
     """The checksum of one node, or the reason why it is unknown."""
 
     node: NodeId
@@ -176,27 +177,29 @@ async def verify(
     index, _ = await propose(replica_loop, CommandKind.VERIFY, how, seconds)
     members = replica_loop.node.membership.members
 
-    async def sum_from(node: NodeId, address: str) -> Sum:
+    async def checksum_from(node: NodeId, address: str) -> NodeChecksum:
         is_here = node == replica_loop.node.id
         try:
             async with asyncio.timeout(seconds):
                 if is_here:
-                    return Sum(node, address, await sum_of(replica_loop, index))
+                    return NodeChecksum(node, address, await checksum_at(replica_loop, index))
                 found = await file_transfer.checksum(node, address, index, seconds)
-                return Sum(node, address, found)
+                return NodeChecksum(node, address, found)
         except (NoChecksum, Unreachable) as error:
             own = is_here and replica_loop.installer.checksums.damage is not None
             damaged = own or isinstance(error, PeerFileDamaged)
-            return Sum(node, address, None, str(error) or "no answer", damaged)
+            return NodeChecksum(node, address, None, str(error) or "no answer", damaged)
         except TimeoutError:
-            return Sum(node, address, None, f"no answer within {seconds:.0f} s")
+            return NodeChecksum(node, address, None, f"no answer within {seconds:.0f} s")
 
-    sums = await asyncio.gather(*(sum_from(n, m.address) for n, m in sorted(members.items())))
-    report = compared(list(sums), leader=replica_loop.node.id)
+    checksums = await asyncio.gather(
+        *(checksum_from(n, m.address) for n, m in sorted(members.items()))
+    )
+    report = comparison_report(checksums, leader=replica_loop.node.id)
     if report["differences"]:
         log.error("the nodes differ at entry %d: %s", index, report["differences"])
-    report["repaired"] = _repair(replica_loop, file_transfer, sums, report, index)
-    for each in sums:
+    report["repaired"] = _repair(replica_loop, file_transfer, checksums, report, index)
+    for each in checksums:
         if each.damaged:
             log.error("node %d has to be replaced: %s", each.node, each.problem)
     if replica_loop.installer.checksums.damage is not None:
@@ -209,32 +212,35 @@ async def verify(
 def _repair(
     replica_loop: ReplicaLoop,
     file_transfer: FileTransfer,
-    sums: Sequence[Sum],
+    checksums: Sequence[NodeChecksum],
     report: Mapping[str, Any],
     index: int,
 ) -> list[NodeId]:
-    """Have the nodes that differ from a majority repair themselves; which they are. The leader is
+    """Have the nodes that differ from a majority repair themselves, and return them. The leader is
     the last, so that the answer still leaves."""
-    odd = sorted({node for each in report["differences"] for node in each["nodes"]})
+    differing = sorted({node for each in report["differences"] for node in each["nodes"]})
     if not report["majority"]:
         return []
-    sound = [each.node for each in sums if each.checksum is not None and each.node not in odd]
-    # All hear of it, so that whichever leads after the repair compares them again.
-    for node in (each.node for each in sums) if odd else ():
+    sound = [
+        each.node for each in checksums if each.checksum is not None and each.node not in differing
+    ]
+    # All are notified, so that any leader after the repair compares them again.
+    for node in (each.node for each in checksums) if differing else ():
         if node == replica_loop.node.id:
             replica_loop.loop.call_later(STOP_SECONDS, replica_loop.repair.outvoted, index, sound)
         else:
             file_transfer.report_later(node, index, sound)
-    return odd
+    return differing
 
 
-def compared(sums: list[Sum], *, leader: NodeId) -> dict[str, Any]:
-    known = {each.node: each.checksum for each in sums if each.checksum is not None}
+def comparison_report(checksums: list[NodeChecksum], *, leader: NodeId) -> dict[str, Any]:
+    """Return the report of `raftsql verify`."""
+    known = {each.node: each.checksum for each in checksums if each.checksum is not None}
     counts = Counter(checksum.total for checksum in known.values())
     # The most frequent checksum is right; among equally frequent ones the leader's.
     order = sorted(known, key=lambda node: (-counts[known[node].total], node != leader))
     reference = known[order[0]] if order else None
-    damaged = [each.node for each in sums if each.damaged]
+    damaged = [each.node for each in checksums if each.damaged]
     differences: dict[str | None, dict[str, Any]] = {}
     for node in order:
         found = compare(known[order[0]], known[node])
@@ -243,8 +249,8 @@ def compared(sums: list[Sum], *, leader: NodeId) -> dict[str, Any]:
             difference["nodes"].append(node)
     return {
         "equal": not differences and not damaged,
-        "complete": len(known) == len(sums),
-        "majority": reference is not None and counts[reference.total] * 2 > len(sums),
+        "complete": len(known) == len(checksums),
+        "majority": reference is not None and counts[reference.total] * 2 > len(checksums),
         "differences": list(differences.values()),
         "damaged": damaged,
         "nodes": [
@@ -254,7 +260,7 @@ def compared(sums: list[Sum], *, leader: NodeId) -> dict[str, Any]:
                 "sum": each.checksum.total.hex() if each.checksum else None,
                 "problem": each.problem or None,
             }
-            for each in sums
+            for each in checksums
         ],
         "schema": reference.schema.hex() if reference else None,
         "tables": {

@@ -23,8 +23,8 @@ from raftsql.net.auth import (
     AuthError,
     Caller,
     CallRefused,
-    shown_in,
-    token_in,
+    as_token,
+    credentials_in,
 )
 from raftsql.net.client_stream import ClientStream
 from raftsql.net.dialer import PLAIN, Dialer
@@ -339,9 +339,9 @@ class ClientService:
         AuthError."""
         authenticator, peer = self.authenticator, context.peer()
         if hello.forwarded:
-            return await authenticator.identify(shown_in(context), peer), b""
+            return await authenticator.identify(credentials_in(context), peer), b""
         if not hello.user or hello.token:
-            return await authenticator.identify(token_in(hello.token), peer), b""
+            return await authenticator.identify(as_token(hello.token), peer), b""
         challenge = await authenticator.challenge(hello.user, peer)
         if not authenticator.access().on:
             return await authenticator.identify("", peer), b""

@@ -43,10 +43,10 @@ def new_server(guard: Guard = nullcontext) -> Server:
     return Server(guard, limits=LIMITS, keepalive=TO_CALLERS, authenticates=True)
 
 
-def listen(to: Server, address: str, tls: TlsSource | None = None) -> int:
+def listen(server: Server, address: str, tls: TlsSource | None = None) -> int:
     """Bind host:port and return the port. Raises OSError if it is taken or not on this machine."""
     try:
-        return to.listen(*host_and_port(address), tls)
+        return server.listen(*host_and_port(address), tls)
     except OSError as error:
         why = "the port is taken" if error.errno == errno.EADDRINUSE else error.strerror
         raise OSError(f"can't listen on {address}: {why}") from error
@@ -75,8 +75,10 @@ class Dialer:
         host, port = host_and_port(self.peer_address(address))
         # Read now, so that a connection after a rotation uses the new certificate.
         tls = None if self.certificates is None else self.certificates.client_context()
-        shown = () if self.secret is None else (("authorization", f"Bearer {self.secret.proof}"),)
-        return Channel(host, port, tls, limits=LIMITS, keepalive=TO_PEERS, metadata=shown)
+        metadata = (
+            () if self.secret is None else (("authorization", f"Bearer {self.secret.proof}"),)
+        )
+        return Channel(host, port, tls, limits=LIMITS, keepalive=TO_PEERS, metadata=metadata)
 
     async def call(self, address: str, method: str, request: Any, seconds: float) -> Any:
         """Return the answer of a method of the service `Peers`. Raises Unreachable."""
@@ -119,23 +121,27 @@ async def probe(address: str) -> Probe:
         async with asyncio.timeout(CONNECT_SECONDS):
             host, port = host_and_port(address)
             loop = asyncio.get_running_loop()
-            places = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, ValueError):
         return Probe.UNKNOWN
-    answers = set(await asyncio.gather(*(_knock(family, place) for family, *_, place in places)))
+    answers = set(
+        await asyncio.gather(
+            *(_probe_address(family, address) for family, *_, address in addresses)
+        )
+    )
     if Probe.OPEN in answers:
         return Probe.OPEN
     # A name may have several addresses; the process is gone if none of them has it.
     return Probe.REFUSED if answers - {None} == {Probe.REFUSED} else Probe.UNKNOWN
 
 
-async def _knock(family: int, place: Any) -> Probe | None:
+async def _probe_address(family: int, address: Any) -> Probe | None:
     """Return the result for one address, or None if this machine can't use such addresses."""
     try:
-        with socket.socket(family, socket.SOCK_STREAM) as knocking:
-            knocking.setblocking(False)
+        with socket.socket(family, socket.SOCK_STREAM) as opened:
+            opened.setblocking(False)
             async with asyncio.timeout(CONNECT_SECONDS):
-                await asyncio.get_running_loop().sock_connect(knocking, place)
+                await asyncio.get_running_loop().sock_connect(opened, address)
     except ConnectionRefusedError:
         return Probe.REFUSED
     except OSError as error:

@@ -13,7 +13,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Sequence
 from itertools import product
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import apsw
 import msgspec
@@ -38,8 +38,6 @@ from raftsql_proto import peers_pb2 as wire
 from raftsql_proto.peers_pb2_grpc import PeersStub
 from raftsql_wire.server import Context
 
-T = TypeVar("T")
-
 PART_SECONDS: Final = 30.0
 """The time that a sender may take for one part."""
 
@@ -55,16 +53,30 @@ CHUNK_BYTES_MAX: Final = 512 << 10
 CHUNK_BYTES_MIN: Final = 16 << 10
 
 STATUS_SECONDS: Final = 2.0
-"""How long another node may take to say where it is; it is asked again."""
+"""The time for another node to report its status; it is asked again."""
 
 REPORTS_MAX: Final = 30
-"""Tries to tell a node that it differs."""
+"""Attempts to notify a node that its rows differ."""
 
 REPORT_PAUSE_SECONDS: Final = 1.0
 
 FAILURES_MAX: Final = 3
 """Calls in a row without any data; then another node is asked."""
 
+CHECKSUM_SECONDS: Final = 600.0
+"""The limit for callers that name none."""
+
+RETRY_SECONDS: Final = 1.0
+"""The pause after a snapshot that was not installed. It doubles after each failure, up to a bound:
+a cause such as a full disk lasts, and the core asks again at the peer's next message."""
+
+RETRY_SECONDS_MAX: Final = 15.0
+
+COPY_ERRORS: Final = (JobCancelled, apsw.Error, OSError)
+"""A copy that fails with one of these may succeed later."""
+
+PROBLEMS: Final = (FileMissing, HandshakeRefused, *COPY_ERRORS)
+"""The errors whose text a calling node gets as the reason for which it has no file."""
 
 log = logging.getLogger("raftsql.net")
 
@@ -99,28 +111,8 @@ class PeerFileDamaged(NoChecksum):
     """The node has found damage in its database, and stops."""
 
 
-CHECKSUM_SECONDS: Final = 600.0
-"""The limit for callers that name none."""
-
-
-COPY_ERRORS: Final = (JobCancelled, apsw.Error, OSError)
-"""A copy that fails with one of these may succeed later."""
-
-PROBLEMS: Final = (FileMissing, HandshakeRefused, *COPY_ERRORS)
-"""The errors whose text a calling node gets as the reason for which it has no file."""
-
-AGAIN_SECONDS: Final = 1.0
-"""The pause after a snapshot that was not installed. It doubles after each failure, up to a bound:
-a cause such as a full disk lasts, and the core asks again at the peer's next message."""
-
-AGAIN_SECONDS_MAX: Final = 15.0
-
-
 class FileTransfer:
-    """Gives the other nodes files and checksums, and gets theirs.
-
-    A leader has the nodes that its log does not reach any more fetch snapshots.
-    """
+    """Serves files and checksums to the other nodes, and fetches theirs."""
 
     def __init__(
         self,
@@ -139,7 +131,7 @@ class FileTransfer:
         self._fetching = asyncio.Lock()
         self._disk = JobThread("fetch")
         self._reports: set[asyncio.Task[None]] = set()
-        """Words to nodes that differ from a majority, on their way."""
+        """Notifications of nodes that differ from a majority, on their way."""
         self._copier = JobThread("copy")
         """Makes one copy at a time, even if the caller of an earlier one is gone."""
         self._copied: tuple[StateMachine, wire.SnapshotHead] | None = None
@@ -159,6 +151,14 @@ class FileTransfer:
         members = self._replica_loop.node.membership.members
         return {n: m.address for n, m in members.items() if n != self._me.node}
 
+    def _address_of(self, node: NodeId) -> str:
+        address = self.addresses().get(node)
+        if address is None:
+            raise Unreachable("it is no member")
+        return address
+
+    # Calls to other nodes.
+
     async def checksum(self, node: NodeId, address: str, index: int, seconds: float) -> Checksum:
         """Return a node's checksum at a VERIFY entry. Raises NoChecksum or Unreachable."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
@@ -172,9 +172,10 @@ class FileTransfer:
     async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
         """Return a node's status with its checksum after `index`; None if it does not answer."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
-        address = self.addresses().get(node, "")
         try:
-            reply = await self.dialer.call(address, "Checksum", request, STATUS_SECONDS)
+            reply = await self.dialer.call(
+                self._address_of(node), "Checksum", request, STATUS_SECONDS
+            )
         except Unreachable:
             return None
         total = b""
@@ -183,7 +184,8 @@ class FileTransfer:
         return RepairStatus(node, reply.applied, total, reply.refused, reply.outvoted)
 
     def report_later(self, node: NodeId, index: int, sound: Sequence[NodeId]) -> None:
-        """Tell a node that it differs from a majority since `index`, and which nodes are right."""
+        """Notify a node that it differs from a majority since `index`, and which nodes are
+        right."""
         task = asyncio.ensure_future(self._report(node, index, sound))
         self._reports.add(task)
         task.add_done_callback(self._reports.discard)
@@ -192,14 +194,14 @@ class FileTransfer:
         request = wire.RepairRequest(hello=self._me.hello(node), index=index, sound=sound)
         for _ in range(REPORTS_MAX):
             try:
-                address = self.addresses().get(node, "")
-                await self.dialer.call(address, "Repair", request, PART_SECONDS)
+                await self.dialer.call(self._address_of(node), "Repair", request, PART_SECONDS)
                 return
             except Unreachable:
                 await asyncio.sleep(REPORT_PAUSE_SECONDS)
         log.error(
-            "node %d can't be told that nodes differ: run `raftsql verify` when it is back", node,
-        )  # fmt: skip
+            "node %d can't be notified that nodes differ: run `raftsql verify` when it is back",
+            node,
+        )
 
     async def hold(self, node: NodeId, address: str, restore: Restore, seconds: float) -> str:
         """Ask a node to fetch a file from here; return why it can't, or an empty string. Raises
@@ -293,13 +295,11 @@ class FileTransfer:
                 await self._disk.run(upload.write, part.data)
 
     async def snapshot(self, node: NodeId, index: int, address: str = "") -> FetchedSnapshot:
-        """Get a snapshot of a member, or of the node at an address, in which the entry is applied;
-        or FileMissing."""
-        address = address or self.addresses().get(node, "")
-        if not address:
-            raise FileMissing(f"node {node} is no member")
+        """Fetch a snapshot in which an entry is applied, from a member or from the node at an
+        address. Raises FileMissing."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         try:
+            address = address or self._address_of(node)
             reply = await self.dialer.call(address, "Snapshot", request, COPY_SECONDS)
         except Unreachable as error:
             raise FileMissing(f"node {node} can't be reached: {error}") from error
@@ -310,7 +310,7 @@ class FileTransfer:
     async def fetch_snapshot(
         self, node: NodeId, address: str, head: wire.SnapshotHead, suffix: str
     ) -> FetchedSnapshot:
-        """Fetch a snapshot to a file beside the database. Raises FileMissing."""
+        """Fetch a snapshot to a file next to the database. Raises FileMissing."""
         snapshots = self._replica_loop.installer.snapshots
         file = Restore(head.digest, head.size_bytes)
         await self.fetch_from(node, address, file, snapshots)
@@ -327,12 +327,12 @@ class FileTransfer:
             report.cancel()
         self._disk.shutdown(wait=True)
 
-    # Answers to other nodes. The peer service has checked their greetings, and answers `PROBLEMS`.
+    # Answers to other nodes. The peer service has checked their handshakes, and answers `PROBLEMS`.
 
     async def Checksum(self, request: wire.EntryRequest, context: Context) -> wire.ChecksumReply:
         try:
             async with asyncio.timeout(context.time_remaining() or CHECKSUM_SECONDS):
-                checksum = await sum_of(self._replica_loop, request.index)
+                checksum = await checksum_at(self._replica_loop, request.index)
         except NoChecksum as none:
             damage = self._replica_loop.installer.checksums.damage
             if damage is not None:
@@ -347,7 +347,7 @@ class FileTransfer:
         )
 
     async def Repair(self, request: wire.RepairRequest, context: Context) -> wire.TaskReply:
-        """A majority says that this node's rows are wrong."""
+        """Begin a repair: a majority has other rows than this node."""
         begun = self._replica_loop.repair.outvoted(request.index, list(request.sound))
         return wire.TaskReply(agreed=begun)
 
@@ -405,7 +405,7 @@ class FileTransfer:
             term, earlier = self._installing
             if request.term < term:
                 raise FileMissing("the snapshot of a newer leader is being fetched")
-            earlier.cancel()  # Its caller is gone, and what has come is kept.
+            earlier.cancel()  # Its caller is gone; the received parts are kept.
         task = asyncio.current_task()
         assert task is not None, "a call is answered in a task"
         installing = self._installing = request.term, task
@@ -446,7 +446,7 @@ class FileTransfer:
         offset = request.offset
         while offset < file.size_bytes:
             data = await asyncio.to_thread(
-                self._piece, file_store, file, offset, bandwidth.chunk_bytes
+                self._read_part, file_store, file, offset, bandwidth.chunk_bytes
             )
             await asyncio.sleep(bandwidth.wait(len(data), replica_loop.loop.time()))
             if is_snapshot:
@@ -456,7 +456,7 @@ class FileTransfer:
             yield wire.FetchPart(data=data, crc32c=crc32c(data))
             offset += len(data)
 
-    def _piece(self, file_store: FileStore, file: Restore, offset: int, size: int) -> bytes:
+    def _read_part(self, file_store: FileStore, file: Restore, offset: int, size: int) -> bytes:
         """Read a part of a file that may become the database at any time.
 
         Closing a file drops the locks that SQLite has on it in this process. So the file is opened
@@ -474,14 +474,16 @@ class FileTransfer:
             raise FileMissing(f"the file ends at {offset}")
         return data
 
+    # Snapshots that the leader offers to nodes which its log no longer reaches.
+
     @property
     def snapshots_sending(self) -> int:
         return len(self._sending)
 
     def send_snapshot(self, peer: NodeId) -> None:
-        """Bring a snapshot to the peer, unless that is under way."""
-        under_way = self._sending.get(peer)
-        if under_way is None or under_way.done():
+        """Offer a snapshot to the peer, unless it is fetching one already."""
+        sending = self._sending.get(peer)
+        if sending is None or sending.done():
             self._sending[peer] = asyncio.create_task(self._send(peer))
 
     async def _send(self, peer: NodeId) -> None:
@@ -518,8 +520,8 @@ class FileTransfer:
             replica_loop.wake()
 
     def _pause(self, peer: NodeId) -> float:
-        seconds = self._pauses.get(peer, AGAIN_SECONDS)
-        self._pauses[peer] = min(2 * seconds, AGAIN_SECONDS_MAX)
+        seconds = self._pauses.get(peer, RETRY_SECONDS)
+        self._pauses[peer] = min(2 * seconds, RETRY_SECONDS_MAX)
         return seconds
 
     async def stop_sending(self) -> None:
@@ -536,8 +538,8 @@ async def wait_until_applied(replica_loop: ReplicaLoop, index: int) -> None:
     await until(lambda: replica_loop.node.log.applied >= index, math.inf)
 
 
-async def sum_of(replica_loop: ReplicaLoop, index: int) -> Checksum:
+async def checksum_at(replica_loop: ReplicaLoop, index: int) -> Checksum:
     """Return this node's checksum at `index`, once that is applied. Raises NoChecksum."""
-    sums = replica_loop.installer.checksums
-    await until(lambda: sums.known(index) or replica_loop.node.log.applied >= index, math.inf)
-    return await sums.of(index)
+    checksums = replica_loop.installer.checksums
+    await until(lambda: checksums.known(index) or replica_loop.node.log.applied >= index, math.inf)
+    return await checksums.of(index)

@@ -27,7 +27,7 @@ from raftsql_wire.server import Context
 Reply = TypeVar("Reply")
 Part = TypeVar("Part")
 
-LOOK_AGAIN_SECONDS: Final = 0.02
+RETRY_SECONDS: Final = 0.02
 LEADER_SECONDS_MAX: Final = 10.0
 """How long a call searches for a leader, however long its work may take."""
 
@@ -40,15 +40,24 @@ class RetryLater(Exception):
 
 
 FOR_USER: Final = "raftsql-for-user"
-"""The metadata of a call that a node passes on: the number of its user, or 0."""
+"""The metadata of a call that a node forwards: the number of its user, or 0."""
 
 ANSWER_PART: Final = 0.9
 """The part of a caller's timeout after which it gets an answer in any case."""
 
+DRAIN_SECONDS_MAX: Final = 2.0
+"""The time for open transactions to end before a transfer. Longer ones are rolled back."""
+
+POLL_SECONDS: Final = 0.005
+
+PROBE_SECONDS: Final = 0.05
+"""The time between two probes of the other nodes. If the whole cluster stops, this node need not
+wait."""
+
 
 def forwarded_for(context: Context) -> int | None:
-    """Return the user's number of a call that another node passed on, or None."""
-    for name, value in context.invocation_metadata() or ():
+    """Return the user's number of a call that another node forwarded, or None."""
+    for name, value in context.invocation_metadata():
         # Any client can send it, and Python refuses to read very long numbers.
         if name == FOR_USER and str(value).isdecimal() and len(value) <= len(str(NUMBER_MAX)):
             return int(value)
@@ -66,14 +75,16 @@ class LeaderService:
 
     _replica_loop: ReplicaLoop | None = None
     _dialer = PLAIN
+    _stub: Callable[[Channel], Any]
+    """The generated client of this service."""
 
     @property
     def waits_for(self) -> str:
-        """What the node does before it belongs to a cluster."""
+        """The reason for which the node belongs to no cluster yet, if it is known."""
         return ""
 
     def attached(self, part: Part | None) -> Part:
-        """Return what a node has once it belongs to a cluster. Raises CallRefused before."""
+        """Return a part that a node has once it belongs to a cluster. Raises CallRefused before."""
         if part is None:
             reason = "this node belongs to no cluster yet"
             raise CallRefused(f"{reason}: {self.waits_for}" if self.waits_for else reason)
@@ -87,16 +98,16 @@ class LeaderService:
     async def lead(
         self,
         context: Context,
-        here: Callable[[], Awaitable[Reply]],
-        remote: Callable[[Channel], Callable[..., Awaitable[Reply]]],
+        method: str,
         request: Any,
+        here: Callable[[], Awaitable[Reply]],
         seconds: float,
         *,
         user: Callable[[], int] = lambda: 0,
         repeatable: bool = False,
     ) -> Reply:
-        """Return the result of `here` if this node leads, else that of the leader's `remote`.
-        Raises CallRefused, or what `here` raised. A call is passed on once."""
+        """Return the result of `here` if this node leads, else forward the request to the leader's
+        `method`. Raises CallRefused, or the error of `here`. A call is forwarded only once."""
         replica_loop = self.running
         if forwarded_for(context) is not None and not replica_loop.replica.leads:
             raise CallRefused("the leader has changed", MOVED)
@@ -104,9 +115,9 @@ class LeaderService:
         if remaining is not None:
             seconds = min(seconds, ANSWER_PART * remaining)
 
-        async def there(channel: Channel, left: float) -> Reply:
-            metadata = [(FOR_USER, str(user()))]
-            return await remote(channel)(request, metadata=metadata, timeout=left)
+        async def there(channel: Channel, left: float) -> Any:
+            call = getattr(self._stub(channel), method)
+            return await call(request, metadata=[(FOR_USER, str(user()))], timeout=left)
 
         return await call_leader(
             replica_loop, self._dialer, here, there, seconds, repeatable=repeatable
@@ -134,17 +145,16 @@ async def call_leader(
     search_until = loop.time() + search_seconds
     while True:
         problem = "no leader is known"
-        leader = replica_loop.node.membership.members.get(replica_loop.replica.known_leader)
         if replica_loop.replica.is_confirmed_leader:
             try:
                 return await here()
-            except RetryLater as not_yet:
-                problem = str(not_yet)
+            except RetryLater as error:
+                problem = str(error)
         elif replica_loop.replica.leads:
             problem = "this node leads, and no majority has confirmed it yet"
-        elif leader is not None:
-            problem = f"the leader at {leader.address} does not answer"
-            async with dialer.channel(leader.address) as channel:
+        elif address := leader_address(replica_loop):
+            problem = f"the leader at {address} does not answer"
+            async with dialer.channel(address) as channel:
                 is_reached = await _is_reached(channel)
                 left = give_up_at - loop.time()
                 if is_reached and left > 0:
@@ -158,7 +168,7 @@ async def call_leader(
                 f"{problem}, for {round(search_seconds, 2):g} s: is a majority of the voters up? "
                 "`raftsql status` tells what a node knows"
             )
-        await asyncio.sleep(LOOK_AGAIN_SECONDS)
+        await asyncio.sleep(RETRY_SECONDS)
 
 
 async def _is_reached(channel: Channel) -> bool:
@@ -228,7 +238,7 @@ async def catch_up(
     replica_loop: ReplicaLoop, seconds: float, sql: str = "SELECT 1", *parameters: str
 ) -> bytes:
     """Wait until this node has applied everything that was acknowledged before the call. Return the
-    packed rows of a query at that moment."""
+    packed rows of a query at that point."""
     reply = Awaited()
     deadline_ms = replica_loop.now_ms() + int(seconds * 1000)
     replica_loop.replica.read(Read(sql, list(parameters), reply, deadline_ms=deadline_ms))
@@ -240,16 +250,6 @@ def abort_transaction(replica_loop: ReplicaLoop, reason: str) -> None:
     """Roll back the transaction that holds the writer, so that waiting proposals can go on."""
     replica_loop.replica.scheduler.abort_open_transaction(reason)
     replica_loop.wake()
-
-
-DRAIN_SECONDS_MAX = 2.0
-"""The time for open transactions to end. Longer ones are rolled back."""
-
-PAUSE_SECONDS = 0.005
-
-LOOK_SECONDS = 0.05
-"""The time between two looks at the other nodes. If the whole cluster stops, this node need not
-wait."""
 
 
 async def transfer_leadership(
@@ -279,14 +279,13 @@ async def transfer_leadership(
 async def wait_until_no_quorum(replica_loop: ReplicaLoop, dialer: Dialer) -> None:
     """Wait until so many other nodes have stopped that none can lead without this one."""
     while True:
-        members = replica_loop.node.membership.members
-        others = [m.address for n, m in members.items() if m.voter and n != replica_loop.node.id]
+        membership, me = replica_loop.node.membership, replica_loop.node.id
+        others = [m.address for n, m in membership.members.items() if m.voter and n != me]
         found = await asyncio.gather(*(probe(dialer.peer_address(address)) for address in others))
-        if 2 * (len(others) - found.count(Probe.REFUSED)) <= len(
-            replica_loop.node.membership.voters
-        ):
+        running = len(others) - found.count(Probe.REFUSED)
+        if 2 * running <= len(membership.voters):
             return
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(PROBE_SECONDS)
 
 
 def _is_settled(replica_loop: ReplicaLoop) -> bool:
@@ -307,5 +306,5 @@ async def until(done: Callable[[], bool], seconds: float) -> bool:
     while not done():
         if asyncio.get_running_loop().time() > give_up_at:
             return False
-        await asyncio.sleep(PAUSE_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
     return True

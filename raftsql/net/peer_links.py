@@ -1,9 +1,9 @@
-"""The outgoing connections to peers: the greeting, one long-lived stream for each, and the encoding
-of Raft messages.
+"""The outgoing connections to peers, one long-lived stream for each, and the encoding of Raft
+messages.
 
 A message leaves inside `send`, before the caller's next fsync. While a write to the socket is under
 way, messages gather and leave as one, so a slow peer gets larger messages instead of more. Only the
-order is guaranteed: the core is told that a message was dropped, and recovers by itself. Broken
+order is guaranteed: a dropped message is reported to the core, which recovers by itself. Broken
 streams are opened again after growing pauses.
 """
 
@@ -39,11 +39,53 @@ from raftsql_wire.client import Call, Channel
 RETIRE_SECONDS = 1.0
 """The time that the link to a removed member stays open for its last messages."""
 
+log = logging.getLogger("raftsql.net")
+
+DELIVER = "/raftsql.v1.Peers/Deliver"
+
+WAITING_MAX = 1_024
+"""Messages that wait for a peer. The core has at most 64 unanswered appends; the others are
+small."""
+
+WAITING_BYTES_MAX = 32 << 20
+"""The size of the waiting messages: twice the core's limit for unanswered appends."""
+
+WAITING_DOWN_MAX = 16
+"""Without a stream, only the newest messages are kept."""
+
+BATCH_BYTES_MAX = 2 << 20
+"""A batch is complete at this size, so that none takes long to handle."""
+
+PAUSE_SECONDS_MIN = 0.02
+
+PAUSE_SECONDS_MAX = 1.0
+
+STEADY_SECONDS = 1.0
+"""A stream that lasted so long is opened again without a pause."""
+
+HANDSHAKE_SECONDS = 5.0
+"""The time for a peer to accept a stream."""
+
+
+class LinkEvents(Protocol):
+    """Events of a link, reported by the event loop, never within `send`."""
+
+    def unreachable(self, node: NodeId) -> None:
+        """The last messages to the peer may be lost."""
+
+    def process_ended(self, node: NodeId) -> None:
+        """The peer's address refuses connections: its process is gone."""
+
+    def refused(self, node: NodeId, reason: str, *, removed: bool) -> None:
+        """The peer refuses this node; with `removed`, for good."""
+
 
 class PeerLinks:
-    def __init__(self, me: NodeInfo, on: LinkEvents) -> None:
+    """The streams to all other members."""
+
+    def __init__(self, me: NodeInfo, events: LinkEvents) -> None:
         self._me = me
-        self._on = on
+        self._events = events
         self._links: dict[NodeId, PeerLink] = {}
         self._membership: Membership | None = None
         self._retiring: set[asyncio.Task[None]] = set()
@@ -62,7 +104,7 @@ class PeerLinks:
             if node in self._links:
                 self._links[node].member_changed(member)
             else:
-                self._links[node] = PeerLink(self._me, node, member, self._on)
+                self._links[node] = PeerLink(self._me, node, member, self._events)
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """Send messages in order; those to unknown nodes are dropped."""
@@ -96,55 +138,14 @@ class PeerLinks:
         await asyncio.gather(*self._retiring, return_exceptions=True)
 
 
-log = logging.getLogger("raftsql.net")
-
-DELIVER = "/raftsql.v1.Peers/Deliver"
-
-WAITING_MAX = 1_024
-"""Messages that wait for a peer. The core has at most 64 unanswered appends; the others are
-small."""
-
-WAITING_BYTES_MAX = 32 << 20
-"""The size of the waiting messages: twice the core's limit for unanswered appends."""
-
-WAITING_DOWN_MAX = 16
-"""Without a stream, only the newest messages are kept."""
-
-BATCH_BYTES_MAX = 2 << 20
-"""A batch is complete at this size, so that none takes long to handle."""
-
-PAUSE_SECONDS_MIN = 0.02
-
-PAUSE_SECONDS_MAX = 1.0
-
-STEADY_SECONDS = 1.0
-"""A stream that lasted so long is opened again without a pause."""
-
-GREETING_SECONDS = 5.0
-"""The time for a peer to accept a stream."""
-
-
-class LinkEvents(Protocol):
-    """Events of a link, reported by the event loop, never within `send`."""
-
-    def unreachable(self, node: NodeId) -> None:
-        """The last messages to the peer may be lost."""
-
-    def process_ended(self, node: NodeId) -> None:
-        """The peer's address refuses connections: its process is gone."""
-
-    def refused(self, node: NodeId, reason: str, *, removed: bool) -> None:
-        """The peer refuses this node; with `removed`, for good."""
-
-
 class PeerLink:
     """The stream to one peer, opened again when it breaks."""
 
-    def __init__(self, me: NodeInfo, node: NodeId, member: Member, on: LinkEvents) -> None:
+    def __init__(self, me: NodeInfo, node: NodeId, member: Member, events: LinkEvents) -> None:
         self.member = member
         self._me = me
         self._node = node
-        self._on = on
+        self._events = events
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[tuple[bytes, Message]] = deque()
         self._waiting_bytes = 0
@@ -153,13 +154,13 @@ class PeerLink:
         """The call, while the peer accepts messages."""
         self._slow: asyncio.Task[None] | None = None
         """Writes a message that did not fit into the peer's window."""
-        self._loss_is_told = False
-        self._end_is_told = False
+        self._loss_is_reported = False
+        self._exit_is_reported = False
         self._refusal = ""
         """The last refusal, which is reported only once."""
-        self._hurry = asyncio.Event()
+        self._retry_now = asyncio.Event()
         self._task = self._loop.create_task(self._run(), name=f"link to node {node}")
-        self._task.add_done_callback(_say_if_it_failed)
+        self._task.add_done_callback(_log_failure)
 
     # Sending.
 
@@ -167,9 +168,9 @@ class PeerLink:
         """Add a message for the next `flush`."""
         self._waiting.append((encoded, message))
         self._waiting_bytes += len(encoded)
-        most = WAITING_MAX if self._call is not None else WAITING_DOWN_MAX
-        if len(self._waiting) > most or self._waiting_bytes > WAITING_BYTES_MAX:
-            self._make_room(most)
+        count_max = WAITING_MAX if self._call is not None else WAITING_DOWN_MAX
+        if len(self._waiting) > count_max or self._waiting_bytes > WAITING_BYTES_MAX:
+            self._drop_oldest(count_max)
 
     def flush(self) -> None:
         """Send the waiting messages, or leave them to the write that is under way."""
@@ -185,18 +186,18 @@ class PeerLink:
             self._waiting_bytes -= size
             call.put(call.state.send(joined(parts)))
             if call.state.is_blocked or not call.is_writable:
-                self._slow = self._loop.create_task(self._go_on(call))
+                self._slow = self._loop.create_task(self._flush_when_drained(call))
                 return
 
-    async def _go_on(self, call: Call) -> None:
-        """Wait until a slow peer has taken a message, then send what has gathered meanwhile."""
+    async def _flush_when_drained(self, call: Call) -> None:
+        """Wait until a slow peer has taken a message, then send those that have gathered."""
         with contextlib.suppress(Unreachable), as_unreachable():
             await call.drained()
             if call is self._call:  # Else it has ended, and a new one may be open already.
                 self._slow = None
                 self.flush()
 
-    def _make_room(self, count_max: int) -> None:
+    def _drop_oldest(self, count_max: int) -> None:
         """Drop the oldest half, but no votes: they are few, and an election waits for them."""
         waiting, kept = self._waiting, deque[tuple[bytes, Message]]()
         count, size = len(waiting), self._waiting_bytes
@@ -215,14 +216,14 @@ class PeerLink:
 
     def _lost(self) -> None:
         """Report lost messages to the core: soon, and once for many."""
-        if not self._loss_is_told:
-            self._loss_is_told = True
-            self._loop.call_soon(self._tell_loss)
+        if not self._loss_is_reported:
+            self._loss_is_reported = True
+            self._loop.call_soon(self._report_loss)
 
-    def _tell_loss(self) -> None:
-        self._loss_is_told = False
+    def _report_loss(self) -> None:
+        self._loss_is_reported = False
         if not self._task.done():
-            self._on.unreachable(self._node)
+            self._events.unreachable(self._node)
 
     # The stream.
 
@@ -237,8 +238,8 @@ class PeerLink:
 
     def reconnect(self) -> None:
         """Try again now instead of after the pause."""
-        self._end_is_told = False
-        self._hurry.set()
+        self._exit_is_reported = False
+        self._retry_now.set()
 
     async def close(self) -> None:
         """End the stream; waiting messages are lost."""
@@ -259,49 +260,49 @@ class PeerLink:
     async def _run(self) -> None:
         pause = 0.0
         while True:
-            self._hurry.clear()
-            listened_seconds = await self._connection()
-            if listened_seconds > 0:
+            self._retry_now.clear()
+            open_seconds = await self._connection()
+            if open_seconds > 0:
                 self._lost()
-            if listened_seconds >= STEADY_SECONDS:
+            if open_seconds >= STEADY_SECONDS:
                 pause = 0.0  # Find out quickly whether the process is gone.
                 continue
             pause = min(max(2 * pause, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await self._hurry.wait()
+                    await self._retry_now.wait()
 
     async def _connection(self) -> float:
         """Open one connection; return how long the peer accepted messages."""
         address = self.member.address
         match await probe(self._me.dialer.peer_address(address)):
             case Probe.REFUSED:
-                self._ended()
+                self._report_exit()
                 return 0.0
             case Probe.UNKNOWN:
                 return 0.0
         channel = self._me.dialer.channel(address)
         try:
-            return await self._converse(channel)
+            return await self._stream(channel)
         finally:
             self._call = self._slow = None
             await channel.close()
 
-    def _ended(self) -> None:
-        if not self._end_is_told:
-            self._end_is_told = True
-            self._on.process_ended(self._node)
+    def _report_exit(self) -> None:
+        if not self._exit_is_reported:
+            self._exit_is_reported = True
+            self._events.process_ended(self._node)
 
-    async def _converse(self, channel: Channel) -> float:
-        """Greet, and send messages until the stream ends; return how long that was."""
+    async def _stream(self, channel: Channel) -> float:
+        """Do the handshake, and send messages until the stream ends; return how long that was."""
         deliver: Any = channel.stream_stream(
             DELIVER, response_deserializer=wire.PeerVerdict.FromString
         )
         call: Call = deliver()
-        if not await self._greet(call):
+        if not await self._handshake(call):
             return 0.0
         since = self._loop.time()
-        self._end_is_told, self._refusal = False, ""
+        self._exit_is_reported, self._refusal = False, ""
         self._call = call
         self.flush()
         with contextlib.suppress(Unreachable), as_unreachable():
@@ -312,11 +313,11 @@ class PeerLink:
         self._waiting_bytes = 0
         return self._loop.time() - since
 
-    async def _greet(self, call: Call) -> bool:
+    async def _handshake(self, call: Call) -> bool:
         hello = wire.PeerBatch(hello=self._me.hello(self._node))
         try:
             with as_unreachable():
-                async with asyncio.timeout(GREETING_SECONDS):
+                async with asyncio.timeout(HANDSHAKE_SECONDS):
                     await call.write(hello.SerializeToString())
                     verdict = await call.read()
         except Unreachable:
@@ -334,12 +335,15 @@ class PeerLink:
     def _refused(self, reason: str, *, removed: bool) -> None:
         if reason != self._refusal:
             self._refusal = reason
-            self._on.refused(self._node, reason, removed=removed)
+            self._events.refused(self._node, reason, removed=removed)
 
 
-def _say_if_it_failed(task: asyncio.Task[None]) -> None:
+def _log_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         log.critical("the %s has stopped: %s", task.get_name(), error, exc_info=error)
+
+
+# The encoding of Raft messages.
 
 
 class Undecodable(HandshakeRefused):

@@ -29,9 +29,9 @@ from raftsql_wire.server import Context
 log = logging.getLogger("raftsql.net")
 
 
-CALLED_SECONDS: Final = 10.0
-"""The time for which a wrong call counts. Members call again each second, until the node is removed
-there."""
+FOREIGN_CALL_SECONDS: Final = 10.0
+"""The time for which a call from another cluster counts. Members call again each second, until the
+node is removed there."""
 
 
 class PeerEvents(Protocol):
@@ -55,7 +55,7 @@ class PeerEvents(Protocol):
 
 
 def _checked(method: str, reply: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
-    """Return a method of the service for files behind the check of its caller's greeting."""
+    """Return a method of the service for files behind the check of its caller's handshake."""
 
     async def answer(service: PeerService, request: Any, context: Context) -> Any:
         try:
@@ -69,20 +69,25 @@ def _checked(method: str, reply: Callable[..., Any]) -> Callable[..., Awaitable[
 
 
 class PeerService:
-    """The gRPC methods for peers. `me` is replaced when the node gets its place.
+    """The gRPC methods for peers. `me` is replaced when the node joins a cluster.
 
     Raft messages stay bytes until their sender is checked.
     """
 
     def __init__(
-        self, me: NodeInfo, on: PeerEvents, folder: Path = Path(), *, allow_fingerprint: str = ""
+        self,
+        me: NodeInfo,
+        events: PeerEvents,
+        folder: Path = Path(),
+        *,
+        allow_fingerprint: str = "",
     ) -> None:
         """`folder` is the data directory, for an error message."""
         self.me = me
         self.file_transfer: FileTransfer | None = None
         """Serves files and checksums, once the node runs."""
-        self._on = on
-        self._heard: set[asyncio.Task[None]] = set()
+        self._events = events
+        self._readers: set[asyncio.Task[None]] = set()
         """The tasks that read peers' streams."""
         self.allow_fingerprint = allow_fingerprint
         """Another accepted fingerprint, for the time of an upgrade."""
@@ -96,7 +101,7 @@ class PeerService:
         assert task is not None, "a call is answered in a task"
 
         def take(data: bytes) -> None:
-            if not self._on.deliver(source, decode(data)):
+            if not self._events.deliver(source, decode(data)):
                 raise HandshakeRefused(removed_for_good(source), removed=True)
 
         try:
@@ -104,9 +109,9 @@ class PeerService:
             self.check(hello)
             context.trust()
             await context.write(wire.PeerVerdict(accepted=True, identity=self.me.identity))
-            self._on.peer_connected(hello)
+            self._events.peer_connected(hello)
             source = hello.node
-            self._heard.add(task)
+            self._readers.add(task)
             await context.stream.each(take)
         except HandshakeRefused as refused:
             if source:
@@ -116,18 +121,18 @@ class PeerService:
             )
             await context.write(verdict)
         finally:
-            self._heard.discard(task)
+            self._readers.discard(task)
 
     def close_streams(self) -> None:
         """End all streams of peers: the node stops, and no peer would end its stream by itself."""
-        for task in self._heard:
+        for task in self._readers:
             task.cancel()
 
     def check(self, hello: wire.PeerHello) -> None:
         """Raise HandshakeRefused unless the caller is a peer; note a call from another cluster."""
         if self.me.cluster and hello.cluster not in (0, self.me.cluster):
             now = time.monotonic()
-            self._is_logged = self._is_logged and now - self._claimed_at < CALLED_SECONDS
+            self._is_logged = self._is_logged and now - self._claimed_at < FOREIGN_CALL_SECONDS
             self._claimed_at = now
             self._claim = (
                 f"it founded a cluster of its own, while node {hello.node} at {hello.address} takes"
@@ -139,7 +144,7 @@ class PeerService:
             if self.claim and not self._is_logged:
                 self._is_logged = True
                 log.error("clients may find the wrong data at this node: %s", self.claim)
-        check_member(self.me, hello, self._on.membership(), self.allow_fingerprint)
+        check_member(self.me, hello, self._events.membership(), self.allow_fingerprint)
 
     @property
     def claim(self) -> str:
@@ -148,8 +153,8 @@ class PeerService:
         Only a cluster of one can have been founded by mistake. In a larger one, the callers have a
         wrong address.
         """
-        is_recent = time.monotonic() - self._claimed_at < CALLED_SECONDS
-        return self._claim if is_recent and len(self._on.membership().members) == 1 else ""
+        is_recent = time.monotonic() - self._claimed_at < FOREIGN_CALL_SECONDS
+        return self._claim if is_recent and len(self._events.membership().members) == 1 else ""
 
     def files_for(self, hello: wire.PeerHello) -> FileTransfer:
         """Return the service for files, if the caller may use it. Raises HandshakeRefused."""
@@ -174,14 +179,14 @@ class PeerService:
     Install = _checked("Install", wire.TaskReply)
 
     async def Introduce(self, _: wire.PeerHello, context: Context) -> wire.Introduction:
-        return self._on.introduce()
+        return self._events.introduce()
 
     async def Join(self, request: wire.JoinRequest, context: Context) -> wire.JoinReply:
         try:
             check_joiner(self.me, request.hello, self.allow_fingerprint)
         except HandshakeRefused as refused:
             return wire.JoinReply(accepted=False, reason=str(refused))
-        return await self._on.join(request)
+        return await self._events.join(request)
 
 
 def _hello(data: bytes | None) -> wire.PeerHello:
@@ -189,4 +194,4 @@ def _hello(data: bytes | None) -> wire.PeerHello:
         batch = wire.PeerBatch.FromString(data or b"")
         if batch.HasField("hello"):
             return batch.hello
-    raise HandshakeRefused("the stream does not begin with a greeting")
+    raise HandshakeRefused("the stream does not begin with a handshake")

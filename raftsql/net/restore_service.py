@@ -1,6 +1,6 @@
 """A restore on the leader: receive the file, inspect it, distribute it, and propose the entry.
 
-Nothing changes before the entry is proposed; what an earlier failure leaves are unused files, which
+Nothing changes before the entry is proposed; an earlier failure leaves only unused files, which
 are removed later. The entry is proposed when every reachable member, and a majority of the voters,
 holds the file, so that no single disk can lose it.
 """
@@ -43,10 +43,10 @@ INSPECT_SECONDS: Final = 3600.0
 HOLD_SECONDS: Final = 3600.0
 """The time for a member to fetch the file. A dead member is noticed at once."""
 
-LEADS_SECONDS: Final = 0.2
+LEADER_CHECK_SECONDS: Final = 0.2
 """The time between two checks whether this node still leads."""
 
-TELL_EVERY_BYTES: Final = 16 << 20
+PROGRESS_BYTES: Final = 16 << 20
 
 
 class NotRestored(CallRefused):
@@ -64,7 +64,7 @@ class Restores:
         self._file_transfer = file_transfer
         self._mode = mode
         self._is_busy = False
-        self._deciding: asyncio.Future[Any] | None = None
+        self._proposal: asyncio.Future[Any] | None = None
         """The last proposal. The client may be gone before it is decided: another restore of the
         same file would rely on the file that this one is about to use up."""
         self._thread = JobThread("restore")
@@ -73,7 +73,7 @@ class Restores:
 
     async def run(self, parts: AsyncIterator[Any]) -> AsyncIterator[admin_pb2.RestoreProgress]:
         """Restore a file and report the progress. Raises CallRefused."""
-        if self._is_busy or (self._deciding is not None and not self._deciding.done()):
+        if self._is_busy or (self._proposal is not None and not self._proposal.done()):
             raise NotRestored("another restore is under way here")
         loop, received_bytes = self._replica_loop.loop, 0
         self._is_busy, is_over, give_up_at = True, False, math.inf
@@ -85,20 +85,20 @@ class Restores:
         upload = RestoreUpload(self._replica_loop.installer.file_store, self._mode, is_late)
         try:
             async for received_bytes in self._receive(parts, upload):
-                yield _doing("taking the file in", received_bytes)
-            yield _doing("looking through the file", received_bytes)
+                yield _progress("receiving the file", received_bytes)
+            yield _progress("checking the file", received_bytes)
             last = self._replica_loop.node.log.last.index
-            await self._leading(wait_until_applied(self._replica_loop, last))
+            await self._while_leading(wait_until_applied(self._replica_loop, last))
             give_up_at = loop.time() + INSPECT_SECONDS
             try:
-                restore = await self._thread.run(upload.believed)
+                restore = await self._thread.run(upload.inspect)
             except UploadRefused as refused:
-                problems = [f"{problem.where}: {problem.why}" for problem in refused.problems]
+                problems = refused.problems
                 yield admin_pb2.RestoreProgress(problems=problems, received_bytes=received_bytes)
                 return
-            yield _doing("bringing the file to the other nodes", received_bytes)
-            absent = await self._leading(self._spread(restore))
-            yield _doing("switching", received_bytes)
+            yield _progress("sending the file to the other nodes", received_bytes)
+            absent = await self._while_leading(self._distribute(restore))
+            yield _progress("replacing the database", received_bytes)
             is_named = True
             index = await self._propose(restore)
             yield admin_pb2.RestoreProgress(
@@ -114,12 +114,12 @@ class Restores:
             if not is_named:  # After the thread's current job.
                 self._thread.submit(upload.abandon)
 
-    async def _leading(self, work: Coroutine[Any, Any, T]) -> T:
-        """Wait for work of other nodes while this node leads. Without a majority it may never be
-        done, because the last entries of the log are not applied anywhere."""
+    async def _while_leading(self, work: Coroutine[Any, Any, T]) -> T:
+        """Wait for work of other nodes, as long as this node leads. Without a majority it may never
+        be done, because the last entries of the log are not applied anywhere."""
         task = asyncio.create_task(work)
         try:
-            while not (await asyncio.wait([task], timeout=LEADS_SECONDS))[0]:
+            while not (await asyncio.wait([task], timeout=LEADER_CHECK_SECONDS))[0]:
                 if not self._replica_loop.replica.leads:
                     raise NotRestored("this node does not lead any more. See `raftsql status`")
             return task.result()
@@ -129,7 +129,7 @@ class Restores:
     async def _receive(
         self, parts: AsyncIterator[Any], upload: RestoreUpload
     ) -> AsyncIterator[int]:
-        received = told = 0
+        received = reported = 0
         while True:
             part = await self._next(parts)
             if part.data:
@@ -143,9 +143,9 @@ class Restores:
                     )
                 yield received
                 return
-            if received - told >= TELL_EVERY_BYTES:
-                told = received
-                yield told
+            if received - reported >= PROGRESS_BYTES:
+                reported = received
+                yield reported
 
     async def _next(self, parts: AsyncIterator[Any]) -> Any:
         try:
@@ -159,7 +159,7 @@ class Restores:
             raise NotRestored(f"a part holds more than {PART_BYTES_MAX} bytes")
         return part
 
-    async def _spread(self, restore: Restore) -> list[NodeId]:
+    async def _distribute(self, restore: Restore) -> list[NodeId]:
         """Let every member fetch the file; return those that could not be reached."""
         answers: dict[NodeId, str | None] = {}
         # It may take minutes, in which others join.
@@ -192,10 +192,10 @@ class Restores:
             abort_transaction, self._replica_loop, "the database is being replaced"
         )
         try:
-            self._deciding = deciding = asyncio.ensure_future(
+            self._proposal = proposal = asyncio.ensure_future(
                 propose(self._replica_loop, CommandKind.RESTORE, encode(restore), 0)
             )
-            index, _ = await asyncio.shield(deciding)
+            index, _ = await asyncio.shield(proposal)
         except NotProposed as error:
             if error.why is Why.UNKNOWN:
                 problem = f"it may have been restored: {error}"
@@ -204,36 +204,36 @@ class Restores:
         return index
 
 
-def _doing(what: str, received_bytes: int) -> admin_pb2.RestoreProgress:
+def _progress(what: str, received_bytes: int) -> admin_pb2.RestoreProgress:
     return admin_pb2.RestoreProgress(doing=what, received_bytes=received_bytes)
 
 
 class UploadRefused(Exception):
-    """The file can't become the database, for this reason."""
+    """The file can't become the database, for these reasons."""
 
-    def __init__(self, problems: list[restore.Problem]) -> None:
-        super().__init__("; ".join(f"{problem.where}: {problem.why}" for problem in problems))
+    def __init__(self, problems: list[str]) -> None:
+        super().__init__("; ".join(problems))
         self.problems = problems
 
 
 class RestoreUpload:
     """A file that a client uploads. Its methods take long, and run in one thread."""
 
-    def __init__(self, file_store: FileStore, mode: Mode, over: Callable[[], bool]) -> None:
-        """`over` returns whether the client has gone."""
+    def __init__(self, file_store: FileStore, mode: Mode, expired: Callable[[], bool]) -> None:
+        """`expired` returns whether the client has gone, or the time is over."""
         self._file_store = file_store
         self._mode = mode
-        self._over = over
+        self._expired = expired
         self._upload: PartialFile | None = None
-        self._laid_out = False
+        self._has_format = False
         self._named: Restore | None = None
-        self._is_vain = False
-        """The file was refused, so it need not be written anew."""
+        self._is_refused = False
+        """The file was refused, so it need not be rewritten."""
 
     def write(self, data: bytes) -> None:
         if self._upload is None:
-            self._laid_out = has_snapshot_format(data)
-            self._upload = self._file_store.begin("incoming", durable=self._laid_out)
+            self._has_format = has_snapshot_format(data)
+            self._upload = self._file_store.begin("incoming", durable=self._has_format)
         self._upload.write(data)
 
     def end(self) -> bytes:
@@ -243,31 +243,34 @@ class RestoreUpload:
         assert self._upload is not None, "it was begun"
         return self._upload.end().digest
 
-    def believed(self) -> Restore:
-        """Check the file; return the name of what may become the database. Raises UploadRefused."""
+    def inspect(self) -> Restore:
+        """Check the file; return the digest and size under which it is stored. Raises
+        UploadRefused."""
         assert self._upload is not None, "it has come"
-        if self._laid_out:
+        if self._has_format:
             self._inspect(self._upload.path)
             self._named = self._upload.finish()
         else:
-            self._named = self._written_anew(self._upload.path)
+            self._named = self._rewrite(self._upload.path)
         return self._named
 
-    def _written_anew(self, path: Path) -> Restore:
+    def _rewrite(self, path: Path) -> Restore:
         """Write the file in the cluster's own format, while its pages are checked."""
         made: list[Future[Restore]] = []
-        with JobThread("lay-out") as beside:
+        with JobThread("lay-out") as thread:
             try:
-                self._inspect(path, lambda: made.append(beside.submit(self._lay_out, path)))
+                self._inspect(
+                    path, lambda: made.append(thread.submit(self._copy_with_checksums, path))
+                )
             except BaseException:
-                self._is_vain = True
+                self._is_refused = True
                 raise
         path.unlink()
         return made[0].result()
 
-    def _lay_out(self, source: Path) -> Restore:
+    def _copy_with_checksums(self, source: Path) -> Restore:
         target = self._file_store.place("laid-out")
-        trickle, synced_bytes = self._file_store.incremental_sync(target), 0
+        syncing, synced_bytes = self._file_store.incremental_sync(target), 0
 
         def expired() -> bool:
             """Whether to stop. This is called while the file grows, and so also syncs it in small
@@ -276,22 +279,22 @@ class RestoreUpload:
             size = target.stat().st_size if target.exists() else 0
             if size - synced_bytes >= SYNC_BYTES:
                 synced_bytes = size
-                trickle.sync()
-            return self._is_vain or self._over()
+                syncing.sync()
+            return self._is_refused or self._expired()
 
         try:
             restore.copy_with_checksums(source, target, expired=expired)
-            trickle.finish()
+            syncing.finish()
             return self._file_store.adopt(target)
         except BaseException:
-            trickle.close()
+            syncing.close()
             target.unlink(missing_ok=True)
             raise
 
     def _inspect(self, path: Path, harmless: Callable[[], None] | None = None) -> None:
-        problems = restore.inspect(path, mode=self._mode, expired=self._over, harmless=harmless)
+        problems = restore.inspect(path, mode=self._mode, expired=self._expired, harmless=harmless)
         if problems:
-            raise UploadRefused(problems)
+            raise UploadRefused([f"{problem.where}: {problem.why}" for problem in problems])
 
     def abandon(self) -> None:
         """Remove the file and its copies, which no entry names."""

@@ -1,7 +1,8 @@
 """The secret of a cluster, which its nodes have in a file and nowhere else.
 
-Nodes show each other a proof of it, sign the tokens of users with it, and encrypt what the database
-keeps of passwords. So no database, snapshot or backup lets its reader pose as a node or a user.
+Nodes show each other a proof of it, sign the tokens of users with it, and encrypt the verifiers of
+passwords in the database. So no database, snapshot or backup lets its reader pose as a node or a
+user.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ class AnotherSecret(Exception):
 
 
 class ClusterSecret:
-    """The keys that follow from a secret. While it is being replaced, what was made with an older
-    one is accepted too."""
+    """The keys that follow from a secret. While it is being replaced, older secrets are accepted
+    too."""
 
     def __init__(self, secret: str, *older: str) -> None:
         self._secret = secret.encode()
         self._older = tuple(ClusterSecret(each) for each in older)
         self.proof = NODE_PREFIX + self._key("node").hex()
-        """What a node shows to another one."""
+        """The credential that a node shows to another one."""
         self._token_key = self._key("token")
         self._cipher_key = self._key("cipher")
         self._mac_key = self._key("mac")
@@ -50,9 +51,9 @@ class ClusterSecret:
     def _key(self, purpose: str) -> bytes:
         return hmac.digest(self._secret, f"raftsql {purpose}".encode(), "sha256")
 
-    def is_proof(self, shown: str) -> bool:
-        is_own = hmac.compare_digest(shown.encode(errors="replace"), self.proof.encode())
-        return is_own or any(each.is_proof(shown) for each in self._older)
+    def is_proof(self, credential: str) -> bool:
+        is_own = hmac.compare_digest(credential.encode(errors="replace"), self.proof.encode())
+        return is_own or any(each.is_proof(credential) for each in self._older)
 
     def signature(self, body: bytes) -> bytes:
         return hmac.digest(self._token_key, body, "sha256")
@@ -64,20 +65,20 @@ class ClusterSecret:
     def encrypt(self, content: bytes) -> bytes:
         """Encrypt a few bytes. The key is used as a stream, by SHAKE-256 with a nonce."""
         nonce = secrets.token_bytes(NONCE_BYTES)
-        sealed = nonce + self._mixed(nonce, content)
-        return sealed + hmac.digest(self._mac_key, sealed, "sha256")
+        encrypted = nonce + self._xor_stream(nonce, content)
+        return encrypted + hmac.digest(self._mac_key, encrypted, "sha256")
 
-    def decrypt(self, sealed: bytes) -> bytes:
-        """Decrypt what `encrypt` has returned. Raises AnotherSecret."""
-        body, mac = sealed[:-MAC_BYTES], sealed[-MAC_BYTES:]
+    def decrypt(self, encrypted: bytes) -> bytes:
+        """Raises AnotherSecret if the MAC fits none of the secrets."""
+        body, mac = encrypted[:-MAC_BYTES], encrypted[-MAC_BYTES:]
         if not hmac.compare_digest(hmac.digest(self._mac_key, body, "sha256"), mac):
             for older in self._older:
                 with suppress(AnotherSecret):
-                    return older.decrypt(sealed)
+                    return older.decrypt(encrypted)
             raise AnotherSecret
-        return self._mixed(body[:NONCE_BYTES], body[NONCE_BYTES:])
+        return self._xor_stream(body[:NONCE_BYTES], body[NONCE_BYTES:])
 
-    def _mixed(self, nonce: bytes, content: bytes) -> bytes:
+    def _xor_stream(self, nonce: bytes, content: bytes) -> bytes:
         stream = hashlib.shake_256(self._cipher_key + nonce).digest(len(content))
         return bytes(a ^ b for a, b in zip(content, stream, strict=True))
 

@@ -44,7 +44,7 @@ class Certificates:
         self._authority = authority
         self._protocol = protocol
         self._stamp = self._stamped()
-        self._serving, self._calling, self.valid_until = self._read()
+        self._server, self._client, self.valid_until = self._read()
         self._refused: _Stamp | None = None
         """Files that were tried and could not be used."""
 
@@ -52,11 +52,11 @@ class Certificates:
         """Return the context for connections of clients, which need a certificate if an authority
         is set."""
         self.refresh()
-        return self._serving
+        return self._server
 
     def client_context(self) -> ssl.SSLContext:
         self.refresh()
-        return self._calling
+        return self._client
 
     def refresh(self) -> bool:
         """Read the files if they have changed; return whether new ones are in use now."""
@@ -65,7 +65,7 @@ class Certificates:
             if stamp in (self._stamp, self._refused):
                 return False
             self._refused = stamp
-            self._serving, self._calling, self.valid_until = self._read()
+            self._server, self._client, self.valid_until = self._read()
         except BadCertificates as error:
             log.warning("the certificate is not replaced: %s", error)
             return False
@@ -78,26 +78,26 @@ class Certificates:
         return tuple(_stamp_of(path) for path in found if path is not None)
 
     def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext, datetime | None]:
-        serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        calling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        for context in (serving, calling):
+        server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        for context in (server, client):
             context.minimum_version = ssl.TLSVersion.TLSv1_2
             context.set_alpn_protocols([self._protocol])
-            _show(context, self._certificate, self._key)
+            _load_certificate(context, self._certificate, self._key)
         if self._authority is None:
-            calling.load_default_certs()
+            client.load_default_certs()
         else:
-            serving.verify_mode = ssl.CERT_REQUIRED
-            for context in (serving, calling):
-                _believe(context, self._authority)
+            server.verify_mode = ssl.CERT_REQUIRED
+            for context in (server, client):
+                _load_authority(context, self._authority)
         until = valid_until(_of_file(self._certificate, Path.read_bytes))
         problem = expiry_warning(until, datetime.now(UTC))
         if problem:
             log.warning("the certificate in %s %s", self._certificate, problem)
-        return serving, calling, until
+        return server, client, until
 
 
-def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     try:
         context.load_cert_chain(certificate, key, password=lambda: b"")
     except (ssl.SSLError, ValueError) as error:
@@ -108,7 +108,7 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         raise BadCertificates(f"{certificate}, {key}: {error.strerror}") from error
 
 
-def _believe(context: ssl.SSLContext, path: Path) -> None:
+def _load_authority(context: ssl.SSLContext, path: Path) -> None:
     content = _of_file(path, Path.read_bytes)
     try:
         context.load_verify_locations(cadata=content.decode("ascii"))
@@ -136,8 +136,8 @@ _FIRST: Final = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE
 _SHORT_TIME: Final = len("YYMMDDhhmmss")
 
 _VALIDITY: Final = re.compile(rb"(?:\x17\x0d|\x18\x0f)\d+Z(?:\x17\x0d|\x18\x0f)(\d+)Z")
-"""Two times in a row, each with its type and length. What stands before them in a certificate, its
-serial number, algorithm and issuer, has no times."""
+"""Two times in a row, each with its type and length. The fields before them in a certificate
+(serial number, algorithm, issuer) hold no times."""
 
 
 def valid_until(content: bytes) -> datetime | None:

@@ -84,12 +84,12 @@ class RequestSpan:
         return f"{self._span.get_span_context().trace_id:032x}"
 
     def end(self, outcome: Outcome | None) -> None:
-        """End the span; without an outcome, the client has given up the request."""
+        """End the span; without an outcome, the client has gone."""
         ended_ns = self._now_ns()
         if self._span.is_recording():
             if self._reached or outcome is Outcome.DONE:  # Else it was refused at once.
                 self._record_parts(ended_ns)
-            word = "given up" if outcome is None else outcome.name.lower()
+            word = "cancelled" if outcome is None else outcome.name.lower()
             self._span.set_attribute("raftsql.outcome", word)
             if self._index:
                 self._span.set_attribute("raftsql.log_index", self._index)

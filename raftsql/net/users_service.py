@@ -14,13 +14,21 @@ from typing import Final
 import msgspec
 
 from raftsql.net import auth
-from raftsql.net.auth import TOKEN_SECONDS, Authenticator, Caller, CallRefused, is_local, shown_in
+from raftsql.net.auth import (
+    TOKEN_SECONDS,
+    Authenticator,
+    Caller,
+    CallRefused,
+    credentials_in,
+    is_local,
+)
 from raftsql.net.dialer import Dialer
 from raftsql.net.leader_proxy import (
     LeaderService,
     abort_transaction,
     catch_up,
     forwarded_for,
+    leader_address,
     propose,
 )
 from raftsql.replica.loop import ReplicaLoop
@@ -34,13 +42,25 @@ from raftsql_wire.server import Context
 
 CHANGE_SECONDS: Final = 10.0
 
-PATIENCE_SECONDS: Final = 2.0
+ABORT_AFTER_SECONDS: Final = 2.0
 """The time that a change waits for an open transaction, which is then rolled back. It may belong to
 the user that is being removed."""
+
+NAMES_MAX: Final = 1000
+"""Tables among which a similar name is searched."""
+
+_NAMES_SQL: Final = (
+    "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')"
+    " AND name NOT LIKE 'sqlite\\_raftsql\\_%' ESCAPE '\\'"
+    f" ORDER BY name <> ?1 COLLATE NOCASE, name LIMIT {NAMES_MAX}"
+)
+"""The exact name comes first, if there is one."""
 
 
 class UsersService(LeaderService):
     """The gRPC methods for users; available after `attach`."""
+
+    _stub = UsersStub
 
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
@@ -55,10 +75,10 @@ class UsersService(LeaderService):
     async def Challenge(
         self, request: users_pb2.ChallengeRequest, context: Context
     ) -> users_pb2.ChallengeReply:
-        asked = await self._authenticator.challenge(request.user, context.peer())
+        challenge = await self._authenticator.challenge(request.user, context.peer())
         if not self._authenticator.access().on:
             raise CallRefused("this cluster has no users (yet)")
-        return users_pb2.ChallengeReply(**msgspec.structs.asdict(asked))
+        return users_pb2.ChallengeReply(**msgspec.structs.asdict(challenge))
 
     async def Login(
         self, request: users_pb2.LoginRequest, context: Context
@@ -72,7 +92,7 @@ class UsersService(LeaderService):
     async def Change(
         self, request: users_pb2.ChangeRequest, context: Context
     ) -> users_pb2.ChangeReply:
-        caller, claimed, outcome = None, forwarded_for(context), "broken off"
+        caller, claimed, outcome = None, forwarded_for(context), "aborted"
 
         def by() -> int:
             return 0 if caller is None else self._authenticator.number_of(caller, claimed or 0)
@@ -83,9 +103,9 @@ class UsersService(LeaderService):
                 self._check_first_user()
             reply = await self.lead(
                 context,
-                lambda: self._change(request, by()),
-                lambda channel: UsersStub(channel).Change,
+                "Change",
                 request,
+                lambda: self._change(request, by()),
                 CHANGE_SECONDS,
                 user=by,
             )
@@ -97,7 +117,7 @@ class UsersService(LeaderService):
         finally:
             name = "" if caller is None else caller.name
             self._authenticator.audit.record(
-                "user", user=name, peer=context.peer(), outcome=outcome, **_noted(request)
+                "user", user=name, peer=context.peer(), outcome=outcome, **_audit_fields(request)
             )
 
     async def List(self, _: users_pb2.ListRequest, context: Context) -> users_pb2.ListReply:
@@ -118,7 +138,7 @@ class UsersService(LeaderService):
         authenticator, peer = self._authenticator, context.peer()
         if not authenticator.access().on and (not authenticator.is_required or is_local(peer)):
             return None  # Before there is a user, this machine is trusted.
-        caller = await authenticator.identify(shown_in(context), peer)
+        caller = await authenticator.identify(credentials_in(context), peer)
         own = request.WhichOneof("what") == "password"
         if caller is None or not (own and caller.name == request.user):
             authenticator.check_role(caller, Role.ADMIN)
@@ -128,8 +148,8 @@ class UsersService(LeaderService):
         """Propose a change, and roll back a transaction that delays it for long."""
         replica_loop, change = self.running, await self._change_of(request)
         await self._check_table(change)
-        patience = asyncio.get_running_loop().call_later(
-            PATIENCE_SECONDS, abort_transaction, replica_loop, "rights are being changed"
+        aborting = asyncio.get_running_loop().call_later(
+            ABORT_AFTER_SECONDS, abort_transaction, replica_loop, "rights are being changed"
         )
         settings = of_user(Settings.FOREIGN_KEYS, by)
         try:
@@ -137,7 +157,7 @@ class UsersService(LeaderService):
                 replica_loop, CommandKind.ACCESS, encode(change), CHANGE_SECONDS, settings
             )
         finally:
-            patience.cancel()
+            aborting.cancel()
         answer = decode_answer(packed)
         if isinstance(answer, Failed):
             raise CallRefused(answer.message)
@@ -181,13 +201,12 @@ class UsersService(LeaderService):
         return await self._authenticator.hashed(password)
 
     def _check_first_user(self) -> None:
-        """Refuse to pass on the first user, whom only the leader's own machine may make."""
+        """Refuse to forward the first user, whom only the leader's own machine may make."""
         replica_loop = self.running
         if replica_loop.replica.leads or self._authenticator.access().on:
             return
         if self._authenticator.is_required:
-            leader = replica_loop.node.membership.members.get(replica_loop.replica.known_leader)
-            where = "which is not known now" if leader is None else leader.address
+            where = leader_address(replica_loop) or "which is not known now"
             raise CallRefused(f"the first user is made on the leader's own machine, {where}")
 
 
@@ -198,29 +217,18 @@ def _role(word: str) -> Role:
         raise CallRefused(f"{word!r} is no right: read, write or admin") from None
 
 
-def _noted(request: users_pb2.ChangeRequest) -> dict[str, str]:
+def _audit_fields(request: users_pb2.ChangeRequest) -> dict[str, str]:
     """Return the description of a change for the audit log, without passwords."""
     what = request.WhichOneof("what") or "nothing"
-    noted = {"what": what, "whom": request.user}
+    fields = {"what": what, "whom": request.user}
     match what:
         case "add":
-            noted["right"] = request.add.role
+            fields["right"] = request.add.role
         case "grant":
-            noted |= {"right": request.grant.right, "table": request.grant.table}
+            fields |= {"right": request.grant.right, "table": request.grant.table}
         case "revoke":
-            noted["table"] = request.revoke.table
-    return {name: value for name, value in noted.items() if value}
-
-
-NAMES_MAX: Final = 1000
-"""Tables among which a similar name is searched."""
-
-_NAMES_SQL: Final = (
-    "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')"
-    " AND name NOT LIKE 'sqlite\\_raftsql\\_%' ESCAPE '\\'"
-    f" ORDER BY name <> ?1 COLLATE NOCASE, name LIMIT {NAMES_MAX}"
-)
-"""The exact name comes first, if there is one."""
+            fields["table"] = request.revoke.table
+    return {name: value for name, value in fields.items() if value}
 
 
 async def problem_of_tables(replica_loop: ReplicaLoop, table: str, seconds: float) -> str | None:

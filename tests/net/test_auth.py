@@ -383,7 +383,7 @@ async def refused_call(world: World, request: bytes, read: Any) -> None:
     assert world.lines()[-1]["event"] == "removemember"
 
 
-@pytest.mark.parametrize(("size", "unpacked"), [(10, 1), (auth.STRANGERS_BYTES_MAX + 1, 0)])
+@pytest.mark.parametrize(("size", "unpacked"), [(10, 1), (auth.REFUSED_BYTES_MAX + 1, 0)])
 async def test_much_that_a_stranger_says_is_not_unpacked(
     world: World, size: int, unpacked: int
 ) -> None:
@@ -411,7 +411,7 @@ def test_the_audit_log_goes_on_in_another_file_when_the_disk_was_full(tmp_path: 
 def test_a_login_that_is_no_base64_is_nobodys(shown: str) -> None:
     """It is what anybody may send: no failure of the node's, and nothing for its log."""
     context: Any = SimpleNamespace(invocation_metadata=lambda: (("authorization", shown),))
-    assert auth.shown_in(context) == ":"
+    assert auth.credentials_in(context) == ":"
 
 
 def test_a_hash_is_of_one_password_and_no_two_are_the_same() -> None:

@@ -13,7 +13,7 @@ from raftsql.engine import snapshot
 from raftsql.engine.checksum import Checksum, TableChecksum
 from raftsql.engine.snapshot import new_digest
 from raftsql.net import backup_service
-from raftsql.net.backup_service import Backups, NoBackup, Sum, compared
+from raftsql.net.backup_service import Backups, NoBackup, NodeChecksum, comparison_report
 from tests.operations.nodes import rows
 from tests.operations.solo import Solo
 
@@ -70,7 +70,7 @@ async def test_a_backup_that_nobody_wants_any_more_lets_go_of_everything(solo: S
 async def test_a_backup_in_its_copying_is_cut_when_the_database_is_replaced(
     solo: Solo, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup_service, "TELL_SECONDS", 0.01)
+    monkeypatch.setattr(backup_service, "PROGRESS_SECONDS", 0.01)
     monkeypatch.setattr(snapshot, "PAGES_A_STEP", 0)  # It never ends.
     stream = Backups(solo.replica_loop).stream(stale=True)
     assert (await anext(stream)).copied_percent < 100
@@ -109,34 +109,34 @@ def held(schema: bytes = b"s", **tables: int) -> Checksum:
     return Checksum(schema, {name: TableChecksum(n, bytes([n])) for name, n in tables.items()})
 
 
-def sums(*checksums: Checksum | None) -> list[Sum]:
+def sums(*checksums: Checksum | None) -> list[NodeChecksum]:
     return [
-        Sum(node, f"h:{node}", checksum, "" if checksum else "gone")
+        NodeChecksum(node, f"h:{node}", checksum, "" if checksum else "gone")
         for node, checksum in enumerate(checksums, 1)
     ]
 
 
 def test_equal_nodes_have_no_differences() -> None:
-    report = compared(sums(held(t=1), held(t=1), held(t=1)), leader=1)
+    report = comparison_report(sums(held(t=1), held(t=1), held(t=1)), leader=1)
     assert report["equal"]
     assert report["complete"]
     assert report["differences"] == []
 
 
 def test_the_odd_one_is_named_even_when_it_leads() -> None:
-    report = compared(sums(held(t=2, u=1), held(t=1, u=1), held(t=1, u=1)), leader=1)
+    report = comparison_report(sums(held(t=2, u=1), held(t=1, u=1), held(t=1, u=1)), leader=1)
     assert report["differences"] == [{"table": "t", "nodes": [1]}]
     assert report["majority"]
 
 
 def test_without_a_majority_the_leader_is_the_measure_and_that_is_said() -> None:
-    report = compared(sums(held(t=1), held(t=2)), leader=2)
+    report = comparison_report(sums(held(t=1), held(t=2)), leader=2)
     assert report["differences"] == [{"table": "t", "nodes": [1]}]
     assert not report["majority"]
 
 
 def test_a_missing_table_and_another_schema_are_differences() -> None:
-    report = compared(sums(held(t=1), held(t=1), held(b"z", t=1, x=1)), leader=1)
+    report = comparison_report(sums(held(t=1), held(t=1), held(b"z", t=1, x=1)), leader=1)
     assert report["differences"] == [
         {"table": None, "nodes": [3]},
         {"table": "x", "nodes": [3]},
@@ -144,15 +144,16 @@ def test_a_missing_table_and_another_schema_are_differences() -> None:
 
 
 def test_a_node_that_could_not_be_asked_makes_it_incomplete_and_not_unequal() -> None:
-    report = compared(sums(held(t=1), held(t=1), None), leader=1)
+    report = comparison_report(sums(held(t=1), held(t=1), None), leader=1)
     assert report["equal"]
     assert not report["complete"]
     assert report["nodes"][2]["problem"] == "gone"
 
 
 def test_a_damaged_node_is_not_equal_though_nothing_is_known_to_differ() -> None:
-    report = compared(
-        [*sums(held(t=1), held(t=1)), Sum(3, "h:3", None, "damaged", damaged=True)], leader=1
+    report = comparison_report(
+        [*sums(held(t=1), held(t=1)), NodeChecksum(3, "h:3", None, "damaged", damaged=True)],
+        leader=1,
     )
     assert report["damaged"] == [3]
     assert not report["equal"]
@@ -160,7 +161,7 @@ def test_a_damaged_node_is_not_equal_though_nothing_is_known_to_differ() -> None
 
 
 def test_when_nobody_could_be_asked_nothing_is_claimed() -> None:
-    report = compared(sums(None, None), leader=1)
+    report = comparison_report(sums(None, None), leader=1)
     assert not report["complete"]
     assert not report["majority"]
     assert report["tables"] == {}

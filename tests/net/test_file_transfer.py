@@ -168,6 +168,11 @@ async def test_a_node_that_is_gone_is_unreachable_and_soon_so(
         await asking.fetch_from(1, nobody, Restore(b"x" * 32, 10))
 
 
+async def test_a_node_that_was_removed_meanwhile_does_not_answer(tmp_path: Path) -> None:
+    async with Solo(tmp_path / "data") as solo:
+        assert await FileTransfer(me(1), solo.replica_loop).repair_status(7, 1) is None
+
+
 async def test_a_sum_comes_over_as_it_was_made(pair: tuple[Solo, Solo, str]) -> None:
     one, two, at = pair
     await one.sql("CREATE TABLE t(a)")

@@ -174,7 +174,7 @@ async def test_a_stream_without_a_greeting_is_refused(nodes: tuple[Node, Node]) 
     for data in (b"", b"\xff\xff", wire.PeerBatch().SerializeToString()):
         (verdict,) = await exchange(two, data)
         assert not verdict.accepted
-        assert verdict.reason == "the stream does not begin with a greeting"
+        assert verdict.reason == "the stream does not begin with a handshake"
 
 
 async def test_a_stream_that_turns_to_garbage_is_closed_in_words(nodes: tuple[Node, Node]) -> None:

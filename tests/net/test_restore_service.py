@@ -336,7 +336,7 @@ def left(tmp_path: Path) -> list[str]:
 def test_a_file_of_another_program_is_named_by_what_was_made_of_it(
     file_store: FileStore, foreign: Path, tmp_path: Path
 ) -> None:
-    named = uploaded(file_store, foreign).believed()
+    named = uploaded(file_store, foreign).inspect()
     path = file_store.held(named)
     assert path is not None
     assert named == Restore(digest(path), path.stat().st_size)
@@ -350,7 +350,7 @@ def test_a_file_that_has_the_clusters_form_stays_as_it_came(
     file_store: FileStore, foreign: Path, tmp_path: Path
 ) -> None:
     copy_with_checksums(foreign, tmp_path / "laid-out.db")
-    named = uploaded(file_store, tmp_path / "laid-out.db").believed()
+    named = uploaded(file_store, tmp_path / "laid-out.db").inspect()
     assert named.digest == digest(tmp_path / "laid-out.db")
     assert left(tmp_path) == [f"{named.digest.hex()}.db"]
 
@@ -368,7 +368,7 @@ def test_a_file_with_a_damaged_page_gets_no_name(
         file.write(b"\xff" * 4096)
     intake = uploaded(file_store, path)
     with pytest.raises(UploadRefused):
-        intake.believed()
+        intake.inspect()
     intake.abandon()
     assert left(tmp_path) == []
 
@@ -385,7 +385,7 @@ def test_a_file_whose_schema_is_refused_is_not_written_anew(
         file_store, made(tmp_path / "evil.db", "CREATE VIEW v AS SELECT sqlite_version()")
     )
     with pytest.raises(UploadRefused, match="sqlite_version"):
-        intake.believed()
+        intake.inspect()
     assert begun == []
     intake.abandon()
     assert left(tmp_path) == []
@@ -396,7 +396,7 @@ def test_work_for_a_client_that_is_gone_ends_early(
 ) -> None:
     intake = uploaded(file_store, foreign, over=lambda: True)
     with pytest.raises(InspectionTimeout):
-        intake.believed()
+        intake.inspect()
     intake.abandon()
     assert left(tmp_path) == []
 
@@ -405,7 +405,7 @@ def test_what_no_entry_names_is_dropped_with_what_was_made_of_it(
     file_store: FileStore, foreign: Path, tmp_path: Path
 ) -> None:
     intake = uploaded(file_store, foreign)
-    intake.believed()
+    intake.inspect()
     intake.abandon()
     assert left(tmp_path) == []
 
@@ -414,6 +414,6 @@ def test_nothing_at_all_is_no_database(file_store: FileStore, tmp_path: Path) ->
     intake = RestoreUpload(file_store, Mode.PINNED, lambda: False)
     intake.end()
     with pytest.raises(UploadRefused, match="no SQLite database"):
-        intake.believed()
+        intake.inspect()
     intake.abandon()
     assert left(tmp_path) == []

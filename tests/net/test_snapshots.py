@@ -72,7 +72,7 @@ class World:
 
 @pytest.fixture
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
-    monkeypatch.setattr(file_transfer, "AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 0.0)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(Solo(tmp_path / "leader"))
         await leader.sql("CREATE TABLE t(v)")
@@ -185,14 +185,14 @@ async def test_a_snapshot_of_what_is_here_already_or_of_an_old_leader_is_not_wan
 async def test_a_newer_leader_takes_the_place_of_an_older_one(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    began, go_on, piece = threading.Event(), threading.Event(), FileTransfer._piece
+    began, go_on, piece = threading.Event(), threading.Event(), FileTransfer._read_part
 
     def slow(service: FileTransfer, *rest: Any) -> bytes:
         began.set()
         go_on.wait(20)
         return piece(service, *rest)
 
-    monkeypatch.setattr(FileTransfer, "_piece", slow)
+    monkeypatch.setattr(FileTransfer, "_read_part", slow)
     head = await world.gives.copy()
     older = asyncio.ensure_future(world.install(head, term=8))
     await asyncio.to_thread(began.wait)
@@ -217,7 +217,7 @@ async def test_what_failed_is_not_tried_again_at_once(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A full disk had the database copied and sent thirteen times a second, each time in vain."""
-    monkeypatch.setattr(file_transfer, "AGAIN_SECONDS", 3600.0)
+    monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 3600.0)
     told: list[int] = []
     monkeypatch.setattr(world.leader.replica_loop.node, "report_snapshot", told.append)
     monkeypatch.setattr(file_store, "SPARE_BYTES", 1 << 60)
@@ -231,7 +231,7 @@ async def test_what_fails_again_and_again_is_tried_less_often(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader would copy its database all the time, for as long as the other disk is full."""
-    monkeypatch.setattr(file_transfer, "AGAIN_SECONDS", 1.0)
+    monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 1.0)
     assert [world.gives._pause(2) for _ in range(8)] == [1, 2, 4, 8, 15, 15, 15, 15]
     world.gives.send_snapshot(2)
     await world.installed()

@@ -250,7 +250,7 @@ async def test_users_are_kept_over_a_restart_and_not_in_a_backup(tmp_path: Path)
 async def test_the_first_user_waits_for_no_transaction(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(users_service, "PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr(users_service, "ABORT_AFTER_SECONDS", 0.05)
     monkeypatch.setattr(users_service, "CHANGE_SECONDS", 2.0)
     writer, reply = house.solo.replica_loop.replica.scheduler, Awaited()
     holds = writer.begin(Settings.FOREIGN_KEYS, immediate=True)
