@@ -89,18 +89,18 @@ class RestorePart(_message.Message):
     def __init__(self, data: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., last: bool = ...) -> None: ...
 
 class RestoreProgress(_message.Message):
-    __slots__ = ("doing", "received_bytes", "problems", "index", "absent")
-    DOING_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("stage", "received_bytes", "problems", "index", "absent")
+    STAGE_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     ABSENT_FIELD_NUMBER: _ClassVar[int]
-    doing: str
+    stage: str
     received_bytes: int
     problems: _containers.RepeatedScalarFieldContainer[str]
     index: int
     absent: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, doing: _Optional[str] = ..., received_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., absent: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, stage: _Optional[str] = ..., received_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., absent: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class VerifyRequest(_message.Message):
     __slots__ = ("timeout_ms",)

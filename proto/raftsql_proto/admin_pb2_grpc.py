@@ -114,7 +114,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AddMember(self, request, context):
-        """The rest any node takes, and hands to the leader.
+        """Any node takes these, and forwards them to the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

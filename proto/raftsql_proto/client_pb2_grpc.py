@@ -46,7 +46,6 @@ class ClientServicer(object):
 
     def Connect(self, request_iterator, context):
         """One stream for all connections of a client process: frames go both ways, many in a message.
-        This is what the driver uses; it is the fast way.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

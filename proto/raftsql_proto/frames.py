@@ -1,12 +1,12 @@
-"""The frames of a client's stream: what `client.proto` carries as bytes.
+"""The frames of a client's stream, which `client.proto` carries as bytes.
 
 A client process holds one stream to a node for all its connections. Frames that wait together
 travel in one message, as one msgpack array; each frame is an array that starts with its tag.
-Fields may be added at the end of a frame: readers ignore what they don't know, and take the default
-for what is missing. That is why this is msgpack and not a protobuf message for each: packing and
+Fields may be added at the end of a frame: readers ignore unknown fields, and take the default for
+missing ones. Frames are msgpack and not a protobuf message each, because packing and
 unpacking a small request costs a tenth of the time, and rows are never packed twice.
 
-**Greeting.** The client sends `Hello` and gets `Welcome`. With a user's name in place of a token a
+**Handshake.** The client sends `Hello` and gets `Welcome`. With a user's name in place of a token a
 `Challenge` comes between them, which the client answers with `Proof`. Then every request with an
 `id` gets one answer, in any order. `Cancel` has none: the cancelled request has, and a cancelled
 statement of a transaction ends the transaction. A node sends `Leader` unasked.
@@ -16,7 +16,7 @@ the same nonce. Each write takes the session's next `sequence`, from 1. All sequ
 `acknowledged` are settled: the cluster may forget their answers, and never applies them again.
 
 - No answer, or `Why.UNKNOWN`: send the write again, to any node, under the same session and
-  sequence, until there is a `Result`. Any other `Why` tells only that *this* try wrote nothing.
+  sequence, until there is a `Result`. Any other `Why` says only that *this* try wrote nothing.
 - `SESSION_UNKNOWN` after a first try: open another session. If an earlier try may have arrived, its
   outcome can't be learned any more.
 - A client that gives up a sequence counts it as settled.
@@ -145,12 +145,11 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=0):
     client: str = ""
     """Names the program, for logs."""
     token: str = ""
-    """Proves who the user is: from a login, or an earlier Welcome; empty where the cluster has no
-    users."""
+    """The user's token, from a login or an earlier Welcome; empty if the cluster has no users."""
     forwarded: bool = False
-    """A node speaks, for clients of its own: never forward again."""
+    """The client is a node that forwards requests of its own clients: never forward them again."""
     node: Number = 0
-    """Which node that is."""
+    """That node's number."""
     user: str = ""
     """Without a token, the user that answers a `Challenge`."""
     nonce: bytes = b""
@@ -158,7 +157,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=0):
 
 
 class Run(msgspec.Struct, array_like=True, tag=1):
-    """Run SQL. Whether it reads or writes is for the server to find out."""
+    """Run SQL. The server finds out whether it reads or writes."""
 
     id: Number
     """Chosen by the client; the answer carries it. Unique among its open requests."""
@@ -181,13 +180,13 @@ class Run(msgspec.Struct, array_like=True, tag=1):
     """0: on its own. Else a number that the client chose, unique in this stream."""
     begin: int = 0
     page_rows: Number = 0
-    """At most so many rows in the first page; 0: as the server likes."""
+    """At most so many rows in the first page; 0: the server decides."""
     last_insert_rowid: Integer = 0
     changes: Integer = 0
     total_changes: Integer = 0
-    """What those SQL functions answer: they speak of the client's connection."""
+    """The results of those three SQL functions for the client's connection."""
     user: Number = 0
-    """From node to node: the number of the user for whom it is passed on."""
+    """From node to node: the number of the user for whom it is forwarded."""
     trace: Trace = ""
 
 
@@ -277,9 +276,9 @@ class Watch(msgspec.Struct, array_like=True, frozen=True, tag=11):
     tables: Names = []
     """Empty: all that the user may read."""
     columns: Names = []
-    """Only changes of these columns are told, and only these; empty: all."""
+    """Only changes of these columns are reported, and only these columns; empty: all."""
     timeout_ms: Number = 0
-    """When to answer without changes."""
+    """The time after which the answer comes without changes."""
     user: Number = 0
     """From node to node, as in a Run."""
 
@@ -300,18 +299,18 @@ ClientFrame = (
 )
 
 
-# Answers of the state machine: also what the log's session table keeps.
+# Answers of the state machine, which the table of sessions keeps too.
 
 
 class Refusal(IntEnum):
     """The reason for which a command has no result. Each is the same on every node."""
 
     SQL = 1
-    """SQLite said so: constraint, syntax, type, too big; `code` is its extended code."""
+    """An error of SQLite: constraint, syntax, type, too big; `code` is its extended code."""
     DETERMINISM = 2
     """The statement could give different rows on different nodes."""
     STEP_LIMIT = 3
-    """It burnt all the steps it was given, and was undone."""
+    """The command exceeded its limit of steps, and was undone."""
     SESSION_UNKNOWN = 4
     """The session was never opened, was closed, or has expired. It was not applied."""
     SEQUENCE_FORGOTTEN = 5
@@ -319,13 +318,13 @@ class Refusal(IntEnum):
     ANSWER_DROPPED = 6
     """Applied before; its answer was too large to keep."""
     ACCESS = 7
-    """The user may not."""
+    """The user lacks the right."""
     SESSIONS_FULL = 8
-    """No room for another session; none is old enough to be forgotten."""
+    """The limit of sessions is reached; none is old enough to be forgotten."""
     NEVER_HAPPENED = 9
     """The transaction whose COMMIT this was is gone; nothing of it was or will be written."""
     CHANGES_LOST = 10
-    """Changes after the position can't be had: the tables have to be read again."""
+    """Changes after the position are not kept: the tables have to be read again."""
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):
@@ -336,7 +335,7 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
-    """The command happened. `rows` is what RETURNING gave (each a list of values)."""
+    """The command happened. `rows` are those of RETURNING, each a list of values."""
 
     changes: int
     """The `rowcount`: rows inserted, updated or deleted by the statement itself."""
@@ -344,8 +343,8 @@ class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
     columns: list[Column] | None = None
     rows: list[list[Value]] | None = None
     counted: tuple[int, int] | None = None
-    """What `changes()` answers from now on, and what was added to `total_changes()`, where
-    `changes` is not both: after several statements, and where triggers changed rows too."""
+    """The new result of `changes()` and the increase of `total_changes()`, unless both equal
+    `changes`: after several statements, and where triggers changed rows too."""
 
 
 class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -353,12 +352,13 @@ class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
     refusal: Refusal
     code: int
-    """SQLite's extended result code; 0 where SQLite was not the one to refuse."""
+    """SQLite's extended result code; 0 if the error is not SQLite's."""
     message: str
     position: int = -1
     """The place in the statement's text, in characters; -1 when not known."""
     row: int = -1
-    """Which row of a `Many` failed inside a transaction, counted from 0: those before it stay."""
+    """The row of a `Many` that failed inside a transaction, counted from 0: those before it
+    stay."""
     ended: bool = False
     """The error has ended its transaction, as INSERT OR ROLLBACK does: nothing of it happened."""
 
@@ -382,11 +382,11 @@ class Why(IntEnum):
     NOT_LEADER = 1
     """Ask `leader`; when that is empty, ask any node again soon."""
     OVERLOADED = 2
-    """Too much waits already. Try again, later."""
+    """Too many requests wait already. Try again later."""
     TIMEOUT = 3
     """The request's own bound passed before it began to change anything."""
     CANCELLED = 4
-    """As the client wished."""
+    """The client has cancelled the request."""
     UNKNOWN = 5
     """It may have happened, may still happen, or may not. Retry under the same sequence."""
     TRANSACTION_GONE = 6
@@ -394,11 +394,11 @@ class Why(IntEnum):
     SERIALIZATION = 7
     """Rows that the transaction read have changed since. Run it again from its beginning."""
     CURSOR_GONE = 8
-    """The result's snapshot was given up: it was held too long, or too many were."""
+    """The result's snapshot was released: it was held too long, or too many were."""
     TOO_STALE = 9
     """This node's data is older than `max_staleness_ms`."""
     BAD_REQUEST = 10
-    """The frame or its body is not what this protocol allows."""
+    """The frame or its body breaks this protocol."""
     UNAUTHENTICATED = 11
     FORBIDDEN = 12
     SHUTTING_DOWN = 13
@@ -417,7 +417,7 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """host:port of every member."""
     version: str
     token: str = ""
-    """Stands for the password in the next greeting, here or at another node, for a while."""
+    """Stands for the password in the next handshake, here or at another node, for a while."""
     token_seconds: int = 0
     signature: bytes = b""
     """After a proof: shows that the node knows the user too."""
@@ -446,7 +446,8 @@ class Page(msgspec.Struct, array_like=True, frozen=True, tag=2):
     index: int = 0
     """The log index of the state that was read: the connection's new token."""
     age_ms: int = 0
-    """For stale reads: at most so long ago the node was level with its leader; -1: not known."""
+    """For stale reads: at most so long ago the node had caught up with its leader; -1: not
+    known."""
 
 
 class Refused(msgspec.Struct, array_like=True, frozen=True, tag=3):
@@ -479,7 +480,7 @@ class Verdict(msgspec.Struct, array_like=True, frozen=True, tag=5):
 
 
 class Challenge(msgspec.Struct, array_like=True, frozen=True, tag=6):
-    """What the user of a `Hello` needs to prove its password, before there is a `Welcome`."""
+    """The parameters with which the user of a `Hello` proves its password."""
 
     salt: bytes
     cost: int
@@ -492,7 +493,7 @@ class Changes(msgspec.Struct, array_like=True, frozen=True, tag=7):
 
     id: int
     position: str
-    """Where to go on."""
+    """The `since` of the next Watch."""
     commits: msgspec.Raw
     """An array of [position, time in ms, changes]. A change is [kind, table, old, new]: old and new
     map columns to values, or are nil. Of a new definition (`schema`) they map `sql` to it."""

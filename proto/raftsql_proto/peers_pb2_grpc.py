@@ -101,14 +101,14 @@ class PeersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Checksum(self, request, context):
-        """The receiver's checksum of the moment that a VERIFY entry marks, once it has applied that.
+        """The receiver's checksum at a VERIFY entry, once it has applied that.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Tells the receiver that its rows differ from those of a majority: it repairs itself.
+        """Notifies the receiver that its rows differ from those of a majority: it repairs itself.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -131,7 +131,7 @@ class PeersServicer(object):
 
     def Install(self, request, context):
         """Asks the receiver to fetch a snapshot from the sender and to install it: the leader's log no
-        longer reaches back to what the receiver has.
+        longer reaches back to the receiver's.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -145,7 +145,7 @@ class PeersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Introduce(self, request, context):
-        """Who is there? Used by nodes that form a cluster together, before it exists.
+        """The receiver's identity. Used by nodes that form a cluster together, before it exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -27,7 +27,7 @@ PASSWORD_BYTES_MAX: Final = 1024
 
 
 class Verifier(msgspec.Struct, array_like=True, frozen=True):
-    """What the cluster keeps of a password."""
+    """The stored form of a password."""
 
     cost: int
     block: int
@@ -55,7 +55,7 @@ def verifier_of(password: str) -> Verifier:
 
 
 def message_of(user: str, client_nonce: bytes, server_nonce: bytes) -> bytes:
-    """Return what both sides sign."""
+    """Return the message that both sides sign."""
     return msgspec.msgpack.encode([user, client_nonce, server_nonce])
 
 

@@ -121,7 +121,8 @@ _WHOLE: Final = {
     ),
     TokenKind.BLOB: re.compile(r"[xX]'(?:[0-9a-fA-F]{2})*'"),
 }
-"""What the pattern takes too much for, so that nothing else takes its rest."""
+"""The exact forms of tokens for which the pattern matches more, so that the rest of an illegal one
+does not become a token of its own."""
 
 TOKENS_MAX: Final = 250_000
 """Tokens of one statement, which take 70 MB and a second to judge."""
@@ -153,11 +154,11 @@ def tokens_of(text: str) -> Iterator[Token]:
 
 
 _new: Final = tuple.__new__
-"""Half the price of Token(…), and a statement has dozens."""
+"""Half the cost of Token(…), and a statement has dozens."""
 
 
 def ascii_capitals(name: str) -> str:
-    """The form in which SQLite compares names: only A to Z have two cases."""
+    """Return the form in which SQLite compares names: only A to Z have two cases."""
     return name.upper() if name.isascii() else name.translate(_CAPITALS)
 
 
@@ -236,7 +237,7 @@ def _ends_trigger(tokens: list[Token]) -> bool:
 
 
 def word(tokens: list[Token], place: int) -> str:
-    """The bare word at a place in capitals, or nothing."""
+    """Return the bare word at a place in capitals, or an empty string."""
     if place >= len(tokens) or tokens[place].kind is not WORD:
         return ""
     return tokens[place].key
@@ -248,7 +249,7 @@ def is_name(tokens: list[Token], place: int) -> bool:
 
 
 class Control(Enum):
-    """What a statement does to its connection, beside its rows."""
+    """The effect of a statement on its connection."""
 
     NONE = auto()
     BEGIN = auto()
@@ -273,8 +274,9 @@ CONTROLS: Final = {
 
 
 def control_of(tokens: list[Token]) -> tuple[Control, int]:
-    """Return what a statement of transaction control does, and the place of its argument: the kind
-    of BEGIN, or a savepoint; 0 without one. NONE if it does not read as transaction control."""
+    """Return the effect of a statement of transaction control, and the place of its argument: the
+    kind of BEGIN, or a savepoint; 0 without one. NONE if it does not read as transaction
+    control."""
     found, place, argument = CONTROLS[word(tokens, 0)], 1, 0
     if found is Control.BEGIN and word(tokens, 1) in ("DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
         place, argument = 2, 1
@@ -304,7 +306,7 @@ def pragma_of(tokens: list[Token]) -> tuple[int, str | None]:
 
 
 def verb_after_with(tokens: Iterable[Token]) -> str:
-    """Return the word that begins the statement behind a WITH list, or nothing."""
+    """Return the word that begins the statement behind a WITH list, or an empty string."""
     depth, before = 0, ""
     for token in tokens:
         if token.kind is OPERATOR:
@@ -353,7 +355,7 @@ def _ends(sql: str) -> bool:
 
 
 def words(text: str) -> frozenset[str]:
-    """A set of names as the tokens hold them: in capitals."""
+    """Return a set of names as the tokens hold them: in capitals."""
     return frozenset(text.upper().split())
 
 

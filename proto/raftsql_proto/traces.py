@@ -1,7 +1,7 @@
-"""How a frame names an OpenTelemetry span: W3C's `traceparent`, and after a space `tracestate`.
+"""The OpenTelemetry span of a frame: W3C's `traceparent`, and after a space `tracestate`.
 
-Clients and nodes say this to each other whatever propagator a program has chosen. The module needs
-the package opentelemetry-api, and is loaded by those who trace.
+Clients and nodes use this form whatever propagator a program has chosen. The module needs the
+package opentelemetry-api, and is imported only where tracing is on.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 HEADER_MAX: Final = 600
-"""The longest that a frame takes."""
+"""The longest header that a frame takes."""
 
 _w3c: Final = TraceContextTextMapPropagator()
 
 
 def header_of(context: trace.SpanContext) -> str:
-    """Return the bytes that name a span in a frame: none where spans are not recorded."""
+    """Return the header of a span, or an empty string if the span is not recorded."""
     if not context.is_valid or not context.trace_flags.sampled:
         return ""
     carrier: dict[str, str] = {}
@@ -29,12 +29,12 @@ def header_of(context: trace.SpanContext) -> str:
 
 
 def joined(parent: str, state: str) -> str:
-    """W3C lets a `tracestate` be dropped that is too long to be handed on."""
+    """Return a header, without a `tracestate` that is too long: W3C allows that."""
     whole = f"{parent} {state}".rstrip()
     return whole if len(whole) <= HEADER_MAX else parent[:HEADER_MAX]
 
 
 def context_of(header: str) -> Context:
-    """The context with the span that a frame names; without one where it names none."""
+    """Return the context with the span that a header names, if it names one."""
     parent, _, state = header.partition(" ")
     return _w3c.extract({"traceparent": parent, "tracestate": state}, Context())

@@ -60,7 +60,7 @@ class UsersServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Challenge(self, request, context):
-        """The first step of a login: what it takes to prove a password (SCRAM, RFC 5802, with scrypt).
+        """The first step of a login: the parameters for the proof of a password (SCRAM, RFC 5802, with scrypt).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -74,7 +74,7 @@ class UsersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Change(self, request, context):
-        """Any node takes it, and hands it to the leader. Every user may change the own password; the rest
+        """Any node takes it, and forwards it to the leader. Every user may change the own password; the rest
         is for admins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -102,7 +102,7 @@ class Restores:
             is_named = True
             index = await self._propose(restore)
             yield admin_pb2.RestoreProgress(
-                doing="done", received_bytes=received_bytes, index=index, absent=absent
+                stage="done", received_bytes=received_bytes, index=index, absent=absent
             )
         except NotRestored:
             is_named = False
@@ -205,7 +205,7 @@ class Restores:
 
 
 def _progress(what: str, received_bytes: int) -> admin_pb2.RestoreProgress:
-    return admin_pb2.RestoreProgress(doing=what, received_bytes=received_bytes)
+    return admin_pb2.RestoreProgress(stage=what, received_bytes=received_bytes)
 
 
 class UploadRefused(Exception):

@@ -94,8 +94,8 @@ def send(admin: AdminClient, file: IO[bytes], size_bytes: int = 0) -> Any:
                 progress.show(f"sending: {share(sent, size_bytes)}")
 
         for last in admin.restore(parts()):
-            if last.doing and last.received_bytes == sent:
-                progress.show(last.doing)
+            if last.stage and last.received_bytes == sent:
+                progress.show(last.stage)
     if last is None or not (last.index or last.problems):
         raise CommandError("the leader ended the restore without an answer; look at its status")
     return last

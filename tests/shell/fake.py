@@ -140,7 +140,7 @@ class Admin(AdminServicer):
             if part.last and hashlib.sha256(data).digest() != part.digest:
                 yield admin_pb2.RestoreProgress(problems=["it arrived damaged"])
                 return
-        yield admin_pb2.RestoreProgress(doing="looking at it")
+        yield admin_pb2.RestoreProgress(stage="looking at it")
         if self._server.dies_restoring:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
         if data != b"a copy":
