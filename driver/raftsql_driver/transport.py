@@ -289,7 +289,7 @@ class Stream(BaseStream):
                 return
             self.heard_at = time.monotonic()
             messages = call.receive(data)
-            if messages or call.is_amid_message:
+            if messages or call.has_partial:
                 self._silent_s, self._is_probed = 0.0, False
             for message in messages:
                 self.dispatch(decode_server_frames(from_message(message)))

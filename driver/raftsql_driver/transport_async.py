@@ -178,7 +178,7 @@ class _Connection(asyncio.Protocol):
             messages = call.receive(data)
             if call.output:
                 self._write_output()
-            if messages or call.is_amid_message:
+            if messages or call.has_partial:
                 stream.received(messages)
         except (ProtocolError, ValueError) as error:
             stream.end(f"{stream.node}: {call.lost(error)}")

@@ -90,7 +90,7 @@ class CallState:
         """Bytes that have to be sent, in addition to those that `send` returns."""
 
     @property
-    def is_amid_message(self) -> bool:
+    def has_partial(self) -> bool:
         """Whether a message has arrived only in part."""
         return bool(self._left or self._message)
 

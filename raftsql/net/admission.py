@@ -45,7 +45,7 @@ class AdmittedRequest(Struct):
     command: CommandKind
     body: bytes
     statements: list[Statement] | list[Batch]
-    plan: StatementInfo
+    info: StatementInfo
     """For a script: that of an empty text, since each of its statements has its own."""
     uses_counters: bool
     """Whether a statement may depend on earlier ones of its connection, as last_insert_rowid()
@@ -67,10 +67,10 @@ may take 4 ms a KiB."""
 class Admission:
     """Checks requests and caches the verdicts on their texts."""
 
-    def __init__(self, plans: StatementCache) -> None:
-        self.plans = plans
+    def __init__(self, cache: StatementCache) -> None:
+        self.cache = cache
         self._caches = {
-            mode: plans if mode is plans.mode else StatementCache(mode) for mode in Mode
+            mode: cache if mode is cache.mode else StatementCache(mode) for mode in Mode
         }
         self._thread = JobThread("admission")
         self._loader: Thread | None = None
@@ -92,7 +92,7 @@ class Admission:
         tree.load()
         self.is_ready = True
 
-    def plan(self, sql: str, mode: Mode) -> StatementInfo:
+    def examine(self, sql: str, mode: Mode) -> StatementInfo:
         """Return the verdict on a text, in any mode. Raises BadValue."""
         return self._caches[mode].get(sql)
 
@@ -109,12 +109,12 @@ class Admission:
         statements: list[Statement] | list[Batch]
         if run.work == Work.EXECUTE:
             statement = check_statement(run.body)
-            plan, command = self.plans.get(statement.sql), CommandKind.EXECUTE
+            info, command = self.cache.get(statement.sql), CommandKind.EXECUTE
             statements = [statement]
         elif run.work == Work.MANY:
             many = check_many(run.body)
-            plan, command = self.plans.get(many.sql), CommandKind.MANY
-            if plan.kind in _NEVER_MANY:
+            info, command = self.cache.get(many.sql), CommandKind.MANY
+            if info.kind in _NEVER_MANY:
                 return sql_error(
                     "executemany runs INSERT, UPDATE, DELETE or REPLACE; use execute to read"
                 )
@@ -123,9 +123,9 @@ class Admission:
             return self._script(check_script(run.body))
         else:
             raise BadValue(f"work of kind {run.work} is not known to this server; it may be older")
-        if plan.kind is StatementKind.REFUSED:
-            return refusal(plan)
-        return AdmittedRequest(plan.kind, command, run.body, statements, plan, plan.uses_counters)
+        if info.kind is StatementKind.REFUSED:
+            return refusal(info)
+        return AdmittedRequest(info.kind, command, run.body, statements, info, info.uses_counters)
 
     def _script(self, script: list[Statement]) -> AdmittedRequest | Failed:
         """Split a script, and drop its BEGIN and COMMIT: the whole script is one transaction."""
@@ -134,27 +134,27 @@ class Admission:
         check_length(sum(len(given.sql) for given in script), SCRIPT_CHARACTERS_MAX, "script")
         for given in script:
             for piece in split(given.sql):
-                plan = self.plans.get(piece.text)
-                if plan.kind is StatementKind.REFUSED:
-                    return refusal(plan)
-                if plan.control in (Control.BEGIN, Control.COMMIT):
+                info = self.cache.get(piece.text)
+                if info.kind is StatementKind.REFUSED:
+                    return refusal(info)
+                if info.control in (Control.BEGIN, Control.COMMIT):
                     continue
-                if plan.kind is StatementKind.TRANSACTION:
+                if info.kind is StatementKind.TRANSACTION:
                     return sql_error(
                         f"{piece.text.split()[0].upper()} can't be part of a script: a script "
                         "happens as a whole. Use a transaction instead"
                     )
-                if plan.kind in (StatementKind.EMPTY, StatementKind.SETTING):
+                if info.kind in (StatementKind.EMPTY, StatementKind.SETTING):
                     continue
-                if plan.kind in SCHEMA_KINDS:
+                if info.kind in SCHEMA_KINDS:
                     kind = StatementKind.DDL
                 statements.append(Statement(piece.text, given.parameters))
                 if len(statements) > STATEMENTS_MAX:
                     raise BadValue(
                         f"a script holds at most {STATEMENTS_MAX} statements: run it in parts"
                     )
-                uses_counters = uses_counters or plan.uses_counters
-        body, empty = encode(statements), self.plans.get("")
+                uses_counters = uses_counters or info.uses_counters
+        body, empty = encode(statements), self.cache.get("")
         return AdmittedRequest(kind, CommandKind.SCRIPT, body, statements, empty, uses_counters)
 
 
@@ -164,20 +164,20 @@ SCHEMA_KINDS = StatementKind.DDL, StatementKind.MAINTENANCE
 """These statements go through whole tables."""
 
 
-def refusal(plan: StatementInfo) -> Failed:
+def refusal(info: StatementInfo) -> Failed:
     """Return the answer to a text that may not run."""
-    verdict = plan.verdict
+    verdict = info.verdict
     if not isinstance(verdict, Rejected):
-        return Failed(Refusal.DETERMINISM, 0, plan.message)
-    word = plan.text[verdict.position : verdict.position + verdict.length]
+        return Failed(Refusal.DETERMINISM, 0, info.message)
+    word = info.text[verdict.position : verdict.position + verdict.length]
     match verdict.why:  # For a text that SQLite can't read either, the error has SQLite's words.
         case classify.NO_TOKEN | classify.OPEN_QUOTE:
             words = f'unrecognized token: "{word}"'
         case classify.NOT_SQL:
             words = f'near "{word}": syntax error'
         case _:
-            return Failed(Refusal.DETERMINISM, 0, plan.message, verdict.position)
-    return Failed(Refusal.SQL, apsw.SQLITE_ERROR, f"{words}. {plan.message}", verdict.position)
+            return Failed(Refusal.DETERMINISM, 0, info.message, verdict.position)
+    return Failed(Refusal.SQL, apsw.SQLITE_ERROR, f"{words}. {info.message}", verdict.position)
 
 
 def sql_error(message: str) -> Failed:

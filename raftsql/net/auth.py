@@ -135,7 +135,7 @@ class Authenticator:
         *,
         always_required: bool = False,
         clock: Callable[[], float] = time.time,
-        steady: Callable[[], float] = time.monotonic,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         """With `always_required`, every caller needs a name, even before there are users. Without a
         secret the node trusts no other one."""
@@ -143,7 +143,7 @@ class Authenticator:
         self.secret = secret or new_secret()
         self._always_required = always_required
         self._clock = clock
-        self._steady = steady
+        self._monotonic = monotonic
         self.access: Callable[[], Access] = lambda: NO_USERS
         """Returns users and grants as of now: an object that is replaced, never changed."""
         self._catch_up: Callable[[], Awaitable[None]] = _no_catch_up
@@ -259,7 +259,7 @@ class Authenticator:
         salt = verifier.salt
         if user is None:
             salt = hmac.digest(self._nonce_key, name.encode(), "sha256")[: len(salt)]
-        ends = struct.pack("<d", self._steady() + CHALLENGE_SECONDS) + secrets.token_bytes(16)
+        ends = struct.pack("<d", self._monotonic() + CHALLENGE_SECONDS) + secrets.token_bytes(16)
         return frames.Challenge(salt, verifier.cost, verifier.block, ends + self._signed(ends))
 
     def _signed(self, ends: bytes) -> bytes:
@@ -274,7 +274,7 @@ class Authenticator:
         self._check_pause(attempt)
         ends, signed = nonce[:24], nonce[24:]
         if not hmac.compare_digest(self._signed(ends), signed) or (
-            struct.unpack_from("<d", ends)[0] < self._steady()
+            struct.unpack_from("<d", ends)[0] < self._monotonic()
         ):
             raise AuthError("the login took too long: try again")
         user = self.access().users.get(name)
@@ -284,7 +284,7 @@ class Authenticator:
 
     def _check_pause(self, attempt: tuple[str, str]) -> None:
         failures = self._failures.get(attempt)
-        wait_s = failures.free_at - self._steady() if failures is not None else 0.0
+        wait_s = failures.free_at - self._monotonic() if failures is not None else 0.0
         if wait_s > 0:
             raise AuthError(
                 f"too many wrong passwords: try again in {math.ceil(wait_s)} s",
@@ -311,7 +311,7 @@ class Authenticator:
         beyond = failures.count - FAILURES_FREE
         if beyond > 0:
             pause_s = min(2.0 ** (beyond - 1), PAUSE_SECONDS_MAX)
-            failures.free_at = self._steady() + pause_s
+            failures.free_at = self._monotonic() + pause_s
         while len(self._failures) >= FAILURE_RECORDS_MAX:
             self._failures.pop(next(iter(self._failures)))
         self._failures[attempt] = failures

@@ -40,7 +40,7 @@ FRESH_SECONDS: Final = 10.0
 """The time for this node to catch up before a backup."""
 
 PROGRESS_SECONDS: Final = 0.5
-"""How often the progress of a copy is reported."""
+"""The time between two reports of a copy's progress."""
 
 VERIFY_SECONDS: Final = 600.0
 
@@ -84,7 +84,7 @@ class Backups:
             )
 
     @asynccontextmanager
-    async def taken(self) -> AsyncIterator[tuple[Path, int]]:
+    async def temporary_copy(self) -> AsyncIterator[tuple[Path, int]]:
         """Yield the file of a new copy, with the cluster's own tables, and its last entry, and
         delete the file afterwards. Raises NoBackup."""
         async with self._job(stale=False) as job:

@@ -115,8 +115,9 @@ class ClientStream:
         self.forwarded = False
         """The other end is a node that forwards requests of its own clients."""
         self.node = NO_NODE
+        """That node's number."""
         self.silent_checks = 0
-        """The checks in a row at which that node was silent."""
+        """The checks in a row at which the other node was silent."""
         self.over = self.responses.over
         """Set when the stream has to end: also when the other node is silent, or this one stops."""
         self._open: dict[int, OpenRequest] = {}
@@ -129,7 +130,7 @@ class ClientStream:
         self._spans: dict[int, RequestSpan] = {}
         """The open requests that are part of a trace."""
         self._arrived = 0.0
-        """When the current message arrived."""
+        """The arrival of the current message."""
         self._arrived_ms = 0
         """The same by the clock of deadlines."""
         self._transactions: dict[int, ClientTransaction] = {}
@@ -171,12 +172,12 @@ class ClientStream:
                 request.observer = span
 
     def done(self, request: int, outcome: Outcome) -> None:
-        asked = self._open.pop(request, None)
-        if asked is None:
+        opened = self._open.pop(request, None)
+        if opened is None:
             self._polls.pop(request, None)
         else:
             trace = self._end_span(request, outcome) if self._spans else ""
-            tracked, kind, arrived = asked
+            tracked, kind, arrived = opened
             self._record((kind, arrived, outcome, tracked, request, self.client, trace))
 
     def _end_span(self, request: int, outcome: Outcome | None) -> str:
@@ -225,9 +226,8 @@ class ClientStream:
     # Frames.
 
     async def take(self, batch: list[ClientFrame]) -> None:
-        """Handle the frames of a message in order. Long frames, and all until the parser is
-        loaded, are checked in a thread. Between many short ones the event loop does its other
-        work."""
+        """Handle the frames of a message in order. A thread checks long frames, and all frames
+        until the parser is loaded. Between many short ones the event loop does its other work."""
         self.identity.check()
         start, length, is_ready = 0, 0, self.service.admission.is_ready
         for place, frame in enumerate(batch):
@@ -362,7 +362,7 @@ class ClientStream:
             settings = identity.with_user(settings, run)
         command, body = admitted.command, admitted.body
         if admitted.uses_counters or self.replica_loop.machine.statements.schema.uses_counters:
-            command, body = _with_past(run, admitted)
+            command, body = _counted_command(run, admitted)
         write = Write(
             command, body, Responder(self, run.id), settings,
             run.session, run.sequence, run.acknowledged, self._step_limit(admitted),
@@ -456,7 +456,7 @@ class ClientStream:
 
     def _setting(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         """Answer a PRAGMA that sets an option of the connection, which the client keeps."""
-        change = admitted.plan.setting
+        change = admitted.info.setting
         assert change is not None, "a setting has a name"
         value: str | int | None = None
         if isinstance(change, SettingHeld):
@@ -472,7 +472,7 @@ class ClientStream:
 
     def _outside_transaction(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         """Answer COMMIT and similar statements outside a transaction."""
-        control = admitted.plan.control
+        control = admitted.info.control
         words = control.name.replace("_", " ")
         if control is Control.BEGIN:
             message = "BEGIN needs a transaction number: set `transaction` and `begin`"
@@ -485,7 +485,7 @@ class ClientStream:
     # Transactions.
 
     def _in_transaction(self, run: frames.Run, admitted: AdmittedRequest) -> None:
-        number, control = run.transaction, admitted.plan.control
+        number, control = run.transaction, admitted.info.control
         if number in self._at_leader:
             if control in _ENDS:
                 self._control(run, control)
@@ -711,11 +711,13 @@ class ClientStream:
     def _check(self, frame: frames.Run | frames.Examine) -> Any:
         if isinstance(frame, frames.Run):
             return self.service.admission.admit(frame)
-        return self.service.admission.plan(frame.sql, Mode.STRICT if frame.strict else Mode.PINNED)
+        return self.service.admission.examine(
+            frame.sql, Mode.STRICT if frame.strict else Mode.PINNED
+        )
 
-    def _send_verdict(self, frame: frames.Examine, plan: StatementInfo) -> None:
-        kind = plan.kind.value
-        match plan.verdict:
+    def _send_verdict(self, frame: frames.Examine, info: StatementInfo) -> None:
+        kind = info.kind.value
+        match info.verdict:
             case Deterministic():
                 answer = frames.Verdict(frame.id, kind, "pure")
             case Pinned(calls):
@@ -768,7 +770,7 @@ def _counters_of(run: frames.Run) -> Counters:
     return Counters(min(run.last_insert_rowid, ROWID_MAX), run.changes, run.total_changes)
 
 
-def _with_past(run: frames.Run, admitted: AdmittedRequest) -> tuple[CommandKind, bytes]:
+def _counted_command(run: frames.Run, admitted: AdmittedRequest) -> tuple[CommandKind, bytes]:
     """Return the command of a write that may depend on earlier statements of its connection."""
     counters = _counters_of(run)
     if counters == ZERO_COUNTERS or admitted.kind not in (StatementKind.WRITE, StatementKind.DDL):

@@ -29,7 +29,7 @@ Part = TypeVar("Part")
 
 RETRY_SECONDS: Final = 0.02
 LEADER_SECONDS_MAX: Final = 10.0
-"""How long a call searches for a leader, however long its work may take."""
+"""The time that a call searches for a leader, however long its work may take."""
 
 MOVED: Final = grpc.StatusCode.ABORTED
 """The answer of a node that got a forwarded call, but does not lead. The call had no effect."""

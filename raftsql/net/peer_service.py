@@ -92,8 +92,8 @@ class PeerService:
         self.allow_fingerprint = allow_fingerprint
         """Another accepted fingerprint, for the time of an upgrade."""
         self._folder = folder.absolute()
-        self._claim = ""
-        self._claimed_at = 0.0
+        self._warning = ""
+        self._foreign_call_at = 0.0
         self._is_logged = False
 
     async def Deliver(self, _: object, context: Context) -> None:
@@ -132,29 +132,29 @@ class PeerService:
         """Raise HandshakeRefused unless the caller is a peer; note a call from another cluster."""
         if self.me.cluster and hello.cluster not in (0, self.me.cluster):
             now = time.monotonic()
-            self._is_logged = self._is_logged and now - self._claimed_at < FOREIGN_CALL_SECONDS
-            self._claimed_at = now
-            self._claim = (
+            self._is_logged = self._is_logged and now - self._foreign_call_at < FOREIGN_CALL_SECONDS
+            self._foreign_call_at = now
+            self._warning = (
                 f"it founded a cluster of its own, while node {hello.node} at {hello.address} takes"
                 f" it for node {hello.target} of another: was its data directory emptied? Take it"
                 f" out there: raftsql remove {hello.target} --url {hello.address}. If it belongs"
                 f" there, then stop it, move {self._folder} away, and start it with --join"
                 f" {hello.address}"
             )
-            if self.claim and not self._is_logged:
+            if self.foreign_cluster_warning and not self._is_logged:
                 self._is_logged = True
-                log.error("clients may find the wrong data at this node: %s", self.claim)
+                log.error("clients may find the wrong data at this node: %s", self._warning)
         check_member(self.me, hello, self._events.membership(), self.allow_fingerprint)
 
     @property
-    def claim(self) -> str:
+    def foreign_cluster_warning(self) -> str:
         """The problem and its solution, while peers call for a member of another cluster.
 
         Only a cluster of one can have been founded by mistake. In a larger one, the callers have a
         wrong address.
         """
-        is_recent = time.monotonic() - self._claimed_at < FOREIGN_CALL_SECONDS
-        return self._claim if is_recent and len(self._events.membership().members) == 1 else ""
+        is_recent = time.monotonic() - self._foreign_call_at < FOREIGN_CALL_SECONDS
+        return self._warning if is_recent and len(self._events.membership().members) == 1 else ""
 
     def files_for(self, hello: wire.PeerHello) -> FileTransfer:
         """Return the service for files, if the caller may use it. Raises HandshakeRefused."""

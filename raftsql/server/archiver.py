@@ -247,7 +247,7 @@ class Archiver:
         if not self._is_base_due():
             return
         started_bytes = self._since_bytes
-        async with self._backups.taken() as (path, last):
+        async with self._backups.temporary_copy() as (path, last):
             if finding := await run_in_daemon(find_damage, path):
                 raise NoBackup(f"this node's database is damaged: {finding}")
             with closing(open_immutable(path)) as connection:

@@ -241,8 +241,8 @@ def unready_reason(host: NodeServer) -> str:
         return "the node was removed from the cluster"
     if replica_loop.repair.reason:
         return replica_loop.repair.reason
-    if host.peer_service.claim:
-        return host.peer_service.claim
+    if host.peer_service.foreign_cluster_warning:
+        return host.peer_service.foreign_cluster_warning
     if node.leader == NO_NODE:
         return "no leader is known"
     lag = node.log.committed - node.log.applied

@@ -124,7 +124,7 @@ async def test_a_wrong_password_is_noted_and_slowed_down(
 ) -> None:
     audit = tmp_path / "audit.log"
     async with closed(tmp_path, "--audit-log", str(audit)) as node:
-        node.host.authenticator._steady = lambda: 0.0  # It is slowed down for a second at first.
+        node.host.authenticator._monotonic = lambda: 0.0  # It is slowed down for a second at first.
         stranger = Browser(node.address)
         statuses = []
         for _ in range(6):

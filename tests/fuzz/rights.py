@@ -94,7 +94,7 @@ def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
             assert _held(two[0], mine) == _held(two[1], mine), f"written by {sql}"
         else:
             sql = grammar.expand(chance.choice(QUERIES))
-            plan = admission.plans.get(sql)
+            plan = admission.cache.get(sql)
             if plan.kind is not StatementKind.READ or _LOCAL.search(sql):
                 continue
             note(sql)

@@ -86,7 +86,7 @@ def test_too_long_a_text_is_refused_before_anybody_looks_at_it(
         with pytest.raises(BadValue, match="pass large values as parameters"):
             checks.admit(run)
     with pytest.raises(BadValue, match="at most 20"):
-        checks.plan(long, Mode.PINNED)
+        checks.examine(long, Mode.PINNED)
 
 
 def test_a_script_is_bounded_as_a_whole(checks: Admission, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,7 +120,7 @@ def test_a_script_is_cut_into_its_statements(checks: Admission) -> None:
 def test_a_script_is_a_transaction_already(checks: Admission) -> None:
     ask = admitted(checks, script("BEGIN; INSERT INTO t VALUES (1); COMMIT"))
     assert [s.sql for s in ask.statements] == ["INSERT INTO t VALUES (1)"]
-    assert ask.plan.control is Control.NONE, "nothing of it may end a transaction around it"
+    assert ask.info.control is Control.NONE, "nothing of it may end a transaction around it"
 
 
 @pytest.mark.parametrize("text", ["ROLLBACK", "SAVEPOINT s", "RELEASE s"])
@@ -140,8 +140,8 @@ def test_only_known_settings_count() -> None:
 
 def test_the_other_mode_can_be_asked_too(checks: Admission) -> None:
     text = "INSERT INTO t VALUES (random())"
-    assert checks.plan(text, Mode.PINNED).kind is StatementKind.WRITE
-    assert checks.plan(text, Mode.STRICT).kind is StatementKind.REFUSED
+    assert checks.examine(text, Mode.PINNED).kind is StatementKind.WRITE
+    assert checks.examine(text, Mode.STRICT).kind is StatementKind.REFUSED
     assert admitted(checks, one(text)).kind is StatementKind.WRITE
 
 

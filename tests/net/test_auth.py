@@ -74,7 +74,7 @@ class World:
             Audit(str(self.log)),
             always_required=always_required,
             clock=lambda: self.now,
-            steady=lambda: self.now,
+            monotonic=lambda: self.now,
         )
         self.authenticator.attach(lambda: self.access)
         self._index = 0

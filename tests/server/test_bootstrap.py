@@ -219,7 +219,7 @@ def called(asked: PeerService, cluster: int) -> str:
     """What node 1 says of itself after a call of node 2 of some cluster."""
     with suppress(HandshakeRefused):
         asked.check(replace(me(2, 5002), cluster=cluster).hello(1))
-    return asked.claim
+    return asked.foreign_cluster_warning
 
 
 def test_a_node_alone_that_another_cluster_calls_says_how_to_mend_it(
