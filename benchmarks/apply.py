@@ -8,7 +8,7 @@ one transaction a batch, in three forms:
 * "ready": `connection.execute` with parameters that lie ready. It does less: nothing is decoded,
   nothing answered, and nothing is kept that would let a write be asked again.
 * "same work": the same loop over the same payloads. It decodes header and body of each, executes,
-  and packs the answer; no sessions, no pinned clock and chance, no fuel, no position.
+  and packs the answer; no sessions, no pinned clock and seed, no step limit, no position.
 * "cursor": the same work again, with one cursor for all instead of one an execute.
 
 The machine's noise is many times the difference that matters, so the four take turns, a few

@@ -23,6 +23,7 @@ import apsw
 import msgspec
 
 from raftsql.engine import connection, system_tables
+from raftsql.engine.changes import end_watch, extend_watch
 from raftsql.engine.errors import (
     STEP_LIMIT_EXCEEDED,
     BudgetExceeded,
@@ -115,8 +116,6 @@ class StateMachine(Writer):
             machine = cls(path, vfs)
         except apsw.Error as error:
             raise stop_for(path, error) from error
-        except system_tables.FormatUnknown as error:
-            raise MachineStopped(f"the database {path} can't be opened: {error}") from error
         try:
             check_all_pages(machine.connection, path)
         except DatabaseDamaged:
@@ -248,13 +247,10 @@ class StateMachine(Writer):
         self, entries: Sequence[Entry], stop: int, settings: int, answers: list[bytes | None]
     ) -> None:
         """Run commands until one can't share the batch. This is the hot loop of every write."""
-        pinned, steps = self.pinned, self.steps
-        statements, unpack = self.statements, HEADER.unpack_from
-        sessions = self.sessions
+        pinned, steps, recorder = self.pinned, self.steps, self.recorder
+        statements, sessions, unpack = self.statements, self.sessions, HEADER.unpack_from
         clients, record = sessions.clients, sessions.record
-        recorder = self.recorder
         steps.bytes_max = connection.SHARED_BYTES
-        answered = answers.append
         clock_ms, index = self.clock_ms, self.applied.index
         last_limit = -1
         while (place := len(answers)) < stop:
@@ -264,7 +260,7 @@ class StateMachine(Writer):
             if entry.kind != COMMAND:
                 if entry.kind == MEMBERSHIP:
                     self.set_membership(entry.payload)
-                answered(None)
+                answers.append(None)
                 continue
             payload = entry.payload
             version, kind, flags, limit, clock, seed, session, sequence, acknowledged = unpack(
@@ -274,6 +270,7 @@ class StateMachine(Writer):
                 break
             if clock > clock_ms:
                 clock_ms = self.clock_ms = clock
+            # `lookup` and `pinned.set` are spelled out for the usual command, to save two calls.
             if session and (
                 (client := clients.get(session)) is None
                 or sequence <= client.acknowledged
@@ -283,7 +280,7 @@ class StateMachine(Writer):
             ):
                 answer = sessions.lookup(session, sequence, acknowledged)
                 if answer is not None:
-                    answered(answer)
+                    answers.append(answer)
                     continue
             pinned.vfs.clock_ms = clock_ms
             pinned.index = index
@@ -300,7 +297,7 @@ class StateMachine(Writer):
                 raise NeedsOwnTransaction(STEP_LIMIT_EXCEEDED, recount=True)
             if session:
                 record(index, session, sequence, acknowledged, answer)
-            answered(answer)
+            answers.append(answer)
             if statements.schema_changed or sessions.fresh_bytes > FRESH_BYTES_MAX:
                 break
             if steps.written > WRITTEN_MAX:
@@ -323,13 +320,9 @@ class StateMachine(Writer):
             if header.kind != CommandKind.RESTORE:
                 assert header.kind <= CommandKind.TRANSACTION, "only a client's write is skipped"
                 self.authorizer.internal = True
-                client, sequence, acknowledged = (
-                    header.session,
-                    header.sequence,
-                    header.acknowledged,
-                )
-                if client and self.sessions.lookup(client, sequence, acknowledged) is None:
-                    self.sessions.record(entry.index, client, sequence, acknowledged, CRASHED)
+                numbers = header.session, header.sequence, header.acknowledged
+                if header.session and self.sessions.lookup(*numbers) is None:
+                    self.sessions.record(entry.index, *numbers, CRASHED)
                 self.record_skipped(entry.index)
             self.commit(entry)
 
@@ -521,9 +514,12 @@ def _apply_other(writer: Writer, entry: Entry, header: Header) -> bytes:
             return sessions.open(decode_open_session(body), entry.index)
         case CommandKind.EXPIRE_SESSIONS:
             sessions.expire(decode_number(body))
-            writer.end_watch()
+            if 0 < writer.watched.until_ms < writer.clock_ms:
+                writer.watched = end_watch(writer.connection, writer.watched)
         case CommandKind.WATCH:
-            writer.watch(entry.index, header.seed)
+            writer.watched = extend_watch(
+                writer.connection, entry.index, writer.clock_ms, header.seed
+            )
         case CommandKind.RECOVERED:
             writer.end_history(entry.index, header.seed)
         case CommandKind.SET_CLOCK:

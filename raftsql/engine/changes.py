@@ -22,7 +22,7 @@ import msgspec
 from raftsql.engine import system_tables
 from raftsql.engine.connection import PinnedEnvironment
 from raftsql.sql.access import READS, Rights, folded
-from raftsql.sql.commands import Failed, Refusal
+from raftsql.sql.commands import Failed, Refusal, encode
 from raftsql_proto.tokens import quoted
 
 if TYPE_CHECKING:
@@ -57,10 +57,19 @@ _TABLES_SQL: Final = (
     " WHERE t.type = 'table' AND t.rootpage ORDER BY t.name, c.cid"
 )
 
+_COLUMNS_SQL: Final = (
+    "SELECT t.type, t.rootpage, c.name, c.hidden FROM main.sqlite_schema t"
+    " LEFT JOIN pragma_table_xinfo(iif(t.type = 'table' AND t.rootpage, t.name, '')) c"
+    " WHERE t.type IN ('table', 'view') AND t.name = ? COLLATE NOCASE"
+)
+
+_INSERT: Final = "INSERT INTO sqlite_raftsql_history VALUES (?, ?, ?)"
+"""Stores the changes of an entry. Clients can continue from the index of the first row on."""
+
+_DROP_ALL: Final = "DELETE FROM sqlite_raftsql_history"
+
 _VIRTUAL_COLUMN: Final = 2
 """The value of `hidden` in table_xinfo."""
-
-_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Watched(msgspec.Struct, array_like=True, frozen=True):
@@ -82,22 +91,38 @@ def watched(connection: apsw.Connection) -> Watched:
     return Watched() if found is None else msgspec.msgpack.decode(found, type=Watched)
 
 
-def keep_watched(connection: apsw.Connection, found: Watched) -> None:
-    system_tables.keep_fact(connection, system_tables.WATCHED, _encode(found))
+def _keep(connection: apsw.Connection, state: Watched) -> Watched:
+    system_tables.keep_fact(connection, system_tables.WATCHED, encode(state))
+    return state
 
 
 def begin_history(connection: apsw.Connection, index: int, clock_ms: int, seed: int) -> None:
     """Forget all changes: the entry at `index` replaces the database, or may have lost entries
     before it."""
     before = watched(connection)
-    connection.execute(system_tables.DROP_CHANGES)
+    connection.execute(_DROP_ALL)
     if before.history:
-        after = Watched(f"{seed & 0xFFFFFFFF:08x}", before.until_ms, before.history)
-        keep_watched(connection, after)
-        connection.execute(system_tables.KEEP_CHANGES, (index, clock_ms, NO_CHANGES))
+        _keep(connection, Watched(_history_name(seed), before.until_ms, before.history))
+        connection.execute(_INSERT, (index, clock_ms, encode([])))
 
 
-NO_CHANGES: Final = _encode([])
+def extend_watch(connection: apsw.Connection, index: int, clock_ms: int, seed: int) -> Watched:
+    """Record changes after the entry at `index`, for WATCHED_MS at least."""
+    before = watched(connection)
+    if not before.until_ms:
+        connection.execute(_INSERT, (index, clock_ms, encode([])))
+    history = before.history or _history_name(seed)
+    return _keep(connection, Watched(history, clock_ms + WATCHED_MS, before.ended))
+
+
+def end_watch(connection: apsw.Connection, before: Watched) -> Watched:
+    """Record no more changes, and drop those that are kept."""
+    connection.execute(_DROP_ALL)
+    return _keep(connection, Watched(before.history, 0, before.ended))
+
+
+def _history_name(seed: int) -> str:
+    return f"{seed & 0xFFFFFFFF:08x}"
 
 
 # For clients.
@@ -150,7 +175,8 @@ def changes_since(
     connection: apsw.Connection, since: int, wanted: ChangeFilter, rights: Rights | None
 ) -> ChangePage | Failed:
     """Return the changes of the entries after `since`, of about PAGE_BYTES."""
-    ((oldest,),) = connection.execute(system_tables.OLDEST_CHANGE, can_cache=False)
+    history = "FROM main.sqlite_raftsql_history"
+    ((oldest,),) = connection.execute(f"SELECT min(log_index) {history}", can_cache=False)
     if oldest is None or since < oldest:
         return changes_lost(
             "the next changes are gone: they are kept while clients watch, for up to"
@@ -160,9 +186,8 @@ def changes_since(
     is_visible: dict[str, bool] = {}
     found = ChangePage(since, [])
     size = 0
-    for index, clock_ms, packed in connection.execute(
-        system_tables.NEWER_CHANGES, (since,), can_cache=False
-    ):
+    newer = f"SELECT log_index, clock_ms, content {history} WHERE log_index > ? ORDER BY log_index"
+    for index, clock_ms, packed in connection.execute(newer, (since,), can_cache=False):
         selected: list[Any] = []
         for change in _decode(packed):
             kind, table, old, _ = change
@@ -213,9 +238,7 @@ def filter_error(
         name = folded(table)
         if rights is not None and (why := rights.problem({(READS, name)}, {name: name})):
             return Failed(Refusal.ACCESS, 0, why)
-        found: list[Any] = connection.execute(
-            system_tables.COLUMNS, (table,), can_cache=False
-        ).fetchall()
+        found: list[Any] = connection.execute(_COLUMNS_SQL, (table,), can_cache=False).fetchall()
         if not found:
             return _sql_error(f"no such table: {table}")
         kind, rootpage = found[0][:2]
@@ -276,7 +299,10 @@ class Recorder:
         """Tables with more changes than are recorded of this entry."""
         self._marks: dict[int, _Mark] = {}
         """By the numbers that SQLite gives to savepoints and statements."""
-        ((self._kept_bytes, self.newest),) = self._own(system_tables.KEPT_CHANGES)
+        ((self._kept_bytes, self.newest),) = self._own(
+            "SELECT coalesce(sum(length(content)), 0), coalesce(max(log_index), 0)"
+            " FROM sqlite_raftsql_history"
+        )
         self._oldest_ms = 0
         """The clock of the oldest changes that a client can have; 0: it was not looked up yet."""
         self._tables = self._read_tables()
@@ -328,7 +354,7 @@ class Recorder:
     def _add(self, kind: str, table: str, old: Any, new: Any) -> None:
         if self._is_lost(table):
             return
-        packed = _encode((kind, table, old, new))
+        packed = encode((kind, table, old, new))
         self._entry_bytes += len(packed)
         if self._entry_bytes > ENTRY_BYTES_MAX and kind != "lost":
             self._lose(table, TOO_MANY)
@@ -416,10 +442,10 @@ class Recorder:
         for (index,), group in groupby(self._records, itemgetter(0)):
             records = list(group)
             lost = {record.table for record in records if record.is_lost}
-            changes = _encode(
+            changes = encode(
                 [msgspec.Raw(r.packed) for r in records if r.is_lost or r.table not in lost]
             )
-            self._own(system_tables.KEEP_CHANGES, [index, records[-1].clock_ms, changes])
+            self._own(_INSERT, [index, records[-1].clock_ms, changes])
             self._kept_bytes += len(changes)
         self.newest, clock_ms = index, records[-1].clock_ms
         self._records.clear()
@@ -428,9 +454,10 @@ class Recorder:
 
     def _drop_oldest(self, clock_ms: int) -> None:
         """Drop changes that are too old or too many. The first row marks where the others begin."""
-        while len(rows := self._own(system_tables.OLDEST_CHANGES)) > 1:
+        oldest = "SELECT log_index, clock_ms, length(content) FROM sqlite_raftsql_history"
+        while len(rows := self._own(f"{oldest} ORDER BY log_index LIMIT 2")) > 1:
             (first, _, size), (_, self._oldest_ms, _) = rows
             if self._kept_bytes <= KEPT_BYTES_MAX and clock_ms - self._oldest_ms <= WATCHED_MS:
                 return
-            self._own(system_tables.DROP_OLDEST_CHANGES, [first])
+            self._own(f"{_DROP_ALL} WHERE log_index = ?", [first])
             self._kept_bytes -= size

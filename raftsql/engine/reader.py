@@ -246,7 +246,7 @@ class Reader:
         """The text of the last query, as SQLite cut it; empty without one."""
         self._columns_by_text: dict[str, list[Column]] = {}
         """The columns of each text that is known to be a query, and to show nothing of the schema
-        (see `_may_tell_schema`)."""
+        (see `_may_show_schema`)."""
         self._multiplying: dict[str, None] = {}
         """Texts that call one of `MULTIPLYING_FUNCTIONS`, the last used at the end: at least those
         of which apsw keeps a compiled form."""

@@ -16,6 +16,7 @@ import apsw
 import msgspec
 
 from raftsql.engine.connection import FORMAT_VERSION
+from raftsql.engine.errors import MachineStopped
 from raftsql.raft.messages import Position
 from raftsql.sql.access import NO_USERS, Access, decode_access
 
@@ -40,6 +41,8 @@ CREATE TABLE sqlite_raftsql_history(
 ) STRICT;
 INSERT INTO sqlite_raftsql_position VALUES (0, 0, 0, x'');
 """
+"""The history has the changes of each entry while the cluster is watched. The word "changes" may
+stand in no definition: see `Schema.uses_counters`."""
 
 _SET_TYPE: Final = "UPDATE sqlite_schema SET type = '{}' WHERE name GLOB 'sqlite_raftsql_*';"
 
@@ -70,19 +73,20 @@ ACCESS: Final = "access"
 """Users and grants: `Access` of `raftsql.sql.access`."""
 
 
-class FormatUnknown(Exception):
-    """The file was written by a raftsql whose tables this one does not know."""
-
-
 def create(connection: apsw.Connection) -> None:
     """Create the tables if the file has none; refuse a file of another format."""
     if connection.table_exists("main", "sqlite_raftsql_position"):
-        _check_format(connection)
+        found = fact(connection, FORMAT)
+        if found != b"%d" % FORMAT_VERSION:
+            raise MachineStopped(
+                f"the database {connection.filename} has format {found!r}, this program"
+                f" {FORMAT_VERSION}: start the release of raftsql that wrote it"
+            )
         _define(connection, _SET_TYPE.format("TABLE"))  # A crash may have ended a VACUUM.
         return
     connection.execute("BEGIN IMMEDIATE")
     _define(connection, TABLES + _SET_TYPE.format("TABLE"))
-    keep_fact(connection, FORMAT, str(FORMAT_VERSION).encode())
+    keep_fact(connection, FORMAT, b"%d" % FORMAT_VERSION)
     connection.execute("COMMIT")
 
 
@@ -118,15 +122,6 @@ def hide(connection: apsw.Connection) -> None:
     connection.execute("PRAGMA query_only = OFF")
     _define(connection, _STAND_INS)
     connection.execute("PRAGMA query_only = ON")
-
-
-def _check_format(connection: apsw.Connection) -> None:
-    found = fact(connection, FORMAT)
-    if found != str(FORMAT_VERSION).encode():
-        raise FormatUnknown(
-            f"the database has format {found!r}, this program {FORMAT_VERSION}: start the release"
-            " of raftsql that wrote it"
-        )
 
 
 def fact(connection: apsw.Connection, name: str) -> bytes | None:
@@ -175,36 +170,3 @@ SESSIONS: Final = (
 KEEP_SESSION: Final = "INSERT OR REPLACE INTO sqlite_raftsql_sessions VALUES (?, ?, ?, ?)"
 
 DROP_SESSION: Final = "DELETE FROM sqlite_raftsql_sessions WHERE number = ?"
-
-
-# The changes of each entry, while the cluster is watched. Positions from the first row's index on
-# can be continued from. The word "changes" may stand in no definition: see `Schema.uses_counters`.
-
-KEEP_CHANGES: Final = "INSERT INTO sqlite_raftsql_history VALUES (?, ?, ?)"
-
-KEPT_CHANGES: Final = (
-    "SELECT coalesce(sum(length(content)), 0), coalesce(max(log_index), 0)"
-    " FROM sqlite_raftsql_history"
-)
-
-OLDEST_CHANGES: Final = (
-    "SELECT log_index, clock_ms, length(content) FROM sqlite_raftsql_history"
-    " ORDER BY log_index LIMIT 2"
-)
-
-DROP_OLDEST_CHANGES: Final = "DELETE FROM sqlite_raftsql_history WHERE log_index = ?"
-
-DROP_CHANGES: Final = "DELETE FROM sqlite_raftsql_history"
-
-OLDEST_CHANGE: Final = "SELECT min(log_index) FROM main.sqlite_raftsql_history"
-
-NEWER_CHANGES: Final = (
-    "SELECT log_index, clock_ms, content FROM main.sqlite_raftsql_history"
-    " WHERE log_index > ? ORDER BY log_index"
-)
-
-COLUMNS: Final = (
-    "SELECT t.type, t.rootpage, c.name, c.hidden FROM main.sqlite_schema t"
-    " LEFT JOIN pragma_table_xinfo(iif(t.type = 'table' AND t.rootpage, t.name, '')) c"
-    " WHERE t.type IN ('table', 'view') AND t.name = ? COLLATE NOCASE"
-)

@@ -10,16 +10,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.engine import system_tables
-from raftsql.engine.changes import (
-    JOIN,
-    NO_CHANGES,
-    WATCHED_MS,
-    Recorder,
-    Watched,
-    begin_history,
-    keep_watched,
-    watched,
-)
+from raftsql.engine.changes import JOIN, Recorder, begin_history, watched
 from raftsql.engine.connection import (
     NO_LIMIT,
     StepBudget,
@@ -31,8 +22,8 @@ from raftsql.engine.errors import BudgetExceeded, MachineStopped, stop_for
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.statements import Statements
 from raftsql.raft.messages import Entry, Position
-from raftsql.sql.access import Change, RemoveUser, changed, encode
-from raftsql.sql.commands import SETTINGS_ALL, USER_SHIFT, Settings
+from raftsql.sql.access import Change, RemoveUser, changed
+from raftsql.sql.commands import SETTINGS_ALL, USER_SHIFT, Settings, encode
 
 UNSET: Final = -1
 """No command has set the connection's settings yet."""
@@ -190,28 +181,10 @@ class Writer:
             self.sessions.close_of(before.users[change.name].number)
         self.statements.set_access(self.access)
 
-    def watch(self, index: int, seed: int) -> None:
-        """Record changes after the entry at `index`, for WATCHED_MS at least."""
-        before = self.watched
-        history = before.history or f"{seed & 0xFFFFFFFF:08x}"
-        self.watched = Watched(history, self.clock_ms + WATCHED_MS, before.ended)
-        keep_watched(self.connection, self.watched)
-        if not before.until_ms:
-            row = (index, self.clock_ms, NO_CHANGES)
-            self.connection.execute(system_tables.KEEP_CHANGES, row)
-
     def end_history(self, index: int, seed: int) -> None:
         """Let no client go on from a position before this index: other entries may stand there."""
         begin_history(self.connection, index, self.clock_ms, seed)
         self.watched, self.recorder = watched(self.connection), None
-
-    def end_watch(self) -> None:
-        """Record no more changes if no client has watched for WATCHED_MS."""
-        before = self.watched
-        if 0 < before.until_ms < self.clock_ms:
-            self.watched = Watched(before.history, 0, before.ended)
-            keep_watched(self.connection, self.watched)
-            self.connection.execute(system_tables.DROP_CHANGES)
 
     def commit(self, last: Entry) -> None:
         """Commit the open transaction as the application of everything up to `last`."""

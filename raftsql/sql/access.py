@@ -175,8 +175,6 @@ decode_access = msgspec.msgpack.Decoder(Access).decode
 
 decode_change = msgspec.msgpack.Decoder(Change).decode
 
-encode: Final = msgspec.msgpack.Encoder().encode
-
 
 class ChangeRefused(Exception):
     """The change is not possible; the message is for the user."""

@@ -244,7 +244,7 @@ def test_a_runaway_write_ends_and_takes_nobodys_rows(bench: Any) -> None:
 
 
 @pytest.mark.parametrize("form", ["many", "script", "select"])
-def test_commands_of_every_form_run_out_of_fuel(bench: Any, form: str) -> None:
+def test_commands_of_every_form_run_out_of_steps(bench: Any, form: str) -> None:
     bench.sql("CREATE TABLE t(a)")
     if form == "many":
         answer = bench.many(

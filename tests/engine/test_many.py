@@ -235,7 +235,7 @@ def test_what_ends_a_transaction_in_sqlite_ends_it_in_the_middle_of_a_batch(benc
     assert bench.rows("SELECT * FROM t") == []
 
 
-def test_a_batch_without_fuel_is_undone_with_its_transaction(bench: Any) -> None:
+def test_a_batch_beyond_its_step_limit_is_undone_with_its_transaction(bench: Any) -> None:
     bench.script(TABLE)
     open_ = bench.machine.begin_transaction(ON)
     answer = run(open_, batch(HEAVY, [(n,) for n in range(50)]), step_limit=2_000)

@@ -38,7 +38,7 @@ class Pipeline:
         self.follower = StateMachine.open(folder / "follower.db")
         self.log = self.leader.log
         self.open: OpenTransaction | None = None
-        self.sealed: list[OpenTransaction] = []
+        self.proposed: list[OpenTransaction] = []
         self.may_follow = True
         self.on_the_way: list[Entry] = []
         self._seed = 0
@@ -64,11 +64,11 @@ class Pipeline:
             **bounds,
         )
 
-    def seal(self, **header: Any) -> bool:
+    def propose(self, **header: Any) -> bool:
         assert self.open is not None
         entry = self.log.append(CommandKind.TRANSACTION, self.open.body(), **header)
         self.may_follow = self.open.proposed(entry.index, entry.payload)
-        self.sealed.append(self.open)
+        self.proposed.append(self.open)
         self.on_the_way.append(entry)
         self.open = None
         return self.may_follow
@@ -89,27 +89,29 @@ class Pipeline:
             return
         machine = self.leader.machine
         if self._all_arrive(entries):
-            count = self.sealed[-1].index - entries[0].index + 1
-            self.sealed[-1].commit(entries[:count])
+            count = self.proposed[-1].index - entries[0].index + 1
+            self.proposed[-1].commit(entries[:count])
             machine.apply(entries[count:])
         else:
             machine.unwind(entries[-1].index)
             machine.apply(entries)
-        self.sealed = [sealed for sealed in self.sealed if sealed.index > entries[-1].index]
+        self.proposed = [
+            proposed for proposed in self.proposed if proposed.index > entries[-1].index
+        ]
         self.follower.apply(entries)
-        if not self.sealed and not self.on_the_way:
+        if not self.proposed and not self.on_the_way:
             self.may_follow = True
 
     def _all_arrive(self, entries: list[Entry]) -> bool:
         """Whether SQLite's transaction can be committed as it is."""
-        if self.open is not None or not self.sealed:
+        if self.open is not None or not self.proposed:
             return False
-        newest = self.sealed[-1]
-        is_plain = len(self.sealed) == 1 or newest.is_recorded
+        newest = self.proposed[-1]
+        is_plain = len(self.proposed) == 1 or newest.is_recorded
         return is_plain and entries[-1].index >= newest.index
 
     def check(self) -> None:
-        """Everything that was sealed is the same on both."""
+        """Everything that was proposed is the same on both."""
         if self.open is not None:
             self.roll_back()
         self.arrive()
@@ -134,14 +136,14 @@ def pipeline(tmp_path: Path) -> Iterator[Pipeline]:
 def test_the_next_transaction_sees_what_is_on_its_way(pipeline: Pipeline) -> None:
     pipeline.begin()
     pipeline.run("INSERT INTO t(b) VALUES ('a')")
-    assert pipeline.seal()
+    assert pipeline.propose()
     pipeline.begin()
     answer = pipeline.run("SELECT b FROM t")
     assert isinstance(answer, Done)
     assert answer.rows == [["a"]]
     assert pipeline.leader.rows("SELECT b FROM t") == [], "readers do not"
     pipeline.run("INSERT INTO t(b) VALUES ('b')")
-    pipeline.seal()
+    pipeline.propose()
     pipeline.check()
     assert pipeline.leader.rows("SELECT b FROM t") == [("a",), ("b",)]
 
@@ -149,7 +151,7 @@ def test_the_next_transaction_sees_what_is_on_its_way(pipeline: Pipeline) -> Non
 def test_the_first_is_committed_beneath_an_open_one(pipeline: Pipeline) -> None:
     pipeline.begin()
     pipeline.run("INSERT INTO t(b, c) VALUES ('a', random())")
-    pipeline.seal()
+    pipeline.propose()
     pipeline.begin()
     pipeline.run("INSERT INTO t(b, c) VALUES ('b', random())")
     pipeline.arrive()
@@ -157,7 +159,7 @@ def test_the_first_is_committed_beneath_an_open_one(pipeline: Pipeline) -> None:
     answer = pipeline.run("SELECT b, last_insert_rowid() FROM t")
     assert isinstance(answer, Done)
     assert answer.rows == [["a", 2], ["b", 2]]
-    pipeline.seal()
+    pipeline.propose()
     pipeline.check()
 
 
@@ -165,7 +167,7 @@ def test_one_that_is_rolled_back_takes_nobody_with_it(pipeline: Pipeline) -> Non
     for name in "ab":
         pipeline.begin()
         pipeline.run(f"INSERT INTO t(b) VALUES ('{name}')")
-        assert pipeline.seal()
+        assert pipeline.propose()
     pipeline.begin()
     pipeline.run("INSERT INTO t(b) VALUES ('c')")
     pipeline.roll_back()
@@ -181,7 +183,7 @@ def test_one_that_is_rolled_back_takes_nobody_with_it(pipeline: Pipeline) -> Non
 def test_one_that_ends_inside_sqlite_takes_nobody_with_it(pipeline: Pipeline, ends: str) -> None:
     pipeline.begin()
     pipeline.run("INSERT INTO t VALUES (1, 'a', 1)")
-    assert pipeline.seal()
+    assert pipeline.propose()
     open_ = pipeline.begin()
     pipeline.run("INSERT INTO t(b) VALUES ('b')")
     assert isinstance(
@@ -192,7 +194,7 @@ def test_one_that_ends_inside_sqlite_takes_nobody_with_it(pipeline: Pipeline, en
     pipeline.roll_back()
     pipeline.begin()
     pipeline.run("INSERT INTO t(b) SELECT b || 'c' FROM t")
-    pipeline.seal()
+    pipeline.propose()
     pipeline.check()
     assert pipeline.leader.rows("SELECT b FROM t") == [("a",), ("ac",)]
 
@@ -200,13 +202,13 @@ def test_one_that_ends_inside_sqlite_takes_nobody_with_it(pipeline: Pipeline, en
 def test_a_statement_that_takes_long_is_run_again_upon_the_same(pipeline: Pipeline) -> None:
     pipeline.begin()
     pipeline.run("INSERT INTO u VALUES (1)")
-    pipeline.seal()
+    pipeline.propose()
     pipeline.begin()
     pipeline.run("INSERT INTO u VALUES (2)")
     with pytest.raises(BudgetExceeded):
         pipeline.run(LONG, budget=5)
     pipeline.run(LONG)
-    assert pipeline.seal() is False, "what takes long is not built upon"
+    assert pipeline.propose() is False, "what takes long is not built upon"
     pipeline.check()
     assert pipeline.leader.rows("SELECT a FROM u") == [(1,), (2,), (12502500,)]
 
@@ -222,7 +224,7 @@ def test_large_values_are_not_built_upon_nor_done_again_in_a_hurry(pipeline: Pip
     answer = pipeline.run("SELECT count(*) FROM u")
     assert isinstance(answer, Done)
     assert answer.rows == [[1]]
-    assert pipeline.seal() is False
+    assert pipeline.propose() is False
     pipeline.check()
 
 
@@ -238,7 +240,7 @@ def test_what_has_to_be_left_first_is_not_built_upon(pipeline: Pipeline, sql: st
     pipeline.begin()
     pipeline.run("INSERT INTO t(b) VALUES ('a')")
     pipeline.run(sql)
-    assert pipeline.seal() is False
+    assert pipeline.propose() is False
     pipeline.check()
 
 
@@ -247,11 +249,11 @@ def test_a_savepoint_of_another_time_keeps_nobody_from_building(pipeline: Pipeli
         pipeline.begin()
         pipeline.run(sql)
         pipeline.run("INSERT INTO u VALUES (1)")
-        pipeline.seal()
+        pipeline.propose()
         pipeline.arrive()
     pipeline.begin()
     pipeline.run("INSERT INTO u VALUES (1)")
-    assert pipeline.seal()
+    assert pipeline.propose()
     pipeline.check()
 
 
@@ -260,30 +262,30 @@ def test_what_its_session_refuses_is_not_built_upon(pipeline: Pipeline) -> None:
     for expected in (True, False):
         pipeline.begin()
         pipeline.run("INSERT INTO u VALUES (1)")
-        assert pipeline.seal(**header) is expected
+        assert pipeline.propose(**header) is expected
         if not expected:
             break
     pipeline.check()
     assert pipeline.leader.rows("SELECT a FROM u") == [(1,)]
 
 
-def test_a_session_that_is_full_is_so_within_a_chain(
+def test_a_session_that_is_full_is_so_within_a_pipeline(
     pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftsql.engine.sessions.OUTSTANDING_MAX", 2)
     for sequence in (1, 2, 3):
         pipeline.begin()
         pipeline.run("INSERT INTO u VALUES (1)")
-        assert pipeline.seal(session=2, sequence=sequence) is (sequence < 3)
+        assert pipeline.propose(session=2, sequence=sequence) is (sequence < 3)
     pipeline.check()
     assert pipeline.leader.rows("SELECT a FROM u") == [(1,), (1,)]
 
 
-def _torn_and_mended(pipeline: Pipeline) -> None:
+def _unwound_and_replayed(pipeline: Pipeline) -> None:
     """One is on its way under a session, and another upon it has been done again."""
     pipeline.begin()
     pipeline.run("INSERT INTO u VALUES (1)")
-    assert pipeline.seal(session=2, sequence=1)
+    assert pipeline.propose(session=2, sequence=1)
     pipeline.begin()
     with pytest.raises(BudgetExceeded):
         pipeline.run(LONG, budget=5)
@@ -291,15 +293,15 @@ def _torn_and_mended(pipeline: Pipeline) -> None:
 
 
 def test_what_is_done_again_is_known_to_its_session_again(pipeline: Pipeline) -> None:
-    _torn_and_mended(pipeline)
+    _unwound_and_replayed(pipeline)
     pipeline.run("INSERT INTO u VALUES (2)")
-    assert pipeline.seal(session=2, sequence=1) is False
+    assert pipeline.propose(session=2, sequence=1) is False
     pipeline.check()
     assert pipeline.leader.rows("SELECT a FROM u") == [(1,)]
 
 
 def test_what_is_done_again_may_be_committed_where_it_stands(pipeline: Pipeline) -> None:
-    _torn_and_mended(pipeline)
+    _unwound_and_replayed(pipeline)
     pipeline.roll_back()
     pipeline.check()
 
@@ -310,7 +312,7 @@ def test_a_membership_is_taken_beneath_an_open_one(pipeline: Pipeline) -> None:
     pipeline.plain(EntryKind.MEMBERSHIP, b"four")
     pipeline.arrive()
     assert pipeline.leader.machine.membership == b"four"
-    pipeline.seal()
+    pipeline.propose()
     pipeline.check()
     assert pipeline.leader.rows("SELECT b FROM t") == [("a",)]
 
@@ -318,14 +320,14 @@ def test_a_membership_is_taken_beneath_an_open_one(pipeline: Pipeline) -> None:
 def test_a_foreign_key_left_open_is_seen_after_unwinding(pipeline: Pipeline) -> None:
     pipeline.begin()
     pipeline.run("INSERT INTO u VALUES (1)")
-    pipeline.seal()
+    pipeline.propose()
     open_ = pipeline.begin()
     pipeline.run("INSERT INTO child VALUES (99)")
     pipeline.arrive()
     assert isinstance(open_.commit_error(), Failed)
     pipeline.run("DELETE FROM child")
     assert open_.commit_error() is None
-    pipeline.seal()
+    pipeline.propose()
     pipeline.check()
 
 
@@ -341,7 +343,7 @@ def test_nothing_is_left_to_roll_back_of_a_database_that_was_let_go(pipeline: Pi
 def test_others_settings_are_not_built_upon(pipeline: Pipeline) -> None:
     pipeline.begin()
     pipeline.run("INSERT INTO u VALUES (1)")
-    pipeline.seal()
+    pipeline.propose()
     with pytest.raises(AssertionError, match="settings"):
         pipeline.leader.machine.begin_transaction(Settings(0))
 
@@ -363,7 +365,7 @@ ACTIONS = [
     "INSERT INTO v(a) VALUES (1)",
     "wrong",
     LONG,
-    "> seal", "> seal", "> seal", "> seal of a session", "> roll back",
+    "> propose", "> propose", "> propose", "> propose of a session", "> roll back",
     "> arrive", "> arrive", "> one arrives", "> no-op",
 ]  # fmt: skip
 
@@ -381,11 +383,11 @@ def _act(pipeline: Pipeline, action: str, number: int) -> None:
         case "> roll back":
             if open_ is not None:
                 pipeline.roll_back()
-        case "> seal" | "> seal of a session":
+        case "> propose" | "> propose of a session":
             if open_ is None or not open_.logged or open_.commit_error() is not None:
                 return
-            session = {"session": 2, "sequence": 1 + number // 3} if action != "> seal" else {}
-            pipeline.seal(**session)
+            session = {"session": 2, "sequence": 1 + number // 3} if action != "> propose" else {}
+            pipeline.propose(**session)
         case _:
             if open_ is None and not pipeline.may_follow:
                 return
@@ -400,7 +402,7 @@ def _act(pipeline: Pipeline, action: str, number: int) -> None:
 @pytest.mark.long
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @given(actions=st.lists(st.sampled_from(ACTIONS), min_size=5, max_size=40))
-def test_any_chain_comes_to_what_its_log_comes_to(
+def test_any_pipeline_comes_to_what_its_log_comes_to(
     tmp_path_factory: pytest.TempPathFactory, actions: list[str]
 ) -> None:
     pipeline = Pipeline(tmp_path_factory.mktemp("chain"))

@@ -782,7 +782,9 @@ def test_patience_is_for_the_whole_call(bench: Any) -> None:
     assert len(bench.machine.apply(many)) == 20
 
 
-def test_a_replayed_transaction_and_a_command_near_its_fuel_end_patience_too(bench: Any) -> None:
+def test_a_replayed_transaction_and_a_command_near_its_step_limit_exceed_a_budget_too(
+    bench: Any,
+) -> None:
     session(bench)
     step = commands.LoggedStatement(LONG, None, bench.log.clock_ms, 7, 20_000)
     entries = [

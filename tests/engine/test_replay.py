@@ -120,7 +120,7 @@ def test_a_key_left_open_by_a_committed_transaction_stops_the_node(bench: Any) -
         replayed(bench, step("INSERT INTO child VALUES (9)", 1), settings=Settings.FOREIGN_KEYS)
 
 
-def test_no_fuel_limits_what_was_seen_to_end(bench: Any) -> None:
+def test_no_step_limit_stops_what_was_seen_to_end(bench: Any) -> None:
     bench.script(*TABLES)
     long = (
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 50000)"

@@ -375,8 +375,8 @@ def compare_batches(folder: Path, writes: list[Any], cuts: set[int], again: bool
             parts = StateMachine.open(folder / "parts.db")
     assert found == answers
     assert dump(folder / "parts.db") == dump(folder / "whole.db")
-    assert parts.writer.sessions.contents() == whole.writer.sessions.contents()
-    assert parts.writer.sessions.kept_bytes == whole.writer.sessions.kept_bytes
+    assert parts.sessions.contents() == whole.sessions.contents()
+    assert parts.sessions.kept_bytes == whole.sessions.kept_bytes
     whole.close()
     parts.close()
 

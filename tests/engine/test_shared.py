@@ -80,7 +80,7 @@ def test_what_ends_the_transaction_has_to_be_run_alone(writer: Writer) -> None:
     assert not writer.connection.in_transaction
 
 
-def test_what_comes_near_its_fuel_has_to_be_counted_alone(writer: Writer) -> None:
+def test_what_comes_near_its_step_limit_has_to_be_counted_alone(writer: Writer) -> None:
     writer.steps.start(10)
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
     with pytest.raises(NeedsOwnTransaction) as news:

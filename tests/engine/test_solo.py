@@ -67,7 +67,7 @@ def test_a_command_that_rolls_back_is_answered_and_the_log_moves_on(alone: Alone
     assert rows(alone, "SELECT a FROM t") == [(1,)]
 
 
-def test_fuel_is_counted_exactly_on_a_fresh_connection(alone: Alone) -> None:
+def test_steps_are_counted_exactly_on_a_fresh_connection(alone: Alone) -> None:
     alone.sql("CREATE TABLE t(a)")
     before = alone.writer.connection
     many = (

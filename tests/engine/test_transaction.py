@@ -39,7 +39,7 @@ class Pair:
         self.follower = StateMachine.open(folder / "follower.db")
         self._seed = 0
         self.may_follow = False
-        """Whether another may begin upon what was sealed last."""
+        """Whether another may begin upon what was proposed last."""
         self.both(self.leader.log.script(*TABLES))
 
     def both(self, *entries: Entry) -> None:
@@ -56,11 +56,11 @@ class Pair:
         )
 
     def commit(self, transaction: OpenTransaction, **header: Any) -> None:
-        entry = self.seal(transaction, **header)
+        entry = self.propose(transaction, **header)
         assert transaction.commit([entry]) == self.follower.apply([entry])
         self.check()
 
-    def seal(self, transaction: OpenTransaction, **header: Any) -> Entry:
+    def propose(self, transaction: OpenTransaction, **header: Any) -> Entry:
         entry = self.leader.log.append(CommandKind.TRANSACTION, transaction.body(), **header)
         self.may_follow = transaction.proposed(entry.index, entry.payload)
         return entry
@@ -173,7 +173,7 @@ def test_a_failed_statement_keeps_the_transaction_open(pair: Pair) -> None:
         "WITH RECURSIVE x(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM x)"
         " INSERT INTO u SELECT i FROM x",
     ],
-    ids=["OR ROLLBACK", "out of fuel"],
+    ids=["OR ROLLBACK", "out of steps"],
 )
 def test_what_ends_a_transaction_aborts_it_until_rollback(pair: Pair, sql: str) -> None:
     open_one = pair.leader.machine.begin_transaction(ON)
@@ -244,7 +244,7 @@ def test_a_parent_that_older_rows_had_lacked_too_is_no_problem(pair: Pair) -> No
     pair.run(first, "INSERT INTO c VALUES (1)")
     pair.run(first, "INSERT INTO p VALUES (1)")
     assert first.commit_error() is None
-    entry = pair.seal(first)
+    entry = pair.propose(first)
     second = pair.leader.machine.begin_transaction(ON)
     pair.leader.machine.unwind(0)
     pair.run(second, "INSERT INTO c VALUES (9)")
@@ -284,7 +284,7 @@ def test_entries_that_are_no_commands_may_come_before_the_commit(pair: Pair) -> 
     log = pair.leader.log
     noop = log.plain(EntryKind.NOOP)
     membership = log.plain(EntryKind.MEMBERSHIP, b"four")
-    entries = [noop, membership, pair.seal(open_one)]
+    entries = [noop, membership, pair.propose(open_one)]
     assert open_one.commit(entries) == pair.follower.apply(entries)
     assert pair.leader.machine.membership == b"four"
     pair.check()
@@ -434,7 +434,7 @@ ENDLESS_READ = (
 )
 
 
-def test_a_read_out_of_fuel_is_not_repeated_by_replicas_which_have_no_limit(pair: Pair) -> None:
+def test_a_read_out_of_steps_is_not_repeated_by_replicas_which_have_no_limit(pair: Pair) -> None:
     open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO t(b) VALUES ('a')")
     clock_ms = pair.leader.log.clock_ms
@@ -448,7 +448,7 @@ def test_a_read_out_of_fuel_is_not_repeated_by_replicas_which_have_no_limit(pair
     assert pair.leader.rows("SELECT b FROM t") == [("a",)]
 
 
-def test_a_read_out_of_fuel_ends_what_full_text_tables_have_gathered(pair: Pair) -> None:
+def test_a_read_out_of_steps_ends_what_full_text_tables_have_gathered(pair: Pair) -> None:
     pair.both(pair.leader.log.script("CREATE VIRTUAL TABLE words USING fts5(a)"))
     open_one = pair.leader.machine.begin_transaction(ON)
     pair.run(open_one, "INSERT INTO words VALUES ('one two')")

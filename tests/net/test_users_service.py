@@ -18,8 +18,17 @@ from raftsql.net.leader_proxy import Awaited
 from raftsql.net.secret import AnotherSecret, new_secret
 from raftsql.net.users_service import UsersService, problem_of_tables
 from raftsql.replica.transactions import TransactionRequest
-from raftsql.sql.access import Change, Grant, RemoveUser, Role, encode
-from raftsql.sql.commands import CommandKind, Done, Failed, Refusal, Settings, Statement, of_user
+from raftsql.sql.access import Change, Grant, RemoveUser, Role
+from raftsql.sql.commands import (
+    CommandKind,
+    Done,
+    Failed,
+    Refusal,
+    Settings,
+    Statement,
+    encode,
+    of_user,
+)
 from raftsql_proto.users_pb2 import AddUser, ChangeRequest, GrantRight, ListRequest, RevokeRight
 from tests.copies import take_backup
 from tests.operations.solo import Solo

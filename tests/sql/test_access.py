@@ -21,6 +21,7 @@ from raftsql.sql.access import (
     SetSecret,
     changed,
 )
+from raftsql.sql.commands import encode
 
 KNOWN = {name: name for name in ("orders", "secrets", "docs", "sqlite_sequence")}
 KNOWN["docs_content"] = "docs"
@@ -157,4 +158,4 @@ def test_users_do_not_show_their_secrets() -> None:
 
 def test_what_is_kept_is_read_back() -> None:
     state = after(ROOT, ANN, Grant("ann", Role.READ, "orders"))
-    assert access.decode_access(access.encode(state)) == state
+    assert access.decode_access(encode(state)) == state
