@@ -270,7 +270,7 @@ async def test_a_copy_that_can_not_be_made_has_failed_and_may_be_asked_for_again
         if trouble == "little room":
             patched.setattr(file_store, "SPARE_BYTES", 1 << 60)
         else:
-            patched.setattr(snapshot, "_sum_from_the_start", full)
+            patched.setattr(snapshot, "_enable_checksums", full)
         world.gives.send_snapshot(2)
         await world.sent()
         assert world.metrics.snapshots_failed == 1
