@@ -107,9 +107,8 @@ class Peers:
             await asyncio.sleep(CLOCKS_SECONDS)
             membership = self._node.membership
             others = [node for node in membership.voters if node != self._me.node]
-            found = await asyncio.gather(
-                *(introduce(membership.members[node].address, self._me) for node in others)
-            )
+            asked = (introduce(membership.members[node].address, self._me) for node in others)
+            found = await asyncio.gather(*map(_unless_refused, asked))
             for node, one in zip(others, found, strict=True):
                 if one is not None and one.node == node:
                     self._replica_loop.clock.heard(node, one.clock_ms)

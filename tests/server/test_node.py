@@ -13,9 +13,11 @@ import pytest
 from benchmarks.ports import free_port
 from raftsql.net import admin_service
 from raftsql.net.auth import CallRefused
+from raftsql.net.dialer import Dialer, SecretRefused
 from raftsql.net.handshake import PROTOCOL
 from raftsql.raft.membership import Member, Membership, RemoveMember
 from raftsql.replica.replica import NotChanged
+from raftsql.server import peers
 from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.logs import LogContext
 from raftsql.server.node import NodeServer
@@ -134,6 +136,25 @@ async def test_a_peer_that_is_back_where_it_was_is_called_there(tmp_path: Path) 
         for address in ("127.0.0.1:10", "127.0.0.1:9"):
             host.peers.peer_connected(wire.PeerHello(node=2, address=address, identity="new"))
             assert host.peers.links._links[2].member.address == address
+
+
+async def test_clocks_are_still_compared_after_a_voter_had_another_secret(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: asyncio.Queue[str] = asyncio.Queue()
+
+    async def refuse(_: Dialer, address: str, *__: object) -> None:
+        calls.put_nowait(address)
+        raise SecretRefused("it has another secret")
+
+    monkeypatch.setattr(peers, "CLOCKS_SECONDS", 0.001)
+    monkeypatch.setattr(Dialer, "call", refuse)
+    async with running(tmp_path) as host:
+        await led(host)
+        await host.peers.join(asked())
+        monkeypatch.setattr(Membership, "voters", [1, 2])
+        async with asyncio.timeout(20):
+            assert [await calls.get() for _ in range(2)] == ["127.0.0.1:9"] * 2
 
 
 async def test_a_removed_node_can_be_told_so(tmp_path: Path) -> None:
