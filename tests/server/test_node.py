@@ -152,7 +152,8 @@ async def test_clocks_are_still_compared_after_a_voter_had_another_secret(
     async with running(tmp_path) as host:
         await led(host)
         await host.peers.join(asked())
-        monkeypatch.setattr(Membership, "voters", [1, 2])
+        assert host.replica_loop is not None
+        vars(host.replica_loop.node.membership)["voters"] = [1, 2]  # It can't be promoted here.
         async with asyncio.timeout(20):
             assert [await calls.get() for _ in range(2)] == ["127.0.0.1:9"] * 2
 
