@@ -34,13 +34,13 @@ if TYPE_CHECKING:
     from raftsql.console.sql import RunningQuery
 
 SESSIONS_MAX: Final = 512
-"""For all users. Beyond it the least recently used one ends."""
+"""The sessions of all users. Beyond it the least recently used one ends."""
 SESSIONS_OF_ONE_MAX: Final = 64
-"""For one user, so that no user can push out all others."""
+"""The sessions of one user, so that no user can push out all others."""
 LIFE_SECONDS_MAX: Final = 12 * 3600.0
 """A session ends after this time even if it is used."""
 TRANSACTIONS_MAX: Final = 4
-"""For one session."""
+"""The open transactions of one session."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
 """An unused transaction is rolled back after this time. The leader ends one that has written
 sooner, because other writers wait for it."""

@@ -238,9 +238,9 @@ def alarms(
 
 EVERY_SECONDS: Final = 1.0
 SETTLE_SECONDS: Final = 0.15
-"""How long a state waits for answers; most members need a few milliseconds."""
+"""The time that a state waits for answers; most members need a few milliseconds."""
 UNWATCHED_SECONDS: Final = 10.0
-"""How often alarms are looked for while no page is open."""
+"""The time between two polls for alarms while no page is open."""
 HEARTBEAT_SECONDS: Final = 15.0
 EVENTS_MAX: Final = 200
 TEXT_MAX: Final = 500

@@ -48,12 +48,12 @@ from raftsql_shell.output import find_position
 T = TypeVar("T")
 
 TIMEOUT_SECONDS: Final = 60.0
-"""For a statement until its first rows, and for each further page of rows."""
+"""The time for a statement's first rows, and for each further page of rows."""
 TIMEOUT_SECONDS_MAX: Final = 3600.0
 QUERIES_MAX: Final = 16
-"""For one session at the same time."""
+"""The running queries of one session."""
 ALL_QUERIES_MAX: Final = 64
-"""For all sessions of a node at the same time."""
+"""The running queries of a node."""
 HELD_MAX: Final = 6
 """Results with more rows to come, for all sessions. The node keeps 64 for all of its clients, and
 slow pages must not take them all."""
@@ -105,7 +105,7 @@ class RunningQuery:
         self._waiting: asyncio.Timeout | None = None
         """Ends the wait for the node when the query is cancelled."""
         self._summary: dict[str, Any] = {"rows": 0, "changes": None, "seconds": 0.0}
-        """Of the last statement."""
+        """The outcome of the last statement."""
         self._transaction: PageTransaction | None = None
         if self.options.transaction is not None:
             self._transaction = self.session.transaction(self.options.transaction)

@@ -61,7 +61,7 @@ class Endpoint(NamedTuple):
     """The module that the fast path calls, if the endpoint has one."""
     method: str = "POST"
     parameters: tuple[str, ...] = ()
-    """Of the URL, where there is no body."""
+    """The parameters in the URL, if there is no body."""
 
 
 PIPELINE: Final = Endpoint(

@@ -86,7 +86,7 @@ class Exchange:
         self._has_body = False
         self._held = 0
         self._encoding_seconds = 0.0
-        """For the last rows, if they were many."""
+        """The time that the last rows took, if they were many."""
         self._task = asyncio.current_task()
         self._disconnect: asyncio.Task[None] | None = None
         """Waits for the end of the connection, if the request takes long."""

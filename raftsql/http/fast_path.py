@@ -49,7 +49,7 @@ class Head(NamedTuple):
     body_bytes: int
     caller: Caller | None
     until: float
-    """When the caller's password is checked again."""
+    """The time at which the caller's password is checked again."""
 
 
 class KnownHeads(dict[bytes, Head]):
@@ -139,7 +139,7 @@ class HttpConnection(BoundedHttpProtocol):
         stream.submit(frame, self)
         return True
 
-    # For the stream to the node this is a future.
+    # The stream to the node calls these two as it calls those of a future.
 
     def done(self) -> bool:
         return self._sent is None

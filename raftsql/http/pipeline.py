@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 STREAMS_MAX: Final = 1_000
 """A node's streams that wait for their client's next request."""
 STREAMS_OF_ONE_MAX: Final = 500
-"""Of one user, so that no user can take them all."""
+"""The streams of one user, so that no user can take them all."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
 """A stream with an open transaction is closed after so long without a request. The leader ends a
 transaction that has written sooner, because others wait for it."""

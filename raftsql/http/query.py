@@ -178,7 +178,7 @@ class Keys:
 
     def __init__(self) -> None:
         self._taken: dict[bytes, float] = {}
-        """When each was taken; the oldest is the first."""
+        """The time at which each key was taken, oldest first."""
 
     def take(self, nonce: bytes) -> None:
         """Count a key, unless it is repeated."""

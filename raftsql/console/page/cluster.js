@@ -220,7 +220,7 @@ class Plot {
     this.series = series;
     /** @type {Sample[]} */
     this.samples = [];
-    /** Where the pointer is, from 0 to 1. @type {number | null} */
+    /** The pointer's position, from 0 to 1. @type {number | null} */
     this.pointed = null;
     this.now = h('b', {}, '–');
     this.aside = h('small');

@@ -155,7 +155,7 @@ export class Results {
 const ROW_PX = 26;
 const HEAD_PX = 28;
 const SCROLLBAR_PX = 18;
-/** The width of a character in the table's font; letterWidth once a table is on the page. */
+/** The width of a character in the table's font; measured once a table is on the page. */
 let letterPx = 7.6;
 const WIDTH_PX = { least: 56, most: 380, padding: 22 };
 /** Rows that decide how wide columns are. */

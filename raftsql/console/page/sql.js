@@ -15,7 +15,7 @@ const CONSISTENCIES = {
   session: 'your own writes, and never back in time',
   stale: 'what this node has',
 };
-/** How long a cancelled statement may take to say so. */
+/** The time for the node to confirm a cancel. */
 const CANCEL_MS = 15_000;
 /** The pause before a cancel is repeated for a query that the node did not know yet. */
 const CANCEL_AGAIN_MS = 100;
@@ -510,7 +510,7 @@ function valueOf({ kind, text }) {
   return text;
 }
 
-// A query's plan as a tree; steps that read a whole table are onMarks.
+// A query's plan as a tree; steps that read a whole table are marked.
 
 /** @typedef {{id: number, parent: number, detail: string}} Step */
 
