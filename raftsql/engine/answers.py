@@ -80,8 +80,7 @@ class Answer:
         self.running = page.more  # Last: another thread may read it, and now it is complete.
 
     def matches(self, columns: list[Column] | None, rows: Iterator[Any]) -> bool:
-        """Return whether a result begins with the same rows, and has more of them if this one
-        had."""
+        """Return whether a result begins with the same rows, and ends there if this one did."""
         again = blake2b(encode(columns), digest_size=16)
         for _ in range(self.length):
             row = next(rows, None)
@@ -242,8 +241,7 @@ def _may_see(
 
 
 def _shows_others(table: str, statements: Statements) -> bool:
-    """Return whether reading a table may show rows of another one, unseen by SQLite's
-    authorizer."""
+    """Return whether a table may show rows of another one, unseen by the authorizer."""
     if table in statements.schema.virtual or table.startswith("pragma_"):
         return True
     return table.startswith("sqlite_") and table not in CATALOGUES

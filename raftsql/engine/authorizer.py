@@ -48,8 +48,7 @@ OK: Final = apsw.SQLITE_OK
 DENY: Final = apsw.SQLITE_DENY
 
 COUNTERS: Final = frozenset({"changes", "last_insert_rowid", "total_changes"})
-"""Their results depend on the connection's history, so they are set before a command that calls
-them."""
+"""Functions whose results depend on the connection's history, and are set for each command."""
 
 _PRAGMAS_WITH_ARGUMENT: Final = SCHEMA_PRAGMAS | WRITE_PRAGMAS
 

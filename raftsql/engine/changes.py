@@ -364,8 +364,7 @@ class Recorder:
         self._records.append(_Recorded(self._entry, clock_ms, table, kind == "lost", packed))
 
     def _is_lost(self, table: str) -> bool:
-        """Return whether clients have to read the table again after this entry, whatever else it
-        does."""
+        """Return whether clients have to read the table again after this entry anyway."""
         index = self._pinned.index
         if index != self._entry[0]:
             self._entry, self._entry_bytes, self._lost = [index], 0, frozenset()

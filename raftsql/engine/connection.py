@@ -100,7 +100,7 @@ SWITCHES: Final[dict[int, int]] = {
 CHECKSUM_VFS: Final = "cksmvfs"
 
 CHECKSUM_BYTES: Final = 8
-"""At the end of every page: a checksum that is written with it and checked when it is read. Bits
+"""Every page ends with a checksum that is written with it and checked when it is read. Bits
 that flipped on a disk are then a failed read, which stops the node, and never another answer."""
 
 
@@ -397,7 +397,7 @@ PRAGMAS: Final[dict[str, str]] = {
     "mmap_size": "0",
     "recursive_triggers": "OFF",
     "busy_timeout": "0",
-    # Of all rows, but without samples: see `SAMPLES` in authorizer.py.
+    # ANALYZE reads all rows, but takes no samples: see `SAMPLES` in authorizer.py.
     "analysis_limit": "2147483647",
     "automatic_index": "ON",
 }
@@ -565,10 +565,10 @@ MARGIN_DIVISOR: Final = 8
 """For a large limit, this fraction of it: reads that virtual tables repeat grow with the work."""
 
 NO_LIMIT: Final = 1 << 62
-"""For raftsql's own statements, which must not be interrupted."""
+"""The limit of raftsql's own statements, which must not be interrupted."""
 
 ENDLESS: Final = NO_LIMIT - 1
-"""For statements that have ended on the leader. A budget may still interrupt them."""
+"""The limit of statements that have ended on the leader. A budget may still interrupt them."""
 
 
 # The bytes that a command may add to the database have a limit too. Within a batch all that is

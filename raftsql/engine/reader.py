@@ -133,8 +133,7 @@ class Limits(NamedTuple):
     bytes_max: int = BYTES_MAX
     expired: Expired | None = None
     multiplied_max: int = LENGTH_MAX
-    """The length of a value from which on a query is cancelled that calls one of
-    `MULTIPLYING_FUNCTIONS`."""
+    """A query that calls one of `MULTIPLYING_FUNCTIONS` is cancelled by a longer value."""
 
 
 DEFAULT_LIMITS: Final = Limits()

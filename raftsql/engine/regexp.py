@@ -106,8 +106,7 @@ class _CharacterClass(NamedTuple):
 
 
 def _forms(character: str) -> set[str]:
-    """Return a character in small and in capital form, where both are in the table that never
-    changes."""
+    """Return the small and capital forms of a character, as far as Unicode 3.2 has them."""
     forms = {character}
     for form in (character.lower(), character.upper(), character.upper().lower()):
         if len(form) == 1 and ucd_3_2_0.category(form) != "Cn":

@@ -1,4 +1,4 @@
-"""Runs one statement of a command on the writer, or one statement for many rows of parameters.
+"""Runs the statements of commands and of interactive transactions on the writer.
 
 A new text is compiled under the authorizer, and the findings become its `CachedStatement`. Later
 runs use that and SQLite's statement cache. The cache is dropped when the schema changes.

@@ -84,7 +84,7 @@ class Writer:
         self.membership = system_tables.fact(self.connection, system_tables.MEMBERSHIP) or b""
         self.sessions = Sessions(self.connection)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
-        """The same four as the last commit left them."""
+        """The replicated state in memory, as the last commit left it."""
 
     def _connect(self) -> None:
         self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self._vfs)

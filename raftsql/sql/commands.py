@@ -43,8 +43,7 @@ class CommandKind(IntEnum):
     SCRIPT = 3
     """Several statements, all or nothing: body is a list of `Statement`."""
     WITH_COUNTERS = 4
-    """One of the above that may read the counters of its client's connection: see
-    `with_counters`."""
+    """One of the above, with the counters of its client's connection: see `with_counters`."""
     TRANSACTION = 5
     """An interactive transaction, with what each statement did on the leader:
     body is `TransactionBody`."""

@@ -137,8 +137,7 @@ def _opens_table(before: Token) -> bool:
 def _role(
     tokens: list[Token], ends: dict[int, int], place: int, before: Token, level: int
 ) -> NameKind | None:
-    """Return the role of the name at a place; None for columns, keywords and strings that name
-    nothing."""
+    """Return the role of the name at a place; None for a column, a keyword or a mere string."""
     token = tokens[place]
     is_word = before.kind is WORD
     if is_word and before.key in _TARGET_BEFORE:
