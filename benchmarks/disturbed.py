@@ -54,7 +54,7 @@ def disturbed(cluster: Cluster, size_mb: int, seconds: float) -> Iterator[Row]:
     jobs: list[tuple[str, Callable[[], object]]] = [
         ("nothing else", lambda: time.sleep(seconds)),
         ("a backup", lambda: _program(cluster, "backup", str(cluster.folder / "copy.db"))),
-        ("a compaction", lambda: _program(cluster, "compact")),
+        ("a compaction", lambda: _program(cluster, "snapshot")),
         ("a long read", lambda: _read_long(cluster.url, seconds)),
         ("a join", lambda: _join(cluster)),
     ]

@@ -1,4 +1,4 @@
-"""`raftsql status`, `members`, `add`, `remove`, `transfer`, `unlock`, `skip`, `clock`, `compact`,
+"""`raftsql status`, `members`, `add`, `remove`, `transfer`, `unlock`, `skip`, `clock`, `snapshot`,
 `watch` and `user`.
 
 Passwords are read from the terminal or from standard input, never from the command line, which
@@ -160,7 +160,7 @@ def _clock(admin: AdminClient, options: argparse.Namespace) -> Answer:
     return {"log_ms": log_ms, "now_ms": now_ms}, f"the log's clock is {ahead} of the nodes'"
 
 
-def _compact(admin: AdminClient, options: argparse.Namespace) -> Answer:
+def _snapshot(admin: AdminClient, options: argparse.Namespace) -> Answer:
     dropped = admin.call("Compact", seconds=SNAPSHOT_SECONDS).dropped_upto
     return {"dropped_upto": dropped}, f"the log begins after entry {dropped}"
 
@@ -189,7 +189,7 @@ COMMANDS: Final[dict[str, tuple[Flags, Callable[[AdminClient, argparse.Namespace
         _skip,
     ),
     "clock": (switch("--set", "set it to what most of the nodes' clocks show"), _clock),
-    "compact": ({}, _compact),
+    "snapshot": ({}, _snapshot),
 }
 
 _USER_USAGE: Final = """\

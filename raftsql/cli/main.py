@@ -29,7 +29,7 @@ COMMANDS = {
     "unlock": "roll back the transaction that has the writer",
     "skip": "let a write fail that crashes nodes",
     "clock": "compare the log's clock with the nodes', and set it",
-    "compact": "make the database durable and drop the log that it replaces",
+    "snapshot": "make the database durable and drop the log that it replaces",
     "backup": "copy the database to a file, while it is in use",
     "restore": "replace the whole database by a file or an earlier moment, on all nodes or none",
     "history": "list what was written, with the moments that the archive has",

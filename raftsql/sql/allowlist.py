@@ -243,7 +243,7 @@ REFUSED_PRAGMAS: Final = {
     "INCREMENTAL_VACUUM": Reason(_FILE, "write VACUUM, which goes through the log"),
     "SHRINK_MEMORY": Reason(_NODE, "leave it out"),
     "TEMP_STORE_DIRECTORY": Reason(_NODE, "leave it out"),
-    "WAL_CHECKPOINT": Reason(_FILE, "leave it to the node, or run `raftsql compact`"),
+    "WAL_CHECKPOINT": Reason(_FILE, "leave it to the node, or run `raftsql snapshot`"),
 }
 """Refused with and without a value."""
 
@@ -293,7 +293,7 @@ REFUSED_TO_SET: Final = {
     "TEMP_STORE": Reason(_NODE, _LEAVE),
     "THREADS": Reason(_NODE, _LEAVE),
     "TRUSTED_SCHEMA": Reason(_NODE, _LEAVE),
-    "WAL_AUTOCHECKPOINT": Reason(_NODE, "leave it to the node, or run `raftsql compact`"),
+    "WAL_AUTOCHECKPOINT": Reason(_NODE, "leave it to the node, or run `raftsql snapshot`"),
     "WRITABLE_SCHEMA": Reason(
         "it opens the schema to writes that no check follows", "write ALTER TABLE, CREATE and DROP"
     ),

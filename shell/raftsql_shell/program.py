@@ -28,7 +28,7 @@ exit codes: 0 success; 1 a statement or command failed; 2 the command line is wr
 be reached. The first error ends a script, unless it says `.bail off`.
 
 Other commands of raftsql: serve, up, status, members, add, remove, transfer, unlock, skip, clock,
-compact, backup, restore, history, branch, verify, watch, user, version, recover; try
+snapshot, backup, restore, history, branch, verify, watch, user, version, recover; try
 `raftsql up --help`.
 """
 

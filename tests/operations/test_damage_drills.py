@@ -151,7 +151,7 @@ def test_a_page_that_goes_bad_under_a_running_node(cluster: Cluster, leads: bool
     with Watch([node.address for node in cluster.nodes]) as watch:
         watch.goes_on(wait_until)
         # Into the file too, and not in the WAL alone.
-        assert raftsql("compact", "--url", victim.address).returncode == 0
+        assert raftsql("snapshot", "--url", victim.address).returncode == 0
         assert damage_row(victim, VICTIMS_ROW) >= 2
         drill.has_stopped(
             "the database is damaged", str(victim.folder / "database.db"), "offset ",
@@ -240,7 +240,7 @@ def test_chunks_of_a_snapshot_that_are_spoilt_on_their_way(tmp_path: Path) -> No
                 connection.executemany("INSERT INTO row VALUES(?)", rows)
                 for _ in range(50):
                     connection.execute("INSERT INTO row VALUES('later')")
-            assert raftsql("compact", "--url", first.address).returncode == 0
+            assert raftsql("snapshot", "--url", first.address).returncode == 0
             until(lambda: first.status()["first_index"] > 20, "the rows to be in no log")
             second = cluster.node(*FAST, "--join", first.address).start()
             until(lambda: len(voters(first)) == 2, "its vote")
