@@ -17,7 +17,6 @@ import msgspec
 from raftsql.net.dialer import PLAIN, Dialer, Unreachable, as_unreachable
 from raftsql.net.metrics import Outcome
 from raftsql.net.responses import outcome_of
-from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NO_NODE, NodeId
 from raftsql.raft.node import Node
 from raftsql.sql.commands import Why
@@ -248,7 +247,5 @@ SILENT_CHECKS = 3
 def is_silent(node: Node, peer: NodeId) -> bool:
     """Whether this node leads, and the peer has been silent for so long that it no longer follows.
     A leader without a quorum has stepped down before that."""
-    role, bound_ms = node.role, node.config.election_ms
-    if not isinstance(role, Leader) or peer not in role.progress:
-        return False
-    return node.now - role.progress[peer].heard_at > 2 * bound_ms
+    status = node.status().peers.get(peer)
+    return status is not None and status.heard_ms_ago > 2 * node.config.election_ms

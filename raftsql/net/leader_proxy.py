@@ -14,7 +14,6 @@ import grpc
 from raftsql.engine.reader import Page
 from raftsql.net.auth import CallRefused
 from raftsql.net.dialer import CONNECT_SECONDS, PLAIN, Dialer, Probe, probe
-from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NO_NODE, NodeId
 from raftsql.raft.ready import ProposalRefused, RefusalReason
 from raftsql.replica.loop import ReplicaLoop
@@ -291,8 +290,8 @@ async def wait_until_no_quorum(replica_loop: ReplicaLoop, dialer: Dialer) -> Non
 def _is_settled(replica_loop: ReplicaLoop) -> bool:
     """Whether another node leads, or the core has given up the transfer and accepts writes again.
     Clients must not wait for a target that is gone."""
-    role = replica_loop.node.role
-    still_leads = isinstance(role, Leader) and role.transferring_to == NO_NODE
+    status = replica_loop.node.status()
+    still_leads = status.leader == status.node and status.transferring_to == NO_NODE
     return still_leads or _has_another_leader(replica_loop)
 
 
