@@ -48,7 +48,7 @@ async def asked_again(
 async def closed(
     connect: Callable[[], Awaitable[Any]], ask: Ask, *, clients: int, seconds: float
 ) -> Measured:
-    """A closed loop: nobody asks before the answer is there."""
+    """A closed loop: no client asks before its answer is there."""
     latencies, elapsed, cpu = await asked_again(connect, ask, clients=clients, seconds=seconds)
     return Measured(len(latencies), elapsed, Histogram(latencies), cpu)
 

@@ -12,7 +12,7 @@ LOWEST, HIGHEST = 10_000, 32_767
 
 
 def free_port() -> int:
-    """A port that nobody listens on, and that this process gives to nobody else."""
+    """Return a free port, which this process gives out only once."""
     return next(port for port in _each if is_free(port))
 
 
@@ -21,7 +21,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def is_free(port: int) -> bool:
-    """Whether nobody listens on it now."""
+    """Return whether no process listens on it now."""
     with socket.socket() as probe:
         try:
             probe.bind(("127.0.0.1", port))

@@ -1,17 +1,18 @@
 """The code's own form: what a reader may rely on in every file."""
 
 import ast
+import re
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-ROOMS = ("raftsql", "driver/raftsql_driver", "shell/raftsql_shell", "proto/raftsql_wire")
+FOLDERS = ("raftsql", "driver", "shell", "proto/raftsql_wire")
 LINES_MAX = 1_000
 FUNCTION_LINES_MAX = 70
 
 
 def sources() -> list[Path]:
     """Every Python file of the product."""
-    found = [path for room in ROOMS for path in sorted((ROOT / room).rglob("*.py"))]
+    found = [path for folder in FOLDERS for path in sorted((ROOT / folder).rglob("*.py"))]
     assert len(found) > 50, "the sources are where this test looks for them"
     return found
 
@@ -38,6 +39,20 @@ def test_a_function_fits_a_screen_and_a_module_says_why_it_exists() -> None:
                 if node.end_lineno - node.lineno >= FUNCTION_LINES_MAX:
                     long.append(f"{name_of(path)}: {node.name}")
     assert (long, silent) == ([], [])
+
+
+def test_code_and_documents_use_the_words_of_the_field() -> None:
+    withdrawn = re.compile(
+        r"\b(nobody|whoever|somebody|wards?|guests?|lanes?|papers|patience|fuel|laps?)\b", re.I
+    )
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("raftsql/**/*.js")]
+    found = {
+        f"{name_of(path)}: {word}"
+        for path in [*sources(), *pages]
+        if not path.name.startswith("0335")  # It lists the old names next to the new ones.
+        for word in withdrawn.findall(path.read_text())
+    }
+    assert not found, "CONTRIBUTING.md says which words to use"
 
 
 def test_no_line_names_a_registry() -> None:
