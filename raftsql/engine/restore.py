@@ -289,7 +289,7 @@ def _rowid_problems(connection: apsw.Connection) -> Iterator[Problem]:
         if number is not None and connection.execute(highest, (ROWID_MAX,)).fetchall():
             yield Problem(
                 f"table {_shown(name)}",
-                f"it has a rowided {ROWID_MAX + 1}, after which SQLite numbers rows at random:"
+                f"it has the rowid {ROWID_MAX + 1}, after which SQLite numbers rows at random:"
                 " give that row another number",
             )
 

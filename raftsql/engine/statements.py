@@ -369,10 +369,7 @@ class Statements:
                 else:
                     self._rows_bytes = 0
                 if cached.is_examined and sql in self.cache and length_hint(remaining):
-                    self._watch_rowids(on=not cached.is_quick)
-                    self._cursor.executemany(sql, self._counting(remaining, cached))
-            if self._wrote_too_high:
-                raise Undo(ROWID_TOO_HIGH, ran=True)
+                    self._run_remaining(sql, remaining, cached)  # This ends the loop.
         except COMMAND_ERRORS:
             self.failed_row = len(rows) - length_hint(remaining) - 1
             raise
@@ -380,15 +377,22 @@ class Statements:
         rowid = self.connection.last_insert_rowid()
         return cached, Done(changes, rowid, cached.columns, returned if cached.columns else None)
 
-    def _counting(self, rows: Iterator[Any], cached: CachedStatement) -> Iterator[Any]:
-        """Yield rows of parameters to `executemany`, and count and check what each has written."""
+    def _run_remaining(self, sql: str, rows: Iterator[Any], cached: CachedStatement) -> None:
+        """Run rows by `executemany`. Each is counted and checked as `_run` would: a node that has
+        not examined the text yet runs one more row there."""
         changes, rowid = self.connection.changes, self.connection.last_insert_rowid
-        checks_rowid = cached.inserts and cached.is_quick
-        for row in rows:
-            yield row
-            self._many_changes += changes()
-            if checks_rowid and rowid() > ROWID_MAX:
-                raise Undo(ROWID_TOO_HIGH, ran=True)
+        # A virtual table may have left a rowid that is too high: then only the hook can tell.
+        self._watch_rowids(on=not cached.is_quick or rowid() > ROWID_MAX)
+        checks_rowid = cached.inserts and not self._watches_rowids
+
+        def checked() -> Iterator[Any]:
+            for row in rows:
+                yield row
+                self._many_changes += changes()
+                if self._wrote_too_high or (checks_rowid and rowid() > ROWID_MAX):
+                    raise Undo(ROWID_TOO_HIGH, ran=True)
+
+        self._cursor.executemany(sql, checked())
 
     def _fetch(self, cursor: apsw.Cursor, cached: CachedStatement) -> list[list[Value]]:
         rows: list[list[Value]] = []

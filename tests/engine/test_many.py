@@ -255,6 +255,32 @@ def test_the_last_row_number_is_refused_in_a_batch_too(bench: Any) -> None:
         open_.roll_back()
 
 
+LAST_ROWID = (1 << 63) - 1
+
+
+@pytest.mark.parametrize(
+    ("schema", "rows"),
+    [
+        ("CREATE TABLE w(k PRIMARY KEY) WITHOUT ROWID", [(3,), (4,)]),
+        ("CREATE TABLE w(k INTEGER PRIMARY KEY)", [(3,), (4,), (5,)]),
+        ("CREATE TABLE w(k INTEGER PRIMARY KEY)", [(None,), (LAST_ROWID,), (1,)]),
+    ],
+)
+def test_a_high_rowid_from_before_a_batch_gives_one_answer_whether_its_text_is_known_or_not(
+    bench: Any, schema: str, rows: list[Any]
+) -> None:
+    """A full-text table may take the last rowid. A leader and its followers know other texts."""
+    bench.script(schema, "CREATE VIRTUAL TABLE f USING fts5(a, content='', columnsize=0)")
+    insert, answers = "INSERT INTO w VALUES (?)", []
+    for _ in range(3):
+        open_ = bench.machine.begin_transaction(ON)
+        assert run(open_, f"INSERT INTO f(rowid, a) VALUES ({LAST_ROWID}, 'x')").changes == 1
+        answers.append(run(open_, batch(insert, rows)))
+        open_.roll_back()
+    assert answers[0] == answers[1] == answers[2]
+    assert isinstance(answers[0], Failed) is ((LAST_ROWID,) in rows)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("wanted", ["budget", "cancelled"])
 def test_a_batch_that_is_stopped_is_undone_with_all_its_rows(bench: Any, wanted: str) -> None:
