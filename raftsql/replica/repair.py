@@ -366,7 +366,7 @@ class Repair:
             timeout = max(MAJORITY_SECONDS, self._summed_at - self._began_at)
             if self._loop.time() - self._summed_at <= timeout:
                 raise FileMissing("no majority of the voters has the same rows yet")
-            right = fallback_group(statuses, self._node.leader, disputed=disputed)
+            right = fallback_group(statuses, voters, self._node.leader, disputed=disputed)
             if not right:
                 raise FileMissing("neither a majority nor a leader can say whose rows are right")
             self.without_majority += 1
@@ -479,11 +479,11 @@ def majority_group(
 
 
 def fallback_group(
-    statuses: Collection[RepairStatus], leader: NodeId, *, disputed: int
+    statuses: Collection[RepairStatus], voters: Collection[NodeId], leader: NodeId, *, disputed: int
 ) -> list[NodeId]:
     """Return the nodes whose rows are taken without a majority: the leader's group; empty while it
-    is in none. An outvoted leader waits for the others itself, so the lowest number decides."""
-    groups = _groups(statuses, disputed)
+    is in none. An outvoted leader waits for the others itself, so the lowest voter stands in."""
+    groups = {node: nodes for nodes in _groups(statuses, disputed) for node in nodes}
     if any(each.node == leader and each.is_outvoted for each in statuses):
-        return min(groups, key=min)
-    return next((nodes for nodes in groups if leader in nodes), [])
+        leader = min(groups.keys() & set(voters), default=leader)
+    return groups.get(leader, [])

@@ -398,7 +398,7 @@ class Process:
         statuses = [p.status(index - 1) for p in [self, *others]]
         right = majority_group(statuses, voters, disputed=index)
         if not right and self._rounds > ROUNDS_MAX:
-            right = fallback_group(statuses, self.node.leader, disputed=index)
+            right = fallback_group(statuses, voters, self.node.leader, disputed=index)
         if self.id not in right:
             self._take_from(right, index)
             return
