@@ -81,7 +81,8 @@ class SerialExecutor:
         self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None, *, short: bool
     ) -> T | None:
         """Return the result of a short job, if no other job is ahead of it. Else return None, and
-        pass the result to `done` later. An error of `done` is reported as one of the job."""
+        pass the result to `done` later. An error of `done` is reported as one of the job. After
+        an error or `cancel`, the job is dropped and `done` is never called."""
         if self._cancelled:
             return None
         if short and not self._queued:

@@ -64,7 +64,7 @@ class FileStore:
     def __init__(self, folder: Path, disk: Disk, *, unused_seconds: float = UNUSED_SECONDS) -> None:
         self._folder = folder
         self._disk = disk
-        self._left_seconds = unused_seconds
+        self._unused_seconds = unused_seconds
         self.stopped = False
         """The node stops: long work on files ends with StoppedEarly."""
         self._checked: dict[Path, int] = {}
@@ -148,7 +148,7 @@ class FileStore:
         now = time.monotonic()
         for path in [*self._folder.glob("*.db"), *self._folder.glob("*.part")]:
             used_at = self._used_at.setdefault(path.stem, now)
-            if path.stem not in _UNNAMED and now - used_at > self._left_seconds:
+            if path.stem not in _UNNAMED and now - used_at > self._unused_seconds:
                 log.info("%s is removed: it is of no use any more", path)
                 free(path)
 

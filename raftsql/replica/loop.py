@@ -363,7 +363,7 @@ class ReplicaLoop:
             raise JobTakesLonger(lambda: done + self._apply(rest)) from None
         self.node_metrics.apply.add(time.perf_counter() - began)
         if budget is not None and len(answers) < len(entries):
-            raise JobTakesLonger(lambda: answers)
+            raise JobTakesLonger(lambda: answers)  # The callback begins the restore.
         return answers
 
     def _apply_one_by_one(self, entries: Sequence[Entry]) -> list[bytes | None]:
@@ -397,6 +397,7 @@ class ReplicaLoop:
         self.database.submit(job, partial(self._installed, snapshot), short=False)
 
     def _installed(self, snapshot: SnapshotMeta, is_installed: bool) -> None:
+        self._applying = None  # A repair may have dropped an apply, which the snapshot replaces.
         if is_installed:
             self.node_metrics.snapshots_installed += 1
             log.info("installed a snapshot up to entry %d", snapshot.last.index)

@@ -105,6 +105,9 @@ class ReplicaIO(Protocol):
     def role_changed(self, change: RoleChange) -> None:
         """Report a new role, term or leader."""
 
+    def fail(self, error: BaseException) -> None:
+        """Stop the node. A transaction calls it, since its own caller may be a client's stream."""
+
 
 class Replica:
     """One node of the cluster, as its clients and peers see it."""

@@ -212,7 +212,10 @@ class TransactionScheduler:
             self.io.machine.begin_transaction, transaction.settings, transaction.counters
         )
         if (open_ := self.io.on_database(begin, transaction.opened, short=True)) is not None:
-            transaction.opened(open_)
+            try:
+                transaction.opened(open_)
+            except Exception as error:
+                self.io.fail(error)
 
     def _may_open(self, transaction: ClientTransaction) -> bool:
         log = self.replica.node.log

@@ -332,7 +332,10 @@ class ClientTransaction:
             return
         answer = self._io.on_database(run, partial(self._answered_later, request), short=True)
         if answer is not None:
-            self._answered(request, answer)
+            try:
+                self._answered(request, answer)
+            except Exception as error:
+                self._io.fail(error)
 
     def _run_long(self, request: TransactionRequest, run: Job) -> None:
         """Run a long request in the executor's thread. Commits beneath it leave now and are applied
@@ -415,7 +418,10 @@ class ClientTransaction:
             lambda: open_.commit_error() or NO_PROBLEM, self._checked, short=open_.is_quick
         )
         if verdict is not None:
-            self._checked(verdict)
+            try:
+                self._checked(verdict)
+            except Exception as error:
+                self._io.fail(error)
 
     def _checked(self, verdict: Done | Failed) -> None:
         """Propose the COMMIT, unless a deferred constraint fails."""

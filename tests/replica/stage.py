@@ -223,6 +223,9 @@ class World:
         self._seed += 1
         return self._seed
 
+    def fail(self, error: BaseException) -> None:
+        raise error
+
     def role_changed(self, change: RoleChange) -> None:
         self.roles.append(change)
 

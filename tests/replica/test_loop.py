@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from raftsql.engine.snapshot import Disk
+from raftsql.raft.log import Log
 from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica import loop
@@ -209,6 +210,30 @@ async def test_a_failed_disk_stops_the_node_and_answers_everybody(tmp_path: Path
         with pytest.raises(Refused) as refused:
             await node.rows("SELECT 1")
         assert refused.value.why is Why.SHUTTING_DOWN
+
+
+async def test_an_error_after_an_inline_job_of_a_transaction_stops_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client's stream is the caller here, and would only end itself."""
+
+    def broken(*_: object, **__: object) -> None:
+        raise OSError("the journal can't be read")
+
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        transaction = node.replica_loop.replica.scheduler.begin(Settings(0), immediate=False)
+        selected, inserted = Awaited(), Awaited()
+        request = TransactionRequest([Statement("SELECT x FROM t")], 30, selected)
+        transaction.execute(request, Read("SELECT x FROM t", None, selected))
+        node.replica_loop.wake()
+        await selected.future
+        await node.write("INSERT INTO t VALUES (1)")
+        monkeypatch.setattr(Log, "slice", broken)
+        transaction.execute(TransactionRequest([Statement("DELETE FROM t")], 30, inserted))
+        assert str(node.replica_loop.failure) == "the journal can't be read"
+        with pytest.raises(Refused):
+            await inserted.future
 
 
 def received(node: Alone) -> FetchedSnapshot:

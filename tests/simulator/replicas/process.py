@@ -531,6 +531,9 @@ class Process:
         """64 bits of the one chance there is."""
         return self.chance.getrandbits(64)
 
+    def fail(self, error: BaseException) -> None:
+        raise error
+
     def role_changed(self, change: RoleChange) -> None:
         """Worth a note."""
         self.world.note("role", self.id, change.role, change.term, change.leader)
