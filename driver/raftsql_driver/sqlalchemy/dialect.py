@@ -158,8 +158,11 @@ class RaftsqlDialect(SQLiteDialect):
         self.get_driver_connection(dbapi_connection)._set_managed(True)
 
     def do_commit(self, dbapi_connection: Any) -> None:
-        super().do_commit(dbapi_connection)
-        self.get_driver_connection(dbapi_connection)._set_managed(False)
+        connection = self.get_driver_connection(dbapi_connection)
+        try:
+            super().do_commit(dbapi_connection)
+        finally:  # A COMMIT that fails may have ended the transaction too.
+            connection._set_managed(connection.in_transaction)
 
     def do_rollback(self, dbapi_connection: Any) -> None:
         super().do_rollback(dbapi_connection)
