@@ -11,7 +11,7 @@ import base64
 import ipaddress
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import aclosing
-from functools import lru_cache
+from functools import cache, lru_cache
 from time import perf_counter
 from types import NoneType
 from typing import Any, Final, TypeVar
@@ -100,9 +100,13 @@ async def read_body(
     return content
 
 
+_decoder: Final = cache(msgspec.json.Decoder)
+"""Building one takes fifty times as long as decoding a small body."""
+
+
 def decode_body(content: bytes | bytearray, kind: Any) -> Any:
     try:
-        return msgspec.json.decode(content, type=kind)
+        return _decoder(kind).decode(content)
     except RecursionError:
         raise bad_request("the request is nested too deeply") from None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
