@@ -196,7 +196,7 @@ def from_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
     return error
 
 
-OF_REFUSAL: Final[dict[int, type[Error]]] = {
+CLASS_BY_REFUSAL: Final[dict[int, type[Error]]] = {
     Refusal.SQL: DatabaseError,  # `from_sqlite` chooses by the code.
     Refusal.DETERMINISM: NotSupportedError,
     Refusal.STEP_LIMIT: OperationalError,
@@ -210,7 +210,7 @@ OF_REFUSAL: Final[dict[int, type[Error]]] = {
 }
 """Refusals of a command, which are the same on every node."""
 
-OF_WHY: Final[dict[int, type[Error]]] = {
+CLASS_BY_WHY: Final[dict[int, type[Error]]] = {
     Why.NOT_LEADER: Unavailable,
     Why.OVERLOADED: Unavailable,
     Why.TIMEOUT: TimedOut,
@@ -237,7 +237,7 @@ def from_failed(failed: Failed, index: int = 0) -> Error:
     if failed.refusal == Refusal.SQL and failed.code:
         error = from_sqlite(failed.code, failed.message, failed.position)
     else:
-        error = OF_REFUSAL.get(failed.refusal, DatabaseError)(failed.message)
+        error = CLASS_BY_REFUSAL.get(failed.refusal, DatabaseError)(failed.message)
         error.position = failed.position
     error.row = failed.row
     error._has_ended = failed.ended
@@ -247,7 +247,7 @@ def from_failed(failed: Failed, index: int = 0) -> Error:
 
 def from_refused(refused: Refused) -> Error:
     """Return the error for a request that a node refused."""
-    error = OF_WHY.get(refused.why, OperationalError)(refused.message)
+    error = CLASS_BY_WHY.get(refused.why, OperationalError)(refused.message)
     error.position = refused.position
     return error
 

@@ -173,7 +173,7 @@ class StateMachine(Writer):
             try:
                 self._apply(entries, answers, verify)
             except BudgetExceeded:
-                self.rollback_batch()
+                self.roll_back_entries()
                 applied = self.applied.index + 1 - entries[0].index
                 raise BudgetExceeded(answers[:applied]) from None
             finally:
@@ -229,7 +229,7 @@ class StateMachine(Writer):
             self._run(entries, stop, settings, answers)
         except NeedsOwnTransaction as ended:
             culprit = len(answers)
-            self.rollback_batch()
+            self.roll_back_entries()
             del answers[start:]
             if culprit > start:
                 self._batch(entries, culprit, answers)
@@ -238,7 +238,7 @@ class StateMachine(Writer):
                 answers.append(apply_alone(self, entries[culprit], exact=ended.recount))
             return True
         if len(answers) == start:
-            self.rollback_batch()
+            self.roll_back_entries()
             return False
         self.commit(entries[len(answers) - 1])
         return True

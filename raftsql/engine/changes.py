@@ -66,7 +66,7 @@ _COLUMNS_SQL: Final = (
 _INSERT: Final = "INSERT INTO sqlite_raftsql_history VALUES (?, ?, ?)"
 """Stores the changes of an entry. Clients can continue from the index of the first row on."""
 
-_DROP_ALL: Final = "DELETE FROM sqlite_raftsql_history"
+_DELETE: Final = "DELETE FROM sqlite_raftsql_history"
 
 _VIRTUAL_COLUMN: Final = 2
 """The value of `hidden` in table_xinfo."""
@@ -100,7 +100,7 @@ def begin_history(connection: apsw.Connection, index: int, clock_ms: int, seed: 
     """Forget all changes: the entry at `index` replaces the database, or may have lost entries
     before it."""
     before = watched(connection)
-    connection.execute(_DROP_ALL)
+    connection.execute(_DELETE)
     if before.history:
         _keep(connection, Watched(_history_name(seed), before.until_ms, before.history))
         connection.execute(_INSERT, (index, clock_ms, encode([])))
@@ -117,7 +117,7 @@ def extend_watch(connection: apsw.Connection, index: int, clock_ms: int, seed: i
 
 def end_watch(connection: apsw.Connection, before: Watched) -> Watched:
     """Record no more changes, and drop those that are kept."""
-    connection.execute(_DROP_ALL)
+    connection.execute(_DELETE)
     return _keep(connection, Watched(before.history, 0, before.ended))
 
 
@@ -458,5 +458,5 @@ class Recorder:
             (first, _, size), (_, self._oldest_ms, _) = rows
             if self._kept_bytes <= KEPT_BYTES_MAX and clock_ms - self._oldest_ms <= WATCHED_MS:
                 return
-            self._own(f"{_DROP_ALL} WHERE log_index = ?", [first])
+            self._own(f"{_DELETE} WHERE log_index = ?", [first])
             self._kept_bytes -= size

@@ -413,7 +413,7 @@ class Pipeline:
 
     def unwind(self, upto: int = 0) -> None:
         """Roll back SQLite's transaction; the log applies the transactions up to that entry."""
-        self.writer.rollback_batch()
+        self.writer.roll_back_entries()
         self.transactions = [each for each in self.transactions if not 0 < each.index <= upto]
         self.needs_replay = bool(self.transactions)
 

@@ -216,7 +216,7 @@ class Writer:
             self.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
         self.authorizer.readers_are_stale = False
 
-    def rollback_batch(self) -> None:
+    def roll_back_entries(self) -> None:
         """Roll back the transaction, and the state in memory that it has changed."""
         self.roll_back()
         self.sessions.undo()

@@ -257,7 +257,7 @@ class ClientService:
         self.streams.add(stream)  # After its Welcome, the client is notified of new leaders.
         if self.is_leaving:
             stream.over.set()
-        reading, wake = self.replica_loop.replica.reads, self.replica_loop.wake_if_due
+        reads, wake = self.replica_loop.replica.reads, self.replica_loop.wake_if_due
 
         def take(data: bytes) -> Awaitable[None] | None:
             batch = frames.decode_client_frames(client_pb2.Frames.FromString(data).batch)
@@ -265,8 +265,8 @@ class ClientService:
                 return self._take_long(stream, batch)
             stream.identity.check()
             stream.receive(batch)
-            if reading.has_new:
-                reading.begin()
+            if reads.has_new:
+                reads.begin()
             wake()
             is_behind = stream.responses.size > responses.PAUSE_READING_BYTES
             return stream.responses.wait_for_reader() if is_behind else None

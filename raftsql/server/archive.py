@@ -473,12 +473,11 @@ class Archive:
                     )
             if entries and entries[0].index == failed:
                 machine.skip(entries.pop(0))
-        writer = machine
-        if writer.wal_bytes > WAL_BYTES_MAX:
-            with closing(open_connection(writer.path, ConnectionKind.SERVICE)) as connection:
+        if machine.wal_bytes > WAL_BYTES_MAX:
+            with closing(open_connection(machine.path, ConnectionKind.SERVICE)) as connection:
                 connection.execute("PRAGMA synchronous = OFF")
                 connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-            writer.wal_bytes = 0
+            machine.wal_bytes = 0
 
 
 # The history of writes. The moment before a mistake is the entry before it.

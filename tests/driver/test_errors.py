@@ -9,9 +9,9 @@ import pytest
 
 from raftsql_driver import errors
 from raftsql_driver.errors import (
+    CLASS_BY_REFUSAL,
+    CLASS_BY_WHY,
     NAMES,
-    OF_REFUSAL,
-    OF_WHY,
     TRANSIENT,
     from_failed,
     from_refused,
@@ -22,8 +22,8 @@ from raftsql_proto.frames import Failed, Refusal, Refused, Why
 
 
 def test_every_refusal_has_a_class() -> None:
-    assert set(OF_REFUSAL) == set(Refusal)
-    assert set(OF_WHY) == set(Why)
+    assert set(CLASS_BY_REFUSAL) == set(Refusal)
+    assert set(CLASS_BY_WHY) == set(Why)
 
 
 @pytest.mark.parametrize(
