@@ -263,7 +263,7 @@ LAST_ROWID = (1 << 63) - 1
     [
         ("CREATE TABLE w(k PRIMARY KEY) WITHOUT ROWID", [(3,), (4,)]),
         ("CREATE TABLE w(k INTEGER PRIMARY KEY)", [(3,), (4,), (5,)]),
-        ("CREATE TABLE w(k INTEGER PRIMARY KEY)", [(None,), (LAST_ROWID,), (1,)]),
+        ("CREATE TABLE w(k INTEGER PRIMARY KEY)", [(3,), (LAST_ROWID,), (3,)]),
     ],
 )
 def test_a_high_rowid_from_before_a_batch_gives_one_answer_whether_its_text_is_known_or_not(
@@ -272,12 +272,14 @@ def test_a_high_rowid_from_before_a_batch_gives_one_answer_whether_its_text_is_k
     """A full-text table may take the last rowid. A leader and its followers know other texts."""
     bench.script(schema, "CREATE VIRTUAL TABLE f USING fts5(a, content='', columnsize=0)")
     insert, answers = "INSERT INTO w VALUES (?)", []
-    for _ in range(3):
+    for known_by in ([], [1, 2]):
+        for key in known_by:
+            bench.sql(insert, [key])
         open_ = bench.machine.begin_transaction(ON)
         assert run(open_, f"INSERT INTO f(rowid, a) VALUES ({LAST_ROWID}, 'x')").changes == 1
         answers.append(run(open_, batch(insert, rows)))
         open_.roll_back()
-    assert answers[0] == answers[1] == answers[2]
+    assert answers[0] == answers[1]
     assert isinstance(answers[0], Failed) is ((LAST_ROWID,) in rows)
 
 
