@@ -178,12 +178,12 @@ class Replica:
     def advance(self) -> None:
         """Do all work that can be done now."""
         node, writes, reads = self.node, self.writes, self.reads
-        while (node.has_ready or writes.gathered or reads.has_new) and self._turn():
+        while (node.has_ready or writes.gathered or reads.has_new) and self._round():
             pass
         if reads.lone is not None and (read := reads.take_lone()) is not None:
             self.io.read_early(read)  # While the others answer.
 
-    def _turn(self) -> bool:
+    def _round(self) -> bool:
         """Propose, send, save, apply and answer; return whether another round may find more work.
         Messages leave first: the core holds back those that need a save, and the leader's appends
         travel while its own disk works."""
