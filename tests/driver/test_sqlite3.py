@@ -16,6 +16,7 @@ import pytest
 
 import raftsql
 from raftsql.engine.connection import LIMITS as limits_of_nodes
+from raftsql_driver import conversion
 from raftsql_driver.connection import Connection, connect
 from raftsql_driver.constants import LIMITS
 from tests.driver.fake import FakeServer
@@ -118,7 +119,8 @@ def test_a_text_factory_is_given_the_bytes(connection: Connection) -> None:
 
 
 @pytest.fixture
-def registries() -> Iterator[None]:
+def registries(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(conversion, "_unadapted", set(conversion._unadapted))
     before = dict(raftsql.adapters), dict(raftsql.converters)
     yield
     for registry, held in zip((raftsql.adapters, raftsql.converters), before, strict=True):

@@ -114,7 +114,7 @@ async def test_a_copy_serves_several_nodes_and_is_removed_when_none_has_used_it_
     snapshots = world.leader.replica_loop.installer.snapshots
     snapshots.remove_unused()
     assert len(world.kept()) == 1
-    snapshots._left_seconds = 0.0
+    snapshots._unused_seconds = 0.0
     snapshots.remove_unused()
     assert world.kept() == []
 

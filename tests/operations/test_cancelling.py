@@ -14,7 +14,7 @@ from raftsql_proto.client_pb2_grpc import ClientStub
 from tests.operations.nodes import Nodes
 
 SECONDS_MAX = 20.0
-"""Less than the statement takes until its fuel is gone."""
+"""Less than the statement takes until it reaches its step limit."""
 ENDLESS = (
     "CREATE TABLE u AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
     " SELECT max(i) FROM n"
