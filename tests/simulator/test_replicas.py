@@ -17,7 +17,7 @@ pytestmark = pytest.mark.timeout(600)  # A busy machine takes its time over a wo
 
 SEEDS = (*range(1, 25), 41, 59)
 
-SPOILT_SEEDS = (4, 8, 15, 20, 23, 34, 42, 237, 460, 830)
+SPOILT_SEEDS = (4, 8, 15, 20, 23, 34, 42, 237, 1443, 1641)
 
 world = cache(simulate)
 
