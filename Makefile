@@ -54,7 +54,7 @@ build/django-$(DJANGO): | $(STAMP)
 	$(BIN)/python -m pip download --quiet --no-binary django --no-deps --dest build django==$(DJANGO)
 	tar -xzf build/django-$(DJANGO).tar.gz -C build
 
-test-quickstarts: $(STAMP) ## the programs of docs/http.md, in TypeScript, Go and Rust
+test-quickstarts: $(STAMP) ## the programs of docs/guides/http.md, in TypeScript, Go and Rust
 	QUICKSTARTS=all $(BIN)/python -m pytest -q tests/http/test_quickstarts.py
 
 form: style types types-clients ## format, lint, layers, stubs and types

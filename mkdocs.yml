@@ -37,55 +37,56 @@ validation:
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 
 nav:
-  - Start: index.md
-  - Use:
-      - quickstart.md
-      - The driver: driver.md
-      - from-sqlite3.md
-      - from-postgresql.md
-      - SQLAlchemy, pandas, Polars: sqlalchemy.md
-      - django.md
-      - SQL over HTTP: http.md
-      - SQL over gRPC: grpc.md
-      - Watching tables: watch.md
-      - Recipes: recipes.md
-      - Examples: examples.md
-      - The shell: shell.md
-      - consistency.md
-      - Transactions and retries: transactions.md
-      - SQL that is refused: sql-refused.md
-      - Limits: limits.md
-  - Operate:
-      - Operating: operating.md
-      - monitoring.md
-      - monitoring/metrics.md
-      - backup.md
-      - When something is wrong:
-          - replacing-a-node.md
-          - damaged-node.md
-          - repairing-node.md
-          - lost-quorum.md
-          - deleted-rows.md
-          - disk-full.md
-          - fatal-write.md
-          - wrong-clock.md
-          - held-writer.md
-      - The console: console.md
-      - Commands: commands.md
-      - configuration.md
-      - security.md
-      - tracing.md
-  - Evaluate:
-      - Reliability: reliability.md
-      - Test runs: reliability/runs.md
-      - Performance: performance.md
-      - Measurements: performance/measurements.md
-      - comparison.md
-      - How Raft goes wrong: pitfalls.md
-  - Contribute:
-      - contributing.md
-      - architecture.md
-      - driver-protocol.md
-      - Scenes for the core: scripts.md
-      - Decisions: decisions/README.md
+  - Home: index.md
+  - Guides:
+      - Quickstart: guides/quickstart.md
+      - Python driver: guides/driver.md
+      - Migrating from sqlite3: guides/from-sqlite3.md
+      - Migrating from PostgreSQL: guides/from-postgresql.md
+      - SQLAlchemy, pandas and Polars: guides/sqlalchemy.md
+      - Django: guides/django.md
+      - SQL over HTTP: guides/http.md
+      - SQL over gRPC: guides/grpc.md
+      - Watching tables: guides/watch.md
+      - Shell: guides/shell.md
+      - Web console: guides/console.md
+      - Recipes: guides/recipes.md
+      - Example applications: examples.md
+  - Concepts:
+      - Consistency levels: concepts/consistency.md
+      - Transactions and retries: concepts/transactions.md
+      - Reliability: concepts/reliability.md
+      - Performance: concepts/performance.md
+      - Comparison: concepts/comparison.md
+  - Operations:
+      - Deployment: operations/deployment.md
+      - Security: operations/security.md
+      - Backup and restore: operations/backup.md
+      - Monitoring: operations/monitoring.md
+      - Tracing: operations/tracing.md
+      - Runbooks:
+          - operations/runbooks/replace-node.md
+          - operations/runbooks/corrupted-node.md
+          - operations/runbooks/divergence.md
+          - operations/runbooks/lost-quorum.md
+          - operations/runbooks/deleted-rows.md
+          - operations/runbooks/disk-full.md
+          - operations/runbooks/hung-write.md
+          - operations/runbooks/clock-skew.md
+          - operations/runbooks/blocked-writes.md
+  - Reference:
+      - Command line: reference/cli.md
+      - Configuration: reference/configuration.md
+      - SQL support: reference/sql.md
+      - Limits: reference/limits.md
+      - Metrics: reference/metrics.md
+      - Benchmarks: reference/benchmarks.md
       - Changelog: changelog.md
+  - Internals:
+      - Architecture: architecture.md
+      - Contributing: contributing.md
+      - Driver protocol: internals/driver-protocol.md
+      - Raft pitfalls: internals/raft-pitfalls.md
+      - Raft test scenarios: internals/raft-scenarios.md
+      - Test results: internals/test-results.md
+      - Design decisions: decisions/README.md

@@ -1,4 +1,4 @@
-"""Write the ratios of docs/comparison.md from docs/performance/measurements.md.
+"""Write the ratios of docs/concepts/comparison.md from docs/reference/benchmarks.md.
 
 A measurement is told in one place; who compares takes it from there. --check only compares.
 """
@@ -9,7 +9,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 PEERS = ("rqlite", "etcd", "postgresql", "sqlite3")
-PAGE = ROOT / "docs" / "comparison.md"
+PAGE = ROOT / "docs/concepts/comparison.md"
 WORKLOADS = (
     "insert, 1 client",
     "insert, 64 clients",
@@ -35,7 +35,7 @@ row, which hides PostgreSQL's ability to run transactions concurrently.
 
 def measured() -> dict[str, dict[str, str]]:
     """The table of three nodes: each workload's cells by their heading."""
-    text = (ROOT / "docs" / "performance" / "measurements.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
     lines = text[text.index("| workload |") :].splitlines()
     heads = [head.strip() for head in lines[0].strip("|").split("|")]
     found = {}

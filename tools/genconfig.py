@@ -21,8 +21,8 @@ def written(page: str, name: str, table: str) -> str:
 def main() -> None:
     """Settings and metrics, each to its page."""
     for page, name, table in (
-        ("configuration.md", "settings", settings.table()),
-        ("monitoring/metrics.md", "metrics", metrics.table()),
+        ("reference/configuration.md", "settings", settings.table()),
+        ("reference/metrics.md", "metrics", metrics.table()),
     ):
         text = (DOCS / page).read_text()
         if "--check" not in sys.argv:

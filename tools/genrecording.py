@@ -1,4 +1,4 @@
-"""Record a program in a terminal as a picture that moves: docs/failover.svg, for the README.
+"""Record a program in a terminal as a picture that moves: docs/images/failover.svg, for the README.
 
 Every letter in it comes from a real run; only the wait for the first row is shortened. A viewer
 that does not animate, or is asked not to, shows the last screen.
@@ -19,7 +19,7 @@ from pathlib import Path
 import pyte
 
 ROOT = Path(__file__).parent.parent
-PICTURE = ROOT / "docs" / "failover.svg"
+PICTURE = ROOT / "docs/images/failover.svg"
 COMMAND = "python -m examples.failover"
 COLUMNS, LINES = 48, 10
 """So few that the letters can be read on a phone."""

@@ -114,7 +114,7 @@ spec:
             preStop:
               exec:
                 # A stopping node transfers leadership by itself too; this does it earlier.
-                # Where there are users, the URL of an admin is mounted: see docs/operating.md.
+                # Where there are users, the URL of an admin is mounted: see docs/operations/deployment.md.
                 command:
                   - sh
                   - -c

@@ -1,4 +1,4 @@
-# Rules for Prometheus; docs/monitoring.md says what to do about each.
+# Rules for Prometheus; docs/operations/monitoring.md says what to do about each.
 groups:
   - name: raftsql
     rules:

@@ -1,6 +1,6 @@
 """The driver's protocol: its frames, and the parser that splits a byte stream into messages.
 
-`docs/driver-protocol.md` is the specification. A client process keeps one connection (a "stream")
+`docs/internals/driver-protocol.md` is the specification. A client process keeps one connection (a "stream")
 to a node for all its database connections. The client sends `PREAMBLE`, and then both sides send
 messages. A message is a 4-byte big-endian length followed by a msgpack array of frames, and each
 frame is an array that starts with its tag. Readers use the default for missing fields. A client

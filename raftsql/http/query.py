@@ -34,7 +34,7 @@ class Query(msgspec.Struct):
     sql: str
     params: list[Any] | dict[str, Any] | None = None
     level: Literal["linearizable", "quorum", "stale"] | None = None
-    """The consistency of a read; see docs/consistency.md."""
+    """The consistency of a read; see docs/concepts/consistency.md."""
 
 
 class QueryResult(msgspec.Struct, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""The server side of the driver's protocol, for one socket (`docs/driver-protocol.md`).
+"""The server side of the driver's protocol, for one socket (`docs/internals/driver-protocol.md`).
 
 A connection passes through three states:
 

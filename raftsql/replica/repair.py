@@ -61,18 +61,18 @@ ADVICE_AFTER: Final = 4
 
 ADVICE: Final = (
     "It has been repaired {count} times in a row. If the other nodes are healthy, replace this one"
-    " (docs/repairing-node.md). If all nodes report this, restore the newest backup into a new"
+    " (docs/operations/runbooks/divergence.md). If all nodes report this, restore the newest backup into a new"
     " cluster"
 )
 
 NO_MAJORITY: Final = (
     "no majority of voters agrees on the data before entry {index}. Start any voter that is down,"
-    " or decide which node is correct (docs/repairing-node.md)"
+    " or decide which node is correct (docs/operations/runbooks/divergence.md)"
 )
 
 CONFLICT: Final = (
     "entry {index} was committed by a corrupt leader, and can't be applied to the majority's data."
-    " Decide which data to keep (docs/repairing-node.md)"
+    " Decide which data to keep (docs/operations/runbooks/divergence.md)"
 )
 
 

@@ -137,7 +137,7 @@ def exit_code(failure: BaseException) -> int:
 
 
 def _replacement_steps(context: ExitContext) -> str:
-    """Return the commands that replace the node, as in docs/damaged-node.md."""
+    """Return the commands that replace the node, as in docs/operations/runbooks/corrupted-node.md."""
     folder, url = context.folder.absolute(), next(iter(context.others), "HOST:PORT")
     start = "start it with the settings it had"
     if context.numbered:
@@ -145,7 +145,7 @@ def _replacement_steps(context: ExitContext) -> str:
     if not context.join:
         start += f", and with --join {','.join(context.others) or 'HOST:PORT'}"
     return (
-        "To replace this node (docs/damaged-node.md):\n"
+        "To replace this node (docs/operations/runbooks/corrupted-node.md):\n"
         f"    raftsql remove {context.node or 'N'} --url {url}\n"
         f"    mv {folder} {folder}.damaged\n"
         f"then {start}"

@@ -149,7 +149,7 @@ class _NodeCollector(Collector):
 
 
 def table() -> str:
-    """Return the metrics as a Markdown table for docs/monitoring.md."""
+    """Return the metrics as a Markdown table for docs/operations/monitoring.md."""
     kinds: dict[Any, str] = {COUNTER: "counter", GAUGE: "gauge", HISTOGRAM: "histogram"}
     rows = ["| metric | kind | what it is |", "|---|---|---|"]
     for spec in METRICS:

@@ -199,7 +199,7 @@ class NodeServer:
         log.warning(
             "this cluster has users, and its nodes have no certificates: clients' rows and tokens"
             " travel in the clear, and a program that listens on the network of %s can pose as a"
-            " user. Give the nodes certificates (docs/security.md), or close that network"
+            " user. Give the nodes certificates (docs/operations/security.md), or close that network"
             " to other programs", self.settings.listen,
         )  # fmt: skip
 

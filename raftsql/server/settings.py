@@ -1,7 +1,7 @@
 """The settings of a node, with type, default and help, from flags, environment and a TOML file.
 
 Flags win over the environment, the environment over the file, the file over defaults. The command
-line, its help and docs/configuration.md are made from SETTINGS: to add a setting, add one line
+line, its help and docs/reference/configuration.md are made from SETTINGS: to add a setting, add one line
 there and run `make configuration`.
 """
 
@@ -317,7 +317,7 @@ def _check_http(settings: ServeSettings) -> None:
     if not (settings.insecure or settings.tls_cert or is_loopback(settings.http)):
         raise BadSettings(
             f"{flag} on {settings.http} would take passwords in the clear: name a certificate "
-            "with --tls-cert, --tls-key and --tls-ca (see docs/security.md), serve it on "
+            "with --tls-cert, --tls-key and --tls-ca (see docs/operations/security.md), serve it on "
             "127.0.0.1, or pass --insecure where the network itself is trusted"
         )
 
@@ -328,7 +328,7 @@ def _check_tls(settings: ServeSettings) -> None:
     missing = [name for name, value in own.items() if not value]
     others = settings.tls_client_ca or settings.tls_peer_cert or settings.tls_peer_key
     if missing and (len(missing) < len(own) or others):
-        raise BadSettings(f"TLS needs {', '.join(missing)} too: see docs/security.md")
+        raise BadSettings(f"TLS needs {', '.join(missing)} too: see docs/operations/security.md")
     if bool(settings.tls_peer_cert) != bool(settings.tls_peer_key):
         raise BadSettings("tls_peer_cert and tls_peer_key go together: give both, or none")
     port = int(settings.listen.rpartition(":")[2])
@@ -341,7 +341,7 @@ def _check_reach(settings: ServeSettings) -> None:
         host = host_of(settings.listen)
         raise BadSettings(
             f"{host} can be reached from other machines, and this node has neither TLS nor users: "
-            "name a certificate with --tls-cert, --tls-key and --tls-ca (see docs/security.md), "
+            "name a certificate with --tls-cert, --tls-key and --tls-ca (see docs/operations/security.md), "
             "listen on 127.0.0.1, or pass --insecure where the network itself is trusted"
         )
     if host_of(settings.advertise) in ALL_INTERFACES:
@@ -523,7 +523,7 @@ def after_reload(
 
 
 def table() -> str:
-    """Return the settings as a Markdown table for docs/configuration.md."""
+    """Return the settings as a Markdown table for docs/reference/configuration.md."""
     rows = ["| setting | what it is | default | reload |", "|---|---|---|---|"]
     for setting in SETTINGS:
         shown = _shown_default(setting)

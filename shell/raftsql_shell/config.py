@@ -17,7 +17,7 @@ from raftsql_shell.output import CommandError, did_you_mean
 
 @dataclass(slots=True)
 class Config:
-    """The settings with their defaults; docs/shell.md describes each."""
+    """The settings with their defaults; docs/guides/shell.md describes each."""
 
     mode: str = "box"
     null: str | None = None

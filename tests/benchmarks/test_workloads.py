@@ -34,7 +34,7 @@ def test_every_workload_has_a_name_of_its_own() -> None:
 
 
 def test_every_group_is_told_in_the_documentation() -> None:
-    text = (ROOT / "docs" / "performance.md").read_text()
+    text = (ROOT / "docs/concepts/performance.md").read_text()
     options = parsed([])
     missing = [group for group in (*GROUPS, *options.peers) if f"`{group}`" not in text]
     assert not missing

@@ -159,7 +159,7 @@ def test_the_url_that_a_pod_hands_over_with_is_a_secret_that_may_be_missing() ->
     pod = objects()["StatefulSet", "raftsql"]["spec"]["template"]["spec"]
     volume = next(one for one in pod["volumes"] if one["name"] == "operator")
     assert volume["secret"]["optional"] is True
-    page = (ROOT / "docs" / "operating.md").read_text()
+    page = (ROOT / "docs/operations/deployment.md").read_text()
     assert f"kubectl create secret generic {volume['secret']['secretName']} --from-file=url" in page
 
 
@@ -205,7 +205,7 @@ def test_the_units_settings_form_a_cluster() -> None:
 
 def test_every_rule_is_about_metrics_that_a_node_tells_and_is_explained() -> None:
     rules = yaml.safe_load((DEPLOY / "prometheus" / "alerts.yml").read_text())
-    page = (ROOT / "docs" / "monitoring.md").read_text()
+    page = (ROOT / "docs/operations/monitoring.md").read_text()
     (group,) = rules["groups"]
     for rule in group["rules"]:
         assert metrics_in(rule["expr"]) <= known_metrics(), rule["alert"]
@@ -216,7 +216,7 @@ def test_every_rule_is_about_metrics_that_a_node_tells_and_is_explained() -> Non
 
 def test_every_alarm_of_the_page_is_a_rule_and_says_what_to_do() -> None:
     rules = yaml.safe_load((DEPLOY / "prometheus" / "alerts.yml").read_text())
-    page = (ROOT / "docs" / "monitoring.md").read_text()
+    page = (ROOT / "docs/operations/monitoring.md").read_text()
     part = page.partition("## What each alarm means")[2].partition("\n## ")[0]
     rows = [
         line.strip("|").split("|") for line in part.splitlines() if line.startswith("| Raftsql")

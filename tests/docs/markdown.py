@@ -16,7 +16,8 @@ _LINK = re.compile(r"(?<!!)\[(?:[^\]\[]|\[[^\]]*\])*\]\((?P<target>[^)\s]+)\)")
 def pages() -> list[Path]:
     """Every page that a reader meets."""
     top = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")]
-    return [*(page for page in top if page.exists()), *sorted((ROOT / "docs").glob("*.md"))]
+    docs = sorted((ROOT / "docs").rglob("*.md"))
+    return [*top, *(page for page in docs if page.parent.name != "decisions")]
 
 
 def name_of(page: Path) -> str:

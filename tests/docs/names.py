@@ -89,7 +89,7 @@ def pages() -> list[Named]:
 
 def kinds() -> list[Kind]:
     """All of it."""
-    operating = ("commands.md", "security.md", "console.md", "lost-quorum.md")
+    operating = ("reference/cli.md", "operations/security.md", "guides/console.md", "operations/runbooks/lost-quorum.md")
     shell = [
         flag
         for action in shell_command.parser()._actions
@@ -107,21 +107,21 @@ def kinds() -> list[Kind]:
     return [
         Kind("Commands", _commands(), operating),
         Kind("Flags of commands", flags(), operating),
-        Kind("Settings of a node", named(settings), ("configuration.md",)),
-        Kind("Variables of the environment", named(variables), ("configuration.md", "driver.md")),
-        Kind("Options of the shell", named(shell), ("shell.md",)),
-        Kind("Commands of the shell", named(commands.registry()), ("shell.md",)),
-        Kind("Formats of the shell", named(MODES), ("shell.md",)),
-        Kind("Options of a URL", named([*conninfo._OPTIONS, "host"]), ("driver.md",)),
+        Kind("Settings of a node", named(settings), ("reference/configuration.md",)),
+        Kind("Variables of the environment", named(variables), ("reference/configuration.md", "guides/driver.md")),
+        Kind("Options of the shell", named(shell), ("guides/shell.md",)),
+        Kind("Commands of the shell", named(commands.registry()), ("guides/shell.md",)),
+        Kind("Formats of the shell", named(MODES), ("guides/shell.md",)),
+        Kind("Options of a URL", named([*conninfo._OPTIONS, "host"]), ("guides/driver.md",)),
         Kind(
             "Levels of reads",
             named(one.name.lower() for one in frames.Consistency),
-            ("consistency.md",),
+            ("concepts/consistency.md",),
         ),
-        Kind("Errors", named(errors()), ("transactions.md", "driver.md")),
-        Kind("Other names of the driver", others, ("driver.md", "from-sqlite3.md")),
-        Kind("Pages over HTTP", pages(), ("monitoring.md",)),
-        Kind("Metrics", named(measured), ("monitoring/metrics.md",)),
+        Kind("Errors", named(errors()), ("concepts/transactions.md", "guides/driver.md")),
+        Kind("Other names of the driver", others, ("guides/driver.md", "guides/from-sqlite3.md")),
+        Kind("Pages over HTTP", pages(), ("operations/monitoring.md",)),
+        Kind("Metrics", named(measured), ("reference/metrics.md",)),
     ]
 
 

@@ -23,7 +23,7 @@ BOOKS = (
 
 
 def a_library(session: Session) -> None:
-    """The tables of docs/shell.md, and the files that its scripts read."""
+    """The tables of docs/guides/shell.md, and the files that its scripts read."""
     session.run(f'raftsql -c "{BOOKS}"')
     (session.folder / "schema.sql").write_text("CREATE TABLE shelf(a);")
     (session.folder / "data.sql").write_text("INSERT INTO shelf VALUES(1);")
@@ -171,7 +171,7 @@ class Machines:
 
 
 def running_machines(session: Session) -> Machines:
-    """The same machines, with the cluster of docs/operating.md."""
+    """The same machines, with the cluster of docs/operations/deployment.md."""
     nodes = "10.0.0.1:4001,10.0.0.2:4001,10.0.0.3:4001"
     machines = Machines(session)
     machines.serve(
@@ -208,7 +208,7 @@ PASSWORD = "correct-horse-battery"
 
 
 class Guarded:
-    """The machines of docs/security.md, which have one certificate here, and users."""
+    """The machines of docs/operations/security.md, which have one certificate here, and users."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -241,7 +241,7 @@ class Guarded:
 
 
 def proto_file(session: Session) -> None:
-    """The reader of docs/grpc.md has copied the service definition."""
+    """The reader of docs/guides/grpc.md has copied the service definition."""
     shutil.copy(ROOT / "proto" / "database.proto", session.folder)
 
 
@@ -249,15 +249,15 @@ WITH_NODES = (running_machines, deleted_customers)
 """What starts nodes of its own."""
 
 SCENERY: dict[str, Callable[[Session], object]] = {
-    "docs/shell.md": a_library,
-    "docs/operating.md": Machines,
-    "docs/monitoring.md": shared_machines,
-    "docs/disk-full.md": shared_machines,
-    "docs/backup.md": running_machines,
-    "docs/deleted-rows.md": deleted_customers,
-    "docs/replacing-a-node.md": running_machines,
-    "docs/damaged-node.md": running_machines,
-    "docs/lost-quorum.md": running_machines,
-    "docs/grpc.md": proto_file,
-    "docs/security.md": Guarded,
+    "docs/guides/shell.md": a_library,
+    "docs/operations/deployment.md": Machines,
+    "docs/operations/monitoring.md": shared_machines,
+    "docs/operations/runbooks/disk-full.md": shared_machines,
+    "docs/operations/backup.md": running_machines,
+    "docs/operations/runbooks/deleted-rows.md": deleted_customers,
+    "docs/operations/runbooks/replace-node.md": running_machines,
+    "docs/operations/runbooks/corrupted-node.md": running_machines,
+    "docs/operations/runbooks/lost-quorum.md": running_machines,
+    "docs/guides/grpc.md": proto_file,
+    "docs/operations/security.md": Guarded,
 }

@@ -1,4 +1,4 @@
-"""docs/limits.md says the numbers that the code has."""
+"""docs/reference/limits.md says the numbers that the code has."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.docs.markdown import ROOT
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 ROW = re.compile(r"^\| (?P<what>[^|]+) \| (?P<bound>[^|]*\d[^|]*) \|.*\|$", re.MULTILINE)
 NUMBER = re.compile(r"(?P<number>\d[\d,]*\d|\d)(?: (?P<unit>KiB|MiB|GiB|s)\b)?")
-ROWS = list(ROW.finditer((ROOT / "docs" / "limits.md").read_text(encoding="utf-8")))
+ROWS = list(ROW.finditer((ROOT / "docs/reference/limits.md").read_text(encoding="utf-8")))
 
 SETTINGS = "raftsql.server.settings.ServeSettings"
 CONSTANTS = {

@@ -33,9 +33,9 @@ def test_every_link_within_the_project_leads_somewhere(page: Path) -> None:
 def test_a_link_that_leads_nowhere_would_be_noticed(tmp_path: Path) -> None:
     page = ROOT / "README.md"
     assert "no such file" in problem(page, "docs/absent.md")
-    assert "no such heading" in problem(page, "docs/driver.md#absent")
+    assert "no such heading" in problem(page, "docs/guides/driver.md#absent")
     assert "out of the project" in problem(page, "../../")
-    assert problem(page, "docs/driver.md#connecting") == ""
+    assert problem(page, "docs/guides/driver.md#connecting") == ""
 
 
 def test_every_page_is_reached_from_the_readme() -> None:

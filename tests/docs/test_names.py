@@ -18,7 +18,7 @@ def test_every_public_name_is_told_on_a_page() -> None:
 
 def test_a_name_that_no_page_tells_would_be_noticed() -> None:
     absent, present = named(["--absent", "--unchecked"])
-    assert untold(Kind("Flags", [absent, present], ("commands.md", "driver.md"))) == ["--absent"]
+    assert untold(Kind("Flags", [absent, present], ("reference/cli.md", "guides/driver.md"))) == ["--absent"]
 
 
 def test_a_name_within_a_longer_one_does_not_count() -> None:
@@ -37,7 +37,7 @@ def test_no_kind_of_name_is_forgotten() -> None:
 
 
 def test_ratios_are_those_that_were_measured() -> None:
-    """`make configuration` takes them from docs/performance/measurements.md."""
+    """`make configuration` takes them from docs/reference/benchmarks.md."""
     assert gencomparison.written() == gencomparison.PAGE.read_text(encoding="utf-8")
 
 

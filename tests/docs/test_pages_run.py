@@ -89,7 +89,7 @@ def parts(block: Block) -> Iterator[Block]:
 
 def _followed() -> list[Any]:
     """The pages, of which those that build and break clusters take long."""
-    slow = {"docs/operating.md", "docs/security.md"}
+    slow = {"docs/operations/deployment.md", "docs/operations/security.md"}
     slow |= {name for name, scenery in SCENERY.items() if scenery in WITH_NODES}
     marks = pytest.mark.long
     return [pytest.param(page, marks=marks if name_of(page) in slow else []) for page in pages()]

@@ -11,7 +11,7 @@ import raftsql
 from raftsql_driver.conninfo import _OPTIONS, Options
 
 DOCS = Path(__file__).parents[2] / "docs"
-TEXT = "".join((DOCS / name).read_text("utf-8") for name in ("driver.md", "from-sqlite3.md"))
+TEXT = "".join((DOCS / name).read_text("utf-8") for name in ("guides/driver.md", "guides/from-sqlite3.md"))
 
 
 @pytest.mark.parametrize(

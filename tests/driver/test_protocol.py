@@ -175,7 +175,7 @@ def test_stream_delivers_earlier_responses_before_it_closes(data: bytes) -> None
 
 
 def test_specification_lists_the_tag_and_the_fields_of_every_frame() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "driver-protocol.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/internals/driver-protocol.md").read_text()
     documented = set(re.findall(r"^\| (\d+) \| `(\w+)` \| (.*?) \|", page, re.MULTILINE))
     assert documented == {
         (str(kind.__struct_config__.tag), kind.__name__, ", ".join(kind.__struct_fields__))

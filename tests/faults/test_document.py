@@ -28,5 +28,5 @@ def test_a_document_without_the_marks_is_left_alone(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["runs", "hunts", "soak"])
 def test_the_page_of_test_runs_has_a_place_for_each_table(name: str) -> None:
-    text = (PROJECT / "docs" / "reliability" / "runs.md").read_text()
+    text = (PROJECT / "docs/internals/test-results.md").read_text()
     assert text.count(f"<!-- begin {name} -->") == text.count(f"<!-- end {name} -->") == 1

@@ -1,4 +1,4 @@
-"""The programs in docs/http.md, run where their language is installed and its packages are had."""
+"""The programs in docs/guides/http.md, run where their language is installed and its packages are had."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_quickstart_does_what_it_says(kind: str, tmp_path: Path) -> None:
         pytest.skip("building its packages takes minutes: make test-quickstarts")
     if shutil.which(tool) is None:
         pytest.skip(f"{tool} is not installed")
-    program = next(one.text for one in blocks(ROOT / "docs/http.md") if one.kind == kind)
+    program = next(one.text for one in blocks(ROOT / "docs/guides/http.md") if one.kind == kind)
     folder, address = tmp_path / "program", f"127.0.0.1:{free_port()}"
     folder.mkdir()
     for command in language.prepare:

@@ -1,4 +1,4 @@
-"""Three nodes as docs/operating.md starts them: by one command line, at first and ever after."""
+"""Three nodes as docs/operations/deployment.md starts them: by one command line, at first and ever after."""
 
 from __future__ import annotations
 

@@ -12,9 +12,17 @@ from tests.nodes import put_program
 
 ROOT = Path(__file__).parent.parent.parent
 PAGES = (
-    "operating", "monitoring", "backup", "replacing-a-node", "damaged-node", "repairing-node",
-    "lost-quorum", "disk-full", "wrong-clock", "held-writer",
-)  # fmt: skip
+    "operations/deployment",
+    "operations/monitoring",
+    "operations/backup",
+    "operations/runbooks/replace-node",
+    "operations/runbooks/corrupted-node",
+    "operations/runbooks/divergence",
+    "operations/runbooks/lost-quorum",
+    "operations/runbooks/disk-full",
+    "operations/runbooks/clock-skew",
+    "operations/runbooks/blocked-writes",
+)
 PAGE = "\n".join((ROOT / "docs" / f"{name}.md").read_text() for name in PAGES)
 COMMAND_SECONDS = 60.0
 

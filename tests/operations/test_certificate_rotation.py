@@ -1,4 +1,4 @@
-"""Certificates and their CA are replaced under load, as docs/operating.md says."""
+"""Certificates and their CA are replaced under load, as docs/operations/deployment.md says."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A page, a record of the journal, a chunk of a snapshot go bad under a cluster that is in use.
 
 Each time: it is found and named, no wrong answer was given meanwhile, and the commands that
-docs/damaged-node.md prints bring the node back from what the others hold.
+docs/operations/runbooks/corrupted-node.md prints bring the node back from what the others hold.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class Drill:
             f"raftsql remove {self.number} --url {node.address}" for node in self.others
         ]
         assert commands[1] == f"mv {self.victim.folder} {self.victim.folder}.damaged"
-        assert "damaged-node.md" in said[1]
+        assert "corrupted-node.md" in said[1]
 
     def is_repaired(self) -> None:
         """The page's commands bring the node back; all hold the same."""

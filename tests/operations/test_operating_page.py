@@ -84,7 +84,7 @@ async def test_every_field_of_a_status_is_on_the_page_and_the_reverse(tmp_path: 
 
 
 def test_the_table_of_metrics_is_the_definitions() -> None:
-    page = Path(__file__).parents[2] / "docs" / "monitoring" / "metrics.md"
+    page = Path(__file__).parents[2] / "docs/reference/metrics.md"
     assert table() in page.read_text(), "make configuration"
 
 

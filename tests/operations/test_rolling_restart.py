@@ -16,7 +16,7 @@ def test_a_rolling_restart_fails_no_request(tmp_path: Path, leader_is: str) -> N
     with Nodes(tmp_path / "nodes", 3) as nodes:
         with Load(nodes.url) as load:
             load.goes_on(nodes.wait_until)
-            # The leader last, as docs/operating.md says, is handed over once; but first works too.
+            # The leader last, as docs/operations/deployment.md says, is handed over once; but first works too.
             leader = nodes.leader()
             others = [n for n in (1, 2, 3) if n != leader]
             for number in [*others, leader] if leader_is == "last" else [leader, *others]:

@@ -1,4 +1,4 @@
-"""docs/pitfalls.md names tests that exist, for every one of the pitfalls."""
+"""docs/internals/raft-pitfalls.md names tests that exist, for every one of the pitfalls."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ HERE = Path(__file__).parent
 
 def rows() -> list[tuple[int, str]]:
     """Number and tests of each pitfall."""
-    page = (HERE.parents[1] / "docs" / "pitfalls.md").read_text()
+    page = (HERE.parents[1] / "docs/internals/raft-pitfalls.md").read_text()
     found = re.findall(r"^(\d+)\. .*?: (.*)$", page, re.MULTILINE)
     return [(int(number), tests) for number, tests in found]
 

@@ -34,7 +34,7 @@ def test_every_script_says_why_it_exists() -> None:
 
 
 def test_every_command_shows_how_it_is_written() -> None:
-    """docs/scripts.md leads there."""
+    """docs/internals/raft-scenarios.md leads there."""
     names = [name.removeprefix("do_") for name in dir(Verbs) if name.startswith("do_")]
     firsts = {name: (getattr(Verbs, f"do_{name}").__doc__ or "").split("\n")[0] for name in names}
     assert [name for name, first in firsts.items() if not first.startswith(name)] == []

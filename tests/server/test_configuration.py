@@ -112,7 +112,7 @@ def test_http_needs_a_port_of_its_own() -> None:
 
 
 def test_the_documents_table_is_the_definitions() -> None:
-    assert table() in (ROOT / "docs" / "configuration.md").read_text(), "make configuration"
+    assert table() in (ROOT / "docs/reference/configuration.md").read_text(), "make configuration"
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda s: s.name)
@@ -125,7 +125,7 @@ def test_every_setting_has_a_flag_a_variable_and_a_row(setting: Setting) -> None
 
 
 def test_the_file_in_the_documents_is_one(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "configuration.md").read_text()
+    page = (ROOT / "docs/reference/configuration.md").read_text()
     file = tmp_path / "example.toml"
     file.write_text(page.split("```toml\n")[1].split("```")[0])
     assert decided("--config", str(file)).bootstrap_expect == 3

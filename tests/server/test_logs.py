@@ -171,7 +171,7 @@ def test_a_node_beyond_repair_names_the_commands_that_replace_it(failure: Except
     said = exit_message(failure, ExitContext(Path("/var/d"), 3, ["h1:4001", "h2:4001"]))
     assert said.splitlines() == [
         str(failure),
-        "To replace this node (docs/damaged-node.md):",
+        "To replace this node (docs/operations/runbooks/corrupted-node.md):",
         "    raftsql remove 3 --url h1:4001",
         "    mv /var/d /var/d.damaged",
         "then start it with the settings it had",

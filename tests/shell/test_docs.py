@@ -15,7 +15,7 @@ from raftsql_shell.config import Config
 from raftsql_shell.formats import FORMATS
 from raftsql_shell.program import parser
 
-TEXT = (Path(__file__).parents[2] / "docs" / "shell.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "docs/guides/shell.md").read_text(encoding="utf-8")
 PLAIN = TEXT.replace("\\|", "|")
 
 

@@ -20,7 +20,7 @@ from tests.shell.test_scripting import run
 
 pytestmark = pytest.mark.e2e
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "shell.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/guides/shell.md"
 BLOCK = re.compile(
     r"(?P<mark><!-- screen: (?P<name>[\w-]+) -->\n```text\n)(?P<text>.*?)(?=```\n)", re.S
 )
@@ -115,7 +115,7 @@ def _steady_row(line: str) -> str:
 def _compare(name: str, shown: str, request: pytest.FixtureRequest) -> None:
     document = DOCUMENT.read_text(encoding="utf-8")
     block = next((each for each in BLOCK.finditer(document) if each["name"] == name), None)
-    assert block is not None, f"docs/shell.md has no screen {name}"
+    assert block is not None, f"docs/guides/shell.md has no screen {name}"
     if request.config.getoption("rewrite", default=False):
         start, end = block.span("text")
         DOCUMENT.write_text(document[:start] + shown + document[end:], encoding="utf-8")

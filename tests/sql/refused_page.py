@@ -1,5 +1,5 @@
 # ruff: noqa: E501
-"""Writes docs/sql-refused.md from the lists themselves: `python -m tests.sql.refused_page`."""
+"""Writes docs/reference/sql.md from the lists themselves: `python -m tests.sql.refused_page`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import Explanation
 from raftsql.sql.classify import Mode, Rejected
 
-PAGE = Path(__file__).parents[2] / "docs" / "sql-refused.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/sql.md"
 
 STATEMENTS = [
     "ATTACH 'other.db' AS other",
@@ -76,7 +76,7 @@ SQLite's own [limits](limits.md) for a statement are 2,000 columns, 500 terms of
 arguments of a function and triggers within triggers.
 
 The time of a few functions is the product of their arguments' lengths, and a timeout can't interrupt them. So a pattern of LIKE or GLOB may have 1,000 bytes, and for REGEXP the
-bytes of the text times the instructions of the compiled pattern may be 200 million (a typical pattern has 10 to 200 instructions). `json_patch` has no such limit: two objects of 20,000 keys each take six seconds, and a write that runs too far past its timeout [restarts the leader](fatal-write.md).
+bytes of the text times the instructions of the compiled pattern may be 200 million (a typical pattern has 10 to 200 instructions). `json_patch` has no such limit: two objects of 20,000 keys each take six seconds, and a write that runs too far past its timeout [restarts the leader](../operations/runbooks/hung-write.md).
 """
 
 

@@ -1,4 +1,4 @@
-"""The views as they look: pictures for docs/console.md, on a phone, in the dark, by keys alone.
+"""The views as they look: pictures for docs/guides/console.md, on a phone, in the dark, by keys alone.
 
 `pytest tests/console/browser/test_looks.py --rewrite` keeps the pictures that are made. Letters are
 drawn differently on every machine, so pictures are not compared; that each view has one, and shows
@@ -23,8 +23,8 @@ from tests.nodes import until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "console.md"
-PICTURES = DOCUMENT.with_suffix("")
+DOCUMENT = Path(__file__).parents[3] / "docs/guides/console.md"
+PICTURES = DOCUMENT.parents[1] / "images" / "console"
 BYTES_MAX = 200_000
 SAMPLES_SECONDS = 150.0
 """For twenty samples, of which there is one a second where a machine has the time."""
@@ -199,7 +199,7 @@ def test_each_view_is_shown_and_has_its_picture(
     if rewrite:
         PICTURES.mkdir(exist_ok=True)
         browser.picture(picture)
-    assert f"](console/{name}.png)" in DOCUMENT.read_text()
+    assert f"](../images/console/{name}.png)" in DOCUMENT.read_text()
     assert 5_000 < picture.stat().st_size < BYTES_MAX
     if name == "transaction":
         browser.button("Roll back")
@@ -207,7 +207,7 @@ def test_each_view_is_shown_and_has_its_picture(
 
 
 def test_no_picture_is_left_over() -> None:
-    named = set(re.findall(r"\]\(console/([\w-]+)\.png\)", DOCUMENT.read_text()))
+    named = set(re.findall(r"\]\(\.\./images/console/([\w-]+)\.png\)", DOCUMENT.read_text()))
     assert named == {path.stem for path in PICTURES.glob("*.png")} == {*VIEWS}
 
 
