@@ -40,8 +40,8 @@ class StatusRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class StatusReply(_message.Message):
-    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease", "transferring_to", "age_ms", "writes_waiting", "reads_waiting", "transactions_open", "transactions_waiting", "writer_held_by", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waits_for", "repairs", "failure", "members", "removed", "alive", "ready", "unready_because", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "verified")
+class StatusResponse(_message.Message):
+    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify")
     class CertificatesValidUntilEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -65,27 +65,27 @@ class StatusReply(_message.Message):
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     APPLYING_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    LEASE_FIELD_NUMBER: _ClassVar[int]
+    LEASE_VALID_FIELD_NUMBER: _ClassVar[int]
     TRANSFERRING_TO_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
-    WRITES_WAITING_FIELD_NUMBER: _ClassVar[int]
-    READS_WAITING_FIELD_NUMBER: _ClassVar[int]
+    PENDING_WRITES_FIELD_NUMBER: _ClassVar[int]
+    PENDING_READS_FIELD_NUMBER: _ClassVar[int]
     TRANSACTIONS_OPEN_FIELD_NUMBER: _ClassVar[int]
     TRANSACTIONS_WAITING_FIELD_NUMBER: _ClassVar[int]
-    WRITER_HELD_BY_FIELD_NUMBER: _ClassVar[int]
+    WRITE_LOCK_HOLDER_FIELD_NUMBER: _ClassVar[int]
     DATABASE_BYTES_FIELD_NUMBER: _ClassVar[int]
     WAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     JOURNAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     COMPACTIONS_FIELD_NUMBER: _ClassVar[int]
-    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
-    REPAIRS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FOR_FIELD_NUMBER: _ClassVar[int]
+    REPAIR_REASON_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     ALIVE_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
-    UNREADY_BECAUSE_FIELD_NUMBER: _ClassVar[int]
+    UNREADY_REASON_FIELD_NUMBER: _ClassVar[int]
     UPTIME_SECONDS_FIELD_NUMBER: _ClassVar[int]
     HTTP_FIELD_NUMBER: _ClassVar[int]
     CONSOLE_FIELD_NUMBER: _ClassVar[int]
@@ -93,7 +93,7 @@ class StatusReply(_message.Message):
     STATEMENTS_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATES_VALID_UNTIL_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
-    VERIFIED_FIELD_NUMBER: _ClassVar[int]
+    LAST_VERIFY_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     cluster: str
@@ -110,27 +110,27 @@ class StatusReply(_message.Message):
     commit_index: int
     applied_index: int
     applying_seconds: float
-    lease: bool
+    lease_valid: bool
     transferring_to: int
     age_ms: int
-    writes_waiting: int
-    reads_waiting: int
+    pending_writes: int
+    pending_reads: int
     transactions_open: int
     transactions_waiting: int
-    writer_held_by: WriteLockHolder
+    write_lock_holder: WriteLockHolder
     database_bytes: int
     wal_bytes: int
     journal_bytes: int
     sessions: int
     compactions: int
-    waits_for: str
-    repairs: str
+    waiting_for: str
+    repair_reason: str
     failure: str
     members: _containers.RepeatedCompositeFieldContainer[MemberStatus]
     removed: _containers.RepeatedScalarFieldContainer[int]
     alive: bool
     ready: bool
-    unready_because: str
+    unready_reason: str
     uptime_seconds: int
     http: str
     console: str
@@ -138,48 +138,48 @@ class StatusReply(_message.Message):
     statements: StatementCounts
     certificates_valid_until: _containers.MessageMap[str, _timestamp_pb2.Timestamp]
     archive: ArchiveStatus
-    verified: VerifySummary
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., writes_waiting: _Optional[int] = ..., reads_waiting: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., writer_held_by: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waits_for: _Optional[str] = ..., repairs: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_because: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., verified: _Optional[_Union[VerifySummary, _Mapping]] = ...) -> None: ...
+    last_verify: VerifySummary
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ...) -> None: ...
 
 class MemberStatus(_message.Message):
-    __slots__ = ("node_id", "address", "voter", "priority", "leader", "match", "flow", "heard_ms_ago", "version")
+    __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
-    MATCH_FIELD_NUMBER: _ClassVar[int]
-    FLOW_FIELD_NUMBER: _ClassVar[int]
-    HEARD_MS_AGO_FIELD_NUMBER: _ClassVar[int]
+    MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_STATE_FIELD_NUMBER: _ClassVar[int]
+    LAST_CONTACT_MS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     voter: bool
     priority: int
     leader: bool
-    match: int
-    flow: ReplicationState
-    heard_ms_ago: int
+    match_index: int
+    replication_state: ReplicationState
+    last_contact_ms: int
     version: str
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match: _Optional[int] = ..., flow: _Optional[_Union[ReplicationState, str]] = ..., heard_ms_ago: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match_index: _Optional[int] = ..., replication_state: _Optional[_Union[ReplicationState, str]] = ..., last_contact_ms: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
 
 class WriteLockHolder(_message.Message):
-    __slots__ = ("transaction", "user", "client", "held_seconds", "others_waiting", "others_waited_seconds", "statement")
+    __slots__ = ("transaction", "user", "client", "held_seconds", "blocked_writers", "blocked_seconds", "statement")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     HELD_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    OTHERS_WAITING_FIELD_NUMBER: _ClassVar[int]
-    OTHERS_WAITED_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_WRITERS_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_SECONDS_FIELD_NUMBER: _ClassVar[int]
     STATEMENT_FIELD_NUMBER: _ClassVar[int]
     transaction: int
     user: str
     client: str
     held_seconds: float
-    others_waiting: int
-    others_waited_seconds: float
+    blocked_writers: int
+    blocked_seconds: float
     statement: str
-    def __init__(self, transaction: _Optional[int] = ..., user: _Optional[str] = ..., client: _Optional[str] = ..., held_seconds: _Optional[float] = ..., others_waiting: _Optional[int] = ..., others_waited_seconds: _Optional[float] = ..., statement: _Optional[str] = ...) -> None: ...
+    def __init__(self, transaction: _Optional[int] = ..., user: _Optional[str] = ..., client: _Optional[str] = ..., held_seconds: _Optional[float] = ..., blocked_writers: _Optional[int] = ..., blocked_seconds: _Optional[float] = ..., statement: _Optional[str] = ...) -> None: ...
 
 class StatementCounts(_message.Message):
     __slots__ = ("writes", "reads", "write_buckets")
@@ -192,38 +192,38 @@ class StatementCounts(_message.Message):
     def __init__(self, writes: _Optional[int] = ..., reads: _Optional[int] = ..., write_buckets: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ArchiveStatus(_message.Message):
-    __slots__ = ("to", "index", "copy_index", "age_seconds", "failure")
-    TO_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("destination", "index", "base_index", "age_seconds", "failure")
+    DESTINATION_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
-    COPY_INDEX_FIELD_NUMBER: _ClassVar[int]
+    BASE_INDEX_FIELD_NUMBER: _ClassVar[int]
     AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
-    to: str
+    destination: str
     index: int
-    copy_index: int
+    base_index: int
     age_seconds: int
     failure: str
-    def __init__(self, to: _Optional[str] = ..., index: _Optional[int] = ..., copy_index: _Optional[int] = ..., age_seconds: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
+    def __init__(self, destination: _Optional[str] = ..., index: _Optional[int] = ..., base_index: _Optional[int] = ..., age_seconds: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class VerifySummary(_message.Message):
-    __slots__ = ("index", "equal", "complete", "differences", "damaged")
+    __slots__ = ("index", "equal", "complete", "differences", "corrupted")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     EQUAL_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
-    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    CORRUPTED_FIELD_NUMBER: _ClassVar[int]
     index: int
     equal: bool
     complete: bool
     differences: _containers.RepeatedCompositeFieldContainer[TableDifference]
-    damaged: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, index: _Optional[int] = ..., equal: bool = ..., complete: bool = ..., differences: _Optional[_Iterable[_Union[TableDifference, _Mapping]]] = ..., damaged: _Optional[_Iterable[int]] = ...) -> None: ...
+    corrupted: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, index: _Optional[int] = ..., equal: bool = ..., complete: bool = ..., differences: _Optional[_Iterable[_Union[TableDifference, _Mapping]]] = ..., corrupted: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MetricsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class MetricsReply(_message.Message):
+class MetricsResponse(_message.Message):
     __slots__ = ("text",)
     TEXT_FIELD_NUMBER: _ClassVar[int]
     text: str
@@ -255,15 +255,15 @@ class CompactRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class CompactReply(_message.Message):
-    __slots__ = ("dropped_upto", "durable_upto")
-    DROPPED_UPTO_FIELD_NUMBER: _ClassVar[int]
-    DURABLE_UPTO_FIELD_NUMBER: _ClassVar[int]
-    dropped_upto: int
-    durable_upto: int
-    def __init__(self, dropped_upto: _Optional[int] = ..., durable_upto: _Optional[int] = ...) -> None: ...
+class CompactResponse(_message.Message):
+    __slots__ = ("compacted_index", "durable_index")
+    COMPACTED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    DURABLE_INDEX_FIELD_NUMBER: _ClassVar[int]
+    compacted_index: int
+    durable_index: int
+    def __init__(self, compacted_index: _Optional[int] = ..., durable_index: _Optional[int] = ...) -> None: ...
 
-class AddMemberRequest(_message.Message):
+class SetMemberRoleRequest(_message.Message):
     __slots__ = ("node", "learner")
     NODE_FIELD_NUMBER: _ClassVar[int]
     LEARNER_FIELD_NUMBER: _ClassVar[int]
@@ -277,7 +277,7 @@ class RemoveMemberRequest(_message.Message):
     node: int
     def __init__(self, node: _Optional[int] = ...) -> None: ...
 
-class MembersReply(_message.Message):
+class MembersResponse(_message.Message):
     __slots__ = ("members",)
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     members: _containers.RepeatedCompositeFieldContainer[MemberStatus]
@@ -289,7 +289,7 @@ class TransferRequest(_message.Message):
     node: int
     def __init__(self, node: _Optional[int] = ...) -> None: ...
 
-class TransferReply(_message.Message):
+class TransferResponse(_message.Message):
     __slots__ = ("leader",)
     LEADER_FIELD_NUMBER: _ClassVar[int]
     leader: int
@@ -301,8 +301,8 @@ class VerifyRequest(_message.Message):
     timeout_ms: int
     def __init__(self, timeout_ms: _Optional[int] = ...) -> None: ...
 
-class VerifyReply(_message.Message):
-    __slots__ = ("index", "equal", "complete", "majority", "differences", "damaged", "nodes", "schema", "tables", "repaired")
+class VerifyResponse(_message.Message):
+    __slots__ = ("index", "equal", "complete", "majority", "differences", "corrupted", "nodes", "schema", "tables", "repaired")
     class TablesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -315,7 +315,7 @@ class VerifyReply(_message.Message):
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     MAJORITY_FIELD_NUMBER: _ClassVar[int]
     DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
-    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    CORRUPTED_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
     TABLES_FIELD_NUMBER: _ClassVar[int]
@@ -325,12 +325,12 @@ class VerifyReply(_message.Message):
     complete: bool
     majority: bool
     differences: _containers.RepeatedCompositeFieldContainer[TableDifference]
-    damaged: _containers.RepeatedScalarFieldContainer[int]
+    corrupted: _containers.RepeatedScalarFieldContainer[int]
     nodes: _containers.RepeatedCompositeFieldContainer[MemberChecksum]
     schema: str
     tables: _containers.MessageMap[str, TableSummary]
     repaired: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, index: _Optional[int] = ..., equal: bool = ..., complete: bool = ..., majority: bool = ..., differences: _Optional[_Iterable[_Union[TableDifference, _Mapping]]] = ..., damaged: _Optional[_Iterable[int]] = ..., nodes: _Optional[_Iterable[_Union[MemberChecksum, _Mapping]]] = ..., schema: _Optional[str] = ..., tables: _Optional[_Mapping[str, TableSummary]] = ..., repaired: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., equal: bool = ..., complete: bool = ..., majority: bool = ..., differences: _Optional[_Iterable[_Union[TableDifference, _Mapping]]] = ..., corrupted: _Optional[_Iterable[int]] = ..., nodes: _Optional[_Iterable[_Union[MemberChecksum, _Mapping]]] = ..., schema: _Optional[str] = ..., tables: _Optional[_Mapping[str, TableSummary]] = ..., repaired: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TableDifference(_message.Message):
     __slots__ = ("table", "nodes")
@@ -341,16 +341,16 @@ class TableDifference(_message.Message):
     def __init__(self, table: _Optional[str] = ..., nodes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MemberChecksum(_message.Message):
-    __slots__ = ("node_id", "address", "sum", "problem")
+    __slots__ = ("node_id", "address", "checksum", "problem")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    SUM_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
-    sum: str
+    checksum: str
     problem: str
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., sum: _Optional[str] = ..., problem: _Optional[str] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., checksum: _Optional[str] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class TableSummary(_message.Message):
     __slots__ = ("rows", "digest")
@@ -371,18 +371,18 @@ class RestorePart(_message.Message):
     def __init__(self, data: _Optional[bytes] = ..., digest: _Optional[bytes] = ..., last: bool = ...) -> None: ...
 
 class RestoreProgress(_message.Message):
-    __slots__ = ("stage", "received_bytes", "problems", "index", "absent")
+    __slots__ = ("stage", "received_bytes", "problems", "index", "unreachable")
     STAGE_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
-    ABSENT_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     stage: str
     received_bytes: int
     problems: _containers.RepeatedScalarFieldContainer[str]
     index: int
-    absent: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stage: _Optional[str] = ..., received_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., absent: _Optional[_Iterable[int]] = ...) -> None: ...
+    unreachable: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stage: _Optional[str] = ..., received_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., unreachable: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class UnlockRequest(_message.Message):
     __slots__ = ("transaction",)
@@ -390,7 +390,7 @@ class UnlockRequest(_message.Message):
     transaction: int
     def __init__(self, transaction: _Optional[int] = ...) -> None: ...
 
-class UnlockReply(_message.Message):
+class UnlockResponse(_message.Message):
     __slots__ = ("rolled_back",)
     ROLLED_BACK_FIELD_NUMBER: _ClassVar[int]
     rolled_back: WriteLockHolder
@@ -402,7 +402,7 @@ class ClockRequest(_message.Message):
     set: bool
     def __init__(self, set: bool = ...) -> None: ...
 
-class ClockReply(_message.Message):
+class ClockResponse(_message.Message):
     __slots__ = ("log_ms", "now_ms")
     LOG_MS_FIELD_NUMBER: _ClassVar[int]
     NOW_MS_FIELD_NUMBER: _ClassVar[int]

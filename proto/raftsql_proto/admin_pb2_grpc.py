@@ -38,12 +38,12 @@ class AdminStub(object):
         self.Status = channel.unary_unary(
                 '/raftsql.v1.Admin/Status',
                 request_serializer=raftsql__proto_dot_admin__pb2.StatusRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.StatusReply.FromString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.StatusResponse.FromString,
                 _registered_method=True)
         self.Metrics = channel.unary_unary(
                 '/raftsql.v1.Admin/Metrics',
                 request_serializer=raftsql__proto_dot_admin__pb2.MetricsRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.MetricsReply.FromString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.MetricsResponse.FromString,
                 _registered_method=True)
         self.Backup = channel.unary_stream(
                 '/raftsql.v1.Admin/Backup',
@@ -53,27 +53,27 @@ class AdminStub(object):
         self.Compact = channel.unary_unary(
                 '/raftsql.v1.Admin/Compact',
                 request_serializer=raftsql__proto_dot_admin__pb2.CompactRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.CompactReply.FromString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.CompactResponse.FromString,
                 _registered_method=True)
-        self.AddMember = channel.unary_unary(
-                '/raftsql.v1.Admin/AddMember',
-                request_serializer=raftsql__proto_dot_admin__pb2.AddMemberRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.MembersReply.FromString,
+        self.SetMemberRole = channel.unary_unary(
+                '/raftsql.v1.Admin/SetMemberRole',
+                request_serializer=raftsql__proto_dot_admin__pb2.SetMemberRoleRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.MembersResponse.FromString,
                 _registered_method=True)
         self.RemoveMember = channel.unary_unary(
                 '/raftsql.v1.Admin/RemoveMember',
                 request_serializer=raftsql__proto_dot_admin__pb2.RemoveMemberRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.MembersReply.FromString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.MembersResponse.FromString,
                 _registered_method=True)
         self.Transfer = channel.unary_unary(
                 '/raftsql.v1.Admin/Transfer',
                 request_serializer=raftsql__proto_dot_admin__pb2.TransferRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.TransferReply.FromString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.TransferResponse.FromString,
                 _registered_method=True)
         self.Verify = channel.unary_unary(
                 '/raftsql.v1.Admin/Verify',
                 request_serializer=raftsql__proto_dot_admin__pb2.VerifyRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.VerifyReply.FromString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.VerifyResponse.FromString,
                 _registered_method=True)
         self.Restore = channel.stream_stream(
                 '/raftsql.v1.Admin/Restore',
@@ -83,12 +83,12 @@ class AdminStub(object):
         self.Unlock = channel.unary_unary(
                 '/raftsql.v1.Admin/Unlock',
                 request_serializer=raftsql__proto_dot_admin__pb2.UnlockRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.UnlockReply.FromString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.UnlockResponse.FromString,
                 _registered_method=True)
         self.Clock = channel.unary_unary(
                 '/raftsql.v1.Admin/Clock',
                 request_serializer=raftsql__proto_dot_admin__pb2.ClockRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.ClockReply.FromString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.ClockResponse.FromString,
                 _registered_method=True)
 
 
@@ -124,7 +124,7 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def AddMember(self, request, context):
+    def SetMemberRole(self, request, context):
         """Any node accepts the following calls. A follower forwards them to the leader.
 
         Promotes a member to a voter, or demotes it to a learner. A new node becomes a member by
@@ -183,12 +183,12 @@ def add_AdminServicer_to_server(servicer, server):
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
                     request_deserializer=raftsql__proto_dot_admin__pb2.StatusRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.StatusReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.StatusResponse.SerializeToString,
             ),
             'Metrics': grpc.unary_unary_rpc_method_handler(
                     servicer.Metrics,
                     request_deserializer=raftsql__proto_dot_admin__pb2.MetricsRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.MetricsReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.MetricsResponse.SerializeToString,
             ),
             'Backup': grpc.unary_stream_rpc_method_handler(
                     servicer.Backup,
@@ -198,27 +198,27 @@ def add_AdminServicer_to_server(servicer, server):
             'Compact': grpc.unary_unary_rpc_method_handler(
                     servicer.Compact,
                     request_deserializer=raftsql__proto_dot_admin__pb2.CompactRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.CompactReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.CompactResponse.SerializeToString,
             ),
-            'AddMember': grpc.unary_unary_rpc_method_handler(
-                    servicer.AddMember,
-                    request_deserializer=raftsql__proto_dot_admin__pb2.AddMemberRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.MembersReply.SerializeToString,
+            'SetMemberRole': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetMemberRole,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.SetMemberRoleRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.MembersResponse.SerializeToString,
             ),
             'RemoveMember': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveMember,
                     request_deserializer=raftsql__proto_dot_admin__pb2.RemoveMemberRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.MembersReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.MembersResponse.SerializeToString,
             ),
             'Transfer': grpc.unary_unary_rpc_method_handler(
                     servicer.Transfer,
                     request_deserializer=raftsql__proto_dot_admin__pb2.TransferRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.TransferReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.TransferResponse.SerializeToString,
             ),
             'Verify': grpc.unary_unary_rpc_method_handler(
                     servicer.Verify,
                     request_deserializer=raftsql__proto_dot_admin__pb2.VerifyRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.VerifyReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.VerifyResponse.SerializeToString,
             ),
             'Restore': grpc.stream_stream_rpc_method_handler(
                     servicer.Restore,
@@ -228,12 +228,12 @@ def add_AdminServicer_to_server(servicer, server):
             'Unlock': grpc.unary_unary_rpc_method_handler(
                     servicer.Unlock,
                     request_deserializer=raftsql__proto_dot_admin__pb2.UnlockRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.UnlockReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.UnlockResponse.SerializeToString,
             ),
             'Clock': grpc.unary_unary_rpc_method_handler(
                     servicer.Clock,
                     request_deserializer=raftsql__proto_dot_admin__pb2.ClockRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.ClockReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.ClockResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(

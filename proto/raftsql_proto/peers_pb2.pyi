@@ -249,7 +249,7 @@ class InstallSnapshotRequest(_message.Message):
     snapshot: SnapshotMetadata
     def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., term: _Optional[int] = ..., snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ...) -> None: ...
 
-class SnapshotReply(_message.Message):
+class SnapshotResponse(_message.Message):
     __slots__ = ("snapshot", "problem")
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
@@ -257,17 +257,17 @@ class SnapshotReply(_message.Message):
     problem: str
     def __init__(self, snapshot: _Optional[_Union[SnapshotMetadata, _Mapping]] = ..., problem: _Optional[str] = ...) -> None: ...
 
-class HoldRequest(_message.Message):
-    __slots__ = ("hello", "digest", "size_bytes", "after")
+class PrefetchRequest(_message.Message):
+    __slots__ = ("hello", "digest", "size_bytes", "after_index")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    AFTER_FIELD_NUMBER: _ClassVar[int]
+    AFTER_INDEX_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     digest: bytes
     size_bytes: int
-    after: int
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., digest: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., after: _Optional[int] = ...) -> None: ...
+    after_index: int
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., digest: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., after_index: _Optional[int] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("hello", "digest", "size_bytes", "offset")
@@ -289,13 +289,13 @@ class FetchPart(_message.Message):
     problem: str
     def __init__(self, data: _Optional[bytes] = ..., problem: _Optional[str] = ...) -> None: ...
 
-class TaskReply(_message.Message):
-    __slots__ = ("agreed", "problem")
-    AGREED_FIELD_NUMBER: _ClassVar[int]
+class TaskResponse(_message.Message):
+    __slots__ = ("accepted", "problem")
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
-    agreed: bool
+    accepted: bool
     problem: str
-    def __init__(self, agreed: bool = ..., problem: _Optional[str] = ...) -> None: ...
+    def __init__(self, accepted: bool = ..., problem: _Optional[str] = ...) -> None: ...
 
 class Introduction(_message.Message):
     __slots__ = ("cluster", "node", "identity", "address", "fingerprint", "expects", "leader", "clock_ms")
@@ -327,7 +327,7 @@ class JoinRequest(_message.Message):
     priority: int
     def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., learner: bool = ..., priority: _Optional[int] = ...) -> None: ...
 
-class JoinReply(_message.Message):
+class JoinResponse(_message.Message):
     __slots__ = ("accepted", "reason", "cluster", "leader", "node", "retry")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -373,17 +373,17 @@ class DatabaseChecksum(_message.Message):
     tables: _containers.MessageMap[str, DatabaseChecksum.Table]
     def __init__(self, schema: _Optional[bytes] = ..., tables: _Optional[_Mapping[str, DatabaseChecksum.Table]] = ...) -> None: ...
 
-class ChecksumReply(_message.Message):
-    __slots__ = ("checksum", "problem", "damaged")
+class ChecksumResponse(_message.Message):
+    __slots__ = ("checksum", "problem", "corrupted")
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
-    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    CORRUPTED_FIELD_NUMBER: _ClassVar[int]
     checksum: DatabaseChecksum
     problem: str
-    damaged: bool
-    def __init__(self, checksum: _Optional[_Union[DatabaseChecksum, _Mapping]] = ..., problem: _Optional[str] = ..., damaged: bool = ...) -> None: ...
+    corrupted: bool
+    def __init__(self, checksum: _Optional[_Union[DatabaseChecksum, _Mapping]] = ..., problem: _Optional[str] = ..., corrupted: bool = ...) -> None: ...
 
-class RepairStatusReply(_message.Message):
+class RepairStatusResponse(_message.Message):
     __slots__ = ("applied", "vote", "problem")
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     VOTE_FIELD_NUMBER: _ClassVar[int]
@@ -394,11 +394,11 @@ class RepairStatusReply(_message.Message):
     def __init__(self, applied: _Optional[int] = ..., vote: _Optional[bytes] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class RepairRequest(_message.Message):
-    __slots__ = ("hello", "index", "sound")
+    __slots__ = ("hello", "index", "healthy")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
-    SOUND_FIELD_NUMBER: _ClassVar[int]
+    HEALTHY_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     index: int
-    sound: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., index: _Optional[int] = ..., sound: _Optional[_Iterable[int]] = ...) -> None: ...
+    healthy: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., index: _Optional[int] = ..., healthy: _Optional[_Iterable[int]] = ...) -> None: ...

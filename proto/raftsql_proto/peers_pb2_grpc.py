@@ -42,7 +42,7 @@ class PeersStub(object):
         self.InstallSnapshot = channel.unary_unary(
                 '/raftsql.v1.Peers/InstallSnapshot',
                 request_serializer=raftsql__proto_dot_peers__pb2.InstallSnapshotRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_peers__pb2.TaskReply.FromString,
+                response_deserializer=raftsql__proto_dot_peers__pb2.TaskResponse.FromString,
                 _registered_method=True)
         self.Fetch = channel.unary_stream(
                 '/raftsql.v1.Peers/Fetch',
@@ -57,32 +57,32 @@ class PeersStub(object):
         self.Join = channel.unary_unary(
                 '/raftsql.v1.Peers/Join',
                 request_serializer=raftsql__proto_dot_peers__pb2.JoinRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_peers__pb2.JoinReply.FromString,
+                response_deserializer=raftsql__proto_dot_peers__pb2.JoinResponse.FromString,
                 _registered_method=True)
         self.Checksum = channel.unary_unary(
                 '/raftsql.v1.Peers/Checksum',
                 request_serializer=raftsql__proto_dot_peers__pb2.EntryRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_peers__pb2.ChecksumReply.FromString,
+                response_deserializer=raftsql__proto_dot_peers__pb2.ChecksumResponse.FromString,
                 _registered_method=True)
         self.RepairStatus = channel.unary_unary(
                 '/raftsql.v1.Peers/RepairStatus',
                 request_serializer=raftsql__proto_dot_peers__pb2.EntryRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_peers__pb2.RepairStatusReply.FromString,
+                response_deserializer=raftsql__proto_dot_peers__pb2.RepairStatusResponse.FromString,
                 _registered_method=True)
         self.Repair = channel.unary_unary(
                 '/raftsql.v1.Peers/Repair',
                 request_serializer=raftsql__proto_dot_peers__pb2.RepairRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_peers__pb2.TaskReply.FromString,
+                response_deserializer=raftsql__proto_dot_peers__pb2.TaskResponse.FromString,
                 _registered_method=True)
-        self.Hold = channel.unary_unary(
-                '/raftsql.v1.Peers/Hold',
-                request_serializer=raftsql__proto_dot_peers__pb2.HoldRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_peers__pb2.TaskReply.FromString,
+        self.Prefetch = channel.unary_unary(
+                '/raftsql.v1.Peers/Prefetch',
+                request_serializer=raftsql__proto_dot_peers__pb2.PrefetchRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_peers__pb2.TaskResponse.FromString,
                 _registered_method=True)
         self.Snapshot = channel.unary_unary(
                 '/raftsql.v1.Peers/Snapshot',
                 request_serializer=raftsql__proto_dot_peers__pb2.EntryRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_peers__pb2.SnapshotReply.FromString,
+                response_deserializer=raftsql__proto_dot_peers__pb2.SnapshotResponse.FromString,
                 _registered_method=True)
 
 
@@ -110,7 +110,7 @@ class PeersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """Streams a snapshot or the file of a restore. An interrupted transfer resumes at an offset.
+        """Streams a snapshot or a restore file. An interrupted transfer resumes at an offset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -145,15 +145,16 @@ class PeersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Notifies the receiver that its data differs from that of a majority, so that it repairs itself.
+        """Notifies the receiver that replicas have diverged. A receiver that differs from the majority
+        repairs itself.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Hold(self, request, context):
-        """Asks the receiver to fetch the file of a restore from the caller, before the caller proposes
-        the restore.
+    def Prefetch(self, request, context):
+        """Asks the receiver to fetch a restore file from the caller, before the caller proposes the
+        restore.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -177,7 +178,7 @@ def add_PeersServicer_to_server(servicer, server):
             'InstallSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.InstallSnapshot,
                     request_deserializer=raftsql__proto_dot_peers__pb2.InstallSnapshotRequest.FromString,
-                    response_serializer=raftsql__proto_dot_peers__pb2.TaskReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_peers__pb2.TaskResponse.SerializeToString,
             ),
             'Fetch': grpc.unary_stream_rpc_method_handler(
                     servicer.Fetch,
@@ -192,32 +193,32 @@ def add_PeersServicer_to_server(servicer, server):
             'Join': grpc.unary_unary_rpc_method_handler(
                     servicer.Join,
                     request_deserializer=raftsql__proto_dot_peers__pb2.JoinRequest.FromString,
-                    response_serializer=raftsql__proto_dot_peers__pb2.JoinReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_peers__pb2.JoinResponse.SerializeToString,
             ),
             'Checksum': grpc.unary_unary_rpc_method_handler(
                     servicer.Checksum,
                     request_deserializer=raftsql__proto_dot_peers__pb2.EntryRequest.FromString,
-                    response_serializer=raftsql__proto_dot_peers__pb2.ChecksumReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_peers__pb2.ChecksumResponse.SerializeToString,
             ),
             'RepairStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.RepairStatus,
                     request_deserializer=raftsql__proto_dot_peers__pb2.EntryRequest.FromString,
-                    response_serializer=raftsql__proto_dot_peers__pb2.RepairStatusReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_peers__pb2.RepairStatusResponse.SerializeToString,
             ),
             'Repair': grpc.unary_unary_rpc_method_handler(
                     servicer.Repair,
                     request_deserializer=raftsql__proto_dot_peers__pb2.RepairRequest.FromString,
-                    response_serializer=raftsql__proto_dot_peers__pb2.TaskReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_peers__pb2.TaskResponse.SerializeToString,
             ),
-            'Hold': grpc.unary_unary_rpc_method_handler(
-                    servicer.Hold,
-                    request_deserializer=raftsql__proto_dot_peers__pb2.HoldRequest.FromString,
-                    response_serializer=raftsql__proto_dot_peers__pb2.TaskReply.SerializeToString,
+            'Prefetch': grpc.unary_unary_rpc_method_handler(
+                    servicer.Prefetch,
+                    request_deserializer=raftsql__proto_dot_peers__pb2.PrefetchRequest.FromString,
+                    response_serializer=raftsql__proto_dot_peers__pb2.TaskResponse.SerializeToString,
             ),
             'Snapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.Snapshot,
                     request_deserializer=raftsql__proto_dot_peers__pb2.EntryRequest.FromString,
-                    response_serializer=raftsql__proto_dot_peers__pb2.SnapshotReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_peers__pb2.SnapshotResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(

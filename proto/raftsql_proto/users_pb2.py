@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19raftsql_proto/users.proto\x12\nraftsql.v1\" \n\x10\x43hallengeRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"J\n\x0e\x43hallengeReply\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0c\n\x04\x63ost\x18\x02 \x01(\r\x12\r\n\x05\x62lock\x18\x03 \x01(\r\x12\r\n\x05nonce\x18\x04 \x01(\x0c\"P\n\x0cLoginRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05nonce\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63lient_nonce\x18\x03 \x01(\x0c\x12\r\n\x05proof\x18\x04 \x01(\x0c\"?\n\nLoginReply\x12\r\n\x05token\x18\x01 \x01(\t\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12\x11\n\tsignature\x18\x03 \x01(\x0c\"\xc3\x01\n\rChangeRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\"\n\x03\x61\x64\x64\x18\x02 \x01(\x0b\x32\x13.raftsql.v1.AddUserH\x00\x12\x12\n\x08password\x18\x03 \x01(\tH\x00\x12\x10\n\x06remove\x18\x04 \x01(\x08H\x00\x12\'\n\x05grant\x18\x05 \x01(\x0b\x32\x16.raftsql.v1.GrantRightH\x00\x12)\n\x06revoke\x18\x06 \x01(\x0b\x32\x17.raftsql.v1.RevokeRightH\x00\x42\x06\n\x04what\";\n\x07\x41\x64\x64User\x12\x10\n\x08password\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role\"<\n\nGrantRight\x12\x1f\n\x05right\x18\x01 \x01(\x0e\x32\x10.raftsql.v1.Role\x12\r\n\x05table\x18\x02 \x01(\t\"\x1c\n\x0bRevokeRight\x12\r\n\x05table\x18\x01 \x01(\t\"\x1c\n\x0b\x43hangeReply\x12\r\n\x05index\x18\x01 \x01(\x04\"\r\n\x0bListRequest\"7\n\tListReply\x12*\n\x05users\x18\x01 \x03(\x0b\x32\x1b.raftsql.v1.UserPermissions\"\xb9\x01\n\x0fUserPermissions\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role\x12\x37\n\x06tables\x18\x03 \x03(\x0b\x32\'.raftsql.v1.UserPermissions.TablesEntry\x1a?\n\x0bTablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1f\n\x05value\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role:\x02\x38\x01*D\n\x04Role\x12\r\n\tROLE_NONE\x10\x00\x12\r\n\tROLE_READ\x10\x01\x12\x0e\n\nROLE_WRITE\x10\x02\x12\x0e\n\nROLE_ADMIN\x10\x03\x32\xff\x01\n\x05Users\x12\x45\n\tChallenge\x12\x1c.raftsql.v1.ChallengeRequest\x1a\x1a.raftsql.v1.ChallengeReply\x12\x39\n\x05Login\x12\x18.raftsql.v1.LoginRequest\x1a\x16.raftsql.v1.LoginReply\x12<\n\x06\x43hange\x12\x19.raftsql.v1.ChangeRequest\x1a\x17.raftsql.v1.ChangeReply\x12\x36\n\x04List\x12\x17.raftsql.v1.ListRequest\x1a\x15.raftsql.v1.ListReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19raftsql_proto/users.proto\x12\nraftsql.v1\" \n\x10\x43hallengeRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"M\n\x11\x43hallengeResponse\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0c\n\x04\x63ost\x18\x02 \x01(\r\x12\r\n\x05\x62lock\x18\x03 \x01(\r\x12\r\n\x05nonce\x18\x04 \x01(\x0c\"P\n\x0cLoginRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05nonce\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63lient_nonce\x18\x03 \x01(\x0c\x12\r\n\x05proof\x18\x04 \x01(\x0c\"B\n\rLoginResponse\x12\r\n\x05token\x18\x01 \x01(\t\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12\x11\n\tsignature\x18\x03 \x01(\x0c\"\xcf\x01\n\rChangeRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\"\n\x03\x61\x64\x64\x18\x02 \x01(\x0b\x32\x13.raftsql.v1.AddUserH\x00\x12\x12\n\x08password\x18\x03 \x01(\tH\x00\x12\x10\n\x06remove\x18\x04 \x01(\x08H\x00\x12,\n\x05grant\x18\x05 \x01(\x0b\x32\x1b.raftsql.v1.GrantPermissionH\x00\x12.\n\x06revoke\x18\x06 \x01(\x0b\x32\x1c.raftsql.v1.RevokePermissionH\x00\x42\x08\n\x06\x61\x63tion\";\n\x07\x41\x64\x64User\x12\x10\n\x08password\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role\"@\n\x0fGrantPermission\x12\x1e\n\x04role\x18\x01 \x01(\x0e\x32\x10.raftsql.v1.Role\x12\r\n\x05table\x18\x02 \x01(\t\"!\n\x10RevokePermission\x12\r\n\x05table\x18\x01 \x01(\t\"\x1f\n\x0e\x43hangeResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"\r\n\x0bListRequest\":\n\x0cListResponse\x12*\n\x05users\x18\x01 \x03(\x0b\x32\x1b.raftsql.v1.UserPermissions\"\xb9\x01\n\x0fUserPermissions\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role\x12\x37\n\x06tables\x18\x03 \x03(\x0b\x32\'.raftsql.v1.UserPermissions.TablesEntry\x1a?\n\x0bTablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1f\n\x05value\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role:\x02\x38\x01*D\n\x04Role\x12\r\n\tROLE_NONE\x10\x00\x12\r\n\tROLE_READ\x10\x01\x12\x0e\n\nROLE_WRITE\x10\x02\x12\x0e\n\nROLE_ADMIN\x10\x03\x32\x8b\x02\n\x05Users\x12H\n\tChallenge\x12\x1c.raftsql.v1.ChallengeRequest\x1a\x1d.raftsql.v1.ChallengeResponse\x12<\n\x05Login\x12\x18.raftsql.v1.LoginRequest\x1a\x19.raftsql.v1.LoginResponse\x12?\n\x06\x43hange\x12\x19.raftsql.v1.ChangeRequest\x1a\x1a.raftsql.v1.ChangeResponse\x12\x39\n\x04List\x12\x17.raftsql.v1.ListRequest\x1a\x18.raftsql.v1.ListResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,34 +33,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_USERPERMISSIONS_TABLESENTRY']._loaded_options = None
   _globals['_USERPERMISSIONS_TABLESENTRY']._serialized_options = b'8\001'
-  _globals['_ROLE']._serialized_start=939
-  _globals['_ROLE']._serialized_end=1007
+  _globals['_ROLE']._serialized_start=972
+  _globals['_ROLE']._serialized_end=1040
   _globals['_CHALLENGEREQUEST']._serialized_start=41
   _globals['_CHALLENGEREQUEST']._serialized_end=73
-  _globals['_CHALLENGEREPLY']._serialized_start=75
-  _globals['_CHALLENGEREPLY']._serialized_end=149
-  _globals['_LOGINREQUEST']._serialized_start=151
-  _globals['_LOGINREQUEST']._serialized_end=231
-  _globals['_LOGINREPLY']._serialized_start=233
-  _globals['_LOGINREPLY']._serialized_end=296
-  _globals['_CHANGEREQUEST']._serialized_start=299
-  _globals['_CHANGEREQUEST']._serialized_end=494
-  _globals['_ADDUSER']._serialized_start=496
-  _globals['_ADDUSER']._serialized_end=555
-  _globals['_GRANTRIGHT']._serialized_start=557
-  _globals['_GRANTRIGHT']._serialized_end=617
-  _globals['_REVOKERIGHT']._serialized_start=619
-  _globals['_REVOKERIGHT']._serialized_end=647
-  _globals['_CHANGEREPLY']._serialized_start=649
-  _globals['_CHANGEREPLY']._serialized_end=677
-  _globals['_LISTREQUEST']._serialized_start=679
-  _globals['_LISTREQUEST']._serialized_end=692
-  _globals['_LISTREPLY']._serialized_start=694
-  _globals['_LISTREPLY']._serialized_end=749
-  _globals['_USERPERMISSIONS']._serialized_start=752
-  _globals['_USERPERMISSIONS']._serialized_end=937
-  _globals['_USERPERMISSIONS_TABLESENTRY']._serialized_start=874
-  _globals['_USERPERMISSIONS_TABLESENTRY']._serialized_end=937
-  _globals['_USERS']._serialized_start=1010
-  _globals['_USERS']._serialized_end=1265
+  _globals['_CHALLENGERESPONSE']._serialized_start=75
+  _globals['_CHALLENGERESPONSE']._serialized_end=152
+  _globals['_LOGINREQUEST']._serialized_start=154
+  _globals['_LOGINREQUEST']._serialized_end=234
+  _globals['_LOGINRESPONSE']._serialized_start=236
+  _globals['_LOGINRESPONSE']._serialized_end=302
+  _globals['_CHANGEREQUEST']._serialized_start=305
+  _globals['_CHANGEREQUEST']._serialized_end=512
+  _globals['_ADDUSER']._serialized_start=514
+  _globals['_ADDUSER']._serialized_end=573
+  _globals['_GRANTPERMISSION']._serialized_start=575
+  _globals['_GRANTPERMISSION']._serialized_end=639
+  _globals['_REVOKEPERMISSION']._serialized_start=641
+  _globals['_REVOKEPERMISSION']._serialized_end=674
+  _globals['_CHANGERESPONSE']._serialized_start=676
+  _globals['_CHANGERESPONSE']._serialized_end=707
+  _globals['_LISTREQUEST']._serialized_start=709
+  _globals['_LISTREQUEST']._serialized_end=722
+  _globals['_LISTRESPONSE']._serialized_start=724
+  _globals['_LISTRESPONSE']._serialized_end=782
+  _globals['_USERPERMISSIONS']._serialized_start=785
+  _globals['_USERPERMISSIONS']._serialized_end=970
+  _globals['_USERPERMISSIONS_TABLESENTRY']._serialized_start=907
+  _globals['_USERPERMISSIONS_TABLESENTRY']._serialized_end=970
+  _globals['_USERS']._serialized_start=1043
+  _globals['_USERS']._serialized_end=1310
 # @@protoc_insertion_point(module_scope)

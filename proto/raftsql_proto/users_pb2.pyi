@@ -24,7 +24,7 @@ class ChallengeRequest(_message.Message):
     user: str
     def __init__(self, user: _Optional[str] = ...) -> None: ...
 
-class ChallengeReply(_message.Message):
+class ChallengeResponse(_message.Message):
     __slots__ = ("salt", "cost", "block", "nonce")
     SALT_FIELD_NUMBER: _ClassVar[int]
     COST_FIELD_NUMBER: _ClassVar[int]
@@ -48,7 +48,7 @@ class LoginRequest(_message.Message):
     proof: bytes
     def __init__(self, user: _Optional[str] = ..., nonce: _Optional[bytes] = ..., client_nonce: _Optional[bytes] = ..., proof: _Optional[bytes] = ...) -> None: ...
 
-class LoginReply(_message.Message):
+class LoginResponse(_message.Message):
     __slots__ = ("token", "seconds", "signature")
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -70,9 +70,9 @@ class ChangeRequest(_message.Message):
     add: AddUser
     password: str
     remove: bool
-    grant: GrantRight
-    revoke: RevokeRight
-    def __init__(self, user: _Optional[str] = ..., add: _Optional[_Union[AddUser, _Mapping]] = ..., password: _Optional[str] = ..., remove: bool = ..., grant: _Optional[_Union[GrantRight, _Mapping]] = ..., revoke: _Optional[_Union[RevokeRight, _Mapping]] = ...) -> None: ...
+    grant: GrantPermission
+    revoke: RevokePermission
+    def __init__(self, user: _Optional[str] = ..., add: _Optional[_Union[AddUser, _Mapping]] = ..., password: _Optional[str] = ..., remove: bool = ..., grant: _Optional[_Union[GrantPermission, _Mapping]] = ..., revoke: _Optional[_Union[RevokePermission, _Mapping]] = ...) -> None: ...
 
 class AddUser(_message.Message):
     __slots__ = ("password", "role")
@@ -82,21 +82,21 @@ class AddUser(_message.Message):
     role: Role
     def __init__(self, password: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ...) -> None: ...
 
-class GrantRight(_message.Message):
-    __slots__ = ("right", "table")
-    RIGHT_FIELD_NUMBER: _ClassVar[int]
+class GrantPermission(_message.Message):
+    __slots__ = ("role", "table")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
-    right: Role
+    role: Role
     table: str
-    def __init__(self, right: _Optional[_Union[Role, str]] = ..., table: _Optional[str] = ...) -> None: ...
+    def __init__(self, role: _Optional[_Union[Role, str]] = ..., table: _Optional[str] = ...) -> None: ...
 
-class RevokeRight(_message.Message):
+class RevokePermission(_message.Message):
     __slots__ = ("table",)
     TABLE_FIELD_NUMBER: _ClassVar[int]
     table: str
     def __init__(self, table: _Optional[str] = ...) -> None: ...
 
-class ChangeReply(_message.Message):
+class ChangeResponse(_message.Message):
     __slots__ = ("index",)
     INDEX_FIELD_NUMBER: _ClassVar[int]
     index: int
@@ -106,7 +106,7 @@ class ListRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class ListReply(_message.Message):
+class ListResponse(_message.Message):
     __slots__ = ("users",)
     USERS_FIELD_NUMBER: _ClassVar[int]
     users: _containers.RepeatedCompositeFieldContainer[UserPermissions]

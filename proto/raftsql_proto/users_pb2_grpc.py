@@ -37,22 +37,22 @@ class UsersStub(object):
         self.Challenge = channel.unary_unary(
                 '/raftsql.v1.Users/Challenge',
                 request_serializer=raftsql__proto_dot_users__pb2.ChallengeRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_users__pb2.ChallengeReply.FromString,
+                response_deserializer=raftsql__proto_dot_users__pb2.ChallengeResponse.FromString,
                 _registered_method=True)
         self.Login = channel.unary_unary(
                 '/raftsql.v1.Users/Login',
                 request_serializer=raftsql__proto_dot_users__pb2.LoginRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_users__pb2.LoginReply.FromString,
+                response_deserializer=raftsql__proto_dot_users__pb2.LoginResponse.FromString,
                 _registered_method=True)
         self.Change = channel.unary_unary(
                 '/raftsql.v1.Users/Change',
                 request_serializer=raftsql__proto_dot_users__pb2.ChangeRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_users__pb2.ChangeReply.FromString,
+                response_deserializer=raftsql__proto_dot_users__pb2.ChangeResponse.FromString,
                 _registered_method=True)
         self.List = channel.unary_unary(
                 '/raftsql.v1.Users/List',
                 request_serializer=raftsql__proto_dot_users__pb2.ListRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_users__pb2.ListReply.FromString,
+                response_deserializer=raftsql__proto_dot_users__pb2.ListResponse.FromString,
                 _registered_method=True)
 
 
@@ -95,22 +95,22 @@ def add_UsersServicer_to_server(servicer, server):
             'Challenge': grpc.unary_unary_rpc_method_handler(
                     servicer.Challenge,
                     request_deserializer=raftsql__proto_dot_users__pb2.ChallengeRequest.FromString,
-                    response_serializer=raftsql__proto_dot_users__pb2.ChallengeReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_users__pb2.ChallengeResponse.SerializeToString,
             ),
             'Login': grpc.unary_unary_rpc_method_handler(
                     servicer.Login,
                     request_deserializer=raftsql__proto_dot_users__pb2.LoginRequest.FromString,
-                    response_serializer=raftsql__proto_dot_users__pb2.LoginReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_users__pb2.LoginResponse.SerializeToString,
             ),
             'Change': grpc.unary_unary_rpc_method_handler(
                     servicer.Change,
                     request_deserializer=raftsql__proto_dot_users__pb2.ChangeRequest.FromString,
-                    response_serializer=raftsql__proto_dot_users__pb2.ChangeReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_users__pb2.ChangeResponse.SerializeToString,
             ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
                     request_deserializer=raftsql__proto_dot_users__pb2.ListRequest.FromString,
-                    response_serializer=raftsql__proto_dot_users__pb2.ListReply.SerializeToString,
+                    response_serializer=raftsql__proto_dot_users__pb2.ListResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(

@@ -1,6 +1,6 @@
-"""The operators' service: status, metrics, members, leadership, compaction, backup and restore.
+"""The `raftsql.v1.Admin` gRPC service: status, metrics, membership, backup and restore.
 
-A call that only the leader can carry out is forwarded to it.
+Any node accepts every call. A follower forwards the calls that only the leader can serve.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from raftsql.net import backup_service
-from raftsql.net.auth import NODE, Authenticator, CallRefused
+from raftsql.net.auth import NODE, Authenticator, CallRejected
 from raftsql.net.backup_service import Backups
 from raftsql.net.calls import CALL, Context
 from raftsql.net.file_transfer import FileTransfer
@@ -25,7 +25,7 @@ from raftsql.net.leader_proxy import (
     transfer_leadership,
 )
 from raftsql.net.messages import to_message
-from raftsql.net.restore_service import NotRestored, RelayingAdminStub, RestoreClient, Restores
+from raftsql.net.restore_service import RelayingAdminStub, RestoreClient, RestoreRejected, Restores
 from raftsql.raft.membership import Change, DemoteMember, PromoteMember, RemoveMember
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import ProposalDropped
@@ -36,38 +36,41 @@ from raftsql.sql.classify import Mode
 from raftsql.sql.commands import CommandKind, ErrorCode, encode
 from raftsql_proto import admin_pb2
 
-CHANGE_SECONDS_MAX = 10.0
+MAX_CHANGE_SECONDS = 10.0
 
-TRANSFER_SECONDS_MAX = 5.0
+MAX_TRANSFER_SECONDS = 5.0
 
 Request = TypeVar("Request")
-Reply = TypeVar("Reply")
-Here = Callable[["AdminService", Request], Awaitable[Reply]]
+Response = TypeVar("Response")
+Handler = Callable[["AdminService", Request], Awaitable[Response]]
 
 
-def by_leader(
-    seconds: float = CHANGE_SECONDS_MAX, *, repeatable: bool = True
-) -> Callable[[Here[Request, Reply]], Callable[..., Awaitable[Reply]]]:
-    """Have the leader carry out a method, whichever node is asked. `seconds` is the limit, unless
-    the request names one."""
+def on_leader(
+    seconds: float = MAX_CHANGE_SECONDS, *, repeatable: bool = True
+) -> Callable[[Handler[Request, Response]], Callable[..., Awaitable[Response]]]:
+    """Return a decorator that runs a gRPC method on the leader, whichever node receives the call.
 
-    def decorate(serve: Here[Request, Reply]) -> Callable[..., Awaitable[Reply]]:
+    `seconds` is the timeout for requests without a `timeout_ms`. If `repeatable` is true, the call
+    is retried after the connection to the leader is lost.
+    """
+
+    def decorate(serve: Handler[Request, Response]) -> Callable[..., Awaitable[Response]]:
         @wraps(serve)
-        async def answer(service: AdminService, request: Request, context: Context) -> Reply:
+        async def wrapper(service: AdminService, request: Request, context: Context) -> Response:
 
             limit = getattr(request, "timeout_ms", 0) / 1000 or seconds
-            here = partial(serve, service, request)
+            local = partial(serve, service, request)
             return await service.lead(
-                context, serve.__name__, request, here, limit, repeatable=repeatable
+                context, serve.__name__, request, local, limit, repeatable=repeatable
             )
 
-        return answer
+        return wrapper
 
     return decorate
 
 
 class AdminService(LeaderService):
-    """Answers status and metrics at once, and other calls after `attach`."""
+    """The Admin service. Status and Metrics always work, and other methods require `attach`."""
 
     _stub = RelayingAdminStub
 
@@ -83,7 +86,7 @@ class AdminService(LeaderService):
         self.metrics: Callable[[], str] | None = None
 
     def attach(self, replica_loop: ReplicaLoop, file_transfer: FileTransfer, mode: Mode) -> None:
-        """Serve all calls: the node belongs to a cluster."""
+        """Enable all methods. Call this once the node has joined a cluster."""
         self._replica_loop = replica_loop
         self._file_transfer = file_transfer
         self._dialer = file_transfer.dialer
@@ -91,111 +94,125 @@ class AdminService(LeaderService):
         self._restores = Restores(replica_loop, file_transfer, mode)
 
     @property
-    def waits_for(self) -> str:
-        return str(self._describe().waits_for or "")
+    def waiting_for(self) -> str:
+        return str(self._describe().waiting_for or "")
 
     @property
     def verified(self) -> dict[str, Any] | None:
-        """The result of the cluster's last `verify`, on the node that led it."""
+        """The result of the cluster's latest `verify`, or None unless this node coordinated it."""
         if self._replica_loop is None or self._verified is None:
             return None
         is_last = self._replica_loop.installer.checksums.newest <= self._verified["index"]
         return self._verified if is_last else None
 
     async def verify(self, seconds: float, *, gently: bool = False) -> dict[str, Any]:
-        """Compare all members, on the leader, and keep the result for the status. Raises
-        NotProposed."""
+        """Compare the checksums of all members, and keep a summary for the status.
+
+        Raises ProposalFailed if this node is not the leader.
+        """
         file_transfer = self.attached(self._file_transfer)
         report = await backup_service.verify(self.running, file_transfer, seconds, gently=gently)
-        names = ("index", "equal", "complete", "differences", "damaged")
+        names = ("index", "equal", "complete", "differences", "corrupted")
         self._verified = {name: report[name] for name in names}
         return report
 
-    async def Status(self, _: admin_pb2.StatusRequest, context: Context) -> admin_pb2.StatusReply:
-        """Describe this node, which needs neither a leader nor a quorum."""
+    async def Status(
+        self, _: admin_pb2.StatusRequest, context: Context
+    ) -> admin_pb2.StatusResponse:
+        """Return this node's status, which requires neither a leader nor a quorum."""
         state = msgspec.to_builtins(self._describe())
         caller = CALL.get().caller
         if caller is not NODE and not self._authenticator.has_role(caller, Role.ADMIN):
-            state = without_names(state)
-        return to_message(admin_pb2.StatusReply, state)
+            state = redact_status(state)
+        return to_message(admin_pb2.StatusResponse, state)
 
-    async def Metrics(self, _: object, context: Context) -> admin_pb2.MetricsReply:
+    async def Metrics(self, _: object, context: Context) -> admin_pb2.MetricsResponse:
         if self.metrics is None:
-            raise CallRefused("this node has no metrics")
-        return admin_pb2.MetricsReply(text=self.metrics())
+            raise CallRejected("metrics are not available on this node")
+        return admin_pb2.MetricsResponse(text=self.metrics())
 
-    @by_leader()
-    async def AddMember(self, request: admin_pb2.AddMemberRequest) -> admin_pb2.MembersReply:
+    @on_leader()
+    async def SetMemberRole(
+        self, request: admin_pb2.SetMemberRoleRequest
+    ) -> admin_pb2.MembersResponse:
         node = request.node
         member = self.running.node.committed_membership.members.get(node)
         if member is None:
-            raise CallRefused(
-                f"node {node} is not a member: start it with --join and the address of a "
-                "member, and it asks for its place itself"
+            raise CallRejected(
+                f"node {node} is not a member of the cluster: to add a node, start it with "
+                "`raftsql serve --join ADDRESS`"
             )
-        # A learner that will be promoted later is not the learner that was asked for.
+        # Treat a learner that awaits promotion as a voter, so that demoting cancels the promotion.
         has_vote = member.voter or (request.learner and member.promote)
         if has_vote == request.learner:
             await self._change(DemoteMember(node) if request.learner else PromoteMember(node))
         return self._members()
 
-    @by_leader()
-    async def RemoveMember(self, request: admin_pb2.RemoveMemberRequest) -> admin_pb2.MembersReply:
+    @on_leader()
+    async def RemoveMember(
+        self, request: admin_pb2.RemoveMemberRequest
+    ) -> admin_pb2.MembersResponse:
         if request.node not in self.running.node.committed_membership.removed:
             await self._change(RemoveMember(request.node))
         return self._members()
 
-    @by_leader(repeatable=False)  # A repeated call would transfer leadership twice.
-    async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferReply:
+    @on_leader(repeatable=False)  # A repeated call would transfer leadership twice.
+    async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferResponse:
         replica_loop = self.running
         target = request.node or best_successor(replica_loop)
         if target == NO_NODE:
-            raise CallRefused("there is no other voter to lead")
+            raise CallRejected("cannot transfer leadership: no other voter is available")
         if target == replica_loop.node.id:
-            return admin_pb2.TransferReply(leader=target)
+            return admin_pb2.TransferResponse(leader=target)
         try:
-            done = await transfer_leadership(replica_loop, target, seconds=TRANSFER_SECONDS_MAX)
+            done = await transfer_leadership(replica_loop, target, seconds=MAX_TRANSFER_SECONDS)
         except ProposalDropped as dropped:
-            raise CallRefused(f"node {target} can't lead: {dropped}") from dropped
+            raise CallRejected(
+                f"cannot transfer leadership to node {target}: {dropped}"
+            ) from dropped
         if not done:
-            raise CallRefused(f"node {target} did not take over; this one still leads")
-        return admin_pb2.TransferReply(leader=replica_loop.replica.known_leader)
+            raise CallRejected(f"leadership transfer to node {target} timed out")
+        return admin_pb2.TransferResponse(leader=replica_loop.replica.known_leader)
 
-    @by_leader(repeatable=False)  # A repeated call could roll back another transaction.
-    async def Unlock(self, request: admin_pb2.UnlockRequest) -> admin_pb2.UnlockReply:
-        replica_loop, held = self.running, self._describe().writer_held_by
-        is_ended = replica_loop.replica.scheduler.abort_open_transaction(
-            "an administrator has ended it, since it had the writer", request.transaction
+    @on_leader(repeatable=False)  # A repeated call could roll back another transaction.
+    async def Unlock(self, request: admin_pb2.UnlockRequest) -> admin_pb2.UnlockResponse:
+        replica_loop, holder = self.running, self._describe().write_lock_holder
+        was_aborted = replica_loop.replica.scheduler.abort_open_transaction(
+            "an administrator rolled it back to release the write lock", request.transaction
         )
         replica_loop.wake()
-        return to_message(admin_pb2.UnlockReply, {"rolled_back": held if is_ended else None})
+        return to_message(
+            admin_pb2.UnlockResponse, {"rolled_back": holder if was_aborted else None}
+        )
 
-    @by_leader()
-    async def Clock(self, request: admin_pb2.ClockRequest) -> admin_pb2.ClockReply:
-        """Compare the log's clock with the nodes', and set it if asked to."""
+    @on_leader()
+    async def Clock(self, request: admin_pb2.ClockRequest) -> admin_pb2.ClockResponse:
+        """Compare the log's clock with the nodes' clocks, and reset it if `request.set` is true."""
         replica_loop = self.running
         now = replica_loop.clock.now_ms()
         if request.set:
             replica_loop.replica.reset_clock()
-            await propose(replica_loop, CommandKind.SET_CLOCK, encode(now), CHANGE_SECONDS_MAX)
-        return admin_pb2.ClockReply(log_ms=replica_loop.machine.clock_ms, now_ms=now)
+            await propose(replica_loop, CommandKind.SET_CLOCK, encode(now), MAX_CHANGE_SECONDS)
+        return admin_pb2.ClockResponse(log_ms=replica_loop.machine.clock_ms, now_ms=now)
 
-    async def Compact(self, _: object, context: Context) -> admin_pb2.CompactReply:
+    async def Compact(self, _: object, context: Context) -> admin_pb2.CompactResponse:
         replica_loop = self.running
         future = replica_loop.log_compaction.compact()
         if future is None:
-            raise CallRefused("a compaction is running already")
+            raise CallRejected("log compaction is already in progress")
         compacted = await future
         if compacted is None:
-            raise CallRefused("the database is being replaced; try again in a moment")
-        return admin_pb2.CompactReply(
-            dropped_upto=replica_loop.node.log.base.index, durable_upto=compacted.index
+            raise CallRejected(
+                "cannot compact the log while the database is being replaced: try again later"
+            )
+        return admin_pb2.CompactResponse(
+            compacted_index=replica_loop.node.log.base.index, durable_index=compacted.index
         )
 
-    @by_leader(backup_service.VERIFY_SECONDS)
-    async def Verify(self, request: admin_pb2.VerifyRequest) -> admin_pb2.VerifyReply:
+    @on_leader(backup_service.VERIFY_SECONDS)
+    async def Verify(self, request: admin_pb2.VerifyRequest) -> admin_pb2.VerifyResponse:
         report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
-        return to_message(admin_pb2.VerifyReply, report)
+        return to_message(admin_pb2.VerifyResponse, report)
 
     def Backup(
         self, request: admin_pb2.BackupRequest, context: Context
@@ -207,12 +224,12 @@ class AdminService(LeaderService):
     ) -> AsyncIterator[admin_pb2.RestoreProgress]:
         """Replace the database on all nodes with a file. A follower relays it to the leader."""
 
-        async def here() -> Restores | None:
+        async def local() -> Restores | None:
             return self._restores
 
         client = RestoreClient(parts, context.write)
         restores = await self.lead(
-            context, "relay_restore", client, here, CHANGE_SECONDS_MAX, repeatable=True
+            context, "relay_restore", client, local, MAX_CHANGE_SECONDS, repeatable=True
         )
         if restores is None:  # Another node is the leader, and the restore was relayed to it.
             return
@@ -220,61 +237,66 @@ class AdminService(LeaderService):
             async with aclosing(restores.run(parts)) as stages:
                 async for progress in stages:
                     yield progress
-        except NotRestored as error:
+        except RestoreRejected as error:
             # A relaying follower may miss the status. See `relay_restore`.
             yield admin_pb2.RestoreProgress(problems=[str(error)])
             raise
 
     async def _change(self, change: Change) -> None:
-        problem = await change_membership(self.running, change)
-        if problem is not None:
-            raise RetryLater(str(problem)) if problem.is_transient else CallRefused(str(problem))
+        error = await change_membership(self.running, change)
+        if error is not None:
+            raise RetryLater(str(error)) if error.is_transient else CallRejected(str(error))
 
-    def _members(self) -> admin_pb2.MembersReply:
-        return to_message(admin_pb2.MembersReply, {"members": self._describe().members})
-
-
-_FOR_ADMINS: Final = frozenset({"user", "client", "statement"})
+    def _members(self) -> admin_pb2.MembersResponse:
+        return to_message(admin_pb2.MembersResponse, {"members": self._describe().members})
 
 
-def without_names(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the state for users that are not admins: without the writer's user and statement."""
-    held = state.get("writer_held_by")
-    if not held:
+_ADMIN_ONLY_FIELDS: Final = frozenset({"user", "client", "statement"})
+
+
+def redact_status(state: dict[str, Any]) -> dict[str, Any]:
+    """Remove the fields of the write lock holder that only admins may see from a status."""
+    holder = state.get("write_lock_holder")
+    if not holder:
         return state
-    kept = {name: value for name, value in held.items() if name not in _FOR_ADMINS}
-    return state | {"writer_held_by": kept}
+    kept = {name: value for name, value in holder.items() if name not in _ADMIN_ONLY_FIELDS}
+    return state | {"write_lock_holder": kept}
 
 
 def best_successor(replica_loop: ReplicaLoop) -> int:
-    """Return the most suitable voter to lead next: caught up, of the highest priority, with the
-    longest log."""
-    found = replica_loop.node.status()
-    peers = [(found.peers[node], node) for node in found.membership.voters if node in found.peers]
+    """Return the responsive voter that is best suited to become the leader, or NO_NODE.
+
+    Voters are ranked by whether they have caught up, then by priority, then by log length.
+    """
+    status = replica_loop.node.status()
+    peers = [
+        (status.peers[node], node) for node in status.membership.voters if node in status.peers
+    ]
     voters = [
-        (not peer.is_behind, found.membership.members[node].priority, peer.match, node)
+        (not peer.is_behind, status.membership.members[node].priority, peer.match, node)
         for peer, node in peers
-        if peer.heard_ms_ago < replica_loop.config.election_ms
+        if peer.last_contact_ms < replica_loop.config.election_timeout_ms
     ]
     return max(voters, default=(False, 0, 0, NO_NODE))[3]
 
 
 async def change_membership(replica_loop: ReplicaLoop, change: Change) -> RequestError | None:
-    """Make a membership change on the leader and wait for its commit; return the problem, if
-    any."""
+    """Propose a membership change on the leader and wait until it commits. Return None on success,
+    or the error."""
     done: asyncio.Future[RequestError | None] = replica_loop.loop.create_future()
 
-    def finish(problem: RequestError | None) -> None:
+    def finish(error: RequestError | None) -> None:
         if not done.done():
-            done.set_result(problem)
+            done.set_result(error)
 
     replica_loop.replica.change(change, finish)
     replica_loop.wake()
     try:
-        async with asyncio.timeout(CHANGE_SECONDS_MAX):
+        async with asyncio.timeout(MAX_CHANGE_SECONDS):
             return await done
     except TimeoutError:
         return RequestError(
             ErrorCode.OUTCOME_UNKNOWN,
-            "no majority has agreed to the change, which may still happen",
+            "timed out waiting for a majority to commit the membership change; it may still be "
+            "applied",
         )

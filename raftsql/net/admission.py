@@ -1,4 +1,9 @@
-"""The checks of a client's request: lengths, values, and the verdict on its text."""
+"""Validates client requests before they reach the replica.
+
+A request is admitted if its size and its parameter values are within the limits, and its SQL is
+allowed. Parsing SQL is slow, so validation results are cached by statement, and long requests are
+validated in a thread.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from msgspec import Struct
 from raftsql.replica.executor import JobThread
 from raftsql.sql import classify, tree
 from raftsql.sql.admission import (
-    BadValue,
+    InvalidValue,
     StatementCache,
     StatementInfo,
     check_length,
@@ -22,8 +27,8 @@ from raftsql.sql.admission import (
 )
 from raftsql.sql.classify import Deterministic, Mode, Pinned, Rejected, StatementKind
 from raftsql.sql.commands import (
-    SETTINGS_ALL,
-    STATEMENTS_MAX,
+    MAX_STATEMENTS,
+    SETTINGS_MASK,
     Batch,
     ErrorCode,
     Failed,
@@ -31,41 +36,40 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
-from raftsql_common.frames import Run, Verdict, Work
+from raftsql_common.frames import Run, ValidationResult, Work
 from raftsql_common.tokens import Control, split
 
 T = TypeVar("T")
 
 
 class AdmittedRequest(Struct):
-    """A request that passed the checks, with its kind and its statements."""
+    """A request that passed validation, with its kind and its statements."""
 
     kind: StatementKind
-    """For a script: DDL if it contains any, else WRITE."""
+    """The kind of statement. A script is DDL if it contains any DDL, and WRITE otherwise."""
     work: Work
     body: bytes
     statements: list[Statement] | list[Batch]
     info: StatementInfo
-    """For a script: that of an empty text, since each of its statements has its own."""
+    """The statement's validation result. A script has the result for an empty statement."""
     uses_counters: bool
-    """Whether a statement may depend on earlier ones of its connection, as last_insert_rowid()
-    does."""
+    """Whether a statement may read connection state such as last_insert_rowid()."""
 
 
-BODY_BYTES_MAX = 64 << 20
-"""The size of a request's log entry. Nodes send an entry to each other in one message."""
+MAX_BODY_BYTES = 64 << 20
+"""Maximum size of a request's log entry. An entry must fit in one message between nodes."""
 
 
-SCRIPT_CHARACTERS_MAX = 16 << 20
-"""All statements of a script together."""
+MAX_SCRIPT_CHARACTERS = 16 << 20
+"""Maximum total length of the statements in a script."""
 
 LONG_BYTES = 16 << 10
-"""A longer request or text is checked in a thread, so that the event loop does not stand still: it
-may take 4 ms a KiB."""
+"""Requests and statements above this size are validated in a thread. Validation can take 4 ms per
+KiB, which would block the event loop."""
 
 
 class Admission:
-    """Checks requests and caches the verdicts on their texts."""
+    """Validates requests, and caches the validation result of each statement."""
 
     def __init__(self, cache: StatementCache) -> None:
         self.cache = cache
@@ -75,15 +79,15 @@ class Admission:
         self._thread = JobThread("admission")
         self._loader: Thread | None = None
         self.is_ready = False
-        """Whether the parser of writes is loaded, so that the event loop may check requests."""
+        """Whether the SQL parser is loaded. Until it is, requests are validated in a thread."""
 
     async def in_thread(self, check: Callable[[], T]) -> T:
-        """Run a long check in the thread, one at a time."""
+        """Run a slow validation in the admission thread, which runs one at a time."""
         return await self._thread.run(check)
 
     def prepare(self) -> None:
-        """Load the parser of writes, once there are clients. It has a thread of its own, so that
-        reads need not wait for it."""
+        """Start loading the SQL parser, which only writes need. It loads in a separate thread, so
+        that reads don't wait for it."""
         if self._loader is None:
             self._loader = Thread(target=self._load, name="sqlglot", daemon=True)
             self._loader.start()
@@ -93,18 +97,19 @@ class Admission:
         self.is_ready = True
 
     def examine(self, sql: str, mode: Mode) -> StatementInfo:
-        """Return the verdict on a text, in any mode. Raises BadValue."""
+        """Return the validation result for a statement in the given mode. Raises InvalidValue."""
         return self._caches[mode].get(sql)
 
     def close(self) -> None:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def admit(self, run: Run) -> AdmittedRequest | Failed:
-        """Check a request. A Failed is its answer. Raises BadValue."""
-        if len(run.body) > BODY_BYTES_MAX:
-            raise BadValue(
-                f"the request holds {len(run.body)} bytes; at most {BODY_BYTES_MAX} are taken: "
-                "send the rows in several"
+        """Validate a request, and return it or the SQL error to respond with. Raises InvalidValue
+        if the request is malformed or too large."""
+        if len(run.body) > MAX_BODY_BYTES:
+            raise InvalidValue(
+                f"request too large: {len(run.body)} bytes (maximum {MAX_BODY_BYTES}); split the "
+                "rows into several requests"
             )
         statements: list[Statement] | list[Batch]
         if run.work == Work.EXECUTE:
@@ -116,47 +121,51 @@ class Admission:
             info, work = self.cache.get(many.sql), Work.MANY
             if info.kind in _NEVER_MANY:
                 return sql_error(
-                    "executemany runs INSERT, UPDATE, DELETE or REPLACE; use execute to read"
+                    "executemany() supports only INSERT, UPDATE, DELETE and REPLACE; use "
+                    "execute() for other statements"
                 )
             statements = [Batch(many, run.body)] if many.rows else []
         elif run.work == Work.SCRIPT:
             return self._script(check_script(run.body))
         else:
-            raise BadValue(f"work of kind {run.work} is not known to this server; it may be older")
-        if info.kind is StatementKind.REFUSED:
-            return refusal(info)
+            raise InvalidValue(
+                f"unknown request type: {run.work}; the node may be older than the client"
+            )
+        if info.kind is StatementKind.REJECTED:
+            return rejection_error(info)
         return AdmittedRequest(info.kind, work, run.body, statements, info, info.uses_counters)
 
     def _script(self, script: list[Statement]) -> AdmittedRequest | Failed:
-        """Split a script, and drop its BEGIN and COMMIT: the whole script is one transaction."""
+        """Split a script into statements. Drop BEGIN and COMMIT, because a script is atomic."""
         statements: list[Statement] = []
         kind, uses_counters = StatementKind.WRITE, False
-        check_length(sum(len(given.sql) for given in script), SCRIPT_CHARACTERS_MAX, "script")
-        for given in script:
-            for number, piece in enumerate(split(given.sql)):
-                if number and given.parameters:  # Each statement would need a copy of them.
-                    raise BadValue(
+        check_length(sum(len(source.sql) for source in script), MAX_SCRIPT_CHARACTERS, "script")
+        for source in script:
+            for number, part in enumerate(split(source.sql)):
+                if number and source.parameters:  # Each statement would need a copy of them.
+                    raise InvalidValue(
                         "SQL with parameters contains several statements; send each statement"
                         " with its own parameters"
                     )
-                info = self.cache.get(piece.text)
-                if info.kind is StatementKind.REFUSED:
-                    return refusal(info)
+                info = self.cache.get(part.text)
+                if info.kind is StatementKind.REJECTED:
+                    return rejection_error(info)
                 if info.control in (Control.BEGIN, Control.COMMIT):
                     continue
                 if info.kind is StatementKind.TRANSACTION:
                     return sql_error(
-                        f"{piece.text.split()[0].upper()} can't be part of a script: a script "
-                        "happens as a whole. Use a transaction instead"
+                        f"{part.text.split()[0].upper()} is not allowed in a script, because a "
+                        "script is applied atomically; use a transaction instead"
                     )
                 if info.kind in (StatementKind.EMPTY, StatementKind.SETTING):
                     continue
                 if info.kind in SCHEMA_KINDS:
                     kind = StatementKind.DDL
-                statements.append(Statement(piece.text, given.parameters))
-                if len(statements) > STATEMENTS_MAX:
-                    raise BadValue(
-                        f"a script holds at most {STATEMENTS_MAX} statements: run it in parts"
+                statements.append(Statement(part.text, source.parameters))
+                if len(statements) > MAX_STATEMENTS:
+                    raise InvalidValue(
+                        f"too many statements in script (maximum {MAX_STATEMENTS}); split it into "
+                        "several scripts"
                     )
                 uses_counters = uses_counters or info.uses_counters
         body, empty = encode(statements), self.cache.get("")
@@ -166,46 +175,48 @@ class Admission:
 _NEVER_MANY = StatementKind.READ, StatementKind.TRANSACTION
 
 SCHEMA_KINDS = StatementKind.DDL, StatementKind.MAINTENANCE
-"""These statements go through whole tables."""
+"""Kinds of statements that can read or rewrite whole tables."""
 
 
-def refusal(info: StatementInfo) -> Failed:
-    """Return the answer to a text that may not run."""
-    verdict = info.verdict
+def rejection_error(info: StatementInfo) -> Failed:
+    """Return the error for a statement that failed validation."""
+    verdict = info.validation
     if not isinstance(verdict, Rejected):
         return Failed(ErrorCode.NONDETERMINISTIC, 0, info.message)
-    word = info.text[verdict.position : verdict.position + verdict.length]
-    match verdict.why:  # For a text that SQLite can't read either, the error has SQLite's words.
+    token = info.text[verdict.position : verdict.position + verdict.length]
+    match verdict.reason:  # If SQLite would report a syntax error too, use its wording.
         case classify.UNRECOGNIZED_TOKEN | classify.UNCLOSED_QUOTE:
-            words = f'unrecognized token: "{word}"'
+            message = f'unrecognized token: "{token}"'
         case classify.UNKNOWN_STATEMENT:
-            words = f'near "{word}": syntax error'
+            message = f'near "{token}": syntax error'
         case _:
             return Failed(ErrorCode.NONDETERMINISTIC, 0, info.message, verdict.position)
-    return Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, f"{words}. {info.message}", verdict.position)
+    return Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, f"{message}. {info.message}", verdict.position)
 
 
-def verdict_frame(request: int, info: StatementInfo) -> Verdict:
+def verdict_frame(request: int, info: StatementInfo) -> ValidationResult:
     """Return the response to an Examine frame."""
     kind = info.kind.value
-    match info.verdict:
+    match info.validation:
         case Deterministic():
-            return Verdict(request, kind, "pure")
+            return ValidationResult(request, kind, "pure")
         case Pinned(calls):
             names = ", ".join(sorted({call.name for call in calls}))
-            return Verdict(request, kind, "pinned", names, calls[0].position, len(calls[0].name))
+            return ValidationResult(
+                request, kind, "pinned", names, calls[0].position, len(calls[0].name)
+            )
         case Rejected(what, position, length, why, instead):
             detail = f"{what}: {why}. Instead, {instead}"
-            return Verdict(request, kind, "refused", detail, position, length)
+            return ValidationResult(request, kind, "refused", detail, position, length)
 
 
 def sql_error(message: str) -> Failed:
     return Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, message)
 
 
-_SETTINGS = [Settings(bits) for bits in range(SETTINGS_ALL + 1)]
+_SETTINGS = [Settings(bits) for bits in range(SETTINGS_MASK + 1)]
 
 
 def settings_of(run: Run) -> Settings:
-    """Return the connection's settings; unknown ones are ignored."""
-    return _SETTINGS[run.settings & SETTINGS_ALL]
+    """Return the connection settings of a request, ignoring unknown flags."""
+    return _SETTINGS[run.settings & SETTINGS_MASK]

@@ -27,24 +27,25 @@ import msgspec
 from raftsql.net.log_limit import LogLimit
 from raftsql.net.login_guards import LoginThrottle, Nonces
 from raftsql.net.password_cache import PasswordCache
-from raftsql.net.secret import AnotherSecret, ClusterSecret, new_secret
+from raftsql.net.secret import ClusterSecret, DecryptionError, new_secret
 from raftsql.replica.executor import JobThread
 from raftsql.sql.access import NO_USERS, Access, Role, User
 from raftsql_common import frames, scram
 
-CHECKS_MAX: Final = 32
-"""Passwords that may wait for their check. An address may have as many as it leaves to others."""
+MAX_PASSWORD_CHECKS: Final = 32
+"""Maximum number of queued password checks. One address may use at most half of the slots that the
+other addresses leave free."""
 
-WRONG: Final = "the user or the password is wrong"
-"""It does not say which of the two, since that would reveal the users' names."""
+WRONG: Final = "invalid user name or password"
+"""The error for a failed login. It doesn't say which part is wrong, to hide which users exist."""
 
 PREFIX: Final = "rt1."
-"""The beginning of every token."""
+"""The prefix of every token."""
 
 TOKEN_SECONDS: Final = 900
 
-LOGIN_SECONDS_MAX: Final = 12 * 3_600
-"""The time after a login in which a token gives another one. Then the password is needed again."""
+MAX_LOGIN_SECONDS: Final = 12 * 3_600
+"""Maximum time after a login during which its token can be renewed without the password."""
 
 MAX_AUDITED_FAILURES: Final = 200
 """Maximum number of audit records about rejected or aborted requests in ten seconds."""
@@ -55,8 +56,8 @@ MAX_AUDITED_CHARACTERS: Final = 500
 log = logging.getLogger("raftsql.audit")
 
 
-class CallRefused(Exception):
-    """Ends a gRPC call, or a client's connection, with a status and a message."""
+class CallRejected(Exception):
+    """An error that ends a gRPC call or a client connection with a status code and a message."""
 
     default_status = grpc.StatusCode.FAILED_PRECONDITION
 
@@ -65,7 +66,7 @@ class CallRefused(Exception):
         self.status = status or self.default_status
 
 
-class AuthError(CallRefused):
+class AuthError(CallRejected):
     default_status = grpc.StatusCode.UNAUTHENTICATED
 
 
@@ -75,21 +76,21 @@ class Caller:
     number: int = 0
     since: int = 0
     is_node: bool = False
-    """The caller is a node, which acts for its own clients."""
+    """Whether the caller is another node, acting on behalf of its clients."""
     login_ms: int = field(default=0, compare=False)
-    """The time at which the password was proved; 0: just now."""
+    """The time of the password login in milliseconds since the Unix epoch, or 0 for now."""
 
 
 NODE: Final = Caller("a node", is_node=True)
-"""Another node of the cluster. It has no role of its own."""
+"""The caller that represents another node of the cluster. It has no role."""
 
 
 async def _no_catch_up() -> None:
-    """Return at once: a node alone has nothing to catch up with."""
+    """Do nothing. This is the default for a node that has no log to catch up with."""
 
 
 class Authenticator:
-    """The authentication of one node. `attach` gives it the users."""
+    """Authenticates and authorizes a node's callers. Call `attach` to provide the users."""
 
     def __init__(
         self,
@@ -100,14 +101,14 @@ class Authenticator:
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """With `always_required`, every caller needs a name, even before there are users. Without a
-        secret the node trusts no other one."""
+        """If `always_required` is true, anonymous clients are rejected even if there are no users.
+        Without a `secret`, the node generates a random one and so trusts no other node."""
         self.audit = audit
         self.secret = secret or new_secret()
         self.always_required = always_required
         self._clock = clock
         self.access: Callable[[], Access] = lambda: NO_USERS
-        """Returns users and grants as of now: an object that is replaced, never changed."""
+        """Returns the current users and grants. The result is immutable."""
         self.knows_users: Callable[[], bool] = lambda: False
         """Returns whether `access` is complete enough to conclude that there are no users."""
         self._catch_up: Callable[[], Awaitable[None]] = _no_catch_up
@@ -117,11 +118,11 @@ class Authenticator:
             lambda caller: self.has_role(caller, Role.NONE), TOKEN_SECONDS, monotonic
         )
         self._checks: Counter[str] = Counter()
-        """Passwords that wait for their check, by address."""
+        """The number of queued password checks for each address."""
         self._dummy_verifier = scram.Verifier(
             scram.COST, scram.BLOCK, *(secrets.token_bytes(size) for size in (16, 32, 32))
         )
-        """Matches no password. It stands for unknown users, so that names are not revealed."""
+        """A verifier that matches no password. It makes unknown users look like existing ones."""
         self._nonces = Nonces(monotonic)
 
     def attach(
@@ -130,7 +131,8 @@ class Authenticator:
         catch_up: Callable[[], Awaitable[None]] = _no_catch_up,
         knows_users: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Use these users from now on. `catch_up` waits a limited time for the newest users."""
+        """Set the source of users. `catch_up` waits, with a timeout, until recent changes to the
+        users are applied."""
         self.access = access
         self.knows_users = knows_users
         self._catch_up = catch_up
@@ -146,20 +148,20 @@ class Authenticator:
     # Authentication.
 
     async def identify(self, credentials: str, peer: str) -> Caller | None:
-        """Return the caller with this token or user:password, or None without authentication.
-        Raises AuthError."""
+        """Return the caller for a token or for `user:password`, or None if authentication is not
+        required. Raises AuthError."""
         if not self.knows_users() or (credentials and not self.is_required):
             await self._catch_up()  # The cluster may have users that this node has not applied.
         self._check_knows_users()
         if not self.is_required:
             return None
         if not credentials:
-            raise AuthError(self._login_advice())
+            raise AuthError(self._login_hint())
         if credentials.startswith(PREFIX) and ":" not in credentials:
             return self._by_token(credentials)
         name, colon, password = credentials.partition(":")
         if not (name and colon):
-            raise AuthError(self._login_advice())
+            raise AuthError(self._login_hint())
 
         async def login() -> Caller:
             user = await self.login(name, password, peer)
@@ -167,7 +169,7 @@ class Authenticator:
 
         # The delay applies to cached passwords too. Otherwise they could be guessed at full speed.
         attempt = (name[:256], _host_of(peer))
-        self._check_pause(attempt)
+        self._check_backoff(attempt)
         caller = await self._passwords.get(credentials, login)
         self._throttle.succeeded(attempt)
         return caller
@@ -180,41 +182,41 @@ class Authenticator:
                 grpc.StatusCode.UNAVAILABLE,
             )
 
-    def _login_advice(self) -> str:
-        if self.access().on:
-            return "this cluster has users: give a user and a password"
+    def _login_hint(self) -> str:
+        if self.access().is_enabled:
+            return "authentication required: provide a user name and a password"
         return (
-            "this node can be reached from other machines and has no users yet: create the first "
-            "one on its own machine, with `raftsql user add NAME --role admin`"
+            "this node accepts remote connections but has no users yet: create the first user on "
+            "the node's machine with `raftsql user add NAME --role admin`"
         )
 
     def _by_token(self, credentials: str) -> Caller:
         claim = read_token(self.secret, credentials, self._now_ms())
         user = None if claim is None else self.access().users.get(claim.user)
         if claim is None or user is None or user.since != claim.since:
-            raise AuthError("the token has expired, or is not valid: log in again")
+            raise AuthError("invalid or expired token: log in again")
         return Caller(user.name, user.number, user.since, login_ms=claim.login_ms)
 
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)
 
     async def login(self, name: str, password: str, peer: str) -> User:
-        """Check a password, which takes a while. Raises AuthError."""
+        """Verify a password and return its user. This is deliberately slow. Raises AuthError."""
         attempt = (name[:256], _host_of(peer))
-        self._check_pause(attempt)
-        if self._checks[attempt[1]] >= CHECKS_MAX - self._checks.total():
+        self._check_backoff(attempt)
+        if self._checks[attempt[1]] >= MAX_PASSWORD_CHECKS - self._checks.total():
             raise AuthError(
-                "too many logins at once: try again", grpc.StatusCode.RESOURCE_EXHAUSTED
+                "too many concurrent logins: try again later", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
         user = self.access().users.get(name)
-        is_right = await self._matches(user, password, attempt[1])
-        if not is_right:
+        is_valid = await self._matches(user, password, attempt[1])
+        if not is_valid:
             # This node may not have applied the newest user or password yet.
             await self._catch_up()
         while (now := self.access().users.get(name)) is not user:
-            # The user may have changed during the check; the newest state counts.
-            user, is_right = now, await self._matches(now, password, attempt[1])
-        return self._finish_login(user if is_right else None, attempt, peer)
+            # The user changed during the check, so verify against the new state.
+            user, is_valid = now, await self._matches(now, password, attempt[1])
+        return self._finish_login(user if is_valid else None, attempt, peer)
 
     async def _matches(self, user: User | None, password: str, host: str) -> bool:
         self._checks[host] += 1
@@ -223,7 +225,7 @@ class Authenticator:
             return await self._thread.run(verifier.matches, password)
         finally:
             self._checks[host] -= 1
-            self._checks += Counter()  # Addresses without a check are forgotten.
+            self._checks += Counter()  # Drop the addresses whose count is zero.
 
     def _verifier(self, user: User | None) -> scram.Verifier:
         """Return the verifier of a user's password. Raises AuthError."""
@@ -231,84 +233,84 @@ class Authenticator:
             return self._dummy_verifier
         try:
             return decode_verifier(self.secret.decrypt(user.secret, user.name))
-        except AnotherSecret:
+        except DecryptionError:
             raise AuthError(
-                "this node has another secret than the one with which the passwords were stored:"
-                " give it the file of another node, with --secret-file",
+                "cannot decrypt passwords, because this node has the wrong cluster secret: copy the"
+                " secret file from another node and pass it with --secret-file",
                 grpc.StatusCode.UNAVAILABLE,
             ) from None
 
     async def challenge(self, name: str, peer: str) -> frames.Challenge:
-        """Return what a client needs to prove a user's password. Raises AuthError."""
-        self._check_pause((name[:256], _host_of(peer)))
+        """Return the SCRAM challenge for a user, who need not exist. Raises AuthError."""
+        self._check_backoff((name[:256], _host_of(peer)))
         await self._catch_up()
         user = self.access().users.get(name)
         verifier = self._verifier(user)
         salt = verifier.salt
         if user is None:
-            salt = self.secret.false_salt(name)[: len(salt)]
+            salt = self.secret.dummy_salt(name)[: len(salt)]
         return frames.Challenge(salt, verifier.cost, verifier.block, self._nonces.issue())
 
     def prove(
         self, name: str, nonce: bytes, client_nonce: bytes, proof: bytes, peer: str
     ) -> tuple[User, bytes]:
-        """Check the proof of a password, which takes no time. Return the user, and the signature
-        that shows the client that this node knows the user. Raises AuthError."""
+        """Verify a SCRAM proof, which is fast. Return the user and the server signature, which
+        authenticates this node to the client. Raises AuthError."""
         attempt = (name[:256], _host_of(peer))
-        self._check_pause(attempt)
+        self._check_backoff(attempt)
         if not self._nonces.is_valid(nonce):
-            raise AuthError("the login took too long: try again")
+            raise AuthError("invalid or expired login challenge: log in again")
         user = self.access().users.get(name)
-        message = scram.message_of(name, client_nonce, nonce)
+        message = scram.auth_message(name, client_nonce, nonce)
         signature = self._verifier(user).signature(message, proof)
         if signature and not self._nonces.consume(name, nonce):
-            self.audit.record("login", user=name, peer=peer, outcome="refused: reused challenge")
+            self.audit.record("login", user=name, peer=peer, outcome="rejected: reused challenge")
             raise AuthError("the login challenge was already used: log in again")
         return self._finish_login(user if signature else None, attempt, peer), signature or b""
 
-    def _check_pause(self, attempt: tuple[str, str]) -> None:
+    def _check_backoff(self, attempt: tuple[str, str]) -> None:
         wait_s = self._throttle.wait_seconds(attempt)
         if wait_s > 0:
             raise AuthError(
-                f"too many wrong passwords: try again in {math.ceil(wait_s)} s",
+                f"too many failed logins: try again in {math.ceil(wait_s)} s",
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
             )
 
     def _finish_login(self, user: User | None, attempt: tuple[str, str], peer: str) -> User:
-        """Record the outcome of a login; without a user it has failed. Raises AuthError."""
+        """Record the outcome of a login and return the user. Raises AuthError if `user` is None."""
         if user is None:
             self._throttle.failed(attempt)
-            self.audit.record("login", user=attempt[0], peer=peer, outcome="refused: " + WRONG)
+            self.audit.record("login", user=attempt[0], peer=peer, outcome="rejected: " + WRONG)
             raise AuthError(WRONG)
         self._throttle.succeeded(attempt)
         self.audit.record("login", user=user.name, peer=peer)
         return user
 
     async def hashed(self, name: str, password: str) -> bytes:
-        """Return the hash of a user's password as the cluster keeps it, encrypted."""
+        """Return the encrypted password verifier that the cluster stores for a user."""
         return self.secret.encrypt(await self._thread.run(hash_password, password), name)
 
     # Authorization.
 
     def user_of(self, caller: Caller | None) -> User | None:
-        """Return the caller's user, or None without authentication. Raises AuthError if it was
-        removed."""
+        """Return the caller's user, or None if authentication is not required. Raises AuthError if
+        the user was removed or the password has changed."""
         if caller is None:
             if self.is_required:
                 self._check_knows_users()
-                raise AuthError(self._login_advice())
+                raise AuthError(self._login_hint())
             return None
         user = self.access().users.get(caller.name)
         if user is None or (user.number, user.since) != (caller.number, caller.since):
-            raise AuthError("the user was removed, or has another password now: log in again")
+            raise AuthError("the user was removed or the password has changed: log in again")
         return user
 
     def check_role(self, caller: Caller | None, role: Role) -> None:
-        """Raise AuthError if the caller has a lower role."""
+        """Raise AuthError unless the caller has at least this role."""
         user = self.user_of(caller)
         if user is not None and user.role < role:
             raise AuthError(
-                f"user {user.name} may not do this: it needs the role {role.name.lower()}",
+                f"permission denied: user {user.name} does not have the {role.name.lower()} role",
                 grpc.StatusCode.PERMISSION_DENIED,
             )
 
@@ -320,26 +322,26 @@ class Authenticator:
         return True
 
     def number_of(self, caller: Caller | None, claimed: int) -> int:
-        """Return the number of the request's user: the caller's own, or the one that a node
-        names."""
+        """Return the user number for a request. Only another node may claim a user number, on
+        behalf of its client. Raises AuthError."""
         if caller is not None and caller.is_node:
-            if self.access().on and self.access().numbered(claimed) is None:
-                raise AuthError("the user is not known here")
+            if self.access().is_enabled and self.access().user_by_number(claimed) is None:
+                raise AuthError("the user of the forwarded request is unknown on this node")
             return claimed
         user = self.user_of(caller)
         return 0 if user is None else user.number
 
     def token_of(self, user: User, login_ms: int = 0) -> str:
-        """Return a token for a user who has logged in, at that time or now."""
+        """Return a token for a user who logged in at `login_ms`, which defaults to now."""
         now_ms = self._now_ms()
         login_ms = login_ms or now_ms
-        expires_ms = min(now_ms + TOKEN_SECONDS * 1000, login_ms + LOGIN_SECONDS_MAX * 1000)
+        expires_ms = min(now_ms + TOKEN_SECONDS * 1000, login_ms + MAX_LOGIN_SECONDS * 1000)
         body = msgspec.msgpack.encode(Claim(expires_ms, user.name, user.since, login_ms))
-        return f"{PREFIX}{_text(body)}.{_text(self.secret.signature(body))}"
+        return f"{PREFIX}{_encode_base64(body)}.{_encode_base64(self.secret.signature(body))}"
 
 
 def _host_of(peer: str) -> str:
-    """Return the address of a caller without its port, which differs for each connection."""
+    """Return a caller's address without the port, which differs for each connection."""
     return peer.rpartition(":")[0]
 
 
@@ -349,36 +351,39 @@ decode_verifier: Final = msgspec.msgpack.Decoder(scram.Verifier).decode
 
 
 def hash_password(password: str) -> bytes:
-    """Return the packed verifier of a password, which takes a tenth of a second."""
-    return msgspec.msgpack.encode(scram.verifier_of(password))
+    """Return the encoded verifier of a password. This takes about 100 ms."""
+    return msgspec.msgpack.encode(scram.create_verifier(password))
 
 
-def problem_of_password(password: str) -> str | None:
+def password_error(password: str) -> str | None:
     if len(password) < 8:
-        return "a password has 8 characters at least"
-    if len(password.encode()) > scram.PASSWORD_BYTES_MAX:
-        return f"a password has at most {scram.PASSWORD_BYTES_MAX} bytes"
+        return "password too short (minimum 8 characters)"
+    if len(password.encode()) > scram.MAX_PASSWORD_BYTES:
+        return f"password too long (maximum {scram.MAX_PASSWORD_BYTES} bytes)"
     return None
 
 
 def as_token(credentials: str) -> str:
-    """Return a token, or one that is never valid if the text is something else."""
+    """Return the credentials if they are empty or look like a token, and otherwise an invalid
+    token. This prevents `user:password` from being accepted in place of a token."""
     return credentials if not credentials or credentials.startswith(PREFIX) else PREFIX
 
 
 class Claim(msgspec.Struct, array_like=True, frozen=True):
+    """The signed content of a token."""
+
     expires_ms: int
     user: str
     since: int
-    """The version of the user's password: an older token is invalid."""
+    """The version of the user's password. Changing the password invalidates the token."""
     login_ms: int
-    """The time at which the password was proved."""
+    """The time of the password login, in milliseconds since the Unix epoch."""
 
 
 def read_token(secret: ClusterSecret, token: str, now_ms: int) -> Claim | None:
     """Return the content of a token, or None if it is forged or expired."""
     try:
-        body, signature = (_bytes(part) for part in token.removeprefix(PREFIX).split("."))
+        body, signature = (_decode_base64(part) for part in token.removeprefix(PREFIX).split("."))
         if not secret.has_signed(body, signature):
             return None
         claim = msgspec.msgpack.decode(body, type=Claim)
@@ -387,11 +392,11 @@ def read_token(secret: ClusterSecret, token: str, now_ms: int) -> Claim | None:
     return claim if claim.expires_ms > now_ms else None
 
 
-def _text(content: bytes) -> str:
+def _encode_base64(content: bytes) -> str:
     return base64.urlsafe_b64encode(content).decode().rstrip("=")
 
 
-def _bytes(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
 
 
@@ -399,19 +404,19 @@ def _bytes(text: str) -> bytes:
 
 
 class Audit:
-    """The audit log: a file, or the node's own log."""
+    """Writes audit records as JSON lines to a file, or to the node's log if there is no file."""
 
     def __init__(self, path: str = "") -> None:
         """Raises OSError if the file can't be opened."""
         self._file: IO[str] | None = None
         self.node = 0
-        """The node's number, or 0 before it has one."""
+        """The node ID, or 0 until one is assigned."""
         self._failures = LogLimit(MAX_AUDITED_FAILURES)
         self._omitted = 0
         self.reopen(path)
 
     def reopen(self, path: str) -> None:
-        """Close the file and open the one that has this name now, for log rotation."""
+        """Reopen the file at `path`, for example after log rotation."""
         file = None
         if path:
             Path(path).parent.mkdir(parents=True, exist_ok=True)
@@ -421,9 +426,9 @@ class Audit:
         self._file = file
 
     def record(
-        self, event: str, *, user: str, peer: str, outcome: str = "done", **what: Any
+        self, event: str, *, user: str, peer: str, outcome: str = "done", **fields: Any
     ) -> None:
-        """Write one line, and return when it is in the file.
+        """Write one record and flush the file.
 
         Any client can cause failures, so their rate is limited. The field `omitted` of the next
         record says how many were left out.
@@ -432,7 +437,7 @@ class Audit:
             self._omitted += 1
             return
         if self._omitted:
-            what["omitted"], self._omitted = self._omitted, 0
+            fields["omitted"], self._omitted = self._omitted, 0
         line = {
             "time": datetime.now(UTC).isoformat(timespec="milliseconds"),
             "node": self.node,
@@ -440,7 +445,7 @@ class Audit:
             "user": user,
             "peer": peer,
             "outcome": outcome,
-            **what,
+            **fields,
         }
         for name, value in line.items():
             if isinstance(value, str):
@@ -453,10 +458,10 @@ class Audit:
             self._file.write(text + "\n")
             self._file.flush()
         except OSError as error:
-            log.error("the audit log can't be written (%s): %s", error, text)
+            log.error("cannot write to the audit log (%s): %s", error, text)
 
     def close(self) -> None:
         file, self._file = self._file, None
         if file is not None:
-            with suppress(OSError):  # The error that was already reported.
+            with suppress(OSError):  # `record` has already logged the write error.
                 file.close()

@@ -12,16 +12,16 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftsql.engine.reader import ConnectionCounters
-from raftsql.engine.rowids import ROWID_MAX
-from raftsql.engine.sessions import KEEP_MS_MAX, UNKNOWN, user_nonce
+from raftsql.engine.rowids import MAX_ROWID
+from raftsql.engine.sessions import MAX_KEEP_MS, UNKNOWN, user_nonce
 from raftsql.net.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.net.identity import StreamIdentity
 from raftsql.net.metrics import READ, WRITE, Kind
 from raftsql.net.open_requests import OpenRequests, Responder
 from raftsql.replica.disk_space import frees_space
 from raftsql.replica.requests import Read, StatementLimits, Write
-from raftsql.sql.admission import BadValue
-from raftsql.sql.classify import SettingHeld, StatementKind, leading_word
+from raftsql.sql.admission import InvalidValue
+from raftsql.sql.classify import FixedSetting, StatementKind, leading_word
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Column,
@@ -50,7 +50,7 @@ _CONSISTENCIES = {consistency.value: consistency for consistency in Consistency}
 
 
 class Autocommit:
-    """Handles the requests of one stream that belong to no transaction."""
+    """Handles the requests of one stream that are outside a transaction."""
 
     def __init__(
         self,
@@ -105,7 +105,11 @@ class Autocommit:
         if not identity.is_anonymous:
             if denial := identity.write_denial(run):
                 is_script = run.work == frames.Work.SCRIPT
-                hint = ", and scripts run on the writer: send each query alone" if is_script else ""
+                hint = (
+                    ", and a script counts as a write: send each query separately"
+                    if is_script
+                    else ""
+                )
                 reply.refused(ErrorCode.PERMISSION_DENIED, denial + hint)
                 return
             settings = identity.with_user(settings, run)
@@ -122,7 +126,7 @@ class Autocommit:
     def _repeat_result(self, run: frames.Run) -> None:
         """Respond to a retry with the first attempt's result, even if the write would now be
         rejected. The result comes through the log, so it is known to be committed. If there is
-        none, the session stores NEVER_HAPPENED, so that a delayed attempt can't be applied."""
+        none, the session stores NOT_APPLIED, so that a delayed attempt can't be applied."""
         query = Write(
             CommandKind.QUERY_OUTCOME, b"", Responder(self._requests, run.id), session=run.session,
             sequence=run.sequence, acknowledged=run.acknowledged,
@@ -142,7 +146,7 @@ class Autocommit:
             requests.respond(frame.id, Failed(ErrorCode.PERMISSION_DENIED, 0, denial))
             return
         write = Write(
-            CommandKind.OPEN_SESSION, encode(OpenSession(nonce, min(frame.keep_ms, KEEP_MS_MAX))),
+            CommandKind.OPEN_SESSION, encode(OpenSession(nonce, min(frame.keep_ms, MAX_KEEP_MS))),
             Responder(requests, frame.id), deadline_ms=requests.deadline_ms(frame.timeout_ms),
         )  # fmt: skip
         requests.track(frame.id, write, Kind.SESSION)
@@ -158,13 +162,13 @@ class Autocommit:
 def read_of(
     run: frames.Run, admitted: AdmittedRequest, identity: StreamIdentity, requests: OpenRequests
 ) -> Read:
-    """Return the read that a frame asks for. Raises BadValue."""
+    """Build the `Read` for a Run frame. Raises InvalidValue."""
     statement = admitted.statements[0]
-    assert isinstance(statement, Statement), "rows of parameters are for writes"
+    assert isinstance(statement, Statement), "only writes have several rows of parameters"
     consistency = _CONSISTENCIES.get(run.consistency)
     if consistency is None:
-        raise BadValue(
-            f"consistency level {run.consistency} is not known to this server; it may be older"
+        raise InvalidValue(
+            f"unknown consistency level: {run.consistency}; the node may be older than the client"
         )
     user = 0 if identity.is_anonymous else identity.user(run)
     return Read(
@@ -184,9 +188,9 @@ def read_of(
 def setting_result(run: frames.Run, admitted: AdmittedRequest, identity: StreamIdentity) -> Done:
     """Return the result of a PRAGMA that reads or sets an option of the connection."""
     change = admitted.info.setting
-    assert change is not None, "a setting has a name"
+    assert change is not None, "a SETTING statement must name a setting"
     value: str | int | None = None
-    if isinstance(change, SettingHeld):
+    if isinstance(change, FixedSetting):
         name, value = change
         if name in frames.TIMEOUT_PRAGMAS:
             value = getattr(identity.timeouts(run), frames.TIMEOUT_PRAGMAS[name])
@@ -199,17 +203,19 @@ def setting_result(run: frames.Run, admitted: AdmittedRequest, identity: StreamI
 
 def _no_transaction_error(control: Control) -> Failed:
     """Return the error for COMMIT or a similar statement outside a transaction."""
-    words = control.name.replace("_", " ")
+    keyword = control.name.replace("_", " ")
     if control is Control.BEGIN:
-        return sql_error("BEGIN needs a transaction number: set `transaction` and `begin`")
+        return sql_error(
+            "BEGIN requires a transaction number: set `transaction` and `begin` in the request"
+        )
     if control in (Control.COMMIT, Control.ROLLBACK):
-        return sql_error(f"cannot {words.lower()} - no transaction is active")
-    return sql_error(f"{words} works inside a transaction: BEGIN first")
+        return sql_error(f"cannot {keyword.lower()} - no transaction is active")
+    return sql_error(f"{keyword} can only be used in a transaction: run BEGIN first")
 
 
 def counters_of(run: frames.Run) -> Counters:
-    """Return what the request says about earlier statements of its connection."""
-    return Counters(min(run.last_insert_rowid, ROWID_MAX), run.changes, run.total_changes)
+    """Return the connection's last_insert_rowid(), changes() and total_changes() from a request."""
+    return Counters(min(run.last_insert_rowid, MAX_ROWID), run.changes, run.total_changes)
 
 
 def _command_kind(admitted: AdmittedRequest) -> CommandKind:

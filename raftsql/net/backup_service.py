@@ -1,9 +1,11 @@
-"""Backups sent to clients, and the comparison of all nodes (`raftsql verify`).
+"""Online backups, and the comparison of all replicas (`raftsql verify`).
 
-A backup is a copy of this node's database, taken in steps while writes go on. Its file has no name
-any more when its first byte is sent, so nothing is left behind. Compression and conversion to SQL
-are the client's work. For a comparison, each node computes a checksum at the same log entry; nodes
-that differ from the majority of the voters, and nodes without an answer, are named.
+A backup copies this node's database in steps while writes continue, and then streams the copy to
+the client. The copy is unlinked before streaming starts, so a crash leaves no file behind. The
+client is responsible for compression and for conversion to SQL.
+
+To verify the cluster, the leader proposes an entry at which every node computes a checksum of its
+database. The report lists the nodes that differ from the majority and those that did not respond.
 """
 
 from __future__ import annotations
@@ -20,43 +22,44 @@ import apsw
 
 from raftsql.engine.backup import CHUNK_BYTES, remove_internals
 from raftsql.engine.checksum import Checksum, compare
-from raftsql.engine.errors import DatabaseDamaged
+from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.snapshot import new_digest
-from raftsql.net.auth import CallRefused
+from raftsql.net.auth import CallRejected
 from raftsql.net.dialer import Unreachable
-from raftsql.net.file_transfer import FileTransfer, PeerFileDamaged, checksum_at
-from raftsql.net.leader_proxy import NotProposed, catch_up, propose
+from raftsql.net.file_transfer import FileTransfer, PeerCorrupted, checksum_at
+from raftsql.net.leader_proxy import ProposalFailed, catch_up, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.background_jobs import JobCancelled, NoChecksum
 from raftsql.replica.executor import JobThread
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.sql.commands import GENTLY, CommandKind
+from raftsql.sql.commands import THROTTLED, CommandKind
 from raftsql_proto import admin_pb2
 
-BACKUPS_MAX: Final = 2
-"""At the same time. Each needs space for a copy of the database."""
+MAX_BACKUPS: Final = 2
+"""Maximum number of concurrent backups on a node. Each needs disk space for a copy of the
+database."""
 
-FRESH_SECONDS: Final = 10.0
-"""The time for this node to catch up before a backup."""
+CATCH_UP_SECONDS: Final = 10.0
+"""Maximum time for this node to catch up with the leader before a backup."""
 
 PROGRESS_SECONDS: Final = 0.5
-"""The time between two reports of a copy's progress."""
+"""Interval between progress reports while the database is being copied."""
 
 VERIFY_SECONDS: Final = 600.0
 
 STOP_SECONDS: Final = 0.5
-"""The time that a leader goes on although its own database is damaged or differs, so that the
-answer still leaves."""
+"""Delay before a leader acts on its own corruption or divergence, so that it can send the report
+first."""
 
 log = logging.getLogger("raftsql.net")
 
 
-class NoBackup(CallRefused):
-    """The reason why there is no backup."""
+class BackupError(CallRejected):
+    """The backup could not be created."""
 
 
 class Backups:
-    """The running backups of one node."""
+    """Creates the backups of one node, and limits how many run concurrently."""
 
     def __init__(self, replica_loop: ReplicaLoop) -> None:
         self._replica_loop = replica_loop
@@ -66,7 +69,8 @@ class Backups:
             leftover.unlink(missing_ok=True)
 
     async def stream(self, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
-        """Copy the database and yield it; closing the iterator ends the copy. Raises NoBackup."""
+        """Copy the database and yield it in parts. Closing the iterator cancels the backup. Raises
+        BackupError."""
         async with self._job(stale=stale) as job:
             copying = asyncio.create_task(job.thread.run(job.open_copy))
             try:
@@ -88,35 +92,38 @@ class Backups:
 
     @asynccontextmanager
     async def temporary_copy(self) -> AsyncIterator[tuple[Path, int]]:
-        """Yield the file of a new copy, with the cluster's own tables, and its last entry, and
-        delete the file afterwards. Raises NoBackup."""
+        """Copy the database, including raftsql's internal tables, and yield the copy's path and
+        last log index. The file is deleted afterwards. Raises BackupError."""
         async with self._job(stale=False) as job:
             await job.thread.run(job.copy)
             yield job.target, job.last_index
 
     @asynccontextmanager
     async def _job(self, *, stale: bool) -> AsyncIterator[_Job]:
-        if self._running >= BACKUPS_MAX:
-            raise NoBackup(f"{BACKUPS_MAX} backups are under way here; try again later")
+        if self._running >= MAX_BACKUPS:
+            raise BackupError(
+                f"too many backups in progress on this node (maximum {MAX_BACKUPS}); try again "
+                "later"
+            )
         self._running += 1
         self._number += 1
         job = _Job(self._replica_loop, self._number)
         try:
             if not stale:
-                await catch_up(self._replica_loop, FRESH_SECONDS)
+                await catch_up(self._replica_loop, CATCH_UP_SECONDS)
             yield job
-        except DatabaseDamaged as error:
+        except DatabaseCorrupted as error:
             self._replica_loop.fail(error)
-            raise NoBackup(str(error)) from error
-        except (JobCancelled, NotProposed, apsw.Error, OSError) as error:
-            raise NoBackup(str(error)) from error
+            raise BackupError(str(error)) from error
+        except (JobCancelled, ProposalFailed, apsw.Error, OSError) as error:
+            raise BackupError(str(error)) from error
         finally:
             self._running -= 1
             job.close()
 
 
 class _Job:
-    """One backup. One thread does all its disk work in order."""
+    """One backup, with a thread that performs its disk I/O in order."""
 
     def __init__(self, replica_loop: ReplicaLoop, number: int) -> None:
         self._replica_loop = replica_loop
@@ -135,10 +142,11 @@ class _Job:
     def _on_progress(self, percent: int) -> None:
         self.percent = percent
         if self._is_closed:
-            raise JobCancelled("no client waits for the copy")
+            raise JobCancelled("the client canceled the backup")
 
     def open_copy(self) -> tuple[IO[bytes], int]:
-        """Make a copy for users; return its open file, which has no name any more, and its size."""
+        """Copy the database without internal tables. Return the open, unlinked file and its
+        size."""
         self.copy()
         remove_internals(self.target)
         self._file = self.target.open("rb")
@@ -146,65 +154,66 @@ class _Job:
         self.target.unlink()
         return self._file, size
 
-    def _end(self) -> None:
+    def _clean_up(self) -> None:
         if self._file is not None:
             self._file.close()
         self.target.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Release everything, after the thread's current job."""
+        """Close and delete the copy once the thread has finished its current job."""
         self._is_closed = True
-        self.thread.submit(self._end)
+        self.thread.submit(self._clean_up)
         self.thread.shutdown(wait=False)
 
 
-# The comparison of all nodes.
+# Verification.
 
 
 class NodeChecksum(NamedTuple):
-    """The checksum of one node, or the reason why it is unknown."""
+    """The checksum of one node, or the reason why it is unavailable."""
 
     node: NodeId
     address: str
     checksum: Checksum | None
     problem: str = ""
-    damaged: bool = False
-    """The node has found damage in its database, and stops."""
+    corrupted: bool = False
+    """Whether the node found corruption in its database. Such a node stops."""
 
 
 async def verify(
     replica_loop: ReplicaLoop, file_transfer: FileTransfer, seconds: float, *, gently: bool
 ) -> dict[str, Any]:
-    """Compare all members at one log entry, on the leader. Raises NotProposed."""
-    how = GENTLY if gently else b""
-    index, _ = await propose(replica_loop, CommandKind.VERIFY, how, seconds)
+    """Compare the checksums of all members at one log index, and return the report. Raises
+    ProposalFailed if this node is not the leader."""
+    body = THROTTLED if gently else b""
+    index, _ = await propose(replica_loop, CommandKind.VERIFY, body, seconds)
     membership = replica_loop.node.membership
 
     async def checksum_from(node: NodeId, address: str) -> NodeChecksum:
-        is_here = node == replica_loop.node.id
+        is_local = node == replica_loop.node.id
         try:
             async with asyncio.timeout(seconds):
-                if is_here:
+                if is_local:
                     return NodeChecksum(node, address, await checksum_at(replica_loop, index))
-                found = await file_transfer.checksum(node, address, index, seconds)
-                return NodeChecksum(node, address, found)
+                checksum = await file_transfer.checksum(node, address, index, seconds)
+                return NodeChecksum(node, address, checksum)
         except (NoChecksum, Unreachable) as error:
-            own = is_here and replica_loop.installer.checksums.damage is not None
-            damaged = own or isinstance(error, PeerFileDamaged)
-            return NodeChecksum(node, address, None, str(error) or "no answer", damaged)
+            is_local_corruption = is_local and replica_loop.installer.checksums.damage is not None
+            corrupted = is_local_corruption or isinstance(error, PeerCorrupted)
+            return NodeChecksum(node, address, None, str(error) or "no response", corrupted)
         except TimeoutError:
-            return NodeChecksum(node, address, None, f"no answer within {seconds:.0f} s")
+            return NodeChecksum(node, address, None, f"no response within {seconds:.0f} s")
 
     checksums = await asyncio.gather(
         *(checksum_from(n, m.address) for n, m in sorted(membership.members.items()))
     )
     report = comparison_report(checksums, voters=membership.voters, leader=replica_loop.node.id)
     if report["differences"]:
-        log.error("the nodes differ at entry %d: %s", index, report["differences"])
+        log.error("replicas have diverged at log index %d: %s", index, report["differences"])
     report["repaired"] = _repair(replica_loop, file_transfer, checksums, report, index)
-    for each in checksums:
-        if each.damaged:
-            log.error("node %d has to be replaced: %s", each.node, each.problem)
+    for member in checksums:
+        if member.corrupted:
+            log.error("node %d is corrupted and must be replaced: %s", member.node, member.problem)
     if replica_loop.installer.checksums.damage is not None:
         replica_loop.loop.call_later(
             STOP_SECONDS, replica_loop.fail, replica_loop.installer.checksums.damage
@@ -219,54 +228,60 @@ def _repair(
     report: Mapping[str, Any],
     index: int,
 ) -> list[NodeId]:
-    """Have the nodes that differ from a majority repair themselves, and return them. The leader is
-    the last, so that the answer still leaves."""
-    differing = sorted({node for each in report["differences"] for node in each["nodes"]})
+    """Start a repair on the nodes that differ from the majority, and return their IDs.
+
+    The leader's own repair is delayed, so that it can send the report first.
+    """
+    differing = sorted({node for table in report["differences"] for node in table["nodes"]})
     if not report["majority"]:
         return []
-    sound = [
-        each.node for each in checksums if each.checksum is not None and each.node not in differing
+    healthy = [
+        member.node
+        for member in checksums
+        if member.checksum is not None and member.node not in differing
     ]
-    # All are notified, so that any leader after the repair compares them again.
-    for node in (each.node for each in checksums) if differing else ():
+    # Notify every node, so that whichever is the leader after the repair verifies the cluster
+    # again.
+    for node in (member.node for member in checksums) if differing else ():
         if node == replica_loop.node.id:
             handle = replica_loop.repair_runner.handle_report
-            replica_loop.loop.call_later(STOP_SECONDS, handle, index, sound)
+            replica_loop.loop.call_later(STOP_SECONDS, handle, index, healthy)
         else:
-            file_transfer.report_later(node, index, sound)
+            file_transfer.report_later(node, index, healthy)
     return differing
 
 
 def comparison_report(
     checksums: list[NodeChecksum], *, voters: Collection[NodeId], leader: NodeId
 ) -> dict[str, Any]:
-    """Return the report of `raftsql verify`. Learners are compared, but have no vote."""
-    known = {each.node: each.checksum for each in checksums if each.checksum is not None}
+    """Return the report for `raftsql verify`. Learners are compared, but don't count toward the
+    majority."""
+    known = {member.node: member.checksum for member in checksums if member.checksum is not None}
     counts = Counter(checksum.total for node, checksum in known.items() if node in voters)
     # The reference is the checksum with the most votes. The leader breaks a tie.
     order = sorted(known, key=lambda node: (-counts[known[node].total], node != leader))
     reference = known[order[0]] if order else None
-    damaged = [each.node for each in checksums if each.damaged]
+    corrupted = [member.node for member in checksums if member.corrupted]
     differences: dict[str | None, dict[str, Any]] = {}
     for node in order:
-        found = compare(known[order[0]], known[node])
-        for table in [*([None] if found.schema else []), *found.tables]:
+        mismatch = compare(known[order[0]], known[node])
+        for table in [*([None] if mismatch.schema else []), *mismatch.tables]:
             difference = differences.setdefault(table, {"table": table, "nodes": []})
             difference["nodes"].append(node)
     return {
-        "equal": not differences and not damaged,
+        "equal": not differences and not corrupted,
         "complete": len(known) == len(checksums),
         "majority": reference is not None and counts[reference.total] * 2 > len(voters),
         "differences": list(differences.values()),
-        "damaged": damaged,
+        "corrupted": corrupted,
         "nodes": [
             {
-                "node_id": each.node,
-                "address": each.address,
-                "sum": each.checksum.total.hex() if each.checksum else None,
-                "problem": each.problem or None,
+                "node_id": member.node,
+                "address": member.address,
+                "checksum": member.checksum.total.hex() if member.checksum else None,
+                "problem": member.problem or None,
             }
-            for each in checksums
+            for member in checksums
         ],
         "schema": reference.schema.hex() if reference else None,
         "tables": {

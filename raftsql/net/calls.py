@@ -17,7 +17,7 @@ from typing import Any, Final, Self, TypeAlias
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from raftsql.net.auth import NODE, PREFIX, Authenticator, AuthError, Caller, CallRefused, as_token
+from raftsql.net.auth import NODE, PREFIX, Authenticator, AuthError, Caller, CallRejected, as_token
 from raftsql.net.dialer import Metadata, bearer
 from raftsql.net.listener import Connection
 from raftsql.net.messages import role_name
@@ -65,7 +65,7 @@ UNAUDITED_METHODS: Final = frozenset({"/raftsql.v1.Users/List", "/raftsql.v1.Adm
 """Frequent administrative calls that change nothing."""
 
 CALL: ContextVar[Call] = ContextVar("raftsql_call")
-"""The call that the current task serves."""
+"""The call that the current task is serving."""
 
 
 class Call:
@@ -145,7 +145,7 @@ class Call:
     def _creates_first_user(self) -> bool:
         """Return whether a client on this machine changes the users of a cluster that has none."""
         authenticator = self._authenticator
-        has_no_users = authenticator.knows_users() and not authenticator.access().on
+        has_no_users = authenticator.knows_users() and not authenticator.access().is_enabled
         is_local = self.connection.is_local and not self.is_forwarded
         return self.method == CHANGE_USER and has_no_users and is_local
 
@@ -167,7 +167,7 @@ class Call:
         if error is None:
             outcome = "done"
         else:
-            outcome = f"refused: {error}" if isinstance(error, CallRefused) else "aborted"
+            outcome = f"rejected: {error}" if isinstance(error, CallRejected) else "aborted"
         user = "" if self.caller is None else self.caller.name
         self._authenticator.audit.record(
             event, user=user, peer=self.connection.peer, outcome=outcome, **details
@@ -177,27 +177,27 @@ class Call:
 def _describe(request: Any) -> dict[str, Any]:
     """Describe a request for the audit log, without the contents of a file."""
     is_loggable = request is not None and not hasattr(request, "data")
-    return {"asked": MessageToDict(request) if is_loggable else {}}
+    return {"request": MessageToDict(request) if is_loggable else {}}
 
 
 def _describe_user_change(request: Any) -> dict[str, Any]:
     """Describe a change of users for the audit log, without passwords."""
     if request is None:
         return {}
-    what = request.WhichOneof("what") or "nothing"
-    fields = {"what": what, "whom": request.user}
-    match what:
+    action = request.WhichOneof("action") or "none"
+    fields = {"action": action, "target_user": request.user}
+    match action:
         case "add":
-            fields["right"] = role_name(request.add.role)
+            fields["role"] = role_name(request.add.role)
         case "grant":
-            fields |= {"right": role_name(request.grant.right), "table": request.grant.table}
+            fields |= {"role": role_name(request.grant.role), "table": request.grant.table}
         case "revoke":
             fields["table"] = request.revoke.table
     return {name: value for name, value in fields.items() if value}
 
 
 def credentials_in(context: Context) -> str:
-    """Return the token or user:password of a call, or an empty string."""
+    """Return the token or `user:password` in a call's metadata, or an empty string."""
     for name, value in context.invocation_metadata() or ():
         if name == "authorization":
             scheme, _, credentials = str(value).partition(" ")

@@ -26,7 +26,7 @@ import msgspec
 from grpc import StatusCode
 
 from raftsql.net import responses
-from raftsql.net.auth import NODE, AuthError, Caller, CallRefused, as_token
+from raftsql.net.auth import NODE, AuthError, Caller, CallRejected, as_token
 from raftsql.net.client_stream import ClientStream, inline_count
 from raftsql.net.forwarding import ForwardingNode
 from raftsql.net.metrics import named_client
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftsql.net")
 
 LINGER_SECONDS: Final = 1.0
-"""The time that a client has to read the last bytes before its connection is aborted."""
+"""Maximum time for a client to read the final bytes before its connection is aborted."""
 
 DECODE_BYTES: Final = 64 << 10
 """A larger message is decoded in portions of about this size. Decoded frames can take twenty times
@@ -64,7 +64,7 @@ _CLOSE_REASONS: Final = {
     StatusCode.UNAUTHENTICATED: CloseReason.AUTHENTICATION,
     StatusCode.PERMISSION_DENIED: CloseReason.AUTHENTICATION,
 }
-"""Any other status, such as too many logins or users that are not known yet, is UNAVAILABLE."""
+"""The close reason for each gRPC status. All other statuses map to UNAVAILABLE."""
 
 
 class _State(Enum):
@@ -78,7 +78,7 @@ class ClientConnection(asyncio.Protocol):
 
     _transport: asyncio.Transport
     _task: asyncio.Task[None]
-    """Performs the handshake, and then waits until the stream has to end."""
+    """The task that performs the handshake and then waits until the stream must be closed."""
 
     def __init__(self, service: ClientService, connection: Connection) -> None:
         self._service = service
@@ -89,13 +89,13 @@ class ClientConnection(asyncio.Protocol):
         """The number of bytes received outside the state OPEN."""
         self._handshake_input = asyncio.Event()
         self._stream: ClientStream | None = None
-        """Set in the state OPEN only."""
+        """The client's stream, or None unless the state is OPEN."""
         self._frames: list[frames.ClientFrame] = []
         """The decoded frames of the current message that have not been handled yet."""
         self._encoded: deque[msgspec.Raw] = deque()
         """The frames of a large message that follow `_frames`."""
         self._is_idle = False
-        """All complete messages have been handled, and no step is scheduled."""
+        """Whether all complete messages have been handled and no step is scheduled."""
         self._is_reading = True
         self._blocker: asyncio.Task[None] | None = None
         """The work that must finish before the next step."""
@@ -138,7 +138,9 @@ class ClientConnection(asyncio.Protocol):
 
     def eof_received(self) -> None:
         if self._reader.buffered:
-            self._close(CloseReason.PROTOCOL, "the connection ended in the middle of a message")
+            self._close(
+                CloseReason.PROTOCOL, "the connection was closed in the middle of a message"
+            )
         else:
             self._close_with(b"")
 
@@ -183,8 +185,8 @@ class ClientConnection(asyncio.Protocol):
             return
         await stream.over.wait()
         if stream.responses.is_lost:
-            log.warning("disconnecting %s, which doesn't read its responses", self._connection.peer)
-            reason = "the client does not read its responses"
+            log.warning("disconnecting %s: too many unread responses", self._connection.peer)
+            reason = "the client is not reading its responses"
         elif self._service.is_leaving:
             reason = "the node is shutting down"
         else:
@@ -192,7 +194,7 @@ class ClientConnection(asyncio.Protocol):
         self._disconnect(reason)
 
     async def _handshake(self) -> ClientStream:
-        """Authenticate the client and open its stream. Raises CallRefused or a decoding error."""
+        """Authenticate the client and open its stream. Raises CallRejected or a decoding error."""
         service, batch = self._service, await self._handshake_message()
         hello = batch[0] if batch else None
         if not isinstance(hello, frames.Hello):
@@ -234,14 +236,14 @@ class ClientConnection(asyncio.Protocol):
         if not hello.user or hello.token:
             return await authenticator.identify(as_token(hello.token), peer), b""
         challenge = await authenticator.challenge(hello.user, peer)
-        if not authenticator.access().on:
+        if not authenticator.access().is_enabled:
             return await authenticator.identify("", peer), b""
         self._write(frames.encode_message([challenge]))
-        answer = await self._handshake_message()
-        if not answer or not isinstance(answer[0], frames.Proof):
+        reply = await self._handshake_message()
+        if not reply or not isinstance(reply[0], frames.Proof):
             raise FramingError("the frame after a Challenge must be Proof")
         user, signature = authenticator.prove(
-            hello.user, challenge.nonce, hello.nonce, answer[0].proof, peer
+            hello.user, challenge.nonce, hello.nonce, reply[0].proof, peer
         )
         return Caller(user.name, user.number, user.since), signature
 
@@ -338,10 +340,12 @@ class ClientConnection(asyncio.Protocol):
     def _fail(self, error: Exception) -> None:
         if isinstance(error, FramingError):
             self._close(CloseReason.PROTOCOL, str(error))
-        elif isinstance(error, CallRefused):
+        elif isinstance(error, CallRejected):
             self._close(_CLOSE_REASONS.get(error.status, CloseReason.UNAVAILABLE), str(error))
         else:
-            log.error("the connection of %s failed", self._connection.peer, exc_info=error)
+            log.error(
+                "internal error on the connection from %s", self._connection.peer, exc_info=error
+            )
             self._disconnect(f"internal error in the node: {type(error).__name__}")
 
     def _close(self, reason: CloseReason, message: str) -> None:

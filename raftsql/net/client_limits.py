@@ -25,7 +25,7 @@ PARTIAL_TIMEOUT_SECONDS: Final = 60.0
 """Maximum time between the first and the last byte of a message."""
 
 Step = Callable[[], bool]
-"""Does a small amount of work, and returns whether there is more."""
+"""A callback that does a small amount of work and returns whether more remains."""
 
 
 class RoundRobin:
@@ -40,10 +40,10 @@ class RoundRobin:
         self._ready: deque[Step] = deque()
         self._used_seconds = 0.0
         self._is_active = False
-        """Steps are running, or will continue in a later iteration of the loop."""
+        """Whether steps are running or are scheduled for a later iteration of the event loop."""
 
     def run(self, step: Step) -> None:
-        """Call `step` until it returns False. It must not raise."""
+        """Call `step` until it returns False. The step must not raise an exception."""
         self._ready.append(step)
         if not self._is_active:
             self._is_active = True
@@ -65,7 +65,7 @@ class RoundRobin:
 
 
 Disconnect = Callable[[str], None]
-"""Closes a connection with this explanation."""
+"""A callback that closes a connection, given the reason."""
 
 
 class _Partial(NamedTuple):
@@ -83,16 +83,18 @@ class PartialMessages:
     def hold(self, disconnect: Disconnect, size: int) -> None:
         """Record how much of a connection's message has arrived. If the total exceeds the limit,
         disconnect the client with the largest message. `disconnect` must call `release`."""
-        before = self._messages.get(disconnect)
-        if before is None:
-            reason = f"a message was still incomplete after {PARTIAL_TIMEOUT_SECONDS:g} s"
+        previous = self._messages.get(disconnect)
+        if previous is None:
+            reason = (
+                f"timed out after {PARTIAL_TIMEOUT_SECONDS:g} s waiting for the rest of a message"
+            )
             loop = asyncio.get_running_loop()
-            before = _Partial(0, loop.call_later(PARTIAL_TIMEOUT_SECONDS, disconnect, reason))
-        self._messages[disconnect] = _Partial(size, before.timeout)
-        self.size += size - before.size
+            previous = _Partial(0, loop.call_later(PARTIAL_TIMEOUT_SECONDS, disconnect, reason))
+        self._messages[disconnect] = _Partial(size, previous.timeout)
+        self.size += size - previous.size
         if self.size > MAX_PARTIAL_BYTES:
-            largest = max(self._messages, key=lambda each: self._messages[each].size)
-            largest("the node is receiving too many large messages at once: try again")
+            largest = max(self._messages, key=lambda key: self._messages[key].size)
+            largest("the node is receiving too many large messages: try again later")
 
     def release(self, disconnect: Disconnect) -> None:
         """Forget a connection's message, because it is complete or the connection is closing."""

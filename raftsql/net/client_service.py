@@ -1,5 +1,8 @@
-"""The state that all clients of a node share: their streams, admission, and the connection on which
-requests are forwarded to the leader. `client_connection` handles each client's socket."""
+"""The state that all clients of a node share.
+
+`ClientService` tracks the client streams, and owns request validation and the connection that
+forwards requests to the leader. `client_connection` handles the socket of each client.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +14,17 @@ import grpc
 
 import raftsql
 from raftsql.net.admission import Admission
-from raftsql.net.auth import TOKEN_SECONDS, Authenticator, Caller, CallRefused
+from raftsql.net.auth import TOKEN_SECONDS, Authenticator, Caller, CallRejected
 from raftsql.net.client_connection import ClientConnection
 from raftsql.net.client_limits import PartialMessages, RoundRobin
 from raftsql.net.client_stream import ClientStream
 from raftsql.net.dialer import Dialer
 from raftsql.net.forwarding import (
-    SILENCE_CHECK_SECONDS,
-    SILENT_CHECKS,
+    LIVENESS_CHECK_SECONDS,
+    MAX_MISSED_CHECKS,
     Forwardable,
     Upstream,
-    is_silent,
+    is_unresponsive,
 )
 from raftsql.net.leader_proxy import leader_address, until
 from raftsql.net.metrics import Client, RequestMetrics
@@ -36,100 +39,107 @@ if TYPE_CHECKING:
     from raftsql.net.tracing import Tracing
 
 EXPIRE_SECONDS = 5.0
-"""The time between two searches for idle results and transactions."""
+"""Interval between sweeps for expired cursors and finished transactions."""
 
-STREAMS_MAX = 20_000
-"""Client processes that may be connected to one node."""
+MAX_STREAMS = 20_000
+"""Maximum number of client streams on a node. Each client process uses one stream."""
 
 
 class ClientService:
+    """Opens and tracks the streams of a node's clients. Rejects clients until `attach` is
+    called."""
+
     def __init__(self, authenticator: Authenticator, mode: str = "pinned") -> None:
-        """The service refuses clients until `attach`."""
         self.authenticator = authenticator
         self._replica_loop: ReplicaLoop | None = None
         self.admission = Admission(StatementCache(Mode(mode)))
         self.request_metrics = RequestMetrics()
         self.tracing: Tracing | None = None
-        """Set before the first client, if the node records traces."""
+        """The tracer, if tracing is enabled. It must be set before the first client connects."""
         self.streams: set[ClientStream] = set()
         self.connections: set[ClientConnection] = set()
         """All open sockets, including those that are not authenticated yet."""
         self.partial_messages = PartialMessages()
         self.round_robin = RoundRobin()
         self.is_leaving = False
-        """The node is stopping, and begins nothing new."""
+        """Whether the node is shutting down and rejects new work."""
         self._upstream: Upstream | None = None
         self._dialer = Dialer(self.authenticator.secret)
         self._expiry_timer: asyncio.TimerHandle | None = None
-        self._silence_timer: asyncio.TimerHandle | None = None
+        self._liveness_timer: asyncio.TimerHandle | None = None
 
     def attach(self, replica_loop: ReplicaLoop, dialer: Dialer | None = None) -> None:
-        """Serve clients from this replica: the node belongs to a cluster."""
+        """Start serving clients. Call this once the node has joined a cluster."""
         self._replica_loop = replica_loop
         self._dialer = dialer or self._dialer
         self._expire_idle()
-        self._check_silence()
+        self._check_liveness()
 
     @property
     def replica_loop(self) -> ReplicaLoop:
         """The replica's loop; only available after `attach`."""
-        assert self._replica_loop is not None, "clients are served once the node has its cluster"
+        assert self._replica_loop is not None, "attach() has not been called"
         return self._replica_loop
 
     def check_can_open(self) -> None:
-        """Raise CallRefused if no client can connect now."""
+        """Raise CallRejected if the node cannot accept another client."""
         status = grpc.StatusCode.UNAVAILABLE
         if self._replica_loop is None:
-            raise CallRefused("this node starts, or belongs to no cluster yet: try another", status)
+            raise CallRejected(
+                "this node is starting, or has not joined a cluster yet: try another node", status
+            )
         if self.is_leaving:
-            raise CallRefused("this node stops: try another", status)
-        if len(self.streams) >= STREAMS_MAX:
+            raise CallRejected("this node is shutting down: try another node", status)
+        if len(self.streams) >= MAX_STREAMS:
             status = grpc.StatusCode.RESOURCE_EXHAUSTED
-            raise CallRefused("too many clients are connected to this node", status)
+            raise CallRejected(
+                f"too many clients on this node (maximum {MAX_STREAMS}): try another node", status
+            )
 
     def _expire_idle(self) -> None:
         for stream in self.streams:
             stream.expire(self.replica_loop.node.now)
         self._expiry_timer = self.replica_loop.loop.call_later(EXPIRE_SECONDS, self._expire_idle)
 
-    def _check_silence(self) -> None:
-        self.disconnect_silent_nodes()
+    def _check_liveness(self) -> None:
+        self.disconnect_unresponsive_nodes()
         self._send_heartbeats()
-        self._silence_timer = self.replica_loop.loop.call_later(
-            SILENCE_CHECK_SECONDS, self._check_silence
+        self._liveness_timer = self.replica_loop.loop.call_later(
+            LIVENESS_CHECK_SECONDS, self._check_liveness
         )
 
     def _send_heartbeats(self) -> None:
-        """Show forwarding nodes that their connection works, even while a request takes long."""
+        """Send a frame to each forwarding node, so that a slow request doesn't look like a dead
+        connection."""
         for stream in self.streams:
             if stream.forwarding_node and not stream.responses.size:
                 stream.responses.put(frames.Leader(self.leader_address()))
 
-    def disconnect_silent_nodes(self) -> None:
-        """End the streams of nodes that have been silent for several checks."""
+    def disconnect_unresponsive_nodes(self) -> None:
+        """Close the streams of forwarding nodes that have missed several consecutive checks."""
         for stream in self.streams:
             if (peer := stream.forwarding_node) is not None:
-                silent = is_silent(self.replica_loop.node, peer.id)
-                peer.silent_checks = peer.silent_checks + 1 if silent else 0
-                if peer.silent_checks >= SILENT_CHECKS:
+                unresponsive = is_unresponsive(self.replica_loop.node, peer.id)
+                peer.missed_checks = peer.missed_checks + 1 if unresponsive else 0
+                if peer.missed_checks >= MAX_MISSED_CHECKS:
                     stream.over.set()
 
     async def drain_clients(self, seconds: float) -> None:
-        """Begin nothing new, and end each client's stream as soon as it has nothing open here. The
-        clients continue on another node. After `seconds` this returns in any case."""
+        """Reject new work, and close each stream as soon as it is idle, so that its client moves to
+        another node. Return when all streams are closed, or after `seconds`."""
         self.is_leaving = True
         if self._replica_loop is not None:
             self._replica_loop.watches.stop()
-        await until(self._end_idle_streams, seconds)
+        await until(self._close_idle_streams, seconds)
 
-    def _end_idle_streams(self) -> bool:
-        """End the streams of idle clients; return whether all clients are gone."""
+    def _close_idle_streams(self) -> bool:
+        """Close the idle streams, and return whether no streams remain."""
         for stream in self.streams:
             if stream.is_idle:
                 stream.over.set()
         return not self.streams
 
-    # For the streams.
+    # Methods that streams call.
 
     def members(self) -> dict[int, str]:
         return {n: m.address for n, m in self.replica_loop.node.membership.members.items()}
@@ -156,7 +166,8 @@ class ClientService:
         )
 
     def forward(self, frame: Forwardable, client: ClientStream) -> bool:
-        """Forward a request to the leader; return False if there is none, or if this node leads."""
+        """Forward a request to the leader. Return False if no leader is known or this node is the
+        leader."""
         address = self.leader_address()
         if not address or self.replica_loop.replica.leads:
             return False
@@ -171,8 +182,8 @@ class ClientService:
     def cancel_forwarded(
         self, frame: frames.Rollback | frames.Cancel, client: ClientStream
     ) -> None:
-        """Cancel a forwarded request or transaction. The leader holds it for as long as the stream
-        lives, even if it is silent at the moment."""
+        """Cancel a forwarded request or transaction. This works even if the leader is currently
+        unresponsive, because the leader keeps both for as long as the connection is open."""
         if self._upstream is not None:
             self._upstream.forward(frame, client)
 
@@ -185,18 +196,17 @@ class ClientService:
             return
         address = self.leader_address()
         if self._upstream is not None and address not in ("", self._upstream.address):
-            # The old leader may never answer. Clients whose requests are open there can ask the new
-            # one.
+            # The old leader may never respond. Fail its requests, so that their clients retry.
             self._upstream.close()
             self._upstream = None
         elif self._upstream is not None and not address:
-            self._upstream.leader_is_silent()
+            self._upstream.on_leader_unresponsive()
         frame = frames.Leader(address, self.members(), self.replica_loop.node.term)
         for stream in self.streams:
             stream.responses.put(frame)
 
     def close(self) -> None:
-        for timer in (self._expiry_timer, self._silence_timer):
+        for timer in (self._expiry_timer, self._liveness_timer):
             if timer is not None:
                 timer.cancel()
         if self._upstream is not None:
@@ -214,11 +224,11 @@ class ClientService:
     def open_stream(
         self, caller: Caller | None, client: Client, responses: ResponseQueue | None = None
     ) -> ClientStream:
-        """Return a new stream for an authenticated client. Raises CallRefused."""
+        """Return a new stream for an authenticated client. Raises CallRejected."""
         self.check_can_open()
-        if not self._has_share(caller):
-            raise CallRefused(
-                "this user has too many client processes at this node: end some, or try another",
+        if not self._is_within_share(caller):
+            raise CallRejected(
+                "too many clients for this user on this node: close some, or try another node",
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
             )
         self.admission.prepare()
@@ -229,21 +239,25 @@ class ClientService:
         return stream
 
     def open_in_process(
-        self, caller: Caller | None, client: str, answers: Callable[[ClientService], ResponseQueue]
+        self,
+        caller: Caller | None,
+        client: str,
+        make_queue: Callable[[ClientService], ResponseQueue],
     ) -> ClientStream:
-        """Return the stream of an authenticated client in this process, which takes its `answers`
-        itself. Raises CallRefused."""
+        """Open a stream for an authenticated client in this process. `make_queue` creates the queue
+        that delivers its responses. Raises CallRejected."""
         self.check_can_open()
-        return self.open_stream(caller, Client(client, "this node"), answers(self))
+        return self.open_stream(caller, Client(client, "this node"), make_queue(self))
 
     def release(self, stream: ClientStream) -> None:
         self.streams.discard(stream)
         stream.close()
         self.replica_loop.wake()
 
-    def _has_share(self, caller: Caller | None) -> bool:
-        """Whether a user with one more stream leaves as many for the others."""
-        free = STREAMS_MAX - len(self.streams)
+    def _is_within_share(self, caller: Caller | None) -> bool:
+        """Return whether the caller may open another stream. A user's streams must be fewer than
+        the free slots, so that one user can't lock out the others."""
+        free = MAX_STREAMS - len(self.streams)
         if caller is None or caller.is_node or free > len(self.streams):
             return True
         return free > sum(

@@ -36,7 +36,7 @@ from raftsql.net.responses import ResponseQueue
 from raftsql.net.stream_transactions import StreamTransactions
 from raftsql.replica.requests import Read, RequestError
 from raftsql.replica.watches import WAIT_MS_MAX, Poll
-from raftsql.sql.admission import BadValue
+from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import Mode
 from raftsql.sql.commands import ErrorCode, Failed
 from raftsql_common import frames
@@ -46,20 +46,21 @@ if TYPE_CHECKING:
     from raftsql.net.client_service import ClientService
     from raftsql.net.forwarding import Forwardable, ForwardingNode, Upstream
 
-POLLS_MAX = 1_000
-"""Requests of one client that wait for changes."""
+MAX_POLLS = 1_000
+"""Maximum number of Watch requests per client that are waiting for changes."""
 
 MAX_WATCH_CHARACTERS = 65_536
 """Maximum total length of the table and column names in a Watch, which is kept while it waits."""
 
-FORWARDED_MS = 1_000
-"""The longest wait of a forwarded Watch: after the leader's answer, this node can serve it."""
+FORWARDED_WATCH_MS = 1_000
+"""Timeout of a forwarded Watch. It is short, because this node can serve the next one itself."""
 
 SLOW_SECONDS = 0.02
-"""After a part of a message that took longer, the stream yields the event loop for as long."""
+"""If a batch of frames takes longer than this, the stream then sleeps for the same amount of
+time."""
 
 _FRAME_BYTES = 64
-"""The cost of a frame in addition to its text and values, counted as bytes."""
+"""The fixed cost of handling a frame, expressed as an equivalent number of bytes of SQL."""
 
 
 class _State(Enum):
@@ -77,10 +78,10 @@ class ClientStream:
         self._service = service
         self._state = _State.OPEN
         self.forwarding_node: ForwardingNode | None = None
-        """Set if the client is a node that forwards the requests of its own clients."""
+        """The node at the other end, if this stream carries forwarded requests."""
         self.responses = responses or ResponseQueue(loop.after_turn, service.request_metrics.settle)
         self.over = self.responses.over
-        """Set when the stream has to end: also when the other node is silent, or this one stops."""
+        """Set when the stream must be closed, for example because this node is shutting down."""
         self.identity = StreamIdentity(service.authenticator, loop)
         self.cursors = OpenCursors(lambda: loop.node.now)
         self.requests = OpenRequests(
@@ -95,7 +96,8 @@ class ClientStream:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the client has nothing open here, and can move to another node."""
+        """Whether the client has no open requests, cursors or transactions, and so can move to
+        another node."""
         if self._state is _State.VALIDATING or self.requests or self.cursors or self.responses.size:
             return False
         return self.transactions.is_idle
@@ -106,14 +108,14 @@ class ClientStream:
         self.cursors.expire(now_ms)
 
     def close(self) -> None:
-        """Release everything: the client is gone, and its transactions are rolled back."""
+        """Cancel the client's requests, roll back its transactions and close its cursors."""
         self._state = _State.CLOSED
         self.requests.close(self._cancel_forwarded)
         self.transactions.close()
         self.cursors.close()
 
     def _describe_client(self) -> str:
-        """Return the client's description for operators."""
+        """Describe the client for the status and for log messages."""
         if self.forwarding_node is not None:
             return f"a client of node {self.forwarding_node.id}"
         return f"{self.requests.client.name} at {self.requests.client.peer}"
@@ -121,28 +123,31 @@ class ClientStream:
     # Frames.
 
     async def take(self, batch: list[ClientFrame]) -> None:
-        """Handle the frames of a message in order. A thread checks long frames, and all frames
-        until the parser is loaded. Between many short ones the event loop does its other work."""
+        """Handle the frames of a message in order, without blocking the event loop.
+
+        Long frames are validated in a thread, as are all frames until the parser is loaded. A long
+        run of short frames yields to the event loop periodically.
+        """
         self.identity.check()
         start, length, is_ready = 0, 0, self._service.admission.is_ready
-        for place, frame in enumerate(batch):
+        for position, frame in enumerate(batch):
             if is_ready and not is_long(frame):
                 length += _FRAME_BYTES + _length_of(frame)
                 if length > LONG_BYTES:
                     began = perf_counter()
-                    self.receive(batch[start : place + 1])
-                    start, length = place + 1, 0
+                    self.receive(batch[start : position + 1])
+                    start, length = position + 1, 0
                     self._replica_loop.wake()
-                    took_s = perf_counter() - began
-                    await asyncio.sleep(took_s if took_s > SLOW_SECONDS else 0)
+                    elapsed_s = perf_counter() - began
+                    await asyncio.sleep(elapsed_s if elapsed_s > SLOW_SECONDS else 0)
                 continue
-            if isinstance(frame, frames.Run | frames.Examine):
-                self.receive(batch[start:place])
+            if isinstance(frame, frames.Run | frames.Validate):
+                self.receive(batch[start:position])
                 await self._take_long(frame)
-                start = place + 1
+                start = position + 1
         self.receive(batch[start:] if start else batch)
 
-    async def _take_long(self, frame: frames.Run | frames.Examine) -> None:
+    async def _take_long(self, frame: frames.Run | frames.Validate) -> None:
         if self._state is _State.CLOSED:
             return
         arrived = perf_counter()
@@ -152,41 +157,47 @@ class ClientStream:
             checked = await self._service.admission.in_thread(partial(self._check, frame))
             if self._state is _State.VALIDATING:
                 self.receive([frame], arrived, checked)
-        except BadValue as error:
-            self._refuse_for(frame, error)
+        except InvalidValue as error:
+            self._reject_frame(frame, error)
         finally:
             if self._state is _State.VALIDATING:
                 self._state = _State.OPEN
 
     def receive(self, batch: list[ClientFrame], arrived: float = 0.0, checked: Any = None) -> None:
-        """Handle frames in order, at once, however long they are. The stream's identity must be
-        checked already. A single frame that arrived earlier may be `checked` already."""
+        """Handle frames in order, synchronously. The caller must have checked the stream's
+        identity.
+
+        For a single frame that was validated in a thread, `arrived` is its arrival time and
+        `checked` is its validation result.
+        """
         self.requests.arrived = arrived or perf_counter()
         self.requests.arrived_ms = self._replica_loop.now_ms()
         if self._service.is_leaving:
-            batch = [frame for frame in batch if not self._refuse_if_new(frame)]
+            batch = [frame for frame in batch if not self._reject_if_new(frame)]
         for frame in batch:
             if self._service.tracing is not None:
                 self.requests.trace = getattr(frame, "trace", "")
             try:
                 self._handle(frame, checked)
-            except (BadValue, RequestError) as error:
-                self._refuse_for(frame, error)
+            except (InvalidValue, RequestError) as error:
+                self._reject_frame(frame, error)
 
-    def _refuse_if_new(self, frame: ClientFrame) -> bool:
-        """Whether a frame would begin something new on a stopping node. Then it is refused."""
+    def _reject_if_new(self, frame: ClientFrame) -> bool:
+        """Reject a frame that would start new work during shutdown. Return whether it was
+        rejected."""
         match frame:
-            case frames.Run(transaction=begun) if begun in self.transactions:
+            case frames.Run(transaction=transaction) if transaction in self.transactions:
                 return False
             case frames.Run() | frames.OpenSession() | frames.Watch():
-                self.refuse(frame.id, ErrorCode.SHUTTING_DOWN, "the node stops")
+                self.reject(frame.id, ErrorCode.SHUTTING_DOWN, "the node is shutting down")
                 return True
             case _:
                 return False
 
-    def _refuse_for(self, frame: ClientFrame, error: BadValue | RequestError) -> None:
-        """Refuse a frame that was not opened. An open request with the same id stays open."""
-        error_code = ErrorCode.BAD_REQUEST if isinstance(error, BadValue) else error.error_code
+    def _reject_frame(self, frame: ClientFrame, error: InvalidValue | RequestError) -> None:
+        """Reject a frame that never became an open request. An open request with the same ID is
+        unaffected."""
+        error_code = ErrorCode.BAD_REQUEST if isinstance(error, InvalidValue) else error.error_code
         leader = self._service.leader_address()
         self.responses.put(
             frames.ErrorResponse(getattr(frame, "id", 0), error_code, str(error), leader)
@@ -214,17 +225,17 @@ class ClientStream:
                 self._autocommit.open_session(frame)
             case frames.CloseSession():
                 self._autocommit.close_session(frame)
-            case frames.Examine():
+            case frames.Validate():
                 self.responses.put(verdict_frame(frame.id, checked or self._check(frame)))
             case frames.Watch():
                 self.requests.check_can_open(frame.id)
                 self._watch(frame)
             case frames.Hello() | frames.Proof():
-                raise BadValue("the handshake is over")
+                raise InvalidValue("unexpected handshake frame: the handshake is already complete")
             case _:
                 assert_never(frame)
 
-    def _check(self, frame: frames.Run | frames.Examine) -> Any:
+    def _check(self, frame: frames.Run | frames.Validate) -> Any:
         if isinstance(frame, frames.Run):
             return self._service.admission.admit(frame)
         return self._service.admission.examine(
@@ -247,9 +258,7 @@ class ClientStream:
             requests.track(fetch.id, None, Kind.FORWARDED)
             cursor.upstream.forward(msgspec.structs.replace(fetch, cursor=cursor.cursor), self)
         elif cursor is None or isinstance(cursor, RemoteCursor):
-            self.refuse(
-                fetch.id, ErrorCode.CURSOR_GONE, "the result was closed, or held for too long"
-            )
+            self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the cursor was closed or has expired")
         else:
             read = Read(
                 "", None, Responder(requests, fetch.id), page_rows=fetch.page_rows,
@@ -259,28 +268,32 @@ class ClientStream:
             self._replica_loop.read_executor.next_page(cursor, read)
 
     def _watch(self, frame: frames.Watch) -> None:
-        """Answer with changes when there are some. The leader starts their recording, through the
-        log."""
+        """Wait for changes and respond with them. If change recording is not enabled yet, forward
+        the request to the leader, which enables it through the log."""
         if frame.since is not None and parse_position(frame.since) is None:
-            raise BadValue(f"{frame.since[:80]!r} is no position: take it from raftsql_position()")
+            raise InvalidValue(
+                f"invalid position: {frame.since[:80]!r}; use a value from raftsql_position()"
+            )
         if (length := sum(map(len, frame.tables + frame.columns))) > MAX_WATCH_CHARACTERS:
-            raise BadValue(
+            raise InvalidValue(
                 f"table and column names too long: {length} characters (maximum"
                 f" {MAX_WATCH_CHARACTERS}); watch fewer of them"
             )
-        if len(self.requests.polls) >= POLLS_MAX:
+        if len(self.requests.polls) >= MAX_POLLS:
             raise RequestError(
-                ErrorCode.OVERLOADED, f"this client waits for changes {POLLS_MAX} times already"
+                ErrorCode.OVERLOADED, f"too many watches for this client (maximum {MAX_POLLS})"
             )
         user, watches = self.identity.user(frame), self._replica_loop.watches
         if not self._replica_loop.replica.leads and watches.needs_leader(frame.since):
-            soon = msgspec.structs.replace(frame, timeout_ms=FORWARDED_MS)
-            if self._forward(soon):
+            short_watch = msgspec.structs.replace(frame, timeout_ms=FORWARDED_WATCH_MS)
+            if self._forward(short_watch):
                 return
         wait_ms = min(frame.timeout_ms or WAIT_MS_MAX, WAIT_MS_MAX)
-        wanted = ChangeFilter(tuple(dict.fromkeys(frame.tables)), tuple(frame.columns))
+        change_filter = ChangeFilter(tuple(dict.fromkeys(frame.tables)), tuple(frame.columns))
         deadline_ms = self._replica_loop.now_ms() + wait_ms
-        poll = Poll(Responder(self.requests, frame.id), frame.since, wanted, user, deadline_ms)
+        poll = Poll(
+            Responder(self.requests, frame.id), frame.since, change_filter, user, deadline_ms
+        )
         self.requests.polls[frame.id] = poll
         watches.take(poll)
 
@@ -290,7 +303,7 @@ class ClientStream:
         """Forward a request to the leader, unless another node has already forwarded it."""
         if self.forwarding_node is not None:
             return False
-        # Track it first: the request may be refused before `forward` returns.
+        # Track the request first, because it may be rejected before `forward` returns.
         span = self.requests.track(frame.id, None, Kind.FORWARDED)
         if span is not None:
             frame = msgspec.structs.replace(frame, trace=span.header)
@@ -306,8 +319,8 @@ class ClientStream:
         """Send the leader's response to a forwarded request."""
         Responder(self.requests, request).relay(frame, upstream)
 
-    def refuse(self, request: int, error_code: ErrorCode, message: str) -> None:
-        self.requests.refuse(request, error_code, message)
+    def reject(self, request: int, error_code: ErrorCode, message: str) -> None:
+        self.requests.reject(request, error_code, message)
 
     def forget_transaction(self, number: int) -> None:
         """Record that a forwarded transaction needs no rollback."""
@@ -315,7 +328,7 @@ class ClientStream:
 
 
 def is_long(frame: ClientFrame) -> bool:
-    """Whether the check of a frame would hold up the event loop."""
+    """Return whether validating a frame would block the event loop for too long."""
     return _length_of(frame) > LONG_BYTES
 
 
@@ -332,4 +345,4 @@ def inline_count(batch: list[ClientFrame]) -> int:
 def _length_of(frame: ClientFrame) -> int:
     if type(frame) is frames.Run:
         return len(frame.body)
-    return len(frame.sql) if type(frame) is frames.Examine else 0
+    return len(frame.sql) if type(frame) is frames.Validate else 0

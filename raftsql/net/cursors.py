@@ -15,10 +15,10 @@ from raftsql.engine.reader import ServerCursor
 if TYPE_CHECKING:
     from raftsql.net.forwarding import Upstream
 
-CURSOR_MS_MAX = 60_000
+MAX_CURSOR_IDLE_MS = 60_000
 """Maximum time between two fetches from a cursor."""
 
-CURSOR_AGE_MS_MAX = 3_600_000
+MAX_CURSOR_AGE_MS = 3_600_000
 """Maximum lifetime of a cursor."""
 
 
@@ -27,7 +27,7 @@ class RemoteCursor(NamedTuple):
 
     upstream: Upstream
     cursor: int
-    """The leader's number for the result."""
+    """The leader's number for the cursor."""
 
     def close(self) -> None:
         self.upstream.release(self.cursor)
@@ -42,7 +42,7 @@ class OpenCursors:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._cursors: dict[int, tuple[Cursor, int]] = {}
-        """Each cursor, and the time of its last page."""
+        """Each cursor with the time of its last fetch, by cursor number."""
         self._last_number = 0
         self._is_closed = False
 
@@ -50,7 +50,8 @@ class OpenCursors:
         return len(self._cursors)
 
     def add(self, cursor: Cursor) -> int:
-        """Keep a cursor and return its number. If the client is gone, close it and return 0."""
+        """Store a cursor and return its number. If the client has disconnected, close the cursor
+        and return 0."""
         if self._is_closed:
             cursor.close()
             return 0
@@ -74,8 +75,8 @@ class OpenCursors:
         """Close the cursors that are idle or too old."""
         for number, (cursor, used_ms) in list(self._cursors.items()):
             began_ms = cursor.began_ms if isinstance(cursor, ServerCursor) else None
-            is_old = began_ms is not None and now_ms - began_ms > CURSOR_AGE_MS_MAX
-            if is_old or now_ms - used_ms > CURSOR_MS_MAX:
+            is_old = began_ms is not None and now_ms - began_ms > MAX_CURSOR_AGE_MS
+            if is_old or now_ms - used_ms > MAX_CURSOR_IDLE_MS:
                 self.release(number)
 
     def close(self) -> None:

@@ -9,12 +9,12 @@ import apsw
 from google.protobuf.message import DecodeError, Message
 from grpc import StatusCode
 
-from raftsql.net.auth import CallRefused
+from raftsql.net.auth import CallRejected
 from raftsql.net.loopback import EncodedRequest, encode_script, encode_statement
-from raftsql.sql.admission import PARAMETERS_MAX
+from raftsql.sql.admission import MAX_PARAMETERS
 from raftsql_common.frames import Column, ErrorCode, Parameters, Statement
 from raftsql_driver import errors
-from raftsql_driver.statements import Control, StatementTraits, traits_of
+from raftsql_driver.statements import Control, StatementTraits, statement_traits
 from raftsql_proto import database_pb2 as wire
 
 MAX_REQUEST_BYTES: Final = 8 << 20
@@ -29,7 +29,7 @@ after percent-encoding."""
 _HasStatement = wire.Statement | wire.ExecuteRequest | wire.QueryRequest
 
 
-class InvalidRequest(CallRefused):
+class InvalidRequest(CallRejected):
     default_status = StatusCode.INVALID_ARGUMENT
 
 
@@ -37,12 +37,12 @@ class InvalidRequest(CallRefused):
 
 
 def parse(data: bytes, request: Message) -> None:
-    """Fill an empty request message. Raises CallRefused.
+    """Fill an empty request message. Raises CallRejected.
 
     The size is checked first, because parsing can take 20 times the memory of its input.
     """
     if len(data) > MAX_REQUEST_BYTES:
-        raise CallRefused(
+        raise CallRejected(
             f"request too large: {len(data)} bytes (maximum {MAX_REQUEST_BYTES}); split it into "
             "several calls",
             StatusCode.RESOURCE_EXHAUSTED,
@@ -71,7 +71,7 @@ def _encode_batch(request: wire.ExecuteRequest) -> EncodedRequest:
         )
     for statement in request.statements:
         _checked_traits(statement.sql)
-    return encode_script([Statement(each.sql, _parameters(each)) for each in request.statements])
+    return encode_script([Statement(item.sql, _parameters(item)) for item in request.statements])
 
 
 def encode_single(message: _HasStatement) -> EncodedRequest:
@@ -82,8 +82,8 @@ def encode_single(message: _HasStatement) -> EncodedRequest:
 
 def _checked_traits(sql: str) -> StatementTraits:
     try:
-        traits = traits_of(sql)
-    except errors.WrongValue:
+        traits = statement_traits(sql)
+    except errors.InvalidValue:
         raise
     except errors.ProgrammingError:
         raise InvalidRequest(
@@ -109,8 +109,8 @@ def _parameters(message: _HasStatement) -> Parameters:
     positional, named = message.parameters, message.named_parameters
     if positional and named:
         raise InvalidRequest("set either parameters or named_parameters, not both")
-    if (count := len(positional) + len(named)) > PARAMETERS_MAX:
-        raise InvalidRequest(f"too many parameters: {count} (maximum {PARAMETERS_MAX})")
+    if (count := len(positional) + len(named)) > MAX_PARAMETERS:
+        raise InvalidRequest(f"too many parameters: {count} (maximum {MAX_PARAMETERS})")
     if named:
         return {name: _python_value(value) for name, value in named.items()}
     return [_python_value(value) for value in positional]
@@ -156,7 +156,7 @@ class Status(NamedTuple):
 
 _STATUS_BY_ERROR_CODE: Final[dict[int | None, StatusCode]] = {
     ErrorCode.PERMISSION_DENIED: StatusCode.PERMISSION_DENIED,
-    ErrorCode.SESSIONS_FULL: StatusCode.RESOURCE_EXHAUSTED,
+    ErrorCode.TOO_MANY_SESSIONS: StatusCode.RESOURCE_EXHAUSTED,
 }
 
 _CODE_BY_SQLITE: Final[dict[int | None, StatusCode]] = {
@@ -170,7 +170,7 @@ _CODE_BY_SQLITE: Final[dict[int | None, StatusCode]] = {
 }
 
 _CODE_BY_CLASS: Final[dict[type, StatusCode]] = {
-    errors.AnswerLost: StatusCode.DATA_LOSS,
+    errors.ResultLost: StatusCode.DATA_LOSS,
     errors.OutcomeUnknown: StatusCode.UNKNOWN,
     errors.AuthenticationFailed: StatusCode.UNAUTHENTICATED,
     errors.TimedOut: StatusCode.DEADLINE_EXCEEDED,
@@ -184,20 +184,20 @@ _CODE_BY_CLASS: Final[dict[type, StatusCode]] = {
     errors.ProgrammingError: StatusCode.INVALID_ARGUMENT,
     errors.Error: StatusCode.INTERNAL,
 }
-"""The entry of the most specific class applies."""
+"""The status for each exception class. The most specific class applies."""
 
 
-def status_of(error: errors.Error | CallRefused) -> Status:
+def status_of(error: errors.Error | CallRejected) -> Status:
     """Return the status for an error of the driver, or for a request that was never sent."""
     trailers = [("raftsql-outcome", _outcome_of(error))]
-    if isinstance(error, CallRefused):
+    if isinstance(error, CallRejected):
         code = error.status
     else:
         sqlite_code = getattr(error, "sqlite_errorcode", None)
         code = (
             _STATUS_BY_ERROR_CODE.get(error._error_code)
             or _CODE_BY_SQLITE.get(sqlite_code)
-            or next(_CODE_BY_CLASS[each] for each in type(error).__mro__ if each in _CODE_BY_CLASS)
+            or next(_CODE_BY_CLASS[base] for base in type(error).__mro__ if base in _CODE_BY_CLASS)
         )
         if sqlite_code is not None:
             trailers.append(("sqlite-error-code", str(sqlite_code)))
@@ -207,6 +207,6 @@ def status_of(error: errors.Error | CallRefused) -> Status:
 
 
 def _outcome_of(error: Exception) -> str:
-    if isinstance(error, errors.AnswerLost):
+    if isinstance(error, errors.ResultLost):
         return "applied"
     return "unknown" if isinstance(error, errors.OutcomeUnknown) else "not-applied"

@@ -19,13 +19,13 @@ import grpc.aio
 
 from raftsql.net import database_messages as messages
 from raftsql.net.admission import LONG_BYTES
-from raftsql.net.auth import Caller, CallRefused
+from raftsql.net.auth import Caller, CallRejected
 from raftsql.net.calls import CALL, Context
 from raftsql.net.client_service import ClientService
 from raftsql.net.idempotency import IdempotencyKeys
 from raftsql.net.loopback import EncodedRequest, LoopbackClusters, execute_encoded
 from raftsql.net.throttle import Throttle
-from raftsql.sql.admission import BadValue
+from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.errors import Error
@@ -37,13 +37,14 @@ T = TypeVar("T")
 SERVICE: Final = wire.DESCRIPTOR.services_by_name["Database"].full_name
 
 MAX_CALLS: Final = 2_000
-"""Maximum calls in flight on a node. A user may have as many as remain for all other users."""
+"""Maximum number of calls in flight on a node. One user may use at most half of the slots that the
+other users leave free."""
 
 MAX_READ_BYTES: Final = 4 << 20
 """Maximum size of the rows that Execute returns for a read. Query has no limit."""
 
 CHUNK_CELLS: Final = 2_048
-"""Values that are converted to protobuf without yielding to the event loop."""
+"""Maximum number of values that are converted to protobuf without yielding to the event loop."""
 
 ENCODING_SHARE: Final = 0.5
 """The fraction of the event loop's time that converting rows may take."""
@@ -51,8 +52,9 @@ ENCODING_SHARE: Final = 0.5
 _LEVELS: Final = {number: name.lower() for name, number in wire.QueryRequest.Consistency.items()}
 """The driver's names of the consistency levels."""
 
-_NEVER_WRITES: Final = (StatementKind.READ, StatementKind.SETTING, StatementKind.REFUSED)
-"""A refused statement is sent too, so that the client gets the usual error for it."""
+_NEVER_WRITES: Final = (StatementKind.READ, StatementKind.SETTING, StatementKind.REJECTED)
+"""The kinds that Query accepts. An invalid statement is included so that it gets its usual
+error."""
 
 
 class DatabaseService:
@@ -130,7 +132,7 @@ class DatabaseService:
         encoded = messages.encode_single(request)
         try:
             kind = self._admission.cache.get(request.sql).kind
-        except BadValue as error:
+        except InvalidValue as error:
             raise messages.InvalidRequest(str(error)) from None
         if kind not in _NEVER_WRITES:
             raise messages.InvalidRequest("Query is read-only; use Execute for this statement")
@@ -163,12 +165,12 @@ class DatabaseService:
         self._calls[caller] += 1
         try:
             if is_over_limit:
-                raise CallRefused(
+                raise CallRejected(
                     "this user has too many calls in flight on this node; retry later",
                     grpc.StatusCode.RESOURCE_EXHAUSTED,
                 )
             yield
-        except (Error, CallRefused) as error:
+        except (Error, CallRejected) as error:
             await context.abort(*messages.status_of(error))
         finally:
             self._calls -= Counter([caller])
@@ -201,7 +203,7 @@ class DatabaseService:
 
 def _check_read_size(response: wire.ExecuteResponse) -> None:
     if response.ByteSize() > MAX_READ_BYTES:
-        raise CallRefused(
+        raise CallRejected(
             f"result too large for Execute (maximum {MAX_READ_BYTES} bytes); use Query",
             grpc.StatusCode.RESOURCE_EXHAUSTED,
         )

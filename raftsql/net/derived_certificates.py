@@ -41,7 +41,7 @@ class DerivedCertificates:
     def __init__(self, secret: ClusterSecret) -> None:
         authorities = [_Authority(seed) for seed in secret.authority_seeds()]
         key = ec.generate_private_key(ec.SECP256R1())
-        trusted = b"".join(each.certificate() for each in authorities)
+        trusted = b"".join(authority.certificate() for authority in authorities)
         certificate = authorities[0].issue(key.public_key())
         private_key = key.private_bytes(
             _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -70,7 +70,7 @@ class DerivedCertificates:
 
 
 class _Authority:
-    """The certificate authority that follows from one secret."""
+    """The certificate authority that is derived from one secret."""
 
     def __init__(self, seed: bytes) -> None:
         # A number of 248 bits is always smaller than the order of the curve.

@@ -2,7 +2,7 @@
 
 Every connection uses mutual TLS: with the operator's certificates if there are any, and otherwise
 with certificates derived from the cluster secret. A node therefore never sends a credential or any
-data to a program that merely listens on another node's port.
+data to a process that merely listens on another node's port.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MAX_MESSAGE_BYTES: Final = 72 << 20
 CONNECT_SECONDS = 1.0
 """Timeout for connecting to another node."""
 
-PORT_MAX = 65_535
+MAX_PORT = 65_535
 
 NODE_FLOW_CONTROL: Final[Options] = (
     # A fixed window. Estimating it would cost a ping and its acknowledgement for almost every
@@ -64,14 +64,14 @@ class Dialer:
     def __init__(
         self, secret: ClusterSecret, certificates: Certificates | None = None, offset: int = 0
     ) -> None:
-        """`certificates` are the operator's certificates for nodes, if there are any. `offset` is
-        the distance from a node's port for clients to its port for nodes."""
+        """`certificates` are the configured node certificates, if any. `offset` is a node's peer
+        port minus its client port."""
         self.secret = secret
         self.certificates = certificates
         self.tls = certificates or DerivedCertificates(secret)
         """The certificates that connections between nodes use."""
         self.metadata = bearer(secret.proof)
-        """The credential for a node's own calls."""
+        """The gRPC metadata that authenticates this node."""
         self._offset = offset
 
     def peer_address(self, address: str) -> str:
@@ -90,8 +90,8 @@ class Dialer:
         return grpc.aio.secure_channel(target, self.tls.channel_credentials(), options)
 
     async def connect(self, address: str, protocol_factory: Callable[[], P]) -> P:
-        """Return a protocol that is connected to a node, for the driver's frames. Raises
-        OSError."""
+        """Open a connection to a node for the driver's protocol, and return the protocol instance.
+        Raises OSError."""
         host, port = host_and_port(self.peer_address(address))
         async with asyncio.timeout(CONNECT_SECONDS * 5):
             _, protocol = await asyncio.get_running_loop().create_connection(
@@ -121,9 +121,9 @@ class Dialer:
             if error.code() is grpc.StatusCode.UNAUTHENTICATED or (
                 is_untrusted and self.certificates is None
             ):
-                raise SecretRefused(
-                    f"the node at {address} has another secret: copy the secret file from a node"
-                    " of its cluster, and pass it with --secret-file"
+                raise SecretRejected(
+                    f"the node at {address} has a different cluster secret: copy the secret file"
+                    " from a node of its cluster and pass it with --secret-file"
                 ) from error
             if is_untrusted:
                 raise CertificateRejected(
@@ -143,21 +143,23 @@ def bearer(token: str) -> Metadata:
 def host_and_port(address: str) -> tuple[str, int]:
     """Split host:port; the host may be an IPv6 address in brackets."""
     host, colon, port = address.rpartition(":")
-    if not colon or not port.isdecimal() or int(port) > PORT_MAX:
-        raise ValueError(f"{address!r} is not host:port")
+    if not colon or not port.isdecimal() or int(port) > MAX_PORT:
+        raise ValueError(f"invalid address: {address!r}; expected host:port")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
 class Probe(Enum):
+    """The result of trying to connect to a node's port."""
+
     OPEN = 1
     REFUSED = 2
-    """The machine answers that the port is closed: the process is gone."""
+    """The machine refused the connection, so the process is not running."""
     UNKNOWN = 3
-    """No answer, no route or no such name. The process may still run."""
+    """The attempt timed out, or the host is unreachable or unknown. The process may be running."""
 
 
 async def probe(address: str) -> Probe:
-    """Try to connect to every address of a name. It is REFUSED only if all addresses refuse."""
+    """Try to connect to every IP address of a host. Return REFUSED only if all of them refuse."""
     try:
         async with asyncio.timeout(CONNECT_SECONDS):
             host, port = host_and_port(address)
@@ -165,41 +167,41 @@ async def probe(address: str) -> Probe:
             addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, ValueError):
         return Probe.UNKNOWN
-    answers = set(
+    results = set(
         await asyncio.gather(
             *(_probe_address(family, address) for family, *_, address in addresses)
         )
     )
-    if Probe.OPEN in answers:
+    if Probe.OPEN in results:
         return Probe.OPEN
-    # A name may have several addresses; the process is gone if none of them has it.
-    return Probe.REFUSED if answers - {None} == {Probe.REFUSED} else Probe.UNKNOWN
+    # The process is known to have exited only if every usable address refused the connection.
+    return Probe.REFUSED if results - {None} == {Probe.REFUSED} else Probe.UNKNOWN
 
 
 async def _probe_address(family: int, address: Any) -> Probe | None:
-    """Return the result for one address, or None if this machine can't use such addresses."""
+    """Probe one IP address. Return None if this machine doesn't support its address family."""
     try:
-        with socket.socket(family, socket.SOCK_STREAM) as opened:
-            opened.setblocking(False)
+        with socket.socket(family, socket.SOCK_STREAM) as sock:
+            sock.setblocking(False)
             async with asyncio.timeout(CONNECT_SECONDS):
-                await asyncio.get_running_loop().sock_connect(opened, address)
+                await asyncio.get_running_loop().sock_connect(sock, address)
     except ConnectionRefusedError:
         return Probe.REFUSED
     except OSError as error:
-        return None if error.errno in _NO_SUCH_FAMILY else Probe.UNKNOWN
+        return None if error.errno in _UNSUPPORTED_FAMILY else Probe.UNKNOWN
     return Probe.OPEN
 
 
-_NO_SUCH_FAMILY = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_UNSUPPORTED_FAMILY = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 class Unreachable(Exception):
-    """A call or stream to another node has failed, or could not begin."""
+    """A call to another node failed or could not be started."""
 
 
-class SecretRefused(Unreachable):
-    """The node at an address has another secret, so it belongs to another cluster."""
+class SecretRejected(Unreachable):
+    """The other node has a different cluster secret."""
 
 
 class CertificateRejected(Unreachable):
-    """The node at an address has a certificate that is expired, or of an unknown authority."""
+    """The other node's certificate has expired or was issued by an unknown authority."""

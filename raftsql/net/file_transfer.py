@@ -1,9 +1,11 @@
-"""Files and checksums that nodes fetch from each other.
+"""Transfers snapshots, restore files and checksums between nodes.
 
-A file is named by the digest of its content: that of a restore, or a snapshot of another node's
-database, which a node needs when the leader's log no longer reaches back to it, or when its own
-database is wrong. A fetch that breaks goes on where it ended. Each has a connection of its own, so
-heartbeats don't wait behind its data.
+A node needs a snapshot of another node's database when the leader has compacted the log entries
+that the node is missing, or when its own database has diverged. Before a restore, every node needs
+the file to restore.
+
+The receiver always pulls the file, and identifies it by its digest. An interrupted transfer resumes
+at the last offset. Each transfer uses a separate connection, so that it doesn't delay heartbeats.
 """
 
 from __future__ import annotations
@@ -19,11 +21,11 @@ import apsw
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.checksum import Checksum
-from raftsql.engine.errors import DatabaseDamaged, MachineStopped
+from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
 from raftsql.engine.restore import sibling_path
 from raftsql.net.calls import Context
 from raftsql.net.dialer import Dialer, Unreachable
-from raftsql.net.handshake import HandshakeRefused, NodeInfo
+from raftsql.net.handshake import HandshakeRejected, NodeInfo
 from raftsql.net.leader_proxy import until
 from raftsql.net.peer_codec import (
     decode_checksum,
@@ -43,59 +45,60 @@ from raftsql_proto import peers_pb2 as wire
 from raftsql_proto.peers_pb2_grpc import PeersStub
 
 PART_SECONDS: Final = 30.0
-"""The time that a sender may take for one part."""
+"""Timeout for receiving one chunk of a file."""
 
 COPY_SECONDS: Final = 3600.0
-"""The time that a node may take to copy its database. A dead one is noticed at once."""
+"""Timeout for another node to create a snapshot. Keepalives detect a dead node much sooner."""
 
 INSTALL_SECONDS: Final = 24 * 3600.0
-"""The time that a node may take to fetch a snapshot, which the bandwidth decides. A dead one is
-noticed at once."""
+"""Timeout for a follower to fetch a snapshot, which can be slow if bandwidth is limited. Keepalives
+detect a dead follower much sooner."""
 
-CHUNK_BYTES_MAX: Final = 512 << 10
+MAX_CHUNK_BYTES: Final = 512 << 10
 
-CHUNK_BYTES_MIN: Final = 16 << 10
+MIN_CHUNK_BYTES: Final = 16 << 10
 
 STATUS_SECONDS: Final = 2.0
-"""The time for another node to report its status; it is asked again."""
+"""Timeout for one RepairStatus call. The caller retries."""
 
-REPORTS_MAX: Final = 30
-"""Attempts to notify a node that its rows differ."""
+MAX_REPORT_ATTEMPTS: Final = 30
+"""Maximum number of attempts to notify a node of a divergence."""
 
 REPORT_PAUSE_SECONDS: Final = 1.0
 
-FAILURES_MAX: Final = 3
-"""Calls in a row without any data; then another node is asked."""
+MAX_FETCH_FAILURES: Final = 3
+"""Maximum number of consecutive Fetch calls that fail without delivering any data."""
 
 CHECKSUM_SECONDS: Final = 600.0
-"""The limit for callers that name none."""
+"""Timeout for a Checksum call that has no deadline."""
 
 RETRY_SECONDS: Final = 1.0
-"""The pause after a snapshot that was not installed. It doubles after each failure, up to a bound:
-a cause such as a full disk lasts, and the core asks again at the peer's next message."""
+"""Initial delay before retrying a failed snapshot transfer. It doubles after each failure, because
+causes such as a full disk persist, and the Raft core would otherwise retry at every message."""
 
-RETRY_SECONDS_MAX: Final = 15.0
+MAX_RETRY_SECONDS: Final = 15.0
 
 COPY_ERRORS: Final = (JobCancelled, apsw.Error, OSError)
-"""A copy that fails with one of these may succeed later."""
+"""Errors after which copying the database may succeed on a later attempt."""
 
-PROBLEMS: Final = (FileMissing, HandshakeRefused, *COPY_ERRORS)
-"""The errors whose text a calling node gets as the reason for which it has no file."""
+PROBLEMS: Final = (FileMissing, HandshakeRejected, *COPY_ERRORS)
+"""Errors that are reported to the calling node in the `problem` field of the response."""
 
 log = logging.getLogger("raftsql.net")
 
 
 class Bandwidth:
-    """A limit for the bandwidth, which all transfers of a node share."""
+    """A bandwidth limit that a node's transfers share."""
 
     def __init__(self, bytes_per_second: int) -> None:
-        """0 sets no limit."""
+        """A rate of 0 means no limit."""
         self.bytes_per_second = bytes_per_second
         self._free_at = 0.0
-        """Until then, earlier data uses the whole bandwidth."""
+        """The time until which earlier chunks use up the bandwidth."""
 
     def wait(self, size_bytes: int, now: float) -> float:
-        """Return how long to wait before sending so many bytes."""
+        """Reserve bandwidth for a chunk, and return the number of seconds to wait before sending
+        it."""
         if not self.bytes_per_second:
             return 0.0
         begin = max(now, self._free_at)
@@ -104,19 +107,19 @@ class Bandwidth:
 
     @property
     def chunk_bytes(self) -> int:
-        """Return a size of chunks at which a slow transfer still reports progress every two
-        seconds."""
+        """The chunk size. It is smaller at low rates, so that a transfer reports progress
+        regularly."""
         if not self.bytes_per_second:
-            return CHUNK_BYTES_MAX
-        return max(CHUNK_BYTES_MIN, min(CHUNK_BYTES_MAX, self.bytes_per_second // 4))
+            return MAX_CHUNK_BYTES
+        return max(MIN_CHUNK_BYTES, min(MAX_CHUNK_BYTES, self.bytes_per_second // 4))
 
 
-class PeerFileDamaged(NoChecksum):
-    """The node has found damage in its database, and stops."""
+class PeerCorrupted(NoChecksum):
+    """The other node found corruption in its database and is stopping."""
 
 
 class FileTransfer:
-    """Serves files and checksums to the other nodes, and fetches theirs."""
+    """Serves files and checksums to other nodes, and fetches files and checksums from them."""
 
     def __init__(
         self,
@@ -124,28 +127,30 @@ class FileTransfer:
         replica_loop: ReplicaLoop,
         *,
         restore_bytes_per_second: int = 0,
-        ship_bytes_per_second: int = 0,
+        snapshot_bytes_per_second: int = 0,
     ) -> None:
-        """A restore has a client that waits for it, a snapshot has none. So each has a bandwidth of
-        its own."""
+        """Restores and snapshots have separate bandwidth limits, because a client is waiting for a
+        restore, while a snapshot is sent in the background."""
         self._me = me
         self._replica_loop = replica_loop
         self._restores = Bandwidth(restore_bytes_per_second)
-        self._snapshots = Bandwidth(ship_bytes_per_second)
+        self._snapshots = Bandwidth(snapshot_bytes_per_second)
         self._fetching = asyncio.Lock()
         self._disk = JobThread("fetch")
         self._reports: set[asyncio.Task[None]] = set()
-        """Notifications of nodes that differ from a majority, on their way."""
+        """The divergence notifications that are in flight."""
         self._copier = JobThread("copy")
-        """Makes one copy at a time, even if the caller of an earlier one is gone."""
+        """The thread that copies the database. It runs one copy at a time, even if a caller
+        disconnects."""
         self._copied: tuple[StateMachine, wire.SnapshotMetadata] | None = None
-        """The newest copy, and the open database that it is of: after a repair it may be wrong."""
+        """The latest snapshot, and the state machine that it was copied from. A repair replaces the
+        state machine, which invalidates the snapshot."""
         self._installing: tuple[int, asyncio.Task[Any]] | None = None
-        """The term of the leader whose snapshot is being fetched, and the call that does so."""
+        """The term of the leader whose snapshot is being fetched, and the task that fetches it."""
         self._sending: dict[NodeId, asyncio.Task[None]] = {}
-        """The nodes that fetch a snapshot from here."""
-        self._pauses: dict[NodeId, float] = {}
-        """The next pause for each peer that has failed to install a snapshot."""
+        """The task for each follower that is fetching a snapshot from this node."""
+        self._backoffs: dict[NodeId, float] = {}
+        """The next retry delay for each follower that failed to install a snapshot."""
 
     @property
     def dialer(self) -> Dialer:
@@ -158,7 +163,7 @@ class FileTransfer:
     def _address_of(self, node: NodeId) -> str:
         address = self.addresses().get(node)
         if address is None:
-            raise Unreachable("it is no member")
+            raise Unreachable(f"node {node} is not a member of the cluster")
         return address
 
     # Calls to other nodes.
@@ -166,69 +171,76 @@ class FileTransfer:
     async def checksum(self, node: NodeId, address: str, index: int, seconds: float) -> Checksum:
         """Return a node's checksum at a VERIFY entry. Raises NoChecksum or Unreachable."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
-        reply = await self.dialer.call(address, "Checksum", request, seconds)
-        if reply.damaged:
-            raise PeerFileDamaged(reply.problem)
-        if reply.problem:
-            raise NoChecksum(reply.problem)
-        return decode_checksum(reply.checksum)
+        response = await self.dialer.call(address, "Checksum", request, seconds)
+        if response.corrupted:
+            raise PeerCorrupted(response.problem)
+        if response.problem:
+            raise NoChecksum(response.problem)
+        return decode_checksum(response.checksum)
 
     async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
-        """Return a node's position in a divergence at `index`, or None if it doesn't respond."""
+        """Return a node's vote on the divergence at `index`, or None if the node doesn't
+        respond."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         try:
             address = self._address_of(node)
-            reply = await self.dialer.call(address, "RepairStatus", request, STATUS_SECONDS)
+            response = await self.dialer.call(address, "RepairStatus", request, STATUS_SECONDS)
         except Unreachable:
             return None
-        return RepairStatus(node, reply.applied, reply.vote if reply.HasField("vote") else None)
+        return RepairStatus(
+            node, response.applied, response.vote if response.HasField("vote") else None
+        )
 
-    def report_later(self, node: NodeId, index: int, sound: Sequence[NodeId]) -> None:
-        """Notify a node that it differs from a majority since `index`, and which nodes are
-        right."""
-        task = asyncio.ensure_future(self._report(node, index, sound))
+    def report_later(self, node: NodeId, index: int, healthy: Sequence[NodeId]) -> None:
+        """Notify a node, in the background, of a divergence at `index`. `healthy` lists the nodes
+        that agree with the majority."""
+        task = asyncio.ensure_future(self._report(node, index, healthy))
         self._reports.add(task)
         task.add_done_callback(self._reports.discard)
 
-    async def _report(self, node: NodeId, index: int, sound: Sequence[NodeId]) -> None:
-        request = wire.RepairRequest(hello=self._me.hello(node), index=index, sound=sound)
-        for _ in range(REPORTS_MAX):
+    async def _report(self, node: NodeId, index: int, healthy: Sequence[NodeId]) -> None:
+        request = wire.RepairRequest(hello=self._me.hello(node), index=index, healthy=healthy)
+        for _ in range(MAX_REPORT_ATTEMPTS):
             try:
                 await self.dialer.call(self._address_of(node), "Repair", request, PART_SECONDS)
                 return
             except Unreachable:
                 await asyncio.sleep(REPORT_PAUSE_SECONDS)
         log.error(
-            "node %d can't be notified that nodes differ: run `raftsql verify` when it is back",
+            "cannot notify node %d of the divergence: run `raftsql verify` when it is reachable "
+            "again",
             node,
         )
 
-    async def hold(self, node: NodeId, address: str, restore: Restore, seconds: float) -> str:
-        """Ask a node to fetch a file from here; return why it can't, or an empty string. Raises
-        Unreachable."""
-        request = wire.HoldRequest(
+    async def prefetch(self, node: NodeId, address: str, restore: Restore, seconds: float) -> str:
+        """Ask a node to fetch a restore file from this node. Return an empty string on success, or
+        the node's error message. Raises Unreachable."""
+        request = wire.PrefetchRequest(
             hello=self._me.hello(node),
             digest=restore.digest,
             size_bytes=restore.size_bytes,
-            after=self._replica_loop.node.log.last.index,
+            after_index=self._replica_loop.node.log.last.index,
         )
-        reply = await self.dialer.call(address, "Hold", request, seconds)
-        return "" if reply.agreed else reply.problem or "it gave no reason"
+        response = await self.dialer.call(address, "Prefetch", request, seconds)
+        return "" if response.accepted else response.problem or "unknown error"
 
     async def install(
         self, node: NodeId, address: str, snapshot: wire.SnapshotMetadata, *, term: int
     ) -> str:
-        """Ask a node to fetch a snapshot from here and install it; return why it does not, or an
-        empty string. Raises Unreachable."""
+        """Ask a follower to fetch a snapshot from this node and install it. Return an empty string
+        on success, or the follower's error message. Raises Unreachable."""
         request = wire.InstallSnapshotRequest(
             hello=self._me.hello(node), term=term, snapshot=snapshot
         )
-        reply = await self.dialer.call(address, "InstallSnapshot", request, INSTALL_SECONDS)
-        return "" if reply.agreed else reply.problem or "it gave no reason"
+        response = await self.dialer.call(address, "InstallSnapshot", request, INSTALL_SECONDS)
+        return "" if response.accepted else response.problem or "unknown error"
 
     async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
-        """Fetch a file from any node that has it, or a snapshot that includes the entry at `index`,
-        which names the file. Raises FileMissing."""
+        """Fetch the file for the restore entry at `index` from any node, and return None.
+
+        If no node has the file, fetch and return a snapshot that includes the entry instead. Raises
+        FileMissing if that fails too.
+        """
         problems = []
         for wants_file, (node, address) in product((True, False), sorted(self.addresses().items())):
             try:
@@ -238,12 +250,12 @@ class FileTransfer:
                 return None
             except FileMissing as missing:
                 problems.append(str(missing))
-        raise FileMissing("; ".join(problems) or "there is no other node")
+        raise FileMissing("; ".join(problems) or "the cluster has no other nodes")
 
     async def fetch_from(
         self, node: NodeId, address: str, restore: Restore, file_store: FileStore | None = None
     ) -> None:
-        """Fetch a file from one node, check it and sync it. Raises FileMissing."""
+        """Fetch a file from one node, verify its digest and sync it to disk. Raises FileMissing."""
         file_store = file_store or self._replica_loop.installer.file_store
         async with self._fetching:
             try:
@@ -257,7 +269,7 @@ class FileTransfer:
                     # The thread does this after its current job, even if this task is cancelled.
                     self._disk.submit(upload.pause)
             except OSError as error:
-                raise FileMissing(f"from node {node}: {error}") from error
+                raise FileMissing(f"cannot fetch the file from node {node}: {error}") from error
 
     async def _receive(
         self, node: NodeId, address: str, restore: Restore, upload: PartialFile
@@ -268,10 +280,10 @@ class FileTransfer:
             try:
                 with self.dialer.translating_errors(address):
                     await self._stream(node, address, restore, upload)
-            except Unreachable as broken:
+            except Unreachable as error:
                 failures = 0 if upload.received_bytes > before else failures + 1
-                if failures >= FAILURES_MAX:
-                    raise FileMissing(f"node {node} can't be reached: {broken}") from broken
+                if failures >= MAX_FETCH_FAILURES:
+                    raise FileMissing(f"node {node} is unreachable: {error}") from error
 
     async def _stream(
         self, node: NodeId, address: str, restore: Restore, upload: PartialFile
@@ -288,87 +300,95 @@ class FileTransfer:
                 async with asyncio.timeout(PART_SECONDS):
                     part = await call.read()
                 if not isinstance(part, wire.FetchPart):
-                    raise FileMissing(f"node {node} ended too early")
+                    raise FileMissing(f"node {node} closed the stream before the end of the file")
                 if part.problem:
                     raise FileMissing(f"node {node}: {part.problem}")
                 await self._disk.run(upload.write, part.data)
 
     async def snapshot(self, node: NodeId, index: int, address: str = "") -> FetchedSnapshot:
-        """Fetch a snapshot in which an entry is applied, from a member or from the node at an
-        address. Raises FileMissing."""
+        """Fetch a snapshot that includes the entry at `index` from a node. `address` defaults to
+        the node's address in the membership. Raises FileMissing."""
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         try:
             address = address or self._address_of(node)
-            reply = await self.dialer.call(address, "Snapshot", request, COPY_SECONDS)
+            response = await self.dialer.call(address, "Snapshot", request, COPY_SECONDS)
         except Unreachable as error:
-            raise FileMissing(f"node {node} can't be reached: {error}") from error
-        if reply.problem:
-            raise FileMissing(f"node {node}: {reply.problem}")
-        return await self.fetch_snapshot(node, address, reply.snapshot, "-substitute")
+            raise FileMissing(f"node {node} is unreachable: {error}") from error
+        if response.problem:
+            raise FileMissing(f"node {node}: {response.problem}")
+        return await self.fetch_snapshot(node, address, response.snapshot, "-substitute")
 
     async def fetch_snapshot(
-        self, node: NodeId, address: str, head: wire.SnapshotMetadata, suffix: str
+        self, node: NodeId, address: str, snapshot: wire.SnapshotMetadata, suffix: str
     ) -> FetchedSnapshot:
         """Fetch a snapshot to a file next to the database. Raises FileMissing."""
         snapshots = self._replica_loop.installer.snapshots
-        file = Restore(head.digest, head.size_bytes)
+        file = Restore(snapshot.digest, snapshot.size_bytes)
         await self.fetch_from(node, address, file, snapshots)
         target = sibling_path(self._replica_loop.stores.database, suffix)
         try:
             await self._disk.run(snapshots.take, file, target)
         except OSError as error:
-            raise FileMissing(f"the snapshot of node {node} is gone: {error}") from error
-        return FetchedSnapshot(target, Position(head.last_index, head.last_term))
+            raise FileMissing(
+                f"cannot move the snapshot from node {node} into place: {error}"
+            ) from error
+        return FetchedSnapshot(target, Position(snapshot.last_index, snapshot.last_term))
 
     def close(self) -> None:
-        """Stop fetching; the received parts are kept."""
+        """Stop fetching. Partly received files are kept, so that their transfers can resume."""
         for report in self._reports:
             report.cancel()
         self._disk.shutdown(wait=True)
 
-    # Answers to other nodes. The peer service has checked their handshakes, and answers `PROBLEMS`.
+    # Handlers for calls from other nodes. `PeerService` checks the handshake and reports
+    # `PROBLEMS`.
 
-    async def Checksum(self, request: wire.EntryRequest, context: Context) -> wire.ChecksumReply:
+    async def Checksum(self, request: wire.EntryRequest, context: Context) -> wire.ChecksumResponse:
         try:
             async with asyncio.timeout(context.time_remaining() or CHECKSUM_SECONDS):
                 checksum = await checksum_at(self._replica_loop, request.index)
-        except NoChecksum as none:
+        except NoChecksum as error:
             damage = self._replica_loop.installer.checksums.damage
             if damage is not None:
                 self._replica_loop.fail(damage)
-            return wire.ChecksumReply(problem=str(none), damaged=damage is not None)
-        return wire.ChecksumReply(checksum=encode_checksum(checksum))
+            return wire.ChecksumResponse(problem=str(error), corrupted=damage is not None)
+        return wire.ChecksumResponse(checksum=encode_checksum(checksum))
 
     async def RepairStatus(
         self, request: wire.EntryRequest, context: Context
-    ) -> wire.RepairStatusReply:
+    ) -> wire.RepairStatusResponse:
         status = self._replica_loop.repair.status(request.index)
-        return wire.RepairStatusReply(applied=status.applied, vote=status.vote)
+        return wire.RepairStatusResponse(applied=status.applied, vote=status.vote)
 
-    async def Repair(self, request: wire.RepairRequest, context: Context) -> wire.TaskReply:
-        """Begin a repair: a majority has other rows than this node."""
-        begun = self._replica_loop.repair_runner.handle_report(request.index, list(request.sound))
-        return wire.TaskReply(agreed=begun)
+    async def Repair(self, request: wire.RepairRequest, context: Context) -> wire.TaskResponse:
+        """Handle the leader's report that replicas have diverged, which may start a repair."""
+        started = self._replica_loop.repair_runner.handle_report(
+            request.index, list(request.healthy)
+        )
+        return wire.TaskResponse(accepted=started)
 
-    async def Hold(self, request: wire.HoldRequest, context: Context) -> wire.TaskReply:
+    async def Prefetch(self, request: wire.PrefetchRequest, context: Context) -> wire.TaskResponse:
         """Fetch a file from the calling node, which is about to propose its restore."""
         restore = Restore(request.digest, request.size_bytes)
-        await wait_until_applied(self._replica_loop, request.after)
+        await wait_until_applied(self._replica_loop, request.after_index)
         await self.fetch_from(request.hello.node, request.hello.address, restore)
-        return wire.TaskReply(agreed=True)
+        return wire.TaskResponse(accepted=True)
 
-    async def Snapshot(self, request: wire.EntryRequest, context: Context) -> wire.SnapshotReply:
+    async def Snapshot(self, request: wire.EntryRequest, context: Context) -> wire.SnapshotResponse:
         if self._replica_loop.machine.applied.index < request.index:
-            raise FileMissing(f"entry {request.index} is not applied here either")
+            raise FileMissing(f"entry {request.index} has not been applied on this node")
         try:
-            return wire.SnapshotReply(snapshot=await self.copy(request.index))
-        except DatabaseDamaged as error:
+            return wire.SnapshotResponse(snapshot=await self.copy(request.index))
+        except DatabaseCorrupted as error:
             self._replica_loop.fail(error)
             raise FileMissing(str(error)) from error
 
     async def copy(self, index: int = 0) -> wire.SnapshotMetadata:
-        """Return a copy of the database from which another node can go on: entry `index` is applied
-        in it, and the log here continues after it. It is kept for as long as nodes fetch it."""
+        """Create or reuse a snapshot, and return its metadata.
+
+        The snapshot includes the entry at `index`, and this node's log contains every entry after
+        the snapshot. The file is kept for as long as nodes are fetching it.
+        """
         index = max(index, self._replica_loop.node.log.base.index)
         return await self._copier.run(self._copy, index)
 
@@ -376,44 +396,44 @@ class FileTransfer:
         replica_loop = self._replica_loop
         machine, snapshots = replica_loop.machine, replica_loop.installer.snapshots
         if self._copied is not None:
-            made_of, head = self._copied
-            is_held = snapshots.verified(Restore(head.digest, head.size_bytes)) is not None
-            if made_of is machine and head.last_index >= index and is_held:
-                return head
+            source, snapshot = self._copied
+            is_held = snapshots.verified(Restore(snapshot.digest, snapshot.size_bytes)) is not None
+            if source is machine and snapshot.last_index >= index and is_held:
+                return snapshot
         path = snapshots.place("copy")
         meta = replica_loop.installer.copy_database(path)
         file = snapshots.adopt(path)
-        head = wire.SnapshotMetadata(
+        snapshot = wire.SnapshotMetadata(
             last_index=meta.last.index,
             last_term=meta.last.term,
             membership=encode_membership(meta.membership),
             size_bytes=file.size_bytes,
             digest=file.digest,
         )
-        self._copied = machine, head
+        self._copied = machine, snapshot
         replica_loop.node_metrics.snapshots_taken += 1
-        return head
+        return snapshot
 
     async def InstallSnapshot(
         self, request: wire.InstallSnapshotRequest, context: Context
-    ) -> wire.TaskReply:
-        """Fetch a snapshot from the calling leader, whose log does not reach back to this node, and
-        let the core decide about it."""
-        head, replica_loop = request.snapshot, self._replica_loop
-        last = Position(head.last_index, head.last_term)
-        meta = SnapshotMeta(last, decode_membership(head.membership))
-        self._check_wanted(meta, request.term)
+    ) -> wire.TaskResponse:
+        """Fetch a snapshot from the calling leader, and pass it to the Raft core, which decides
+        whether to install it."""
+        snapshot, replica_loop = request.snapshot, self._replica_loop
+        last = Position(snapshot.last_index, snapshot.last_term)
+        meta = SnapshotMeta(last, decode_membership(snapshot.membership))
+        self._check_needs_snapshot(meta, request.term)
         if self._installing is not None:
             term, earlier = self._installing
             if request.term < term:
-                raise FileMissing("the snapshot of a newer leader is being fetched")
-            earlier.cancel()  # Its caller is gone; the received parts are kept.
+                raise FileMissing("this node is already fetching a snapshot from a newer leader")
+            earlier.cancel()  # Its caller has given up. The chunks received so far are kept.
         task = asyncio.current_task()
-        assert task is not None, "a call is answered in a task"
+        assert task is not None, "gRPC handlers run in a task"
         installing = self._installing = request.term, task
         try:
             received = await self.fetch_snapshot(
-                request.hello.node, request.hello.address, head, "-received"
+                request.hello.node, request.hello.address, snapshot, "-received"
             )
         finally:
             if self._installing is installing:
@@ -422,24 +442,24 @@ class FileTransfer:
         replica_loop.installer.received = received
         message = InstallSnapshot(request.term, meta)
         replica_loop.receive(request.hello.node, [message])
-        if node.installing != meta:  # For example, another leader has sent the log.
+        if node.installing != meta:  # For example, another leader has sent the entries meanwhile.
             await asyncio.to_thread(free, received.path)
-        return wire.TaskReply(agreed=True)
+        return wire.TaskResponse(accepted=True)
 
-    def _check_wanted(self, meta: SnapshotMeta, term: int) -> None:
-        """Raise FileMissing if this node needs no such snapshot."""
+    def _check_needs_snapshot(self, meta: SnapshotMeta, term: int) -> None:
+        """Raise FileMissing if this node doesn't need the snapshot, or can't install it now."""
         node = self._replica_loop.node
         if term < node.term:
-            raise FileMissing(f"term {term} is over; this node is in term {node.term}")
+            raise FileMissing(f"stale term {term}: this node is in term {node.term}")
         if meta.last.index <= node.log.committed:
             raise FileMissing(
-                f"this node holds everything up to entry {node.log.committed} already"
+                f"this node has already committed the log up to index {node.log.committed}"
             )
         if self._replica_loop.repair.awaits_majority:
             raise FileMissing("this node keeps its data until a majority agrees on a checksum")
         if node.installing is not None:
             last = node.installing.last.index
-            raise FileMissing(f"this node installs a snapshot of entry {last}")
+            raise FileMissing(f"this node is already installing a snapshot at index {last}")
 
     async def Fetch(self, request: wire.FetchRequest) -> AsyncIterator[wire.FetchPart]:
         file, replica_loop = Restore(request.digest, request.size_bytes), self._replica_loop
@@ -461,24 +481,25 @@ class FileTransfer:
             offset += len(data)
 
     def _read_part(self, file_store: FileStore, file: Restore, offset: int, size: int) -> bytes:
-        """Read a part of a file that may become the database at any time.
+        """Read a chunk of a file that may be installed as the database at any time.
 
-        Closing a file drops the locks that SQLite has on it in this process. So the file is opened
-        for each part, registered as a background job.
+        Closing any descriptor of a file releases all of this process's POSIX locks on it, including
+        SQLite's. So the file is opened for each chunk inside a background job, and installing a
+        database waits for such jobs.
         """
         with self._replica_loop.installer.jobs.run():
             path = file_store.held(file)
             if path is None:
-                raise FileMissing("the file is not here")
+                raise FileMissing("this node does not have the file")
             file_store.used(file.digest.hex())
-            with path.open("rb") as opened:
-                opened.seek(offset)
-                data = opened.read(size)
+            with path.open("rb") as reader:
+                reader.seek(offset)
+                data = reader.read(size)
         if not data:
-            raise FileMissing(f"the file ends at {offset}")
+            raise FileMissing(f"unexpected end of file at offset {offset}")
         return data
 
-    # Snapshots that the leader offers to nodes which its log no longer reaches.
+    # Sending snapshots to followers that need compacted log entries.
 
     @property
     def snapshots_sending(self) -> int:
@@ -494,38 +515,38 @@ class FileTransfer:
         replica_loop = self._replica_loop
         node, needed = replica_loop.node, replica_loop.log_compaction.shipped
         try:
-            needed[peer] = node.log.base.index  # Until it is known where the copy ends.
-            head = await self.copy()
-            needed[peer] = head.last_index
+            needed[peer] = node.log.base.index  # Pin the log until the snapshot's index is known.
+            snapshot = await self.copy()
+            needed[peer] = snapshot.last_index
             member = node.membership.members.get(peer)
             if member is None or node.leader != node.id:
-                raise FileMissing("the peer or the leadership is gone")
+                raise FileMissing("the follower was removed, or this node is no longer the leader")
             log.info(
-                "this node offers a snapshot of entry %d, %d bytes, to node %d",
-                head.last_index, head.size_bytes, peer,
+                "sending a snapshot at index %d (%d bytes) to node %d",
+                snapshot.last_index, snapshot.size_bytes, peer,
             )  # fmt: skip
-            problem = await self.install(peer, member.address, head, term=node.term)
+            problem = await self.install(peer, member.address, snapshot, term=node.term)
             if problem:
                 raise FileMissing(problem)
             node.report_snapshot(peer)
-            self._pauses.pop(peer, None)
+            self._backoffs.pop(peer, None)
             replica_loop.node_metrics.snapshots_shipped += 1
-            log.info("node %d has the snapshot of entry %d", peer, head.last_index)
+            log.info("node %d received the snapshot at index %d", peer, snapshot.last_index)
         except (FileMissing, Unreachable, *COPY_ERRORS) as error:
-            log.warning("the snapshot for node %d failed: %s", peer, error)
+            log.warning("cannot send a snapshot to node %d: %s", peer, error)
             needed.pop(peer, None)
             replica_loop.node_metrics.snapshots_failed += 1
-            await asyncio.sleep(self._pause(peer))
+            await asyncio.sleep(self._next_backoff(peer))
             node.report_snapshot(peer)
-        except MachineStopped as error:
+        except StateMachineStopped as error:
             replica_loop.fail(error)
         finally:
             self._sending.pop(peer, None)
             replica_loop.wake()
 
-    def _pause(self, peer: NodeId) -> float:
-        seconds = self._pauses.get(peer, RETRY_SECONDS)
-        self._pauses[peer] = min(2 * seconds, RETRY_SECONDS_MAX)
+    def _next_backoff(self, peer: NodeId) -> float:
+        seconds = self._backoffs.get(peer, RETRY_SECONDS)
+        self._backoffs[peer] = min(2 * seconds, MAX_RETRY_SECONDS)
         return seconds
 
     async def stop_sending(self) -> None:
@@ -533,17 +554,21 @@ class FileTransfer:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._sending.clear()  # A task cancelled before it began has not done this.
+        self._sending.clear()  # A task that is canceled before it starts doesn't remove itself.
 
 
 async def wait_until_applied(replica_loop: ReplicaLoop, index: int) -> None:
-    """Wait until this node has applied an entry, so that no earlier restore can use up a file that
-    is fetched after it."""
+    """Wait until this node has applied the entry at `index`.
+
+    Applying a restore consumes its file. Waiting first ensures that an earlier restore of the same
+    file can't consume the copy that is fetched next.
+    """
     await until(lambda: replica_loop.node.log.applied >= index, math.inf)
 
 
 async def checksum_at(replica_loop: ReplicaLoop, index: int) -> Checksum:
-    """Return this node's checksum at `index`, once that is applied. Raises NoChecksum."""
+    """Wait until the entry at `index` is applied, and return this node's checksum at that index.
+    Raises NoChecksum."""
     checksums = replica_loop.installer.checksums
     await until(lambda: checksums.known(index) or replica_loop.node.log.applied >= index, math.inf)
     return await checksums.of(index)

@@ -1,8 +1,8 @@
-"""Forwards requests of clients to the leader, from a node that is not the leader.
+"""Forwards client requests from a follower to the leader.
 
-The node is a client of the leader, with one stream for all its own clients. A cancelled request is
-cancelled at the leader too. If the stream breaks, requests that were sent have an unknown outcome;
-requests that were not sent certainly did not happen.
+The follower connects to the leader like a client, and multiplexes the requests of all its clients
+over that one connection. Cancellations are forwarded too. If the connection is lost, the requests
+that were already sent have an unknown outcome, and the others are known not to have been applied.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftsql.net")
 
-PENDING_MAX = 16_384
-"""Requests that may wait for the leader's answers, as many as it accepts from one stream."""
+MAX_PENDING = 16_384
+"""Maximum number of requests awaiting a response. This equals the leader's limit for one stream."""
 
-WAITING_BYTES_MAX = 128 << 20
-"""The size of the requests that have not been sent. It bounds the memory of clients that are faster
-than the connection to the leader."""
+MAX_QUEUED_BYTES = 128 << 20
+"""Maximum total size of unsent requests. This limits memory use when clients send faster than the
+connection to the leader can carry."""
 
 WRITE_BYTES = 256 << 10
 """A larger message is written to the socket in slices. Encrypting it in one call would block the
@@ -42,7 +42,7 @@ event loop."""
 
 UPSTREAM_TIMEOUT_SECONDS = 5.0
 """The connection is closed if nothing arrives on it for this long. The leader sends a frame every
-`SILENCE_CHECK_SECONDS`. After a partition, TCP alone can take minutes to resume or fail."""
+`LIVENESS_CHECK_SECONDS`. After a partition, TCP alone can take minutes to resume or fail."""
 
 _TIMEOUT_CHECKS = 5
 """The timeout is counted in several steps, so that a pause of this process can't trigger it."""
@@ -53,11 +53,13 @@ Numbered = (
 
 Forwardable = Numbered | frames.Cancel
 
-_Response = frames.Result | frames.Page | frames.ErrorResponse | frames.Verdict | frames.Changes
+_Response = (
+    frames.Result | frames.Page | frames.ErrorResponse | frames.ValidationResult | frames.Changes
+)
 
 
 class Upstream:
-    """The stream to one leader; each new leader gets a new stream."""
+    """The connection to one leader. A leader change creates a new `Upstream`."""
 
     def __init__(
         self,
@@ -66,7 +68,7 @@ class Upstream:
         dialer: Dialer,
         node: NodeId = NO_NODE,
     ) -> None:
-        """`lost` is called when the stream has ended; `node` is this node's number."""
+        """`lost` is called when the connection has closed. `node` is this node's ID."""
         self.address = address
         self._dialer = dialer
         self._node = node
@@ -75,48 +77,52 @@ class Upstream:
         self._waiting_bytes = 0
         """The size of the requests in `_waiting`."""
         self._numbers: dict[tuple[int, int], int] = {}
-        """This stream's number for each open request of a client."""
+        """The upstream request number for each pair of a client and its own request number."""
         self._ready = asyncio.Event()
         """Set when there may be something to send."""
         self._pending: dict[int, tuple[ClientStream, int, int, int]] = {}
-        """The open requests: the client, its number for the request, this stream's number for the
-        transaction, and the client's number for the transaction that a COMMIT ends."""
+        """The open requests by upstream number. Each has the client, the client's request number,
+        the upstream transaction number and, for a COMMIT, the client's transaction number."""
         self._transactions: dict[tuple[int, int], int] = {}
-        """This stream's number for each transaction of a client."""
+        """The upstream transaction number for each pair of a client and its own transaction
+        number."""
         self._number = 0
         self.is_alive = True
-        """Whether the stream is open, so that the leader still has its transactions and results."""
+        """Whether the connection is open. The leader keeps transactions and cursors only while it
+        is."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def forward(self, frame: Forwardable, client: ClientStream) -> None:
-        """Send a client's request to the leader under a number of this stream."""
+        """Renumber a client's request and queue it for the leader."""
         if isinstance(frame, frames.Cancel):
             self._cancel(frame.id, client)
             return
-        # The answer to a cancellation has no receiver.
-        is_asked = not isinstance(frame, frames.Rollback)
+        # Nobody waits for the response to a rollback.
+        expects_response = not isinstance(frame, frames.Rollback)
         size = _size_of(frame)
-        if is_asked and (
-            len(self._pending) >= PENDING_MAX or self._waiting_bytes + size > WAITING_BYTES_MAX
+        if expects_response and (
+            len(self._pending) >= MAX_PENDING or self._waiting_bytes + size > MAX_QUEUED_BYTES
         ):
-            client.refuse(frame.id, ErrorCode.OVERLOADED, "too many requests wait for the leader")
+            client.reject(
+                frame.id, ErrorCode.OVERLOADED, "too many requests are waiting for the leader"
+            )
             return
         self._number += 1
         self._waiting_bytes += size
         changes: dict[str, int] = {"id": self._number}
-        ends = 0
+        committing = 0
         if isinstance(frame, frames.Run | frames.Commit | frames.Rollback) and frame.transaction:
             key = (id(client), frame.transaction)
             changes["transaction"] = self._transactions.get(key, self._number)
             if isinstance(frame, frames.Run):
                 self._transactions[key] = changes["transaction"]
             elif isinstance(frame, frames.Commit):
-                ends = frame.transaction
+                committing = frame.transaction
             else:
                 self._transactions.pop(key, None)
-        if is_asked:
-            within = changes.get("transaction", 0)
-            self._pending[self._number] = (client, frame.id, within, ends)
+        if expects_response:
+            transaction = changes.get("transaction", 0)
+            self._pending[self._number] = (client, frame.id, transaction, committing)
             self._numbers[id(client), frame.id] = self._number
         self._waiting.append(msgspec.structs.replace(frame, **changes))
         self._ready.set()
@@ -136,26 +142,27 @@ class Upstream:
         try:
             await self._exchange()
         except (OSError, asyncio.CancelledError) as error:
-            log.debug("the stream to the leader at %s ended: %r", self.address, error)
+            log.debug("the connection to the leader at %s was closed: %r", self.address, error)
         finally:
             self._lost(self)
-            self._end("the connection to the leader was lost meanwhile")
+            self._shut_down("the connection to the leader was lost")
 
-    def leader_is_silent(self) -> None:
-        """Answer the open requests: the leader is silent, though the stream is not broken.
+    def on_leader_unresponsive(self) -> None:
+        """Fail the open requests, because the leader is unresponsive although the connection is
+        open.
 
-        Another node may still reach the leader. The stream stays, and so do transactions without an
-        open request. The others end, for their clients and on the leader.
+        Their clients may still reach the leader through another node. Transactions with an open
+        request are rolled back. The connection and all other transactions are kept.
         """
-        over = {within for _, _, within, _ in self._pending.values() if within}
-        for number in over:
+        aborted = {transaction for _, _, transaction, _ in self._pending.values() if transaction}
+        for number in aborted:
             self._waiting.append(frames.Rollback(0, number))
             self._ready.set()
-        self._transactions = {k: n for k, n in self._transactions.items() if n not in over}
-        self._abandon("the leader is silent")
+        self._transactions = {k: n for k, n in self._transactions.items() if n not in aborted}
+        self._abandon("the leader is not responding")
 
-    def _end(self, reason: str) -> None:
-        """Answer the open requests. Those that were not sent are dropped, and never will be."""
+    def _shut_down(self, reason: str) -> None:
+        """Fail the open requests, and discard the unsent ones."""
         self.is_alive = False
         waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
         self._abandon(reason, {frame.id for frame in waiting if isinstance(frame, Numbered)})
@@ -163,11 +170,11 @@ class Upstream:
     def _abandon(self, reason: str, unsent: Container[int] = ()) -> None:
         pending, self._pending = self._pending, {}
         self._numbers.clear()
-        for number, (client, request, _, ends) in pending.items():
+        for number, (client, request, _, committing) in pending.items():
             error_code = ErrorCode.NOT_LEADER if number in unsent else ErrorCode.OUTCOME_UNKNOWN
-            if ends:
-                self._forget_transaction(client, ends)
-            client.refuse(request, error_code, reason)
+            if committing:
+                self._forget_transaction(client, committing)
+            client.reject(request, error_code, reason)
 
     def _forget_transaction(self, client: ClientStream, transaction: int) -> None:
         """Forget a transaction that needs no rollback."""
@@ -184,12 +191,12 @@ class Upstream:
             name = "a node of the cluster"
             connection.start(frames.Hello(frames.PROTOCOL, name, proof, True, self._node))
             while not connection.failure:
-                # A request counts as sent from the moment at which it leaves `_waiting`.
+                # A request counts as sent as soon as it is removed from `_waiting`.
                 while self._waiting and connection.is_writable:
-                    number = frames.portion(self._waiting)
-                    leaving, self._waiting = self._waiting[:number], self._waiting[number:]
-                    self._waiting_bytes -= sum(map(_size_of, leaving))
-                    connection.send(leaving)
+                    number = frames.batch_length(self._waiting)
+                    batch, self._waiting = self._waiting[:number], self._waiting[number:]
+                    self._waiting_bytes -= sum(map(_size_of, batch))
+                    connection.send(batch)
                 await self._ready.wait()
                 self._ready.clear()
             raise ConnectionError(connection.failure)
@@ -198,27 +205,29 @@ class Upstream:
 
     def _receive(self, frame: _Response | frames.Executing) -> None:
         if not isinstance(frame, frames.Executing):
-            self._answer(frame)
+            self._relay(frame)
         elif frame.id in self._pending:
             client, request, _, _ = self._pending[frame.id]
             client.responses.put(frames.Executing(request))
 
-    def _answer(self, frame: _Response) -> None:
+    def _relay(self, frame: _Response) -> None:
         pending = self._pending.pop(frame.id, None)
         if pending is not None:
-            client, request, _, ends = pending
+            client, request, _, committing = pending
             self._numbers.pop((id(client), request), None)
-            if ends and _ends(frame):  # Otherwise the transaction may still be open.
-                self._forget_transaction(client, ends)
+            if committing and _finishes_transaction(
+                frame
+            ):  # Otherwise the transaction may still be open.
+                self._forget_transaction(client, committing)
             client.relay(request, msgspec.structs.replace(frame, id=request), self)
         elif isinstance(frame, frames.Page) and frame.cursor:
-            self.release(frame.cursor)  # The client has its answer: outcome unknown.
+            self.release(frame.cursor)  # The client has already received an error instead.
 
     def close(self) -> None:
-        """End the stream and answer the open requests. This can't be left to the stream's task: if
-        it has not begun, it never will."""
+        """Close the connection and fail the open requests. The task can't do this itself, because a
+        task that is canceled before it starts never runs."""
         self._task.cancel()
-        self._end("another node leads now")
+        self._shut_down("the leader has changed")
 
 
 class _LeaderConnection(asyncio.Protocol):
@@ -231,14 +240,14 @@ class _LeaderConnection(asyncio.Protocol):
     ) -> None:
         """`changed` is called when the connection becomes writable or fails."""
         self.failure = ""
-        """Why the connection is closed; empty while it is open."""
+        """The reason why the connection was closed, or an empty string while it is open."""
         self._respond = respond
         self._changed = changed
         self._reader = frames.MessageReader(frames.MAX_RESPONSE_BYTES)
         self._is_welcomed = False
         self._is_writing_paused = False
         self._unsent: deque[bytes | memoryview] = deque()
-        """The rest of the last message."""
+        """The slices of the last message that have not been written yet."""
         self._idle_checks = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -328,23 +337,25 @@ def _size_of(frame: Forwardable | frames.Release) -> int:
     return len(frame.body) if isinstance(frame, frames.Run) else 0
 
 
-def _ends(frame: frames.ServerFrame) -> bool:
-    """Whether the answer to a COMMIT leaves nothing to roll back. If the outcome is unknown, the
-    client asks the log for it."""
+def _finishes_transaction(frame: frames.ServerFrame) -> bool:
+    """Return whether the response to a COMMIT leaves nothing to roll back. That includes an unknown
+    outcome, which the client resolves by querying the log."""
     if isinstance(frame, frames.ErrorResponse):
         return frame.error_code == ErrorCode.OUTCOME_UNKNOWN
     return outcome_of(frame) is Outcome.DONE
 
 
-# A partition does not close a TCP connection. The leader hears its peers many times a second, so it
-# knows earlier. Requests and transactions that a silent node forwarded can't go on and may hold the
-# writer: their stream is ended like that of a client that is gone.
+# A network partition doesn't close TCP connections, so a transaction that an unreachable follower
+# forwarded could hold the write lock for minutes. Raft's heartbeats reveal the partition much
+# sooner. The leader then closes the follower's stream, as if the client had disconnected.
 
-SILENCE_CHECK_SECONDS = 0.25
-"""The time between two checks for silent nodes."""
+LIVENESS_CHECK_SECONDS = 0.25
+"""Interval between checks for unresponsive forwarding nodes."""
 
-SILENT_CHECKS = 3
-"""After a pause of this process all nodes seem silent, until it has read their messages."""
+MAX_MISSED_CHECKS = 3
+"""Number of consecutive failed checks after which a forwarding node is disconnected. One is not
+enough, because after this process pauses, every node looks unresponsive until its messages are
+read."""
 
 
 @dataclass
@@ -352,12 +363,12 @@ class ForwardingNode:
     """The node at the other end of a stream of forwarded requests."""
 
     id: NodeId
-    silent_checks: int = 0
+    missed_checks: int = 0
     """The number of consecutive checks at which the node was unresponsive."""
 
 
-def is_silent(node: Node, peer: NodeId) -> bool:
-    """Whether this node leads, and the peer has been silent for so long that it no longer follows.
-    A leader without a quorum has stepped down before that."""
+def is_unresponsive(node: Node, peer: NodeId) -> bool:
+    """Return whether this node is the leader and has not heard from `peer` for two election
+    timeouts. A leader that has lost its quorum steps down before then."""
     status = node.status().peers.get(peer)
-    return status is not None and status.heard_ms_ago > 2 * node.config.election_ms
+    return status is not None and status.last_contact_ms > 2 * node.config.election_timeout_ms

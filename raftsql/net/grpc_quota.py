@@ -17,7 +17,7 @@ from typing import Final
 
 import grpc
 
-from raftsql.net.auth import CallRefused
+from raftsql.net.auth import CallRejected
 
 MAX_CONNECTIONS_PER_USER: Final = 500
 
@@ -39,7 +39,7 @@ FRAME_SECONDS: Final = 50e-6
 CALL_SECONDS: Final = 300e-6
 DATA_BYTE_SECONDS: Final = 4e-9
 OTHER_BYTE_SECONDS: Final = 200e-9
-"""These costs allow 20,000 frames, about 2,500 calls or 250 MB of requests per second."""
+"""The estimated CPU costs above allow 20,000 frames, about 2,500 calls or 250 MB per second."""
 
 STEP_SECONDS: Final = 0.001
 """Estimated CPU time of one step, after which the quota's other connections take their turn."""
@@ -90,8 +90,8 @@ class Quota:
     ) -> None:
         self.reads = asyncio.Semaphore(max_reads)
         self.stream_reads = asyncio.Semaphore(max_reads)
-        """For methods with a stream of requests. Such a stream can be idle while its client waits
-        for another call, as grpcurl's reflection stream is."""
+        """A separate limit for methods with a request stream. Such a stream can be idle while its
+        client waits for another call, as grpcurl's reflection stream is."""
         self._connections: set[object] = set()
         self._calls = 0
         self._paid_until = 0.0
@@ -114,7 +114,7 @@ class Quota:
         return max(0.0, self._paid_until - now)
 
     def add_connection(self, connection: object) -> None:
-        """Count a connection. Raises CallRefused if there are too many."""
+        """Count a connection. Raises CallRejected if there are too many."""
         if len(self._connections) >= self._max_connections:
             raise _exhausted("connections", self._max_connections)
         self._connections.add(connection)
@@ -124,7 +124,7 @@ class Quota:
 
     @contextmanager
     def call(self) -> Iterator[None]:
-        """Count a running call. Raises CallRefused if there are too many."""
+        """Count a running call. Raises CallRejected if there are too many."""
         if self._calls >= self._max_calls:
             raise _exhausted("concurrent calls", self._max_calls)
         self._calls += 1
@@ -134,6 +134,6 @@ class Quota:
             self._calls -= 1
 
 
-def _exhausted(what: str, maximum: int) -> CallRefused:
-    message = f"this client has too many {what}: the maximum is {maximum}"
-    return CallRefused(message, grpc.StatusCode.RESOURCE_EXHAUSTED)
+def _exhausted(resource: str, maximum: int) -> CallRejected:
+    message = f"too many {resource} for this client (maximum {maximum})"
+    return CallRejected(message, grpc.StatusCode.RESOURCE_EXHAUSTED)

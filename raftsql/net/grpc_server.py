@@ -27,7 +27,7 @@ from weakref import WeakValueDictionary
 import grpc
 from google.protobuf.message import DecodeError
 
-from raftsql.net.auth import Authenticator, CallRefused
+from raftsql.net.auth import Authenticator, CallRejected
 from raftsql.net.calls import Call, Context, credentials_in
 from raftsql.net.database_messages import MAX_REQUEST_BYTES
 from raftsql.net.dialer import MAX_MESSAGE_BYTES, NODE_FLOW_CONTROL, Options
@@ -84,7 +84,7 @@ class GrpcServer:
         self.server = grpc.aio.server(
             interceptors=[_Guard(authenticator, self._splices.get)], options=options
         )
-        """Add services to this server before `start`."""
+        """The grpcio server. Add services to it before calling `start`."""
 
     async def start(self) -> None:
         """Start the server. Raises OSError if its socket can't be created."""
@@ -151,7 +151,7 @@ class _Splice(asyncio.Protocol):
         """The timer that sends the bytes that the quota has delayed."""
 
     def mark_authenticated(self, quota: Quota) -> None:
-        """Lift the limits for unauthenticated connections. Raises CallRefused."""
+        """Lift the limits for unauthenticated connections. Raises CallRejected."""
         if self._allowance is not None and not self.client.is_closing():
             quota.add_connection(self)
             self.quota, self._allowance = quota, None
@@ -298,19 +298,19 @@ class _Guard(grpc.aio.ServerInterceptor):
         async def serve(_requests: object, context: Context) -> None:
             try:
                 await self._serve(details.method, handler, context)
-            except CallRefused as refused:
-                await _abort(context, refused.status, str(refused))
+            except CallRejected as rejection:
+                await _abort(context, rejection.status, str(rejection))
             except asyncio.CancelledError:
-                # If the node cancelled the call, the client is still waiting for a status.
+                # If the node canceled the call, the client is still waiting for a status.
                 with suppress(grpc.aio.BaseError):
-                    await context.abort(grpc.StatusCode.UNAVAILABLE, "the node cancelled the call")
+                    await context.abort(grpc.StatusCode.UNAVAILABLE, "the node canceled the call")
                 raise
             except grpc.aio.InternalError:  # grpcio could not send a message.
                 await _abort(context, grpc.StatusCode.UNAVAILABLE, "the call was interrupted")
             except grpc.aio.BaseError:  # The method has aborted the call.
                 raise
             except Exception as error:
-                log.exception("the call %s failed", details.method)
+                log.exception("internal error in gRPC method %s", details.method)
                 message = f"internal error: {type(error).__name__}. See the node's log"
                 await _abort(context, grpc.StatusCode.INTERNAL, message)
 
@@ -321,7 +321,7 @@ class _Guard(grpc.aio.ServerInterceptor):
     async def _serve(self, method: str, handler: Any, context: Context) -> None:
         splice = self._find_splice(context.peer())
         if splice is None:
-            raise CallRefused("the connection is closed", grpc.StatusCode.UNAVAILABLE)
+            raise CallRejected("the connection is closed", grpc.StatusCode.UNAVAILABLE)
         with Call(self._authenticator, method, splice.connection) as call:
             if await call.authenticate(credentials_in(context)):
                 splice.mark_authenticated(self._quota_of(call))
@@ -338,8 +338,8 @@ class _Guard(grpc.aio.ServerInterceptor):
 
 
 async def _abort(context: Context, status: grpc.StatusCode, message: str) -> None:
-    """End a call. If its client is gone, grpcio would log a traceback, which any client could use
-    to fill the log."""
+    """End a call with an error status. If the client has disconnected, suppress grpcio's exception,
+    because any client could use its traceback to fill the log."""
     with suppress(grpc.aio.InternalError, grpc.aio.UsageError):
         await context.abort(status, message)
 
@@ -356,7 +356,7 @@ async def _run(handler: Any, call: Call, context: Context, quota: Quota) -> None
         else:
             request = await anext(requests, None)
             if request is None:
-                raise CallRefused("the request is missing", grpc.StatusCode.INVALID_ARGUMENT)
+                raise CallRejected("the request is missing", grpc.StatusCode.INVALID_ARGUMENT)
             result = method(request, context)
         if inspect.isasyncgen(result):
             async with aclosing(result):
@@ -380,7 +380,7 @@ async def _requests(
         try:
             request = deserialize(data)
         except DecodeError as error:
-            raise CallRefused(
+            raise CallRejected(
                 f"invalid request for {call.method}: {error}", grpc.StatusCode.INVALID_ARGUMENT
             ) from error
         call.received(request)

@@ -16,7 +16,7 @@ from typing import Final
 
 import grpc
 
-from raftsql.net.auth import Caller, CallRefused
+from raftsql.net.auth import Caller, CallRejected
 from raftsql.net.loopback import LoopbackCluster, LoopbackClusters
 from raftsql_driver.generators import ClusterState
 from raftsql_driver.session import KEEP_MS, Routes, Session
@@ -41,10 +41,10 @@ class IdempotencyKeys:
     ) -> LoopbackCluster:
         """Return a client whose only session is the key's. Close it after one write.
 
-        Raises CallRefused if the key is invalid, or if the user has too many keys.
+        Raises CallRejected if the key is invalid, or if the user has too many keys.
         """
         if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise CallRefused(
+            raise CallRejected(
                 f"invalid idempotency key length: {len(key)} bytes (expected 1 to {MAX_KEY_BYTES})",
                 grpc.StatusCode.INVALID_ARGUMENT,
             )
@@ -55,7 +55,7 @@ class IdempotencyKeys:
         return cluster
 
     def take(self, user: int, nonce: bytes) -> None:
-        """Count a key, unless it is repeated. Raises CallRefused if the user has too many."""
+        """Count a key, unless it is repeated. Raises CallRejected if the user has too many."""
         now = monotonic()
         while self._taken and now - next(iter(self._taken.values())) > KEEP_MS / 1000:
             oldest = next(iter(self._taken))
@@ -64,7 +64,7 @@ class IdempotencyKeys:
         if (user, nonce) in self._taken:
             return
         if self._per_user[user] >= MAX_KEYS:
-            raise CallRefused(
+            raise CallRejected(
                 f"too many idempotency keys: a node accepts {MAX_KEYS} from each user in "
                 f"{KEEP_MS // 60_000} minutes; retry later",
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -83,7 +83,7 @@ class _KeyedState(ClusterState):
         self._nonce = self.session.nonce = nonce
 
     def renew(self, session: Session) -> None:
-        """Open the same session again: the cluster has closed it before it wrote anything."""
+        """Reopen the key's session, which the cluster closed before it had applied a write."""
         if self.session is session:
             self.session = Session()
             self.session.nonce = self._nonce

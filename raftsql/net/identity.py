@@ -14,7 +14,7 @@ import msgspec
 from raftsql.net.auth import Authenticator, AuthError, Caller
 from raftsql.replica.requests import RequestError
 from raftsql.sql.access import Access, Role
-from raftsql.sql.admission import BadValue
+from raftsql.sql.admission import InvalidValue
 from raftsql.sql.commands import ErrorCode, Settings, of_user
 from raftsql_common import frames
 
@@ -35,15 +35,15 @@ class StreamIdentity:
         self._authenticator = authenticator
         self._replica_loop = replica_loop
         self.caller: Caller | None = None
-        """The authenticated caller; None while the cluster needs no authentication."""
+        """The authenticated caller, or None if authentication is not required."""
         self.is_anonymous = not authenticator.is_required
-        """Whether authentication was unnecessary when the last message came."""
+        """Whether anonymous access was allowed when the last message arrived."""
         self._access: Access | None = None
         """Users and grants as of the last check."""
 
     def check(self) -> None:
-        """Raise AuthError if the caller has lost its identity. This is called for each message, and
-        does its work only when users or grants have changed."""
+        """Raise AuthError if the caller's login is no longer valid. This is called for each
+        message, and is cheap unless users or grants have changed."""
         access = self._authenticator.access()
         if access is self._access:
             return
@@ -53,22 +53,25 @@ class StreamIdentity:
         self._access = access
 
     def user(self, frame: _UserFrame) -> int:
-        """Return the number of a request's user; 0 in a cluster without users."""
+        """Return the user number for a request, or 0 if the cluster has no users."""
         if self.is_anonymous:
             return 0
         try:
             return self._authenticator.number_of(self.caller, frame.user)
         except AuthError as denied:
-            raise BadValue(str(denied)) from None
+            raise InvalidValue(str(denied)) from None
 
     def with_user(self, settings: Settings, frame: _UserFrame) -> Settings:
-        """Return the settings of a request's command, which include its user."""
+        """Return `settings` with the request's user number added."""
         return settings if self.is_anonymous else of_user(settings, self.user(frame))
 
     def write_denial(self, frame: _UserFrame) -> str:
-        """Return why a request's user may not hold the writer, or an empty string. All other
-        writers wait for it, so the user needs the right to write to something."""
-        rights = self._authenticator.access().rights(self.user(frame))
+        """Return an error message if a request's user may not take the write lock, or an empty
+        string.
+
+        The lock blocks all other writers, so it requires write permission on at least one table.
+        """
+        rights = self._authenticator.access().permissions(self.user(frame))
         if rights is None or Role.WRITE in rights.tables.values():
             return ""
         if not self._replica_loop.replica.leads:
@@ -78,19 +81,19 @@ class StreamIdentity:
             raise RequestError(
                 ErrorCode.OVERLOADED, "the new leader has not applied all permission changes yet"
             )
-        return f"user {rights.name} may not write to any table"
+        return f"permission denied: user {rights.name} cannot write to any table"
 
     def timeouts(self, run: frames.Run) -> frames.Timeouts:
         """Return the timeouts that apply to a statement, given its user's permissions."""
         policy = self._replica_loop.timeout_policy
         if run.timeouts is None:
             return policy.defaults
-        may_change_schema = self._authenticator.access().rights(self.user(run)) is None
+        may_change_schema = self._authenticator.access().permissions(self.user(run)) is None
         return policy.resolve(run.timeouts, may_raise=may_change_schema)
 
     def may_use_session(self, frame: frames.Run | frames.Commit) -> bool:
-        """Whether a session belongs to the request's user. Its answers are private. To other users
-        it looks as if it did not exist."""
+        """Return whether the request's user may use its session. A session stores results, so other
+        users are told that it doesn't exist."""
         if not frame.session or self.is_anonymous:
             return True
         owner = self._replica_loop.machine.owner(frame.session)
@@ -99,24 +102,26 @@ class StreamIdentity:
         return owner is None or owner == self.user(frame)
 
     def owns(self, session: int) -> bool:
-        """Whether an open session belongs to the user of the stream itself."""
+        """Return whether an open session belongs to the user that this stream is authenticated
+        as."""
         if self.is_anonymous:
             return True
         user = self._authenticator.user_of(self.caller)
         return user is not None and self._replica_loop.machine.owner(session) == user.number
 
     def _is_guessed(self, session: int) -> bool:
-        """Whether a session's number was guessed.
+        """Return whether a client must have guessed a session number.
 
-        The number is a place in the log, and this leader reports it to the owner when it applies
-        the entry. A write with a number beyond that would be taken for the owner's first one.
+        A session's number is the log index of the entry that opens it, and the leader reveals it
+        only after applying that entry. A write that uses the number earlier could be mistaken for
+        the owner's first write.
         """
         log = self._replica_loop.node.log
         is_own = log.term(session) in (None, self._replica_loop.node.term)
         return self._replica_loop.replica.leads and session > log.applied and is_own
 
     def for_leader(self, frame: Forwardable) -> Forwardable:
-        """Return a request with its user's number, for forwarding."""
+        """Return a request with its user number filled in, ready to be forwarded."""
         if not self.is_anonymous and isinstance(frame, _UserFrame):
             return msgspec.structs.replace(frame, user=self.user(frame))
         return frame

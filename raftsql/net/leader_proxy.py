@@ -1,6 +1,8 @@
-"""Work for the leader: calls from any node, proposals of the node itself, transfer of leadership.
+"""Helpers for operations that must run on the leader.
 
-During an election, a call waits for the new leader.
+`call_leader` runs an administrative call locally or forwards it to the leader, and waits for a new
+leader during an election. `propose` appends a command that originates on this node, and
+`transfer_leadership` makes another node the leader.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import grpc
 from grpc.aio import Channel
 
 from raftsql.engine.reader import Page
-from raftsql.net.auth import CallRefused
+from raftsql.net.auth import CallRejected
 from raftsql.net.calls import CALL, Context
 from raftsql.net.dialer import CONNECT_SECONDS, Dialer, Probe, probe
 from raftsql.raft.messages import NO_NODE, NodeId
@@ -24,36 +26,36 @@ from raftsql.replica.requests import Read, Write
 from raftsql.sql.commands import CommandKind, ErrorCode, Settings
 from raftsql_common.frames import Consistency
 
-Reply = TypeVar("Reply")
+Response = TypeVar("Response")
 Part = TypeVar("Part")
 
 RETRY_SECONDS: Final = 0.02
-LEADER_SECONDS_MAX: Final = 10.0
-"""The time that a call searches for a leader, however long its work may take."""
+MAX_LEADER_SEARCH_SECONDS: Final = 10.0
+"""Maximum time that a call waits for a leader, even if the call's own timeout is longer."""
 
 MOVED: Final = grpc.StatusCode.ABORTED
-"""The answer of a node that got a forwarded call, but does not lead. The call had no effect."""
+"""The status for a forwarded call that reached a node that is not the leader. The call had no
+effect."""
 
 
 class RetryLater(Exception):
-    """The call can be repeated on the next leader: it had no effect, or has the same one twice."""
+    """The call failed but is safe to retry, because it had no effect or is idempotent."""
 
 
-APPLY_SECONDS_MAX: Final = 1.0
+MAX_APPLY_SECONDS: Final = 1.0
 """Maximum time that a leader waits for its committed entries to be applied before it authorizes a
 call. An administrator must still be able to reach a leader that can't apply an entry."""
 
-ANSWER_PART: Final = 0.9
-"""The part of a caller's timeout after which it gets an answer in any case."""
+DEADLINE_FRACTION: Final = 0.9
+"""The fraction of a caller's timeout that a call may use, which leaves time to send an error."""
 
-DRAIN_SECONDS_MAX: Final = 2.0
-"""The time for open transactions to end before a transfer. Longer ones are rolled back."""
+MAX_DRAIN_SECONDS: Final = 2.0
+"""Maximum time that a leadership transfer waits for open transactions before rolling them back."""
 
 POLL_SECONDS: Final = 0.005
 
 PROBE_SECONDS: Final = 0.05
-"""The time between two probes of the other nodes. If the whole cluster stops, this node need not
-wait."""
+"""Interval between probes of the other nodes during shutdown."""
 
 
 def leader_address(replica_loop: ReplicaLoop) -> str:
@@ -63,28 +65,28 @@ def leader_address(replica_loop: ReplicaLoop) -> str:
 
 
 class LeaderService:
-    """A service for operators: its node must belong to a cluster, and often be the leader."""
+    """Base class for gRPC services that need a running replica and forward calls to the leader."""
 
     _replica_loop: ReplicaLoop | None = None
     _dialer: Dialer
     _stub: Callable[[Channel], Any]
-    """The generated client of this service."""
+    """The generated client class for this service."""
 
     @property
-    def waits_for(self) -> str:
-        """The reason for which the node belongs to no cluster yet, if it is known."""
+    def waiting_for(self) -> str:
+        """The reason why the node has not joined a cluster yet, or an empty string if unknown."""
         return ""
 
     def attached(self, part: Part | None) -> Part:
-        """Return a part that a node has once it belongs to a cluster. Raises CallRefused before."""
+        """Return a component that is set by `attach`. Raises CallRejected if it is still None."""
         if part is None:
-            reason = "this node belongs to no cluster yet"
-            raise CallRefused(f"{reason}: {self.waits_for}" if self.waits_for else reason)
+            reason = "this node has not joined a cluster yet"
+            raise CallRejected(f"{reason}: {self.waiting_for}" if self.waiting_for else reason)
         return part
 
     @property
     def running(self) -> ReplicaLoop:
-        """The node's replica. Raises CallRefused."""
+        """The node's replica loop. Raises CallRejected if the node has not joined a cluster."""
         return self.attached(self._replica_loop)
 
     async def lead(
@@ -92,86 +94,92 @@ class LeaderService:
         context: Context,
         method: str,
         request: Any,
-        here: Callable[[], Awaitable[Reply]],
+        local: Callable[[], Awaitable[Response]],
         seconds: float,
         *,
         repeatable: bool = False,
-    ) -> Reply:
-        """Return the result of `here` if this node leads, else forward the request to the leader's
-        `method`. Raises CallRefused, or the error of `here`. A call is forwarded only once."""
+    ) -> Response:
+        """Run `local` if this node is the leader, and otherwise forward the request to `method` on
+        the leader.
+
+        A call is forwarded at most one hop. Raises CallRejected, or any error from `local`.
+        """
         replica_loop, call = self.running, CALL.get()
         if call.is_forwarded and not replica_loop.replica.leads:
-            raise CallRefused("the leader has changed", MOVED)
+            raise CallRejected("the leader has changed", MOVED)
         remaining = context.time_remaining()
         if remaining is not None:
-            seconds = min(seconds, ANSWER_PART * remaining)
+            seconds = min(seconds, DEADLINE_FRACTION * remaining)
 
-        async def authorized_here() -> Reply:
+        async def authorized_local() -> Response:
             # A new leader may not have applied the newest users yet.
             log = replica_loop.node.log
             committed = log.committed
-            await until(lambda: log.applied >= committed, APPLY_SECONDS_MAX)
+            await until(lambda: log.applied >= committed, MAX_APPLY_SECONDS)
             call.authorize()
-            return await here()
+            return await local()
 
-        async def there(channel: Channel, left: float) -> Any:
+        async def remote(channel: Channel, remaining_s: float) -> Any:
             forward = getattr(self._stub(channel), method)
-            return await forward(request, metadata=call.forwarding_metadata(), timeout=left)
+            return await forward(request, metadata=call.forwarding_metadata(), timeout=remaining_s)
 
         return await call_leader(
-            replica_loop, self._dialer, authorized_here, there, seconds, repeatable=repeatable
+            replica_loop, self._dialer, authorized_local, remote, seconds, repeatable=repeatable
         )
 
 
 async def call_leader(
     replica_loop: ReplicaLoop,
     dialer: Dialer,
-    here: Callable[[], Awaitable[Reply]],
-    there: Callable[[Channel, float], Awaitable[Reply]],
+    local: Callable[[], Awaitable[Response]],
+    remote: Callable[[Channel, float], Awaitable[Response]],
     seconds: float,
     *,
     repeatable: bool = False,
-) -> Reply:
-    """Return the result of `here` on the leader, or of `there` with a connection to the leader and
-    the remaining seconds.
+) -> Response:
+    """Run `local` if this node is the leader. Otherwise run `remote` with a channel to the leader
+    and the remaining number of seconds.
 
-    Raises CallRefused if no leader has answered, or as the leader did. If the leader is lost during
-    the call, the next one is asked only if the call is repeatable, since the outcome is unknown.
+    Raises CallRejected if no leader responds in time, or if the leader rejects the call. If the
+    connection to the leader is lost during the call, the outcome is unknown, so the call is retried
+    only if it is `repeatable`.
     """
     loop = asyncio.get_running_loop()
-    give_up_at = loop.time() + seconds
-    search_seconds = min(seconds, LEADER_SECONDS_MAX)
+    deadline = loop.time() + seconds
+    search_seconds = min(seconds, MAX_LEADER_SEARCH_SECONDS)
     search_until = loop.time() + search_seconds
     while True:
         problem = "no leader is known"
         if replica_loop.replica.is_confirmed_leader:
             try:
-                return await here()
+                return await local()
             except RetryLater as error:
                 problem = str(error)
         elif replica_loop.replica.leads:
-            problem = "this node leads, and no majority has confirmed it yet"
+            problem = "a majority has not confirmed this node as the leader"
         elif address := leader_address(replica_loop):
-            problem = f"the leader at {address} does not answer"
+            problem = f"the leader at {address} is not responding"
             async with dialer.channel(address) as channel:
-                is_reached = await _is_reached(channel)
-                left = give_up_at - loop.time()
-                if is_reached and left > 0:
+                is_connected = await _connect(channel)
+                remaining_s = deadline - loop.time()
+                if is_connected and remaining_s > 0:
                     try:
-                        return await there(channel, left)
+                        return await remote(channel, remaining_s)
                     except grpc.aio.AioRpcError as error:
-                        _check_may_ask_again(error, repeatable=repeatable)
-                        search_until = min(give_up_at, loop.time() + search_seconds)
+                        _check_retryable(error, repeatable=repeatable)
+                        search_until = min(deadline, loop.time() + search_seconds)
         if loop.time() > search_until:
-            raise CallRefused(
-                f"{problem}, for {round(search_seconds, 2):g} s: is a majority of the voters up? "
-                "`raftsql status` tells what a node knows"
+            raise CallRejected(
+                f"timed out after {round(search_seconds, 2):g} s: {problem}. Run `raftsql status` "
+                "to "
+                "check that a majority of the voters is up"
             )
         await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _is_reached(channel: Channel) -> bool:
-    """Connect a channel, and return whether that succeeded. Until it has, no request is sent."""
+async def _connect(channel: Channel) -> bool:
+    """Connect a channel and return whether that succeeded. Connecting first distinguishes a request
+    that was never sent from one whose outcome is unknown."""
     with suppress(TimeoutError):
         async with asyncio.timeout(CONNECT_SECONDS):
             while (state := channel.get_state(try_to_connect=True)) in _CONNECTING:
@@ -182,35 +190,36 @@ async def _is_reached(channel: Channel) -> bool:
 _CONNECTING: Final = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
 
 
-def _check_may_ask_again(error: grpc.aio.AioRpcError, *, repeatable: bool) -> None:
+def _check_retryable(error: grpc.aio.AioRpcError, *, repeatable: bool) -> None:
     if error.code() is MOVED:
         return
     if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
-        raise CallRefused(error.details() or "", error.code()) from error
+        raise CallRejected(error.details() or "", error.code()) from error
     if not repeatable:
-        raise CallRefused(
-            "the leader was lost while it was at work, and may have done it: look before you ask "
-            f"again ({error.details() or error.code().name})"
+        raise CallRejected(
+            "lost the connection to the leader, so the operation may have been applied: check "
+            "before "
+            f"retrying ({error.details() or error.code().name})"
         ) from error
 
 
-class NotProposed(CallRefused):
-    """The command has no result. `error_code` says whether it may still be applied."""
+class ProposalFailed(CallRejected):
+    """A proposal or read failed. `error_code` indicates whether a command may still be applied."""
 
     def __init__(self, error_code: ErrorCode, message: str) -> None:
         super().__init__(message)
         self.error_code = error_code
 
 
-class Awaited:
-    """A reply as a future."""
+class FutureResponder:
+    """A responder that resolves a future with the log index and the encoded result."""
 
     def __init__(self) -> None:
         self.future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
 
-    def result(self, answer: bytes, index: int) -> None:
+    def result(self, result: bytes, index: int) -> None:
         if not self.future.done():
-            self.future.set_result((index, answer))
+            self.future.set_result((index, result))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         if not self.future.done():
@@ -221,7 +230,7 @@ class Awaited:
 
     def refused(self, error_code: ErrorCode, message: str) -> None:
         if not self.future.done():
-            self.future.set_exception(NotProposed(error_code, message))
+            self.future.set_exception(ProposalFailed(error_code, message))
 
 
 async def propose(
@@ -231,8 +240,9 @@ async def propose(
     seconds: float,
     settings: Settings = Settings.FOREIGN_KEYS,
 ) -> tuple[int, bytes]:
-    """Propose a command on the leader; return its log index and its answer."""
-    reply = Awaited()
+    """Propose a command on the leader, and return its log index and encoded result. A timeout of 0
+    means no limit. Raises ProposalFailed."""
+    reply = FutureResponder()
     deadline_ms = replica_loop.now_ms() + int(seconds * 1000) if seconds else 0
     replica_loop.replica.write(Write(kind, body, reply, settings, deadline_ms=deadline_ms))
     replica_loop.wake()
@@ -242,12 +252,12 @@ async def propose(
 async def catch_up(
     replica_loop: ReplicaLoop, seconds: float, sql: str = "SELECT 1", *parameters: str
 ) -> bytes:
-    """Wait until this node has applied everything that was acknowledged before the call. Return the
-    packed rows of a query at that point.
+    """Wait until this node has applied every write that was acknowledged before the call. Then run
+    a query and return its encoded rows.
 
     This is a quorum read: backups and permission checks are rare, and should not depend on clocks.
     """
-    reply = Awaited()
+    reply = FutureResponder()
     deadline_ms = replica_loop.now_ms() + int(seconds * 1000)
     read = Read(sql, list(parameters), reply, Consistency.QUORUM, deadline_ms=deadline_ms)
     replica_loop.replica.read(read)
@@ -256,7 +266,8 @@ async def catch_up(
 
 
 def abort_transaction(replica_loop: ReplicaLoop, reason: str) -> None:
-    """Roll back the transaction that holds the writer, so that waiting proposals can go on."""
+    """Roll back the transaction that holds the write lock, so that waiting proposals can
+    proceed."""
     replica_loop.replica.scheduler.abort_open_transaction(reason)
     replica_loop.wake()
 
@@ -268,14 +279,14 @@ async def transfer_leadership(
     seconds: float,
     give_up: Callable[[], bool] = lambda: False,
 ) -> bool:
-    """Transfer leadership; return whether another node leads within `seconds`. `give_up` ends the
-    wait earlier. Raises ProposalDropped."""
+    """Transfer leadership to `target`, and return whether another node became the leader within
+    `seconds`. Stop waiting early if `give_up` returns True. Raises ProposalDropped."""
     replica = replica_loop.replica
     if not replica_loop.node.membership.is_voter(target):
         raise ProposalDropped(DropReason.NOT_A_VOTER, replica_loop.node.id)
     replica.scheduler.close()
     try:
-        await until(lambda: not (replica.leads and replica.scheduler.is_busy), DRAIN_SECONDS_MAX)
+        await until(lambda: not (replica.leads and replica.scheduler.is_busy), MAX_DRAIN_SECONDS)
         replica_loop.node.transfer_leadership(target)
         replica_loop.wake()
         await until(lambda: _is_settled(replica_loop) or give_up(), seconds)
@@ -286,20 +297,20 @@ async def transfer_leadership(
 
 
 async def wait_until_no_quorum(replica_loop: ReplicaLoop, dialer: Dialer) -> None:
-    """Wait until so many other nodes have stopped that none can lead without this one."""
+    """Wait until too few other voters are running to elect a leader without this node. A stopping
+    leader uses this to skip the leadership transfer when the whole cluster is shutting down."""
     while True:
         membership, me = replica_loop.node.membership, replica_loop.node.id
         others = [m.address for n, m in membership.members.items() if m.voter and n != me]
-        found = await asyncio.gather(*(probe(dialer.peer_address(address)) for address in others))
-        running = len(others) - found.count(Probe.REFUSED)
+        probes = await asyncio.gather(*(probe(dialer.peer_address(address)) for address in others))
+        running = len(others) - probes.count(Probe.REFUSED)
         if 2 * running <= len(membership.voters):
             return
         await asyncio.sleep(PROBE_SECONDS)
 
 
 def _is_settled(replica_loop: ReplicaLoop) -> bool:
-    """Whether another node leads, or the core has given up the transfer and accepts writes again.
-    Clients must not wait for a target that is gone."""
+    """Return whether a leadership transfer has succeeded or has been abandoned by the Raft core."""
     status = replica_loop.node.status()
     still_leads = status.leader == status.node and status.transferring_to == NO_NODE
     return still_leads or _has_another_leader(replica_loop)
@@ -310,10 +321,10 @@ def _has_another_leader(replica_loop: ReplicaLoop) -> bool:
 
 
 async def until(done: Callable[[], bool], seconds: float) -> bool:
-    """Poll until `done` is true or the time is over; return whether it is true."""
-    give_up_at = asyncio.get_running_loop().time() + seconds
+    """Poll until `done` returns True or `seconds` have passed. Return False on timeout."""
+    deadline = asyncio.get_running_loop().time() + seconds
     while not done():
-        if asyncio.get_running_loop().time() > give_up_at:
+        if asyncio.get_running_loop().time() > deadline:
             return False
         await asyncio.sleep(POLL_SECONDS)
     return True

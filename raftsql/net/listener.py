@@ -83,13 +83,14 @@ HTTP2_PREFACE: Final = b"PRI"
 """The first bytes of an HTTP/2 connection (RFC 9113, section 3.4)."""
 
 TlsSource = Callable[[], ssl.SSLContext]
-"""Returns the current TLS context. It is called for each connection, since certificates rotate."""
+"""A callback that returns the current TLS context. It runs for each connection, because
+certificates rotate."""
 
 ProtocolFactory = Callable[["Connection"], asyncio.Protocol]
 
 
 class PortKind(Enum):
-    """Who connects to a port."""
+    """The kinds of connections that a port accepts."""
 
     SHARED = auto()
     """Clients in plain text, and nodes with mutual TLS."""
@@ -100,7 +101,7 @@ class PortKind(Enum):
 
 
 class Connection:
-    """An accepted connection, as the protocol that serves it sees it."""
+    """The properties of an accepted connection that its protocol needs."""
 
     def __init__(
         self,
@@ -144,7 +145,7 @@ class _Unauthenticated:
 
     def __init__(self, task: asyncio.Task[None], deadline: asyncio.TimerHandle) -> None:
         self.task = task
-        """Performs the TLS handshake and creates the transport."""
+        """The task that performs the TLS handshake and creates the transport."""
         self.deadline = deadline
         self.admitted_at = asyncio.get_running_loop().time()
         self.transport: asyncio.Transport | None = None
@@ -160,12 +161,12 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._ports: dict[socket.socket, tuple[PortKind, TlsSource]] = {}
         self._unauthenticated: dict[Connection, _Unauthenticated] = {}
-        """Ordered from oldest to newest."""
+        """The connections that have not authenticated yet, oldest first."""
         self._waiting: dict[str, deque[_Waiting]] = {}
         """The queue of each host. The first host is next."""
         self._waiting_count = 0
         self._failures = 0
-        """Failed connections that have not delayed an admission yet."""
+        """The number of failed connections that have not delayed an admission yet."""
         self._admitting: asyncio.Task[None] | None = None
         self._resume: asyncio.TimerHandle | None = None
         self._warnings = LogLimit(MAX_WARNINGS)
@@ -177,8 +178,10 @@ class Listener:
         """
         host, port = host_and_port(address)
         try:
-            found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-            for family, _, _, _, (ip, _, *scope) in dict.fromkeys(found):
+            addresses = socket.getaddrinfo(
+                host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            )
+            for family, _, _, _, (ip, _, *scope) in dict.fromkeys(addresses):
                 listening = socket.create_server(
                     (ip, port, *scope), family=family, backlog=BACKLOG, dualstack_ipv6=ip == "::"
                 )
@@ -262,8 +265,10 @@ class Listener:
 
     def _eviction_candidate(self) -> Connection | None:
         """Return the oldest connection of the host that has the most, if it is old enough."""
-        ((host, _),) = Counter(each.host for each in self._unauthenticated).most_common(1)
-        oldest = next(each for each in self._unauthenticated if each.host == host)
+        ((host, _),) = Counter(connection.host for connection in self._unauthenticated).most_common(
+            1
+        )
+        oldest = next(connection for connection in self._unauthenticated if connection.host == host)
         age = self._loop.time() - self._unauthenticated[oldest].admitted_at
         return oldest if age >= EVICTION_AGE_SECONDS else None
 
@@ -288,7 +293,7 @@ class Listener:
         task = self._loop.create_task(self._open(accepted, connection, kind, tls))
         deadline = self._loop.call_later(AUTHENTICATION_TIMEOUT_SECONDS, self._abort, connection)
         self._unauthenticated[connection] = _Unauthenticated(task, deadline)
-        # A task that is cancelled before its first step would leave the socket open.
+        # A task that is canceled before its first step would leave the socket open.
         task.add_done_callback(lambda _: accepted.close())
 
     def _release(self, connection: Connection) -> None:

@@ -9,7 +9,7 @@ WINDOW_SECONDS: Final = 10.0
 
 
 class LogLimit:
-    """Allows a number of records in each period of `WINDOW_SECONDS`."""
+    """Allows at most `max_records` log records in each period of `WINDOW_SECONDS`."""
 
     def __init__(self, max_records: int) -> None:
         self._max_records = max_records

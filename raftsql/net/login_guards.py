@@ -17,23 +17,23 @@ from typing import Final, TypeAlias
 CHALLENGE_SECONDS: Final = 30.0
 """Maximum time between a challenge and its proof."""
 
-USED_NONCES_MAX: Final = 1_024
+MAX_USED_NONCES: Final = 1_024
 """Maximum number of used nonces that are remembered for one user."""
 
-FAILURES_FREE: Final = 4
+MAX_FAILURES_WITHOUT_DELAY: Final = 4
 """Number of consecutive wrong passwords that cause no delay, since people mistype."""
 
-PAUSE_SECONDS_MAX: Final = 60.0
+MAX_BACKOFF_SECONDS: Final = 60.0
 """Maximum delay after a wrong password."""
 
-FAILURE_RECORDS_MAX: Final = 10_000
+MAX_FAILURE_RECORDS: Final = 10_000
 """Maximum number of pairs of an existing user and an address whose failures are remembered."""
 
 UNKNOWN_NAME_SLOTS: Final = 65_536
 """Number of failure records that all unknown names share."""
 
 _NONCE_BODY: Final = struct.Struct(">d16s")
-"""The expiry time and random bytes. A nonce is this, followed by its HMAC."""
+"""The body of a nonce: an expiry time and random bytes. The body is followed by its HMAC."""
 
 
 class Nonces:
@@ -46,7 +46,8 @@ class Nonces:
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._key = secrets.token_bytes(32)
-        """Known only to this process, so no other node and no later process accepts its nonces."""
+        """The signing key. It is private to this process, so no other process accepts these
+        nonces."""
         self._used: dict[str, list[tuple[float, bytes]]] = {}
         """Each user's newest used nonces, sorted by expiry time. Users are in order of last use."""
 
@@ -67,10 +68,10 @@ class Nonces:
         entry = _NONCE_BODY.unpack_from(nonce)
         used = self._used.get(user, [])
         # A nonce that is older than a full list may have been dropped from it.
-        if entry in used or (len(used) >= USED_NONCES_MAX and entry < used[0]):
+        if entry in used or (len(used) >= MAX_USED_NONCES and entry < used[0]):
             return False
         bisect.insort(used, entry)
-        del used[:-USED_NONCES_MAX]
+        del used[:-MAX_USED_NONCES]
         self._used.pop(user, None)
         self._forget_idle_users()
         self._used[user] = used
@@ -93,7 +94,7 @@ class _Failures:
 
 
 Attempt: TypeAlias = tuple[str, str]
-"""A user name and the address that tries it."""
+"""A user name and the address from which the login is attempted."""
 
 
 class LoginThrottle:
@@ -105,12 +106,12 @@ class LoginThrottle:
     """
 
     def __init__(self, monotonic: Callable[[], float], exists: Callable[[str], bool]) -> None:
-        """`exists` returns whether there is a user with a name."""
+        """`exists` returns whether a user with the given name exists."""
         self._monotonic = monotonic
         self._exists = exists
         self._key = secrets.token_bytes(32)
         self._users: dict[Attempt, _Failures] = {}
-        """Ordered by the time of the last failure."""
+        """The failures of existing users, ordered by the time of the last failure."""
         self._unknown: dict[int, _Failures] = {}
 
     def wait_seconds(self, attempt: Attempt) -> float:
@@ -123,13 +124,13 @@ class LoginThrottle:
         slot = self._slot(attempt)
         if self._exists(attempt[0]):
             failures = self._users[attempt] = self._users.pop(attempt, _Failures())
-            if len(self._users) > FAILURE_RECORDS_MAX:
+            if len(self._users) > MAX_FAILURE_RECORDS:
                 del self._users[next(iter(self._users))]
         else:
             failures = self._unknown.setdefault(slot, _Failures())
         failures.count += 1
-        if failures.count > FAILURES_FREE:
-            failures.pause_s = min(max(1.0, 2 * failures.pause_s), PAUSE_SECONDS_MAX)
+        if failures.count > MAX_FAILURES_WITHOUT_DELAY:
+            failures.pause_s = min(max(1.0, 2 * failures.pause_s), MAX_BACKOFF_SECONDS)
             failures.free_at = self._monotonic() + failures.pause_s
 
     def succeeded(self, attempt: Attempt) -> None:

@@ -14,8 +14,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
+import grpc
+
 from raftsql.net.admission import LONG_BYTES, Admission
-from raftsql.net.auth import AuthError, Caller, CallRefused
+from raftsql.net.auth import AuthError, Caller, CallRejected
 from raftsql.net.client_service import ClientService
 from raftsql.net.client_stream import ClientStream, inline_count
 from raftsql.net.responses import ResponseQueue
@@ -27,7 +29,7 @@ from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import AuthenticationFailed, Error, Unavailable
 from raftsql_driver.generators import ClusterState
 from raftsql_driver.session import Routes
-from raftsql_driver.statements import Control, StatementTraits, traits_of
+from raftsql_driver.statements import Control, StatementTraits, statement_traits
 from raftsql_driver.transport_async import AsyncCluster, AsyncStream
 
 T = TypeVar("T")
@@ -35,7 +37,7 @@ T = TypeVar("T")
 log = logging.getLogger("raftsql.server")
 
 NODE: Final = "this node"
-"""The only node that these clients know. It forwards requests that the leader must answer."""
+"""The only node that in-process clients know. It forwards requests to the leader when necessary."""
 
 
 class _LoopbackResponses(ResponseQueue):
@@ -46,16 +48,17 @@ class _LoopbackResponses(ResponseQueue):
         self._take = take
 
     def put(self, frame: ServerFrame, size: int = 64) -> None:
-        """Queue a response. The queue is flushed after the replica's current turn."""
+        """Queue a response. The queue is flushed after the current iteration of the replica
+        loop."""
         if not self._frames:
             self._after_turn(self.flush)
         self._frames.append(frame)
         self.size += size
 
     def flush(self) -> None:
-        answers, self._frames, self.size = self._frames, [], 0
+        responses, self._frames, self.size = self._frames, [], 0
         self._leaving()
-        self._take(answers)
+        self._take(responses)
 
 
 class _LoopbackWire:
@@ -115,14 +118,14 @@ class LoopbackStream(AsyncStream):
             self._waiting = batch  # No request of the batch has started.
             self.end(str(error))
         else:
-            log.error("a stream inside the node failed", exc_info=error)
-            self.end(f"the node failed: {type(error).__name__}")
+            log.error("internal error in an in-process client stream", exc_info=error)
+            self.end(f"internal error in the node: {type(error).__name__}")
 
     async def _close_with_loop(self) -> None:
         await super()._close_with_loop()
-        self.end("the node ended the stream")
+        self.end("the node closed the stream")
 
-    def on_silence(self) -> None:
+    def on_unresponsive(self) -> None:
         """Keep waiting. Both sides share one event loop, so a delay only means that it is busy."""
 
 
@@ -131,7 +134,7 @@ class _OneNode(Routes):
 
     __slots__ = ()
 
-    def learned(self, leader: str, members: Any, now: float) -> None:
+    def record_leader(self, leader: str, members: Any, now: float) -> None:
         pass
 
     def not_leader(self, node: str, leader: str, now: float) -> None:
@@ -169,7 +172,7 @@ class LoopbackConnection(AsyncConnection):
     async def traits(self, sql: str) -> StatementTraits:
         """Return the traits of a statement, and keep them for the next `execute`."""
         if self._last_scanned is None or self._last_scanned[0] is not sql:
-            self._last_scanned = sql, await self.scan(sql, traits_of)
+            self._last_scanned = sql, await self.scan(sql, statement_traits)
         return self._last_scanned[1]
 
     def execute(self, sql: str, parameters: Any = (), **options: Any) -> Closing[AsyncCursor]:
@@ -194,10 +197,10 @@ class LoopbackConnection(AsyncConnection):
 
 
 class LoopbackCluster(AsyncCluster):
-    """The cluster as one user sees it through this node."""
+    """An in-process client that runs one user's requests through this node."""
 
     def __init__(self, service: ClientService, caller: Caller | None, client: str) -> None:
-        """`caller` is None while the cluster has no users; `client` names it in logs."""
+        """`caller` is None if the cluster has no users. `client` is the name to show in logs."""
         name = "" if caller is None else caller.name
         address = ConnInfo(
             (NODE,), user=name, application_name=f"raftsql-{client}", autocommit=True
@@ -214,10 +217,11 @@ class LoopbackCluster(AsyncCluster):
         try:
             self._service.authenticator.user_of(self._caller)
             return LoopbackStream(self._service, self._caller, self.address.application_name)
-        except AuthError as denied:
-            raise AuthenticationFailed(str(denied)) from denied
-        except CallRefused as refused:
-            raise Unavailable(str(refused)) from refused
+        except CallRejected as error:
+            # A node that is starting raises AuthError too, but with the status UNAVAILABLE.
+            if error.status is grpc.StatusCode.UNAUTHENTICATED:
+                raise AuthenticationFailed(str(error)) from error
+            raise Unavailable(str(error)) from error
 
 
 class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
@@ -230,7 +234,7 @@ class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
 
     def __missing__(self, caller: Caller | None) -> LoopbackCluster:
         cluster = self[caller] = self.new(caller)
-        cluster.use()  # Otherwise it would count the time since its last connection.
+        cluster.use()  # Keep the client open between connections.
         return cluster
 
     def new(self, caller: Caller | None) -> LoopbackCluster:
@@ -243,7 +247,8 @@ class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
         return {caller for caller in self if has_role(caller, Role.NONE)}
 
     async def keep(self, used: Callable[[], Set[Caller | None]]) -> None:
-        """Close the clients of callers that are not in `used()`, which can change meanwhile."""
+        """Close the clients whose callers are not in `used()`. The set is reevaluated after each
+        close."""
         while unused := self.keys() - used():
             await self.pop(unused.pop()).close()
 
@@ -275,7 +280,7 @@ async def execute_encoded(connection: AsyncConnection, request: EncodedRequest) 
 
 
 async def release(cursor: AsyncCursor) -> None:
-    """Let the node release the rows of a result that were not fetched."""
+    """Release the unfetched rows of a result on the node."""
     if cursor._has_more_pages:
         with suppress(Error):
             await cursor.close()

@@ -34,17 +34,17 @@ def role_name(role: int) -> str:
 
 
 def _fields(descriptor: Any, report: dict[str, Any]) -> dict[str, Any]:
-    return {name: _value(descriptor.fields_by_name[name], each) for name, each in report.items()}
+    return {name: _value(descriptor.fields_by_name[name], item) for name, item in report.items()}
 
 
 def _value(field: Any, value: Any) -> Any:
     if isinstance(value, list | tuple):
-        return [_value(field, each) for each in value]
+        return [_value(field, item) for item in value]
     if isinstance(value, dict):
         if not field.message_type.GetOptions().map_entry:
             return _fields(field.message_type, value)
         value_field = field.message_type.fields_by_name["value"]
-        return {key: _value(value_field, each) for key, each in value.items()}
+        return {key: _value(value_field, item) for key, item in value.items()}
     if field.enum_type is not None and value is not None:
         names = field.enum_type.values_by_name
         return {name.rpartition("_")[2].lower(): name for name in names}[value]

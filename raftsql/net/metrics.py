@@ -1,4 +1,4 @@
-"""Counters of requests by kind and outcome, and the log of slow statements."""
+"""Request latency metrics by kind and outcome, and the slow statement log."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from raftsql.sql.commands import CommandKind, texts_in
 
 log = logging.getLogger("raftsql.slow")
 
-TEXT_MAX: Final = 2_000
-"""Characters of a statement that the log shows."""
+MAX_SQL_CHARACTERS: Final = 2_000
+"""Maximum length of a statement in the slow statement log."""
 
-LINES_A_SECOND_MAX: Final = 10
-"""When every statement is slow, a line for each would make them slower."""
+MAX_LINES_PER_SECOND: Final = 10
+"""Maximum rate of slow statement records. Logging every one would slow an overloaded node
+further."""
 
 
 class Kind(IntEnum):
@@ -34,21 +35,22 @@ class Kind(IntEnum):
     PAGE = 5
     """The next page of a result."""
     FORWARDED = 6
-    """A request that the leader answered for this node."""
+    """A request that this node forwarded to the leader."""
 
 
 class Outcome(IntEnum):
     DONE = 0
     FAILED = 1
-    """The answer is an error of the statement."""
-    REFUSED = 2
-    """The request was not carried out here: no leader, no time, or too many requests."""
+    """The statement ran and returned an error."""
+    REJECTED = 2
+    """The request did not complete, for example because of a timeout, overload or a leader
+    change."""
 
 
-# Module-level names are cheaper than lookups in the class, which cost more than the counting.
+# Looking up an enum member costs more than counting a request, so hot paths use these aliases.
 READ, WRITE, STEP = Kind.READ, Kind.WRITE, Kind.STEP
 
-DONE, FAILED, REFUSED = Outcome.DONE, Outcome.FAILED, Outcome.REFUSED
+DONE, FAILED, REJECTED = Outcome.DONE, Outcome.FAILED, Outcome.REJECTED
 
 Request = Read | Write | TransactionRequest | None
 
@@ -58,35 +60,37 @@ OpenRequest = tuple[Request, Kind, float]
 
 class Client(NamedTuple):
     name: str = ""
-    """The name that the program gives itself."""
+    """The application name that the client reported."""
     peer: str = ""
-    """The address."""
+    """The client's network address."""
 
 
-NAME_CHARACTERS_MAX: Final = 64
+MAX_NAME_CHARACTERS: Final = 64
 
 
 def named_client(name: str, peer: str) -> Client:
-    """Return a client with its own name, shortened and printable for the log."""
-    shown = name[:NAME_CHARACTERS_MAX]
-    return Client("".join(sign if sign.isprintable() else "?" for sign in shown), peer)
+    """Return a `Client` whose name is truncated and safe to print in the log."""
+    shown = name[:MAX_NAME_CHARACTERS]
+    return Client(
+        "".join(character if character.isprintable() else "?" for character in shown), peer
+    )
 
 
-Answered = tuple[Kind, float, Outcome, Request, int, Client, str]
-"""Kind, arrival, outcome, the request, the client's number for it, the client, and the trace."""
+CompletedRequest = tuple[Kind, float, Outcome, Request, int, Client, str]
+"""A completed request: its kind, arrival time, outcome, request, number, client and trace ID."""
 
-_ALIKE: Final = itemgetter(0, 1, 2)
-"""Requests with the same kind, arrival and outcome are counted together."""
+_GROUP_KEY: Final = itemgetter(0, 1, 2)
+"""The key by which completed requests are grouped: kind, arrival time and outcome."""
 
 
 class RequestMetrics:
     def __init__(self) -> None:
         self.cells = [[Histogram() for _ in Outcome] for _ in Kind]
         self.rejected = 0
-        """Statements that were rejected because of their text."""
+        """The number of statements that failed validation."""
         self.slow = 0
-        self.answered: list[Answered] = []
-        """Answers that leave with the next message, and are counted then.
+        self.completed: list[CompletedRequest] = []
+        """Completed requests that will be counted when their responses are sent.
 
         The list is never replaced, because streams keep its `append`.
         """
@@ -95,33 +99,36 @@ class RequestMetrics:
         self._lines = 0
 
     def set_slow_ms(self, milliseconds: int) -> None:
-        """Log statements that take longer than this; 0 logs none."""
+        """Log statements that take longer than `milliseconds`. 0 disables the slow statement
+        log."""
         self._slow_us = milliseconds * 1000 or math.inf
 
     def settle(self) -> None:
-        """Count the answers of a message that is leaving."""
-        if not self.answered:
+        """Record the latency of the completed requests. Call this just before sending responses."""
+        if not self.completed:
             return
-        ended = self.answered[:]
-        self.answered.clear()
+        batch = self.completed[:]
+        self.completed.clear()
         now = perf_counter()
-        for (kind, arrived, outcome), group in groupby(ended, _ALIKE):
-            alike = list(group)
-            self.cells[kind][outcome].add(now - arrived, len(alike))
+        for (kind, arrived, outcome), group in groupby(batch, _GROUP_KEY):
+            requests = list(group)
+            self.cells[kind][outcome].add(now - arrived, len(requests))
             microseconds = (now - arrived) * 1e6
             if microseconds > self._slow_us:
-                self.slow += len(alike)
-                for answered in alike:
-                    self._log_slow(answered, microseconds, now)
+                self.slow += len(requests)
+                for completed in requests:
+                    self._log_slow(completed, microseconds, now)
 
-    def _log_slow(self, answered: Answered, microseconds: float, now: float) -> None:
-        kind, _, outcome, request, number, client, trace = answered
+    def _log_slow(self, completed: CompletedRequest, microseconds: float, now: float) -> None:
+        kind, _, outcome, request, number, client, trace = completed
         if now - self._window > 1.0:
-            if self._lines > LINES_A_SECOND_MAX:
-                log.warning("%d more statements were slow", self._lines - LINES_A_SECOND_MAX)
+            if self._lines > MAX_LINES_PER_SECOND:
+                log.warning(
+                    "%d more slow statements were not logged", self._lines - MAX_LINES_PER_SECOND
+                )
             self._window, self._lines = now, 0
         self._lines += 1
-        if self._lines > LINES_A_SECOND_MAX:
+        if self._lines > MAX_LINES_PER_SECOND:
             return
         about: dict[str, Any] = {
             "milliseconds": round(microseconds / 1000, 1),
@@ -135,11 +142,13 @@ class RequestMetrics:
             about["trace_id"] = trace
         if isinstance(request, Write) and request.session:
             about |= {"session": request.session, "sequence": request.sequence}
-        log.warning("slow: %s", text_of(request) or kind.name.lower(), extra={"about": about})
+        log.warning(
+            "slow statement: %s", sql_of(request) or kind.name.lower(), extra={"about": about}
+        )
 
 
-def text_of(request: Request) -> str:
-    """Return the SQL of a request without its values."""
+def sql_of(request: Request) -> str:
+    """Return the SQL of a request without its parameter values."""
     match request:
         case Read():
             text = request.sql
@@ -151,7 +160,7 @@ def text_of(request: Request) -> str:
             text = "; ".join(statement.sql for statement in request.statements)
         case _:
             text = ""
-    return shortened(text, TEXT_MAX)
+    return shortened(text, MAX_SQL_CHARACTERS)
 
 
 def shortened(text: str, characters: int) -> str:

@@ -18,7 +18,7 @@ from raftsql.net.cursors import OpenCursors, RemoteCursor
 from raftsql.net.metrics import (
     DONE,
     FAILED,
-    REFUSED,
+    REJECTED,
     Client,
     Kind,
     OpenRequest,
@@ -29,15 +29,15 @@ from raftsql.net.metrics import (
 from raftsql.net.responses import FAILED_TAG, ResponseQueue, outcome_of, size_of
 from raftsql.replica.requests import RequestError
 from raftsql.replica.watches import Poll
-from raftsql.sql.admission import BadValue
-from raftsql.sql.commands import Answer, ErrorCode, Failed, encode
+from raftsql.sql.admission import InvalidValue
+from raftsql.sql.commands import CommandResult, ErrorCode, Failed, encode
 from raftsql_common import frames
 
 if TYPE_CHECKING:
     from raftsql.net.forwarding import Upstream
     from raftsql.net.tracing import RequestSpan, Tracing
 
-OPEN_REQUESTS_MAX = 16_384
+MAX_OPEN_REQUESTS = 16_384
 """Maximum number of open requests per client."""
 
 
@@ -58,34 +58,40 @@ class OpenRequests:
         self.client = Client()
         """The client's name and address, for the log."""
         self.arrived = 0.0
-        """When the current message arrived, by `perf_counter`."""
+        """The arrival time of the current message, from `perf_counter`."""
         self.arrived_ms = 0
-        """When the current message arrived, by the clock of deadlines."""
+        """The arrival time of the current message, on the replica's clock, which deadlines use."""
         self.trace = ""
         """The trace context of the current frame, if this node records traces."""
         self.polls: dict[int, Poll] = {}
-        """Requests that wait for changes. The metrics leave them out, since they wait by design."""
+        """The open Watch requests. They are excluded from the metrics, because they wait by
+        design."""
         self._open: dict[int, OpenRequest] = {}
         self._spans: dict[int, RequestSpan] = {}
-        self._record = metrics.answered.append
+        self._record = metrics.completed.append
         self._tracing = tracing
 
     def __len__(self) -> int:
         return len(self._open) + len(self.polls)
 
     def deadline_ms(self, timeout_ms: int) -> int:
-        """Return when the client stops waiting for a request of the current message; 0: never."""
+        """Return the deadline for a request in the current message, or 0 if it has no timeout."""
         return self.arrived_ms + timeout_ms if timeout_ms else 0
 
     def check_can_open(self, number: int) -> None:
-        """Raise BadValue if the number is in use, or RequestError if too many requests are open."""
+        """Raise InvalidValue if the number is in use, or RequestError if too many requests are
+        open."""
         if number in self._open or number in self.polls:
-            raise BadValue(f"request {number} is still open")
-        if len(self._open) >= OPEN_REQUESTS_MAX:
-            raise RequestError(ErrorCode.OVERLOADED, "too many requests of this client are open")
+            raise InvalidValue(f"request ID {number} is already in use")
+        if len(self._open) >= MAX_OPEN_REQUESTS:
+            raise RequestError(
+                ErrorCode.OVERLOADED,
+                f"too many open requests for this client (maximum {MAX_OPEN_REQUESTS})",
+            )
 
     def track(self, number: int, request: Request, kind: Kind) -> RequestSpan | None:
-        """Open a request, and return its span if it is traced. A forwarded request is None."""
+        """Open a request, and return its span if it is traced. `request` is None if it is
+        forwarded."""
         self._open[number] = (request, kind, self.arrived)
         if not self.trace or self._tracing is None:
             return None
@@ -118,18 +124,19 @@ class OpenRequests:
         span.end(outcome)
         return span.trace_id
 
-    def respond(self, number: int, answer: Answer) -> None:
+    def respond(self, number: int, result: CommandResult) -> None:
         """Send a result that needs neither the log nor the database."""
-        Responder(self, number).result(encode(answer), 0)
+        Responder(self, number).result(encode(result), 0)
 
-    def refuse(self, number: int, error_code: ErrorCode, message: str) -> None:
+    def reject(self, number: int, error_code: ErrorCode, message: str) -> None:
         Responder(self, number).refused(error_code, message)
 
     def cancel(self, number: int, cancel_forwarded: Callable[[frames.Cancel], None]) -> None:
-        """Ask for a request to be stopped. It still gets a response, which may be its result."""
+        """Try to cancel a request. The client still gets a response, which may be the normal
+        result."""
         if number in self.polls:
             self.polls[number].cancelled = True
-            self.refuse(number, ErrorCode.CANCELLED, "it was cancelled while it waited for changes")
+            self.reject(number, ErrorCode.CANCELLED, "the watch was canceled")
         elif number in self._open:
             request, _, _ = self._open[number]
             if request is None:
@@ -138,7 +145,7 @@ class OpenRequests:
                 request.cancelled = True
 
     def close(self, cancel_forwarded: Callable[[frames.Cancel], None]) -> None:
-        """Cancel all requests, because the client is gone."""
+        """Cancel all requests, because the client has disconnected."""
         for number in list(self._open):
             self.cancel(number, cancel_forwarded)
             self._end_span(number, None)
@@ -151,21 +158,21 @@ class Responder(msgspec.Struct):
 
     requests: OpenRequests
     request: int
-    """The client's number for it."""
+    """The request ID that the client chose."""
 
-    def result(self, answer: bytes, index: int) -> None:
-        """Send a packed result unchanged."""
+    def result(self, result: bytes, index: int) -> None:
+        """Send a result that is already encoded."""
         requests = self.requests
-        requests.done(self.request, FAILED if answer[1] == FAILED_TAG else DONE)
-        requests.responses.put(frames.Result(self.request, msgspec.Raw(answer), index), len(answer))
+        requests.done(self.request, FAILED if result[1] == FAILED_TAG else DONE)
+        requests.responses.put(frames.Result(self.request, msgspec.Raw(result), index), len(result))
 
     def executing(self) -> None:
         self.requests.responses.put(frames.Executing(self.request))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
-        """Send packed rows unchanged, and keep the rest of the result."""
+        """Send a page of encoded rows, and keep a cursor for the rest of the result."""
         requests = self.requests
-        if requests.responses.size + len(page.rows) > responses.WAITING_BYTES_MAX:
+        if requests.responses.size + len(page.rows) > responses.MAX_QUEUED_BYTES:
             if page.more is not None:
                 page.more.close()
             self.overflow(len(page.rows), index)
@@ -178,9 +185,9 @@ class Responder(msgspec.Struct):
         )
 
     def changes(self, position: str, commits: bytes) -> None:
-        """Send packed changes unchanged."""
+        """Send changes that are already encoded."""
         requests = self.requests
-        if requests.responses.size + len(commits) > responses.WAITING_BYTES_MAX:
+        if requests.responses.size + len(commits) > responses.MAX_QUEUED_BYTES:
             self.overflow(0, 0)
             return
         requests.done(self.request, DONE)
@@ -192,7 +199,7 @@ class Responder(msgspec.Struct):
         requests, size = self.requests, size_of(frame)
         if isinstance(frame, frames.Page):
             rest = RemoteCursor(upstream, frame.cursor) if frame.cursor else None
-            if requests.responses.size + size > responses.WAITING_BYTES_MAX:
+            if requests.responses.size + size > responses.MAX_QUEUED_BYTES:
                 if rest is not None:
                     rest.close()
                 self.overflow(size, frame.index)
@@ -203,17 +210,17 @@ class Responder(msgspec.Struct):
         requests.responses.put(frame, size)
 
     def overflow(self, size: int, index: int) -> None:
-        """Drop a response that does not fit, because too many are unread or a row is too large."""
-        if size > responses.WAITING_BYTES_MAX:
-            message = f"a row may hold {responses.WAITING_BYTES_MAX >> 20} MiB"
+        """Send an error in place of a response that doesn't fit in the client's queue."""
+        if size > responses.MAX_QUEUED_BYTES:
+            message = f"row too large (maximum {responses.MAX_QUEUED_BYTES >> 20} MiB)"
             failed = Failed(ErrorCode.SQL, apsw.SQLITE_TOOBIG, message)
             self.result(encode(failed), index)
         else:
             self.refused(ErrorCode.OVERLOADED, "this client has too many unread responses")
 
     def refused(self, error_code: ErrorCode, message: str) -> None:
-        """Send an error with the leader's address, so that the client can go there."""
+        """Send an error. It includes the leader's address, so that the client can retry there."""
         requests = self.requests
-        requests.done(self.request, REFUSED)
+        requests.done(self.request, REJECTED)
         leader = requests.leader_address()
         requests.responses.put(frames.ErrorResponse(self.request, error_code, message, leader))

@@ -34,7 +34,8 @@ class PasswordCache(Generic[T]):
         """Logins in flight. Concurrent requests with the same credentials share one."""
 
     async def get(self, credentials: str, login: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return the cached result, or call `login`. Its errors are raised, and not cached."""
+        """Return the cached result for the credentials, or call `login`. Failed logins are not
+        cached."""
         digest = hmac.digest(self._key, credentials.encode(), "sha256")
         if digest in self._known:
             result, expires_at = self._known[digest]
@@ -49,7 +50,8 @@ class PasswordCache(Generic[T]):
 
     def _store(self, digest: bytes, done: asyncio.Task[T]) -> None:
         del self._logins[digest]
-        # Retrieve the exception here, because every request that waited for it may be gone.
+        # Retrieve the exception here, because all requests that waited for it may have been
+        # canceled.
         if done.cancelled() or done.exception() is not None:
             return
         while len(self._known) >= MAX_PASSWORDS:

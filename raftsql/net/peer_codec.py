@@ -92,7 +92,7 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
 
 
 def decode_message(message: wire.RaftMessage) -> PeerMessage:
-    """Return the core's message. Raises UnknownMessage."""
+    """Convert a protobuf message to the Raft core's message class. Raises UnknownMessage."""
     term, kind = message.term, message.WhichOneof("kind")
     if kind is None:
         raise UnknownMessage("unknown kind of Raft message: upgrade this node")
@@ -176,5 +176,7 @@ def encode_checksum(checksum: Checksum) -> wire.DatabaseChecksum:
 
 
 def decode_checksum(message: wire.DatabaseChecksum) -> Checksum:
-    tables = {name: TableChecksum(each.rows, each.digest) for name, each in message.tables.items()}
+    tables = {
+        name: TableChecksum(table.rows, table.digest) for name, table in message.tables.items()
+    }
     return Checksum(message.schema, tables)

@@ -17,8 +17,8 @@ from typing import Any, Protocol, TypeAlias
 
 import grpc
 
-from raftsql.net.dialer import CertificateRejected, Probe, SecretRefused, Unreachable, probe
-from raftsql.net.handshake import NodeInfo, another_directory
+from raftsql.net.dialer import CertificateRejected, Probe, SecretRejected, Unreachable, probe
+from raftsql.net.handshake import NodeInfo, wrong_directory_message
 from raftsql.net.peer_codec import encode_message
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import (
@@ -35,48 +35,51 @@ from raftsql_proto import peers_pb2 as wire
 RaftStream: TypeAlias = "grpc.aio.StreamStreamCall[bytes, wire.StreamStatus]"
 
 RETIRE_SECONDS = 1.0
-"""The time that the link to a removed member stays open for its last messages."""
+"""Maximum time that the link to a removed member stays open to deliver its last messages."""
 
 log = logging.getLogger("raftsql.net")
 
 DELIVER = "/raftsql.v1.Peers/Deliver"
 
-WAITING_MAX = 1_024
-"""Messages that wait for a peer. The core has at most 64 unanswered appends; the others are
+MAX_QUEUED_MESSAGES = 1_024
+"""Maximum number of messages queued for a peer. At most 64 are appends, and the others are
 small."""
 
-WAITING_BYTES_MAX = 96 << 20
+MAX_QUEUED_BYTES = 96 << 20
 """Maximum size of the queued messages. It has room for the core's unacknowledged appends (16 MiB)
 and one more message of the largest size."""
 
-WAITING_DOWN_MAX = 16
-"""Without a stream, only the newest messages are kept."""
+MAX_QUEUED_DISCONNECTED = 16
+"""Maximum number of messages queued for a peer while there is no stream. The newest are kept."""
 
-BATCH_BYTES_MAX = 2 << 20
-"""A batch is complete at this size, so that none takes long to handle."""
+MAX_BATCH_BYTES = 2 << 20
+"""Maximum size of a batch of several messages, so that the receiver can handle it quickly."""
 
-PAUSE_SECONDS_MIN = 0.02
+MIN_BACKOFF_SECONDS = 0.02
 
-PAUSE_SECONDS_MAX = 1.0
+MAX_BACKOFF_SECONDS = 1.0
 
-STEADY_SECONDS = 1.0
-"""A stream that lasted so long is opened again without a pause."""
+STABLE_SECONDS = 1.0
+"""A stream that was open for at least this long is reopened without backoff."""
 
 HANDSHAKE_SECONDS = 5.0
-"""The time for a peer to accept a stream."""
+"""Timeout for a peer to accept a stream."""
 
 
 class LinkEvents(Protocol):
-    """Events of a link, reported by the event loop, never within `send`."""
+    """Callbacks for link failures. They are called from the event loop, never from within
+    `send`."""
 
     def unreachable(self, node: NodeId) -> None:
-        """The last messages to the peer may be lost."""
+        """Report that recent messages to the peer may have been lost."""
 
     def process_ended(self, node: NodeId) -> None:
-        """The peer's address refuses connections: its process is gone."""
+        """Report that the peer's port refuses connections, which means that its process has
+        exited."""
 
-    def refused(self, node: NodeId, reason: str, *, removed: bool) -> None:
-        """The peer refuses this node; with `removed`, for good."""
+    def rejected(self, node: NodeId, reason: str, *, removed: bool) -> None:
+        """Report that the handshake failed. If `removed` is true, this node was removed from the
+        cluster."""
 
 
 class PeerLinks:
@@ -90,7 +93,8 @@ class PeerLinks:
         self._retiring: set[asyncio.Task[None]] = set()
 
     def membership_changed(self, membership: Membership) -> None:
-        """Open streams to new members, and follow changed addresses. Cheap if nothing changed."""
+        """Open, close and redirect links to match the membership. This is cheap if nothing
+        changed."""
         if membership is self._membership:
             return
         self._membership = membership
@@ -106,26 +110,27 @@ class PeerLinks:
                 self._links[node] = PeerLink(self._me, node, member, self._events)
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
-        """Send messages in order; those to unknown nodes are dropped."""
+        """Queue messages in order. Messages to unknown nodes are dropped."""
         message, encoded = None, b""
         for envelope in envelopes:
             link = self._links.get(envelope.target)
             if link is None:
                 continue
-            if envelope.message is not message:  # Followers at the same place get the same one.
+            if envelope.message is not message:  # Followers at the same index share a message.
                 message = envelope.message
-                assert not isinstance(message, InstallSnapshot), "a snapshot has its own call"
+                assert not isinstance(message, InstallSnapshot), "snapshots use a separate RPC"
                 encoded = encode_message(message)
             link.put(encoded, message)
 
     def reconnect(self, node: NodeId) -> None:
-        """Connect at once: the peer's own stream has shown that it is alive."""
+        """Reconnect to a peer immediately, because an incoming stream has shown that it is
+        running."""
         link = self._links.get(node)
         if link is not None:
             link.reconnect()
 
     async def close(self) -> None:
-        """End all streams; waiting messages are lost."""
+        """Close all links and discard their queued messages."""
         links = list(self._links.values())
         self._links.clear()
         for task in self._retiring:
@@ -135,7 +140,7 @@ class PeerLinks:
 
 
 class PeerLink:
-    """The stream to one peer, opened again when it breaks."""
+    """The outgoing stream to one peer, which is reopened whenever it breaks."""
 
     def __init__(self, me: NodeInfo, node: NodeId, member: Member, events: LinkEvents) -> None:
         self.member = member
@@ -156,8 +161,9 @@ class PeerLink:
         """Set if the peer's address has changed since the current connection was opened."""
         self._loss_is_reported = False
         self._exit_is_reported = False
-        self._refusal = ""
-        """The last refusal, which is reported only once."""
+        self._last_rejection = ""
+        """The reason for the last rejected handshake. The same reason is not reported twice in a
+        row."""
         self._retry_now = asyncio.Event()
         self._task = self._loop.create_task(self._run(), name=f"link to node {node}")
         self._task.add_done_callback(_log_failure)
@@ -168,9 +174,9 @@ class PeerLink:
         """Queue a message."""
         self._waiting.append((encoded, message))
         self._waiting_bytes += len(encoded)
-        count_max = WAITING_MAX if self._is_open else WAITING_DOWN_MAX
-        if len(self._waiting) > count_max or self._waiting_bytes > WAITING_BYTES_MAX:
-            self._drop_oldest(count_max)
+        max_count = MAX_QUEUED_MESSAGES if self._is_open else MAX_QUEUED_DISCONNECTED
+        if len(self._waiting) > max_count or self._waiting_bytes > MAX_QUEUED_BYTES:
+            self._drop_oldest(max_count)
         self._has_waiting.set()
         if self._is_open:
             self._is_flushed.clear()
@@ -187,21 +193,22 @@ class PeerLink:
     def _next_batch(self) -> bytes:
         """Remove the oldest messages from the queue, and return them as one `RaftBatch`."""
         waiting, parts, size = self._waiting, list[bytes](), 0
-        while waiting and (not parts or size + len(waiting[0][0]) <= BATCH_BYTES_MAX):
+        while waiting and (not parts or size + len(waiting[0][0]) <= MAX_BATCH_BYTES):
             parts.append(waiting.popleft()[0])
             size += len(parts[-1])
         self._waiting_bytes -= size
         return b"".join(parts)
 
-    def _drop_oldest(self, count_max: int) -> None:
-        """Drop the oldest half, but no votes: they are few, and an election waits for them."""
+    def _drop_oldest(self, max_count: int) -> None:
+        """Drop the older half of the queue. Keep vote messages, which are rare and hold up
+        elections."""
         waiting, kept = self._waiting, deque[tuple[bytes, Message]]()
         count, size = len(waiting), self._waiting_bytes
         newest = waiting[-1]
         for item in waiting:
             encoded, message = item
-            full = count > count_max // 2 or size > WAITING_BYTES_MAX // 2
-            vote = isinstance(message, VoteRequest | VoteReply) and len(kept) < count_max
+            full = count > max_count // 2 or size > MAX_QUEUED_BYTES // 2
+            vote = isinstance(message, VoteRequest | VoteReply) and len(kept) < max_count
             if not full or vote or item is newest:
                 kept.append(item)
                 continue
@@ -211,7 +218,7 @@ class PeerLink:
         self._waiting, self._waiting_bytes = kept, size
 
     def _lost(self) -> None:
-        """Report lost messages to the core: soon, and once for many."""
+        """Schedule a report of lost messages to the Raft core. Several losses share one report."""
         if not self._loss_is_reported:
             self._loss_is_reported = True
             self._loop.call_soon(self._report_loss)
@@ -224,7 +231,7 @@ class PeerLink:
     # The stream.
 
     def member_changed(self, member: Member) -> None:
-        """Follow the peer to its new address, if it has one."""
+        """Update the member, and reconnect if its address has changed."""
         moved = member.address != self.member.address
         self.member = member
         if moved:
@@ -232,18 +239,18 @@ class PeerLink:
             self._has_moved.set()
 
     def reconnect(self) -> None:
-        """Try again now instead of after the pause."""
+        """Skip the current backoff and reconnect immediately."""
         self._exit_is_reported = False
         self._retry_now.set()
 
     async def close(self) -> None:
-        """End the stream; waiting messages are lost."""
+        """Close the stream and discard the queued messages."""
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
 
     async def retire(self) -> None:
-        """End the stream when all messages have left, or can't, or after a while."""
+        """Close the stream after flushing the queue, or after `RETIRE_SECONDS` at the latest."""
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RETIRE_SECONDS):
@@ -252,22 +259,22 @@ class PeerLink:
             await self.close()
 
     async def _run(self) -> None:
-        pause = 0.0
+        backoff = 0.0
         while True:
             self._retry_now.clear()
             open_seconds = await self._connection()
             if open_seconds > 0:
                 self._lost()
-            if open_seconds >= STEADY_SECONDS:
-                pause = 0.0  # Find out quickly whether the process is gone.
+            if open_seconds >= STABLE_SECONDS:
+                backoff = 0.0  # Find out quickly whether the peer's process has exited.
                 continue
-            pause = min(max(2 * pause, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
+            backoff = min(max(2 * backoff, MIN_BACKOFF_SECONDS), MAX_BACKOFF_SECONDS)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
+                async with asyncio.timeout(backoff):
                     await self._retry_now.wait()
 
     async def _connection(self) -> float:
-        """Open one connection; return how long the peer accepted messages."""
+        """Connect and send until the stream breaks. Return how many seconds it was open."""
         address, dialer = self.member.address, self._me.dialer
         self._has_moved.clear()
         match await probe(dialer.peer_address(address)):
@@ -294,13 +301,14 @@ class PeerLink:
             self._events.process_ended(self._node)
 
     async def _send_until_closed(self, stream: RaftStream) -> None:
-        """Send messages until the stream breaks, or the peer closes it or moves."""
-        self._is_open, self._exit_is_reported, self._refusal = True, False, ""
+        """Send messages until the stream breaks, the peer closes it or the peer's address
+        changes."""
+        self._is_open, self._exit_is_reported, self._last_rejection = True, False, ""
         writing = self._loop.create_task(self._write(stream))
         reading = self._loop.create_task(stream.read())
         moving = self._loop.create_task(self._has_moved.wait())
         try:
-            # If a write fails, the read ends too, and has the peer's explanation.
+            # If a write fails, the read ends too, and returns the peer's explanation.
             await asyncio.wait([reading, moving], return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._is_open = False
@@ -311,7 +319,7 @@ class PeerLink:
                 task.cancel()
             status, *_ = await asyncio.gather(reading, writing, moving, return_exceptions=True)
         if isinstance(status, wire.StreamStatus):
-            self._refused(status.reason, removed=status.removed)
+            self._report_rejection(status.reason, removed=status.removed)
 
     async def _handshake(self, stream: RaftStream, address: str) -> bool:
         """Return whether the peer accepts the stream, and is the expected node."""
@@ -323,27 +331,27 @@ class PeerLink:
                     with contextlib.suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
                         await stream.write(hello.SerializeToString())
                     status = await stream.read()
-        except (SecretRefused, CertificateRejected) as error:
-            self._refused(str(error), removed=False)
+        except (SecretRejected, CertificateRejected) as error:
+            self._report_rejection(str(error), removed=False)
             return False
         except Unreachable:
             return False
         if not isinstance(status, wire.StreamStatus):
             return False
         if not status.accepted:
-            self._refused(status.reason, removed=status.removed)
+            self._report_rejection(status.reason, removed=status.removed)
             return False
         if self.member.identity != status.identity:
-            self._refused(another_directory(self._node), removed=False)
+            self._report_rejection(wrong_directory_message(self._node), removed=False)
             return False
         return True
 
-    def _refused(self, reason: str, *, removed: bool) -> None:
-        if reason != self._refusal:
-            self._refusal = reason
-            self._events.refused(self._node, reason, removed=removed)
+    def _report_rejection(self, reason: str, *, removed: bool) -> None:
+        if reason != self._last_rejection:
+            self._last_rejection = reason
+            self._events.rejected(self._node, reason, removed=removed)
 
 
 def _log_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        log.critical("the %s has stopped: %s", task.get_name(), error, exc_info=error)
+        log.critical("the %s failed unexpectedly: %s", task.get_name(), error, exc_info=error)

@@ -1,4 +1,7 @@
-"""The streams and calls of peers that arrive at this node, each behind its handshake."""
+"""The `raftsql.v1.Peers` gRPC service, which receives Raft messages and calls from other nodes.
+
+Every method except Introduce validates the caller's handshake first. See `handshake`.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,11 @@ from typing import Any, Final, Protocol
 from raftsql.net.calls import Context
 from raftsql.net.file_transfer import PROBLEMS, FileTransfer
 from raftsql.net.handshake import (
-    HandshakeRefused,
+    HandshakeRejected,
     NodeInfo,
     check_joiner,
     check_member,
-    removed_for_good,
+    removed_message,
 )
 from raftsql.net.peer_codec import UnknownMessage, decode_message
 from raftsql.raft.membership import Membership
@@ -27,65 +30,67 @@ log = logging.getLogger("raftsql.net")
 
 
 FOREIGN_CALL_SECONDS: Final = 10.0
-"""The time for which a call from another cluster counts. Members call again each second, until the
-node is removed there."""
+"""How long the warning about a call from another cluster stays active. The members of that cluster
+call every second until this node is removed from it."""
 
 
 class PeerEvents(Protocol):
-    """The node behind the service. All methods but `join` return at once."""
+    """The node's callbacks for the Peers service. All methods except `join` must not block."""
 
     def membership(self) -> Membership:
-        """Return the committed membership: a change that may be taken back refuses no peer."""
+        """Return the committed membership. An uncommitted change must not cause a peer to be
+        rejected."""
 
     def deliver(self, source: NodeId, messages: Sequence[Message]) -> bool:
-        """Take messages of a peer, in the order of sending; return False if the cluster has removed
-        it."""
+        """Pass a peer's messages to the Raft core, in order. Return False if the peer has been
+        removed."""
 
     def peer_connected(self, hello: wire.PeerHello) -> None:
-        """Note that a peer is alive, with its address, release and clock."""
+        """Record that a peer has connected, along with its address, release and clock."""
 
     def introduce(self) -> wire.Introduction:
-        """Return this node's identity, and whether it waits to form a cluster."""
+        """Return this node's identity, and whether it is waiting to bootstrap a cluster."""
 
-    def join(self, request: wire.JoinRequest) -> Awaitable[wire.JoinReply]:
-        """Give a node a place in the cluster."""
+    def join(self, request: wire.JoinRequest) -> Awaitable[wire.JoinResponse]:
+        """Add the calling node to the cluster."""
 
 
-def _checked(method: str, reply: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
-    """Return a method of the service for files behind the check of its caller's handshake."""
+def _checked(method: str, response_type: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
+    """Return a handler that validates the caller's handshake and then calls a `FileTransfer`
+    method."""
 
-    async def answer(service: PeerService, request: Any, context: Context) -> Any:
+    async def handler(service: PeerService, request: Any, context: Context) -> Any:
         try:
             return await getattr(service.files_for(request.hello), method)(request, context)
-        except TimeoutError:  # An OSError, and no answer: the caller waits no longer.
+        except TimeoutError:  # This is an OSError too, but the caller has stopped waiting.
             raise
         except PROBLEMS as error:
-            return reply(problem=str(error))
+            return response_type(problem=str(error))
 
-    return answer
+    return handler
 
 
 class PeerService:
-    """The gRPC methods for peers. `me` is replaced when the node joins a cluster."""
+    """The Peers service. `me` is replaced when the node joins a cluster."""
 
     def __init__(
         self,
         me: NodeInfo,
         events: PeerEvents,
-        folder: Path = Path(),
+        directory: Path = Path(),
         *,
         allow_fingerprint: str = "",
     ) -> None:
-        """`folder` is the data directory, for an error message."""
+        """`directory` is the data directory, which appears in an error message."""
         self.me = me
         self.file_transfer: FileTransfer | None = None
-        """Serves files and checksums, once the node runs."""
+        """The handler for files and checksums, or None until the replica is running."""
         self._events = events
         self._readers: set[asyncio.Task[None]] = set()
         """The tasks that read peers' streams."""
         self.allow_fingerprint = allow_fingerprint
-        """Another accepted fingerprint, for the time of an upgrade."""
-        self._folder = folder.absolute()
+        """An additional SQL fingerprint that is accepted during a rolling upgrade."""
+        self._directory = directory.absolute()
         self._warning = ""
         self._foreign_call_at = 0.0
         self._is_logged = False
@@ -94,11 +99,11 @@ class PeerService:
         self, batches: AsyncIterator[wire.RaftBatch], context: Context
     ) -> AsyncIterator[wire.StreamStatus]:
         source, task = 0, asyncio.current_task()
-        assert task is not None, "a call is answered in a task"
+        assert task is not None, "gRPC handlers run in a task"
         try:
             first = await anext(batches, None)
             if first is None or not first.HasField("hello"):
-                raise HandshakeRefused("the stream does not begin with a handshake")
+                raise HandshakeRejected("the stream does not begin with a handshake")
             self.check(first.hello)
             yield wire.StreamStatus(accepted=True, identity=self.me.identity)
             self._events.peer_connected(first.hello)
@@ -107,52 +112,54 @@ class PeerService:
             async for batch in batches:
                 messages = [decode_message(message) for message in batch.messages]
                 if messages and not self._events.deliver(source, messages):
-                    raise HandshakeRefused(removed_for_good(source), removed=True)
-        except (HandshakeRefused, UnknownMessage) as error:
+                    raise HandshakeRejected(removed_message(source), removed=True)
+        except (HandshakeRejected, UnknownMessage) as error:
             if source:
                 log.warning("closing the stream of node %s: %s", source, error)
-            removed = isinstance(error, HandshakeRefused) and error.removed
+            removed = isinstance(error, HandshakeRejected) and error.removed
             yield wire.StreamStatus(reason=str(error), removed=removed, identity=self.me.identity)
         finally:
             self._readers.discard(task)
 
     def close_streams(self) -> None:
-        """End all streams of peers: the node stops, and no peer would end its stream by itself."""
+        """Close all incoming streams at shutdown. Peers never close their streams themselves."""
         for task in self._readers:
             task.cancel()
 
     def check(self, hello: wire.PeerHello) -> None:
-        """Raise HandshakeRefused unless the caller is a peer; note a call from another cluster."""
+        """Raise HandshakeRejected unless the caller is a peer. Record any call from another
+        cluster."""
         if self.me.cluster and hello.cluster not in (0, self.me.cluster):
             now = time.monotonic()
             self._is_logged = self._is_logged and now - self._foreign_call_at < FOREIGN_CALL_SECONDS
             self._foreign_call_at = now
             self._warning = (
-                f"it founded a cluster of its own, while node {hello.node} at {hello.address} takes"
-                f" it for node {hello.target} of another: was its data directory emptied? Take it"
-                f" out there: raftsql remove {hello.target} --url {hello.address}. If it belongs"
-                f" there, then stop it, move {self._folder} away, and start it with --join"
-                f" {hello.address}"
+                f"this node bootstrapped a new cluster, but node {hello.node} at {hello.address}"
+                f" expects it to be node {hello.target} of another cluster. Its data directory may"
+                " have been emptied. Remove it from that cluster with: raftsql remove"
+                f" {hello.target} --url {hello.address}. To rejoin that cluster, stop this node,"
+                f" move {self._directory} away, and restart with --join {hello.address}"
             )
             if self.foreign_cluster_warning and not self._is_logged:
                 self._is_logged = True
-                log.error("clients may find the wrong data at this node: %s", self._warning)
+                log.error("clients may read the wrong data from this node: %s", self._warning)
         check_member(self.me, hello, self._events.membership(), self.allow_fingerprint)
 
     @property
     def foreign_cluster_warning(self) -> str:
-        """The problem and its solution, while peers call for a member of another cluster.
+        """A warning if another cluster has recently called this node as its member, or an empty
+        string.
 
-        Only a cluster of one can have been founded by mistake. In a larger one, the callers have a
-        wrong address.
+        The warning applies only to a single-node cluster, which may have been bootstrapped by
+        mistake. In a larger cluster, it is the callers that have the wrong address.
         """
         is_recent = time.monotonic() - self._foreign_call_at < FOREIGN_CALL_SECONDS
         return self._warning if is_recent and len(self._events.membership().members) == 1 else ""
 
     def files_for(self, hello: wire.PeerHello) -> FileTransfer:
-        """Return the service for files, if the caller may use it. Raises HandshakeRefused."""
+        """Validate the caller's handshake and return the file handler. Raises HandshakeRejected."""
         if self.file_transfer is None:
-            raise HandshakeRefused(f"the node at {self.me.address} is not running yet")
+            raise HandshakeRejected(f"the node at {self.me.address} is not running yet")
         self.check(hello)
         return self.file_transfer
 
@@ -165,19 +172,19 @@ class PeerService:
         except PROBLEMS as error:
             yield wire.FetchPart(problem=str(error))
 
-    Checksum = _checked("Checksum", wire.ChecksumReply)
-    RepairStatus = _checked("RepairStatus", wire.RepairStatusReply)
-    Repair = _checked("Repair", wire.TaskReply)
-    Hold = _checked("Hold", wire.TaskReply)
-    Snapshot = _checked("Snapshot", wire.SnapshotReply)
-    InstallSnapshot = _checked("InstallSnapshot", wire.TaskReply)
+    Checksum = _checked("Checksum", wire.ChecksumResponse)
+    RepairStatus = _checked("RepairStatus", wire.RepairStatusResponse)
+    Repair = _checked("Repair", wire.TaskResponse)
+    Prefetch = _checked("Prefetch", wire.TaskResponse)
+    Snapshot = _checked("Snapshot", wire.SnapshotResponse)
+    InstallSnapshot = _checked("InstallSnapshot", wire.TaskResponse)
 
     async def Introduce(self, _: wire.PeerHello, context: Context) -> wire.Introduction:
         return self._events.introduce()
 
-    async def Join(self, request: wire.JoinRequest, context: Context) -> wire.JoinReply:
+    async def Join(self, request: wire.JoinRequest, context: Context) -> wire.JoinResponse:
         try:
             check_joiner(self.me, request.hello, self.allow_fingerprint)
-        except HandshakeRefused as refused:
-            return wire.JoinReply(accepted=False, reason=str(refused))
+        except HandshakeRejected as error:
+            return wire.JoinResponse(accepted=False, reason=str(error))
         return await self._events.join(request)

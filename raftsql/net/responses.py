@@ -1,4 +1,8 @@
-"""The queue of answers to one client. Answers that wait together leave in one message."""
+"""The queue of responses to one client.
+
+Responses that are ready at the same time are batched into one message. The queue's size drives
+backpressure: the node stops reading from a client that doesn't read its responses.
+"""
 
 from __future__ import annotations
 
@@ -8,45 +12,45 @@ from collections.abc import Callable
 from raftsql.net.metrics import Outcome
 from raftsql_common import frames
 
-MESSAGE_BYTES_MAX = 2 << 20
-"""Answers beyond this wait for the next message, so that none is too large to receive."""
+MAX_MESSAGE_BYTES = 2 << 20
+"""Maximum size of a message that batches several responses."""
 
 PAUSE_READING_BYTES = 8 << 20
-"""While more than this waits, no more requests are read from the client."""
+"""While the queue is larger than this, the node stops reading the client's requests."""
 
-WAITING_BYTES_MAX = 64 << 20
-"""Rows beyond this are dropped, and the client may ask for them again. If more than this of other
-answers waits, the stream ends."""
+MAX_QUEUED_BYTES = 64 << 20
+"""Maximum size of the queue. Rows that don't fit are replaced by a retryable error. If other
+responses exceed the limit, the client is disconnected."""
 
 
 FAILED_TAG = 1
-"""The second byte of a packed answer that is an error, which is cheaper to test than to unpack."""
+"""The second byte of an encoded result that is an error. Testing it is cheaper than decoding."""
 
 
 class ResponseQueue:
-    """Frames for one client."""
+    """Queues frames for one client and writes them in batches."""
 
     def __init__(
-        self, after_turn: Callable[[Callable[[], None]], object], leaving: Callable[[], None]
+        self, after_turn: Callable[[Callable[[], None]], object], before_send: Callable[[], None]
     ) -> None:
-        """`after_turn` calls its argument after the running turn; `leaving` is called before each
-        message."""
+        """`after_turn` schedules a callback for the end of the replica loop's current iteration.
+        `before_send` is called before each message is written."""
         self._after_turn = after_turn
-        self._leaving = leaving
+        self._leaving = before_send
         self._frames: list[frames.ServerFrame] = []
         self._sizes: list[int] = []
         self.size = 0
         """The size of the queued frames, and of the message that filled the transport's buffer."""
         self._write: Callable[[bytes], None] | None = None
-        """Writes a message. None while the connection can't take one."""
+        """The callback that writes a message, or None while writing is paused."""
         self._blocked_bytes = 0
         """The size of the message that filled the transport's buffer."""
-        self._leaves_soon = False
+        self._is_flush_scheduled = False
         self._read = asyncio.Event()
         self.is_lost = False
-        """Too much has waited: the frames were dropped."""
+        """Whether the queue exceeded its limit and dropped its frames."""
         self.over = asyncio.Event()
-        """Set when the stream has to end."""
+        """Set when the stream must be closed."""
 
     def put(self, frame: frames.ServerFrame, size: int = 64) -> None:
         """Add a frame to the next message."""
@@ -55,20 +59,20 @@ class ResponseQueue:
         self._frames.append(frame)
         self._sizes.append(size)
         self.size += size
-        if self._write is not None and not self._leaves_soon:
-            self._leaves_soon = True
+        if self._write is not None and not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._after_turn(self.flush)
-        if self.size > WAITING_BYTES_MAX:
+        if self.size > MAX_QUEUED_BYTES:
             self.is_lost = True
             self.over.set()
             self._frames, self._sizes = [], []
 
     def flush(self) -> None:
         """Send the queued frames until the transport's buffer is full."""
-        self._leaves_soon = False
+        self._is_flush_scheduled = False
         while self._frames and self._write is not None:
             self._leaving()
-            number, size = _portion(self._sizes)
+            number, size = _next_batch(self._sizes)
             message = frames.encode_message(self._frames[:number])
             del self._frames[:number], self._sizes[:number]
             self._blocked_bytes += size
@@ -98,23 +102,22 @@ class ResponseQueue:
             await self._read.wait()
 
 
-def _portion(sizes: list[int]) -> tuple[int, int]:
-    """Return how many frames the next message holds, so that the client accepts it, and its
-    size."""
+def _next_batch(sizes: list[int]) -> tuple[int, int]:
+    """Return how many frames fit in the next message, and their total size."""
     size = 0
     for number, length in enumerate(sizes):
-        if number and size + length > MESSAGE_BYTES_MAX:
+        if number and size + length > MAX_MESSAGE_BYTES:
             return number, size
         size += length
     return len(sizes), size
 
 
 def outcome_of(frame: frames.ServerFrame) -> Outcome:
-    """Return the outcome of the request that a frame answers."""
+    """Return the outcome that a response frame reports."""
     match frame:
         case frames.ErrorResponse():
-            return Outcome.REFUSED
-        case frames.Result() if memoryview(frame.answer)[1] == FAILED_TAG:
+            return Outcome.REJECTED
+        case frames.Result() if memoryview(frame.payload)[1] == FAILED_TAG:
             return Outcome.FAILED
         case _:
             return Outcome.DONE
@@ -128,6 +131,6 @@ def size_of(frame: frames.ServerFrame) -> int:
         case frames.Changes():
             return len(memoryview(frame.commits))
         case frames.Result():
-            return len(memoryview(frame.answer))
+            return len(memoryview(frame.payload))
         case _:
             return 64

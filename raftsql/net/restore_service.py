@@ -1,8 +1,9 @@
-"""A restore on the leader: receive the file, inspect it, distribute it, and propose the entry.
+"""Restores a database from an uploaded file.
 
-Nothing changes before the entry is proposed; an earlier failure leaves only unused files, which
-are removed later. The entry is proposed when every reachable member, and a majority of the voters,
-holds the file, so that no single disk can lose it.
+The leader receives the file, validates it, distributes it to the other nodes and then proposes a
+restore entry. Nothing changes before that proposal, and an earlier failure leaves only unused
+files, which are removed later. The leader proposes the entry only when every reachable member and a
+majority of the voters have the file, so that losing one disk can't lose it.
 
 A client may be unable to reach the leader, so a follower relays a restore without storing the file.
 """
@@ -22,10 +23,10 @@ import grpc
 from raftsql.engine import restore
 from raftsql.engine.restore import InspectionTimeout
 from raftsql.engine.snapshot import has_snapshot_format
-from raftsql.net.auth import CallRefused
+from raftsql.net.auth import CallRejected
 from raftsql.net.dialer import Unreachable
 from raftsql.net.file_transfer import FileTransfer, wait_until_applied
-from raftsql.net.leader_proxy import NotProposed, abort_transaction, propose
+from raftsql.net.leader_proxy import ProposalFailed, abort_transaction, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.executor import JobThread
 from raftsql.replica.file_store import SYNC_BYTES, FileStore, PartialFile
@@ -37,31 +38,31 @@ from raftsql_proto.admin_pb2_grpc import AdminStub
 
 T = TypeVar("T")
 
-PART_BYTES_MAX: Final = 1 << 20
+MAX_PART_BYTES: Final = 1 << 20
 
 PART_SECONDS: Final = 60.0
-"""The time for a client to send the next part."""
+"""Timeout for receiving the next part of the file from the client."""
 
 INSPECT_SECONDS: Final = 3600.0
 
-HOLD_SECONDS: Final = 3600.0
-"""The time for a member to fetch the file. A dead member is noticed at once."""
+PREFETCH_SECONDS: Final = 3600.0
+"""Timeout for a member to fetch the file. Keepalives detect a dead member much sooner."""
 
 LEADER_CHECK_SECONDS: Final = 0.2
-"""The time between two checks whether this node still leads."""
+"""Interval between checks that this node is still the leader."""
 
 PROGRESS_BYTES: Final = 16 << 20
 
 
-class NotRestored(CallRefused):
-    """Nothing was changed, for this reason."""
+class RestoreRejected(CallRejected):
+    """The restore failed, and the database is unchanged."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"nothing was restored: {reason}")
 
 
 class Restores:
-    """The restores that this node leads, one at a time."""
+    """Coordinates restores on the leader, one at a time."""
 
     def __init__(self, replica_loop: ReplicaLoop, file_transfer: FileTransfer, mode: Mode) -> None:
         self._replica_loop = replica_loop
@@ -69,24 +70,24 @@ class Restores:
         self._mode = mode
         self._is_busy = False
         self._proposal: asyncio.Future[Any] | None = None
-        """The last proposal. The client may be gone before it is decided: another restore of the
-        same file would rely on the file that this one is about to use up."""
+        """The latest proposal, which can outlive its client. No restore may start while it is
+        pending, because it would consume the file that a second restore of the same data needs."""
         self._thread = JobThread("restore")
-        """Does all disk work in order, so that the files of one restore are gone before the next
-        begins."""
+        """The thread for all disk I/O. Its order ensures that one restore's files are deleted
+        before the next restore begins."""
 
     async def run(self, parts: AsyncIterator[Any]) -> AsyncGenerator[admin_pb2.RestoreProgress]:
-        """Restore a file and report the progress. Raises CallRefused."""
+        """Restore the uploaded file, and yield progress reports. Raises CallRejected."""
         if self._is_busy or (self._proposal is not None and not self._proposal.done()):
-            raise NotRestored("another restore is under way here")
+            raise RestoreRejected("another restore is in progress")
         loop, received_bytes = self._replica_loop.loop, 0
-        self._is_busy, is_over, give_up_at = True, False, math.inf
-        is_named = False  # An entry may name the file, which belongs to the log from then on.
+        self._is_busy, is_finished, deadline = True, False, math.inf
+        is_proposed = False  # Once a log entry may refer to the file, it must not be deleted.
 
-        def is_late() -> bool:
-            return is_over or loop.time() > give_up_at
+        def is_expired() -> bool:
+            return is_finished or loop.time() > deadline
 
-        upload = RestoreUpload(self._replica_loop.installer.file_store, self._mode, is_late)
+        upload = RestoreUpload(self._replica_loop.installer.file_store, self._mode, is_expired)
         try:
             yield _progress("receiving the file", 0)  # A relaying follower waits for this.
             async for received_bytes in self._receive(parts, upload):
@@ -94,39 +95,41 @@ class Restores:
             yield _progress("checking the file", received_bytes)
             last = self._replica_loop.node.log.last.index
             await self._while_leading(wait_until_applied(self._replica_loop, last))
-            give_up_at = loop.time() + INSPECT_SECONDS
+            deadline = loop.time() + INSPECT_SECONDS
             try:
                 restore = await self._thread.run(upload.inspect)
-            except UploadRefused as refused:
-                problems = refused.problems
+            except UploadRejected as rejected:
+                problems = rejected.problems
                 yield admin_pb2.RestoreProgress(problems=problems, received_bytes=received_bytes)
                 return
             yield _progress("sending the file to the other nodes", received_bytes)
             absent = await self._while_leading(self._distribute(restore))
             yield _progress("replacing the database", received_bytes)
-            is_named = True
+            is_proposed = True
             index = await self._propose(restore)
             yield admin_pb2.RestoreProgress(
-                stage="done", received_bytes=received_bytes, index=index, absent=absent
+                stage="done", received_bytes=received_bytes, index=index, unreachable=absent
             )
-        except NotRestored:
-            is_named = False
+        except RestoreRejected:
+            is_proposed = False
             raise
         except (InspectionTimeout, OSError) as error:
-            raise NotRestored(str(error)) from error
+            raise RestoreRejected(str(error)) from error
         finally:
-            self._is_busy, is_over = False, True
-            if not is_named:  # After the thread's current job.
+            self._is_busy, is_finished = False, True
+            if not is_proposed:  # The cleanup runs after the thread's current job.
                 self._thread.submit(upload.abandon)
 
     async def _while_leading(self, work: Coroutine[Any, Any, T]) -> T:
-        """Wait for work of other nodes, as long as this node leads. Without a majority it may never
-        be done, because the last entries of the log are not applied anywhere."""
+        """Wait for work that depends on other nodes, and abort if this node loses leadership.
+        Without a majority, the work might never finish."""
         task = asyncio.create_task(work)
         try:
             while not (await asyncio.wait([task], timeout=LEADER_CHECK_SECONDS))[0]:
                 if not self._replica_loop.replica.leads:
-                    raise NotRestored("this node does not lead any more. See `raftsql status`")
+                    raise RestoreRejected(
+                        "this node is no longer the leader; check `raftsql status`"
+                    )
             return task.result()
         finally:
             task.cancel()
@@ -143,8 +146,8 @@ class Restores:
             if part.last:
                 digest = await self._thread.run(upload.end)
                 if part.digest and part.digest != digest:
-                    raise NotRestored(
-                        "the file arrived damaged: its digest is another. Send it again"
+                    raise RestoreRejected(
+                        "the file was corrupted in transit (digest mismatch); upload it again"
                     )
                 yield received
                 return
@@ -157,42 +160,47 @@ class Restores:
             async with asyncio.timeout(PART_SECONDS):
                 part = await anext(parts)
         except StopAsyncIteration:
-            raise NotRestored("the file broke off before its end") from None
+            raise RestoreRejected("the upload ended before the last part of the file") from None
         except TimeoutError:
-            raise NotRestored(f"nothing came for {PART_SECONDS:.0f} s") from None
-        if len(part.data) > PART_BYTES_MAX:
-            raise NotRestored(f"a part holds more than {PART_BYTES_MAX} bytes")
+            raise RestoreRejected(
+                f"the upload timed out: no data for {PART_SECONDS:.0f} s"
+            ) from None
+        if len(part.data) > MAX_PART_BYTES:
+            raise RestoreRejected(
+                f"upload part too large: {len(part.data)} bytes (maximum {MAX_PART_BYTES})"
+            )
         return part
 
     async def _distribute(self, restore: Restore) -> list[NodeId]:
-        """Let every member fetch the file; return those that could not be reached."""
-        answers: dict[NodeId, str | None] = {}
-        # It may take minutes, in which others join.
-        while new := {n: a for n, a in self._file_transfer.addresses().items() if n not in answers}:
-            found = await asyncio.gather(*(self._hold(n, a, restore) for n, a in new.items()))
-            answers.update(zip(new, found, strict=True))
-        refused = [f"node {n}: {a}" for n, a in answers.items() if a]
-        if refused:
-            raise NotRestored("a member can't hold the file: " + "; ".join(refused))
-        absent = [n for n, a in answers.items() if a is None]
+        """Ask every member to fetch the file, and return the members that are unreachable."""
+        results: dict[NodeId, str | None] = {}
+        # Distribution can take minutes, so repeat it for members that join meanwhile.
+        while new := {n: a for n, a in self._file_transfer.addresses().items() if n not in results}:
+            batch = await asyncio.gather(*(self._prefetch(n, a, restore) for n, a in new.items()))
+            results.update(zip(new, batch, strict=True))
+        rejected = [f"node {n}: {a}" for n, a in results.items() if a]
+        if rejected:
+            raise RestoreRejected("cannot copy the file to every member: " + "; ".join(rejected))
+        absent = [n for n, a in results.items() if a is None]
         voters = self._replica_loop.node.membership.voters
         holding = [node for node in voters if node not in absent]
         if len(holding) * 2 <= len(voters):
-            raise NotRestored(
-                f"only {len(holding)} of {len(voters)} voters can be reached to hold the file"
+            raise RestoreRejected(
+                f"only {len(holding)} of {len(voters)} voters are reachable, but a majority must "
+                "store the file"
             )
         return absent
 
-    async def _hold(self, node: NodeId, address: str, restore: Restore) -> str | None:
-        """Return why a member does not have the file, an empty string if it has it, or None if it
-        can't be reached."""
+    async def _prefetch(self, node: NodeId, address: str, restore: Restore) -> str | None:
+        """Ask a member to fetch the file. Return an empty string on success, the member's error
+        message, or None if the member is unreachable."""
         try:
-            return await self._file_transfer.hold(node, address, restore, HOLD_SECONDS)
+            return await self._file_transfer.prefetch(node, address, restore, PREFETCH_SECONDS)
         except Unreachable:
             return None
 
     async def _propose(self, restore: Restore) -> int:
-        # A restore ends every transaction, so an open one must not delay it.
+        # A restore aborts every transaction anyway, so don't wait for the one that holds the lock.
         asyncio.get_running_loop().call_soon(
             abort_transaction, self._replica_loop, "the database is being replaced"
         )
@@ -201,16 +209,16 @@ class Restores:
                 propose(self._replica_loop, CommandKind.RESTORE, encode(restore), 0)
             )
             index, _ = await asyncio.shield(proposal)
-        except NotProposed as error:
+        except ProposalFailed as error:
             if error.error_code is ErrorCode.OUTCOME_UNKNOWN:
-                problem = f"it may have been restored: {error}"
-                raise CallRefused(problem, grpc.StatusCode.UNKNOWN) from error
-            raise NotRestored(str(error)) from error
+                problem = f"the restore may or may not have been applied: {error}"
+                raise CallRejected(problem, grpc.StatusCode.UNKNOWN) from error
+            raise RestoreRejected(str(error)) from error
         return index
 
 
-def _progress(what: str, received_bytes: int) -> admin_pb2.RestoreProgress:
-    return admin_pb2.RestoreProgress(stage=what, received_bytes=received_bytes)
+def _progress(stage: str, received_bytes: int) -> admin_pb2.RestoreProgress:
+    return admin_pb2.RestoreProgress(stage=stage, received_bytes=received_bytes)
 
 
 class RestoreClient(NamedTuple):
@@ -228,7 +236,7 @@ class RelayingAdminStub(AdminStub):
 
         Nothing is read from the client until the leader has accepted the restore. A failure before
         that raises AioRpcError, and the restore can be relayed to the next leader. A later failure
-        raises CallRefused. There is no timeout, because the leader limits each stage.
+        raises CallRejected. There is no timeout, because the leader limits each stage.
         """
         call = self.Restore(metadata=metadata)
         try:
@@ -243,11 +251,11 @@ class RelayingAdminStub(AdminStub):
                 # If a write races with the end of the call, grpcio replaces the status with
                 # INTERNAL. That is why the leader also sends a rejection as a message.
                 if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL):
-                    raise CallRefused(error.details() or "", error.code()) from error
+                    raise CallRejected(error.details() or "", error.code()) from error
                 if problems:
-                    raise CallRefused(problems) from error
+                    raise CallRejected(problems) from error
                 lost = "the node lost its connection to the leader"
-                raise CallRefused(lost, grpc.StatusCode.UNAVAILABLE) from error
+                raise CallRejected(lost, grpc.StatusCode.UNAVAILABLE) from error
             finally:
                 sending.cancel()
                 await asyncio.wait([sending])  # The caller can't close `parts` during a read.
@@ -258,14 +266,14 @@ class RelayingAdminStub(AdminStub):
 async def _send_parts(parts: AsyncIterator[admin_pb2.RestorePart], call: Any) -> None:
     """Write the client's parts to the leader. The reader of the call reports any failure."""
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-        with suppress(CallRefused):  # The leader rejects a file without its last part.
+        with suppress(CallRejected):  # The leader rejects a file without its last part.
             async for part in parts:
                 await call.write(part)
         await call.done_writing()
 
 
-class UploadRefused(Exception):
-    """The file can't become the database, for these reasons."""
+class UploadRejected(Exception):
+    """The uploaded file failed validation. `problems` lists the reasons."""
 
     def __init__(self, problems: list[str]) -> None:
         super().__init__("; ".join(problems))
@@ -273,18 +281,18 @@ class UploadRefused(Exception):
 
 
 class RestoreUpload:
-    """A file that a client uploads. Its methods take long, and run in one thread."""
+    """A file that a client is uploading. Its methods block, and must all run in the same thread."""
 
     def __init__(self, file_store: FileStore, mode: Mode, expired: Callable[[], bool]) -> None:
-        """`expired` returns whether the client has gone, or the time is over."""
+        """`expired` returns whether the client has disconnected or the timeout has passed."""
         self._file_store = file_store
         self._mode = mode
         self._expired = expired
         self._upload: PartialFile | None = None
         self._has_format = False
-        self._named: Restore | None = None
-        self._is_refused = False
-        """The file was refused, so it need not be rewritten."""
+        self._stored: Restore | None = None
+        self._is_rejected = False
+        """Whether the file failed validation, in which case its conversion stops."""
 
     def write(self, data: bytes) -> None:
         if self._upload is None:
@@ -296,47 +304,46 @@ class RestoreUpload:
         """Finish the file and return its digest."""
         if self._upload is None:
             self.write(b"")
-        assert self._upload is not None, "it was begun"
+        assert self._upload is not None, "write() creates the file"
         return self._upload.end().digest
 
     def inspect(self) -> Restore:
-        """Check the file; return the digest and size under which it is stored. Raises
-        UploadRefused."""
-        assert self._upload is not None, "it has come"
+        """Validate and store the file, and return its digest and size. Raises UploadRejected."""
+        assert self._upload is not None, "end() must be called first"
         if self._has_format:
             self._inspect(self._upload.path)
-            self._named = self._upload.finish()
+            self._stored = self._upload.finish()
         else:
-            self._named = self._rewrite(self._upload.path)
-        return self._named
+            self._stored = self._rewrite(self._upload.path)
+        return self._stored
 
     def _rewrite(self, path: Path) -> Restore:
-        """Write the file in the cluster's own format, while its pages are checked."""
-        made: list[Future[Restore]] = []
+        """Convert the file to the cluster's page format, concurrently with its integrity check."""
+        conversion: list[Future[Restore]] = []
         with JobThread("lay-out") as thread:
             try:
                 self._inspect(
-                    path, lambda: made.append(thread.submit(self._copy_with_checksums, path))
+                    path, lambda: conversion.append(thread.submit(self._copy_with_checksums, path))
                 )
             except BaseException:
-                self._is_refused = True
+                self._is_rejected = True
                 raise
         path.unlink()
-        return made[0].result()
+        return conversion[0].result()
 
     def _copy_with_checksums(self, source: Path) -> Restore:
         target = self._file_store.place("laid-out")
         syncing, synced_bytes = self._file_store.incremental_sync(target), 0
 
         def expired() -> bool:
-            """Whether to stop. This is called while the file grows, and so also syncs it in small
-            parts."""
+            """Return whether to stop. The copy calls this periodically, so it also syncs the
+            growing file incrementally."""
             nonlocal synced_bytes
             size = target.stat().st_size if target.exists() else 0
             if size - synced_bytes >= SYNC_BYTES:
                 synced_bytes = size
                 syncing.sync()
-            return self._is_refused or self._expired()
+            return self._is_rejected or self._expired()
 
         try:
             restore.copy_with_checksums(source, target, expired=expired)
@@ -348,13 +355,15 @@ class RestoreUpload:
             raise
 
     def _inspect(self, path: Path, harmless: Callable[[], None] | None = None) -> None:
-        problems = restore.inspect(path, mode=self._mode, expired=self._expired, harmless=harmless)
+        problems = restore.inspect(
+            path, mode=self._mode, expired=self._expired, on_schema_valid=harmless
+        )
         if problems:
-            raise UploadRefused([f"{problem.where}: {problem.why}" for problem in problems])
+            raise UploadRejected([f"{problem.location}: {problem.reason}" for problem in problems])
 
     def abandon(self) -> None:
-        """Remove the file and its copies, which no entry names."""
+        """Delete the file and its copies. No log entry may refer to them."""
         if self._upload is not None:
             self._upload.abandon()
-        if self._named is not None:
-            self._file_store.drop(self._named)
+        if self._stored is not None:
+            self._file_store.drop(self._stored)

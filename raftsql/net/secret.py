@@ -1,8 +1,8 @@
-"""The secret of a cluster, which its nodes have in a file and nowhere else.
+"""The cluster secret, and the keys that are derived from it.
 
-Nodes show each other a proof of it, sign the tokens of users with it, and encrypt the verifiers of
-passwords in the database. So no database, snapshot or backup lets its reader pose as a node or a
-user.
+Nodes use the secret to authenticate each other, to sign user tokens and to encrypt the password
+verifiers in the database. The secret is stored only in a file on each node. Someone who obtains a
+database, snapshot or backup therefore can't impersonate a node or a user.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 BYTES: Final = 32
 
-LENGTH_MIN: Final = 32
-"""Characters: fewer could be guessed."""
+MIN_SECRET_CHARACTERS: Final = 32
+"""Minimum length of a secret. A shorter one could be guessed."""
 
 NONCE_BYTES: Final = 12
 
 NODE_PREFIX: Final = "rt1.node."
 
 
-class NoSecret(Exception):
-    """There is no usable secret. The message says what to do."""
+class SecretFileError(Exception):
+    """The secret file is missing, unreadable or invalid."""
 
 
-class AnotherSecret(Exception):
-    """The content was encrypted with another secret or for another user, or was modified."""
+class DecryptionError(Exception):
+    """The data was encrypted with a different secret or for a different user, or was modified."""
 
 
 class ClusterSecret:
-    """The keys that follow from a secret. While it is being replaced, older secrets are accepted
-    too."""
+    """The keys that are derived from the cluster secret. During rotation, `older` secrets are
+    accepted too."""
 
     def __init__(self, secret: str, *older: str) -> None:
         self._secret = secret.encode()
-        self._older = tuple(ClusterSecret(each) for each in older)
+        self._older = tuple(ClusterSecret(old) for old in older)
         self.proof = NODE_PREFIX + self._key("node").hex()
-        """The credential that a node shows to another one."""
+        """The credential that a node presents to other nodes."""
         self._token_key = self._key("token")
         self._cipher = AESGCM(self._key("cipher"))
 
@@ -52,20 +52,20 @@ class ClusterSecret:
 
     def authority_seeds(self) -> list[bytes]:
         """Return the seed of a certificate authority for each secret, the current one first."""
-        return [each._key("authority") for each in (self, *self._older)]
+        return [secret._key("authority") for secret in (self, *self._older)]
 
     def is_proof(self, credential: str) -> bool:
-        is_own = hmac.compare_digest(credential.encode(errors="replace"), self.proof.encode())
-        return is_own or any(each.is_proof(credential) for each in self._older)
+        is_current = hmac.compare_digest(credential.encode(errors="replace"), self.proof.encode())
+        return is_current or any(secret.is_proof(credential) for secret in self._older)
 
     def signature(self, body: bytes) -> bytes:
         return hmac.digest(self._token_key, body, "sha256")
 
     def has_signed(self, body: bytes, signature: bytes) -> bool:
-        is_own = hmac.compare_digest(self.signature(body), signature)
-        return is_own or any(each.has_signed(body, signature) for each in self._older)
+        is_current = hmac.compare_digest(self.signature(body), signature)
+        return is_current or any(secret.has_signed(body, signature) for secret in self._older)
 
-    def false_salt(self, name: str) -> bytes:
+    def dummy_salt(self, name: str) -> bytes:
         """Return the salt to present for a user that doesn't exist. Like a real user's salt, it is
         the same on every node and after a restart."""
         return hmac.digest(self._key("false salt"), name.encode(), "sha256")
@@ -79,9 +79,9 @@ class ClusterSecret:
         return nonce + self._cipher.encrypt(nonce, content, user.encode())
 
     def decrypt(self, encrypted: bytes, user: str) -> bytes:
-        """Return what `encrypt` was given, using this secret or an older one.
+        """Decrypt a password verifier with the current secret or an older one.
 
-        Raises AnotherSecret if it was encrypted with another secret or for another user, or has
+        Raises DecryptionError if it was encrypted with another secret or for another user, or has
         been modified.
         """
         nonce, ciphertext = encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:]
@@ -89,49 +89,53 @@ class ClusterSecret:
             for secret in (self, *self._older):
                 with suppress(InvalidTag):
                     return secret._cipher.decrypt(nonce, ciphertext, user.encode())
-        raise AnotherSecret
+        raise DecryptionError
 
 
 def new_secret() -> ClusterSecret:
-    """Return a secret that no other node has."""
+    """Return a new random secret."""
     return ClusterSecret(secrets.token_hex(BYTES))
 
 
 def read_secret(file: str, *, is_new: bool) -> ClusterSecret:
-    """Read the secret, and older ones in lines below it, or make one for a new node. Raises
-    NoSecret."""
+    """Read a secret file: the current secret on the first line, and older secrets on later lines.
+
+    If `is_new` is true and the file doesn't exist, create it. Raises SecretFileError.
+    """
     path = Path(file).expanduser()
     try:
         if is_new and not path.exists():
-            _make(path)
+            _create(path)
         lines = [line.strip() for line in path.read_text(encoding="utf-8").splitlines()]
     except FileNotFoundError:
-        raise NoSecret(
-            f"there is no {path}, and this node belongs to a cluster: copy the file from another"
-            " node, or name it with --secret-file"
+        raise SecretFileError(
+            f"secret file not found: {path}. This node belongs to a cluster, so copy the file from"
+            " another node, or pass its location with --secret-file"
         ) from None
     except (OSError, UnicodeDecodeError) as error:
-        raise NoSecret(
-            f"the cluster's secret can't be read from {path} ({error}): name another file with"
-            " --secret-file"
+        raise SecretFileError(
+            f"cannot read the secret file {path}: {error}. Pass another file with --secret-file"
         ) from error
-    found = [line for line in lines if line]
-    if not found or min(map(len, found)) < LENGTH_MIN:
-        raise NoSecret(
-            f"a secret in {path} is too short: make one with `openssl rand -hex {BYTES}`"
+    values = [line for line in lines if line]
+    if not values or min(map(len, values)) < MIN_SECRET_CHARACTERS:
+        raise SecretFileError(
+            f"a secret in {path} is too short (minimum {MIN_SECRET_CHARACTERS} characters): "
+            "generate one with"
+            f" `openssl rand -hex {BYTES}`"
         )
-    return ClusterSecret(*found)
+    return ClusterSecret(*values)
 
 
-def _make(path: Path) -> None:
-    """Write a new secret, unless another node makes one at the same moment."""
+def _create(path: Path) -> None:
+    """Create the secret file atomically. If another node creates it concurrently, keep that
+    file."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    own = path.with_name(f"{path.name}-{os.getpid()}-{secrets.token_hex(4)}")
-    own.touch(mode=0o600)
+    temporary = path.with_name(f"{path.name}-{os.getpid()}-{secrets.token_hex(4)}")
+    temporary.touch(mode=0o600)
     try:
-        own.write_text(secrets.token_hex(BYTES) + "\n", encoding="utf-8")
-        os.link(own, path)  # Atomic: the first one wins.
+        temporary.write_text(secrets.token_hex(BYTES) + "\n", encoding="utf-8")
+        os.link(temporary, path)  # Fails if another node created the file first.
     except FileExistsError:
         pass
     finally:
-        own.unlink()
+        temporary.unlink()

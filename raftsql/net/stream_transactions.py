@@ -3,10 +3,10 @@
 The client names each transaction by a number. Transactions run on the leader, so a number is in one
 of three states:
 
-- Local: this node led when the transaction began, and holds its `ClientTransaction`.
+- Local: this node was the leader when the transaction began, and holds its `ClientTransaction`.
 - Forwarded: this node sends the transaction's frames to the leader, which holds it.
 - Unknown: the transaction never began here, or has ended. A COMMIT with a session may be the retry
-  of one that succeeded, so the log is asked for its outcome.
+  of one that succeeded, so its outcome is looked up through the log.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftsql.engine.apply import NEVER_HAPPENED
+from raftsql.engine.apply import NOT_APPLIED
 from raftsql.engine.sessions import UNKNOWN
 from raftsql.net.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.net.autocommit import NOTHING, counters_of, read_of, setting_result
@@ -24,7 +24,7 @@ from raftsql.net.open_requests import OpenRequests, Responder
 from raftsql.replica.disk_space import frees_space
 from raftsql.replica.requests import RequestError, StatementLimits, Write
 from raftsql.replica.transactions import ClientTransaction, TransactionRequest
-from raftsql.sql.admission import BadValue
+from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import CommandKind, ErrorCode
 from raftsql_common import frames
@@ -35,14 +35,14 @@ if TYPE_CHECKING:
     from raftsql.net.forwarding import Forwardable
     from raftsql.replica.loop import ReplicaLoop
 
-TRANSACTIONS_MAX = 16_384
+MAX_TRANSACTIONS = 16_384
 """Maximum number of open transactions per client."""
 
 _ENDS = Control.COMMIT, Control.ROLLBACK
 
-_NO_SUCH_TRANSACTION = "there is no such transaction (any more)"
+_NO_SUCH_TRANSACTION = "the transaction does not exist or has already ended"
 
-_LEADER_IS_GONE = "the leader that held it is gone"
+_LEADER_LOST = "the leader that was running the transaction is no longer available"
 
 
 class StreamTransactions:
@@ -74,7 +74,9 @@ class StreamTransactions:
     @property
     def is_idle(self) -> bool:
         """Whether the client would lose nothing by moving to another node."""
-        return not self.forwarded and all(each.holds_nothing for each in self._local.values())
+        return not self.forwarded and all(
+            transaction.holds_nothing for transaction in self._local.values()
+        )
 
     def run(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         """Handle a statement, which may begin or end its transaction."""
@@ -84,7 +86,7 @@ class StreamTransactions:
                 self._end(run, control)
             elif not self._forward(run):
                 self._cancel_forwarded(frames.Rollback(0, number))
-                self._requests.refuse(run.id, ErrorCode.TRANSACTION_GONE, _LEADER_IS_GONE)
+                self._requests.reject(run.id, ErrorCode.TRANSACTION_ABORTED, _LEADER_LOST)
             return
         transaction = self._local.get(number) or self._begin(run)
         if transaction is None:
@@ -106,24 +108,27 @@ class StreamTransactions:
     def _begin(self, run: frames.Run) -> ClientTransaction | None:
         """Begin a local transaction. Return None if the frame was forwarded or rejected."""
         if run.begin == Begin.NO:
-            self._requests.refuse(run.id, ErrorCode.TRANSACTION_GONE, _NO_SUCH_TRANSACTION)
+            self._requests.reject(run.id, ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
             return None
         if run.begin not in (Begin.DEFERRED, Begin.IMMEDIATE):
-            raise BadValue(f"begin of kind {run.begin} is not known to this server")
-        if len(self._local) + len(self.forwarded) >= TRANSACTIONS_MAX:
+            raise InvalidValue(f"unknown transaction mode: {run.begin}")
+        if len(self._local) + len(self.forwarded) >= MAX_TRANSACTIONS:
             raise RequestError(
-                ErrorCode.OVERLOADED, "too many transactions of this client are open"
+                ErrorCode.OVERLOADED,
+                f"too many open transactions for this client (maximum {MAX_TRANSACTIONS})",
             )
         if not self._replica.leads:
             if self._forward(run):
                 self.forwarded.add(run.transaction)
             else:
-                self._requests.refuse(
-                    run.id, ErrorCode.NOT_LEADER, "transactions run on the leader"
+                self._requests.reject(
+                    run.id,
+                    ErrorCode.NOT_LEADER,
+                    "cannot begin a transaction: this node is not the leader",
                 )
             return None
         if 0 < run.max_term < self._replica.node.term:
-            Responder(self._requests, run.id).result(NEVER_HAPPENED, 0)
+            Responder(self._requests, run.id).result(NOT_APPLIED, 0)
             return None
         immediate, settings = run.begin == Begin.IMMEDIATE, settings_of(run)
         if not self._identity.is_anonymous:
@@ -152,7 +157,7 @@ class StreamTransactions:
             requests.respond(run.id, NOTHING)
             return
         if denial:
-            raise BadValue(denial)
+            raise InvalidValue(denial)
         transaction.timeouts = identity.timeouts(run)
         statements = [] if control is Control.BEGIN else admitted.statements
         may_use_reserve = reads or is_control or frees_space(statements)
@@ -183,7 +188,7 @@ class StreamTransactions:
         if number in self.forwarded:
             if not self._forward(commit):
                 self._roll_back_forwarded(number)
-                reply.refused(ErrorCode.NOT_LEADER, _LEADER_IS_GONE)
+                reply.refused(ErrorCode.NOT_LEADER, _LEADER_LOST)
             return
         if not self._identity.may_use_session(commit):
             reply.result(UNKNOWN, 0)
@@ -199,7 +204,7 @@ class StreamTransactions:
             if transaction.is_over:
                 self._local.pop(number, None)
         elif not commit.session:
-            reply.refused(ErrorCode.TRANSACTION_GONE, _NO_SUCH_TRANSACTION)
+            reply.refused(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
         elif self._replica.leads or not self._forward(commit):
             write.kind = CommandKind.QUERY_OUTCOME
             requests.track(commit.id, write, Kind.COMMIT)
@@ -222,10 +227,14 @@ class StreamTransactions:
             transaction.touch()
 
     def forget_finished(self) -> None:
-        self._local = {number: each for number, each in self._local.items() if not each.is_over}
+        self._local = {
+            number: transaction
+            for number, transaction in self._local.items()
+            if not transaction.is_over
+        }
 
     def close(self) -> None:
-        """Roll back all transactions, because the client is gone."""
+        """Roll back all transactions, because the client has disconnected."""
         for transaction in self._local.values():
             transaction.rollback()
         self._local.clear()

@@ -7,7 +7,7 @@ from time import perf_counter
 from typing import Final
 
 BURST_SECONDS: Final = 0.02
-"""Work that is not throttled; most responses need less."""
+"""Amount of work that may run without a delay. Most responses need less."""
 
 
 class Throttle:
@@ -18,7 +18,8 @@ class Throttle:
         self._paid_until = 0.0
 
     async def pause(self, began: float) -> None:
-        """Wait for as long as the work since `began`, by `perf_counter`, requires."""
+        """Sleep long enough to keep the work since `began`, a `perf_counter` value, within the
+        share."""
         now = perf_counter()
         self._paid_until = max(self._paid_until, now) + (now - began) / self._share
         await asyncio.sleep(max(0.0, self._paid_until - now - BURST_SECONDS))

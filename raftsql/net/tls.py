@@ -1,7 +1,7 @@
-"""TLS certificates, reloaded when their files change, and their expiry dates.
+"""Loads TLS certificates, reloads them when their files change, and tracks their expiry.
 
-The files are checked before each handshake, so a new certificate serves the next connection without
-a restart. With an unusable file the old certificate stays in use, and the log says why.
+The files are checked before each handshake, so rotating a certificate needs no restart. If the new
+files are invalid, the node keeps using the old certificate and logs a warning.
 """
 
 from __future__ import annotations
@@ -21,38 +21,38 @@ T = TypeVar("T")
 log = logging.getLogger("raftsql.net")
 
 
-class BadCertificates(OSError):
-    """The files can't be used, for this reason."""
+class CertificateFileError(OSError):
+    """A certificate, key or CA file is unreadable or invalid."""
 
 
 _Stamp = tuple[tuple[int, int, int], ...]
 
 HTTP1: Final = "http/1.1"
 HTTP2: Final = "h2"
-"""The names of the protocols in the handshake (ALPN)."""
+"""ALPN protocol names."""
 
 
 class Certificates:
-    """The certificate and key of one side and the authority of the other one, as their files are
-    now."""
+    """A certificate and its key, and the certificate authority that verifies the other side."""
 
     def __init__(
         self, certificate: Path, key: Path, authority: Path | None = None, protocol: str = HTTP2
     ) -> None:
-        """Without an authority, clients need no certificate, and servers are checked by the
-        system's authorities. Raises BadCertificates if the files can't be used."""
+        """Without an `authority`, clients need no certificate, and servers are verified against the
+        system's trust store. Raises CertificateFileError if a file is unreadable or invalid."""
         self._certificate = certificate
         self._key = key
         self._authority = authority
         self._protocol = protocol
-        self._stamp = self._stamped()
+        self._stamp = self._current_stamp()
         self._server, self._client, self._credentials, self.valid_until = self._read()
-        self._refused: _Stamp | None = None
-        """Files that were tried and could not be used."""
+        self._last_tried: _Stamp | None = None
+        """The stamp of the last files that were tried, so that invalid files are not loaded
+        again."""
 
     def server_context(self) -> ssl.SSLContext:
-        """Return the context for connections of clients, which need a certificate if an authority
-        is set."""
+        """Return the context for incoming connections. It requires a client certificate if an
+        authority is set."""
         self.refresh()
         return self._server
 
@@ -66,23 +66,23 @@ class Certificates:
         return self._credentials
 
     def refresh(self) -> bool:
-        """Read the files if they have changed; return whether new ones are in use now."""
+        """Reload the files if they have changed, and return whether a new certificate is in use."""
         try:
-            stamp = self._stamped()
-            if stamp in (self._stamp, self._refused):
+            stamp = self._current_stamp()
+            if stamp in (self._stamp, self._last_tried):
                 return False
-            self._refused = stamp
+            self._last_tried = stamp
             self._server, self._client, self._credentials, self.valid_until = self._read()
-        except BadCertificates as error:
-            log.warning("the certificate is not replaced: %s", error)
+        except CertificateFileError as error:
+            log.warning("cannot reload the TLS certificate, keeping the current one: %s", error)
             return False
         self._stamp = stamp
-        log.info("the certificate in %s was replaced", self._certificate)
+        log.info("reloaded the TLS certificate from %s", self._certificate)
         return True
 
-    def _stamped(self) -> _Stamp:
-        found = (self._certificate, self._key, self._authority)
-        return tuple(_stamp_of(path) for path in found if path is not None)
+    def _current_stamp(self) -> _Stamp:
+        paths = (self._certificate, self._key, self._authority)
+        return tuple(_stamp_of(path) for path in paths if path is not None)
 
     def _read(
         self,
@@ -114,11 +114,11 @@ def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> 
     try:
         context.load_cert_chain(certificate, key, password=lambda: b"")
     except (ssl.SSLError, ValueError) as error:
-        raise BadCertificates(
-            f"{certificate} and {key} are no certificate with its key: {error}"
+        raise CertificateFileError(
+            f"invalid certificate or key in {certificate} and {key}: {error}"
         ) from error
     except OSError as error:
-        raise BadCertificates(f"{certificate}, {key}: {error.strerror}") from error
+        raise CertificateFileError(f"{certificate}, {key}: {error.strerror}") from error
 
 
 def _load_authority(context: ssl.SSLContext, path: Path) -> None:
@@ -126,23 +126,23 @@ def _load_authority(context: ssl.SSLContext, path: Path) -> None:
     try:
         context.load_verify_locations(cadata=content.decode("ascii"))
     except (ssl.SSLError, ValueError) as error:
-        raise BadCertificates(f"{path} holds no authority's certificate: {error}") from error
+        raise CertificateFileError(f"invalid CA certificate in {path}: {error}") from error
 
 
 def _of_file(path: Path, read: Callable[[Path], T]) -> T:
     try:
         return read(path)
     except OSError as error:
-        raise BadCertificates(f"{path}: {error.strerror}") from error
+        raise CertificateFileError(f"{path}: {error.strerror}") from error
 
 
 def _stamp_of(path: Path) -> tuple[int, int, int]:
-    found = _of_file(path, Path.stat)
-    return (found.st_mtime_ns, found.st_ino, found.st_size)
+    stat = _of_file(path, Path.stat)
+    return (stat.st_mtime_ns, stat.st_ino, stat.st_size)
 
 
 WARNING_DAYS: Final = 30
-"""From then on, the log warns whenever the certificate is read."""
+"""Loading a certificate logs a warning if it expires within this many days."""
 
 
 def valid_until(content: bytes) -> datetime | None:
@@ -158,5 +158,5 @@ def expiry_warning(until: datetime | None, now: datetime) -> str:
     if until is None or (until - now).days >= WARNING_DAYS:
         return ""
     if until <= now:
-        return f"expired on {until:%Y-%m-%d %H:%M} UTC: clients that check it can't connect"
-    return f"expires on {until:%Y-%m-%d %H:%M} UTC: replace it before"
+        return f"expired on {until:%Y-%m-%d %H:%M} UTC: clients that verify it cannot connect"
+    return f"expires on {until:%Y-%m-%d %H:%M} UTC: renew it before then"

@@ -1,4 +1,4 @@
-"""OpenTelemetry spans for requests that carry a trace. Requests without one cost nothing."""
+"""OpenTelemetry spans for requests that carry a trace context. Other requests are not traced."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from opentelemetry.trace import SpanKind, Status, StatusCode
 
 from raftsql.net.metrics import Kind, Outcome
 from raftsql.replica.requests import RequestStage
-from raftsql_common.traces import context_of, header_of
+from raftsql_common.traces import format_header, parse_header
 
 LIBRARY: Final = "raftsql"
 
@@ -34,8 +34,8 @@ class Tracing:
         self._node = node
 
     def start_span(self, header: str, kind: Kind, arrived: float) -> RequestSpan | None:
-        """Return a span for a request that came at `arrived`, by `perf_counter`; None if it is not
-        recorded."""
+        """Start a span for a request that arrived at `arrived`, a `perf_counter` value. Return None
+        if the trace context is invalid or not sampled."""
         parent = _parent_of(header)
         if parent is None:
             return None
@@ -52,7 +52,7 @@ class Tracing:
 
 
 class RequestSpan:
-    """The span of one request, which the replica informs about its stages."""
+    """The span of one request. The replica calls `reached` at each stage of the request."""
 
     __slots__ = ("_began_ns", "_index", "_kind", "_reached", "_since_ns", "_span", "_tracer")
 
@@ -62,7 +62,7 @@ class RequestSpan:
         self._kind = kind
         self._began_ns = began_ns
         self._since_ns = perf_counter_ns() - (time_ns() - began_ns)
-        """The same time on the monotonic clock."""
+        """The span's start time on the monotonic clock."""
         self._reached: list[tuple[RequestStage, int]] = []
         self._index = 0
 
@@ -75,22 +75,23 @@ class RequestSpan:
 
     @property
     def header(self) -> str:
-        """Return the header for the next node, whose span is a child of this one."""
-        return header_of(self._span.get_span_context())
+        """The trace header to send with a forwarded request, which makes the leader's span a child
+        of this one."""
+        return format_header(self._span.get_span_context())
 
     @property
     def trace_id(self) -> str:
-        """Return the trace's id as tracing tools show it."""
+        """The trace ID in hexadecimal."""
         return f"{self._span.get_span_context().trace_id:032x}"
 
     def end(self, outcome: Outcome | None) -> None:
-        """End the span; without an outcome, the client has gone."""
+        """End the span. An outcome of None means that the client disconnected."""
         ended_ns = self._now_ns()
         if self._span.is_recording():
-            if self._reached or outcome is Outcome.DONE:  # Else it was refused at once.
+            if self._reached or outcome is Outcome.DONE:  # Otherwise it was rejected immediately.
                 self._record_parts(ended_ns)
-            word = "cancelled" if outcome is None else outcome.name.lower()
-            self._span.set_attribute("raftsql.outcome", word)
+            label = "cancelled" if outcome is None else outcome.name.lower()
+            self._span.set_attribute("raftsql.outcome", label)
             if self._index:
                 self._span.set_attribute("raftsql.log_index", self._index)
             if outcome is Outcome.FAILED:
@@ -107,6 +108,6 @@ class RequestSpan:
 
 
 def _parent_of(header: str) -> Context | None:
-    context = context_of(header)
-    found = trace.get_current_span(context).get_span_context()
-    return context if found.is_valid and found.trace_flags.sampled else None
+    context = parse_header(header)
+    span_context = trace.get_current_span(context).get_span_context()
+    return context if span_context.is_valid and span_context.trace_flags.sampled else None
