@@ -1,6 +1,6 @@
-# `make docs`: the documentation as pages, in site/. Nothing in them is loaded from elsewhere.
+# Configuration for `make docs`, which builds a self-contained site in site/.
 site_name: raftsql
-site_description: A SQL database on several machines that behaves like one
+site_description: A replicated SQL database for Python, built on SQLite and Raft
 docs_dir: docs
 site_dir: site
 hooks: [tools/website.py]
@@ -22,7 +22,7 @@ theme:
 
 extra_css: [site.css]
 
-plugins: [search]  # "offline" would load a script from elsewhere
+plugins: [search]  # the "offline" plugin would load an external script
 
 markdown_extensions:
   - tables
@@ -44,6 +44,7 @@ nav:
       - Migrating from sqlite3: guides/from-sqlite3.md
       - Migrating from PostgreSQL: guides/from-postgresql.md
       - SQLAlchemy, pandas and Polars: guides/sqlalchemy.md
+      - FastAPI: guides/fastapi.md
       - Django: guides/django.md
       - SQL over HTTP: guides/http.md
       - SQL over gRPC: guides/grpc.md
@@ -77,6 +78,11 @@ nav:
   - Reference:
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
+      - Connections: reference/connection.md
+      - Shell: reference/shell.md
+      - HTTP API: reference/http.md
+      - gRPC API: reference/grpc.md
+      - Compatibility: reference/compatibility.md
       - SQL support: reference/sql.md
       - Limits: reference/limits.md
       - Metrics: reference/metrics.md

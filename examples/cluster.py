@@ -1,4 +1,4 @@
-"""Where an example's cluster is: `RAFTSQL_URL`, or three nodes of its own that end with it."""
+"""Provides a cluster for the examples: the one in `RAFTSQL_URL`, or a temporary one."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from contextlib import contextmanager
 
 @contextmanager
 def cluster() -> Iterator[str]:
-    """A cluster's URL; one of its own lives in a folder that goes with it."""
-    given = os.environ.get("RAFTSQL_URL")
-    if given:
-        yield given
+    """Yield a cluster's URL. A temporary cluster is stopped and deleted on exit."""
+    configured_url = os.environ.get("RAFTSQL_URL")
+    if configured_url:
+        yield configured_url
         return
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Or nodes would be left behind.
-    with tempfile.TemporaryDirectory(prefix="raftsql-example-") as folder:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Clean up on SIGTERM too.
+    with tempfile.TemporaryDirectory(prefix="raftsql-example-") as directory:
         command = [sys.executable, "-m", "raftsql", "up", "--port", "0"]
-        # In a session of its own: Ctrl-C is for the example, and the cluster ends after it.
-        nodes = subprocess.Popen(
-            [*command, "--data-dir", folder],
+        # Use a new session, so that Ctrl-C stops the example first and the cluster afterward.
+        process = subprocess.Popen(
+            [*command, "--data-dir", directory],
             stdout=subprocess.PIPE,
             text=True,
             start_new_session=True,
         )
         try:
-            assert nodes.stdout is not None
-            url = nodes.stdout.readline().strip()
+            assert process.stdout is not None
+            url = process.stdout.readline().strip()
             if not url:
-                raise SystemExit("the cluster did not start")  # It has said why.
+                raise SystemExit("the cluster did not start")  # The reason is on stderr.
             yield url
         finally:
-            nodes.terminate()
-            nodes.wait()
+            process.terminate()
+            process.wait()

@@ -1,7 +1,10 @@
-"""Keep a copy of a table in a SQLite file: python -m examples.copier URL TABLE FILE
+"""Mirror a table into a SQLite file.
 
-The file holds the position of its rows, stored with them. So after any crash the copy goes on where
-it was, and no change is missed or made twice. The table needs a primary key named `id`.
+    python -m examples.copier URL TABLE FILE
+
+The watch position is stored in the file, in the same transaction as the rows. After a crash, the
+copier resumes from that position, so no change is missed or applied twice. The table must have a
+primary key named `id`.
 """
 
 from __future__ import annotations
@@ -12,30 +15,32 @@ import sys
 import raftsql
 
 
-def read_again(source: raftsql.Connection, copy: sqlite3.Connection, table: str) -> None:
-    """Copy the whole table, with the position of exactly this state."""
+def copy_table(source: raftsql.Connection, copy: sqlite3.Connection, table: str) -> None:
+    """Copy the whole table, and store the watch position of the snapshot that was copied."""
     with source.transaction(), copy:
-        find = "SELECT sql, raftsql_position() FROM sqlite_schema WHERE name = ?"
-        definition, position = source.execute(find, (table,)).fetchone()
+        query = "SELECT sql, raftsql_position() FROM sqlite_schema WHERE name = ?"
+        definition, position = source.execute(query, (table,)).fetchone()
         copy.execute("BEGIN")
         copy.execute(f"DROP TABLE IF EXISTS {table}")
         copy.execute(definition)
         rows = source.execute(f"SELECT * FROM {table}")
-        marks = ", ".join("?" * len(rows.description or ()))
-        copy.executemany(f"INSERT INTO {table} VALUES ({marks})", rows)
+        placeholders = ", ".join("?" * len(rows.description or ()))
+        copy.executemany(f"INSERT INTO {table} VALUES ({placeholders})", rows)
         copy.execute("REPLACE INTO copied VALUES (1, ?)", (position,))
 
 
-def make(copy: sqlite3.Connection, table: str, changes: raftsql.Changes) -> None:
-    """Make the changes of one transaction, as one transaction."""
+def apply_changes(copy: sqlite3.Connection, table: str, changes: raftsql.Changes) -> None:
+    """Apply the changes of one source transaction atomically."""
     with copy:
         copy.execute("BEGIN")
         for _, _, old, new in changes:
             if old:
                 copy.execute(f"DELETE FROM {table} WHERE id = ?", (old["id"],))
             if new:
-                names, marks = ", ".join(new), ", ".join("?" * len(new))
-                copy.execute(f"INSERT INTO {table} ({names}) VALUES ({marks})", [*new.values()])
+                names, placeholders = ", ".join(new), ", ".join("?" * len(new))
+                copy.execute(
+                    f"INSERT INTO {table} ({names}) VALUES ({placeholders})", [*new.values()]
+                )
         copy.execute("REPLACE INTO copied VALUES (1, ?)", (changes.position,))
 
 
@@ -48,11 +53,11 @@ def main(url: str, table: str, file: str) -> None:
         try:
             for changes in source.watch(table, since=position[0]):
                 if any(change.kind == "schema" for change in changes):
-                    read_again(source, copy, table)
+                    copy_table(source, copy, table)
                     break
-                make(copy, table, changes)
-        except raftsql.ChangesLost:  # Also at the beginning, which is before everything.
-            read_again(source, copy, table)
+                apply_changes(copy, table, changes)
+        except raftsql.ChangesLost:  # Also raised on the first run, by the empty position.
+            copy_table(source, copy, table)
 
 
 if __name__ == "__main__":

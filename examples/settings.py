@@ -1,16 +1,16 @@
-"""A replicated store of settings: one process writes, others see it at once, each at its own node.
+"""A replicated configuration store that shows how bookmarks work.
 
-    python -m examples.settings               # a writer and three readers, each at another node
+    python -m examples.settings               # one writer, and one reader on each node
 
-or, with RAFTSQL_URL set, from as many terminals as you like:
+With RAFTSQL_URL set, you can also run these commands from separate terminals:
 
     python -m examples.settings watch
     python -m examples.settings set limit 20  # prints a bookmark
-    python -m examples.settings get limit --seen BOOKMARK
+    python -m examples.settings get limit --bookmark BOOKMARK
 
-Reads here are of the level `session`: they are answered by the connected node alone, they never go
-back in time, and they see what this connection has written. What *another* process has written they
-may see a moment later, unless they were handed its bookmark: then they wait for that much.
+Reads use the `session` consistency level. The connected node serves them without contacting the
+leader, and they always see the connection's own writes. They may briefly miss the writes of another
+process. If that process passes on its bookmark, reads wait until its writes are visible.
 """
 
 from __future__ import annotations
@@ -26,29 +26,29 @@ from typing import Any, NamedTuple
 import raftsql
 from examples.cluster import cluster
 
-# Each change takes the next version, over all keys.
+# Every change gets a new version number. All keys share one sequence.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS setting(
     key TEXT PRIMARY KEY,
-    value TEXT,  -- NULL: it was removed; the row stays, so that no version comes twice
+    value TEXT,  -- NULL if deleted. The row is kept so that its version is not reused.
     version INTEGER NOT NULL UNIQUE
 )
 """
-NEXT = "(SELECT coalesce(max(version), 0) + 1 FROM setting)"
+NEXT_VERSION = "(SELECT coalesce(max(version), 0) + 1 FROM setting)"
 PUT = f"""
-INSERT INTO setting VALUES (:key, :value, {NEXT})
+INSERT INTO setting VALUES (:key, :value, {NEXT_VERSION})
 ON CONFLICT(key) DO UPDATE SET value = excluded.value, version = excluded.version
 RETURNING key, value, version
 """
 SWAP = f"""
-UPDATE setting SET value = :value, version = {NEXT}
+UPDATE setting SET value = :value, version = {NEXT_VERSION}
 WHERE key = :key AND version = :version
 RETURNING key, value, version
 """
 
 
 class Setting(NamedTuple):
-    """A setting as it is since `version`; `value` None: there is none any more."""
+    """One version of a setting. `value` is None if the setting was deleted."""
 
     key: str
     value: str | None
@@ -56,40 +56,42 @@ class Setting(NamedTuple):
 
 
 class Settings:
-    """The settings, as one process sees them."""
+    """A client of the configuration store."""
 
     def __init__(self, url: str | None = None) -> None:
         self.connection = raftsql.connect(url, autocommit=True, consistency="session")
 
     def create(self) -> None:
-        """Make the table, once."""
+        """Create the table if it doesn't exist."""
         self.connection.execute(SCHEMA)
 
     @property
-    def seen(self) -> str:
-        """How much this process has seen: hand it to another one, and that one sees it too."""
+    def bookmark(self) -> str:
+        """The latest state that this client has seen. Assign it to another client to share it."""
         return self.connection.bookmark
 
-    @seen.setter
-    def seen(self, bookmark: str) -> None:
+    @bookmark.setter
+    def bookmark(self, bookmark: str) -> None:
         self.connection.bookmark = bookmark
 
     def put(self, key: str, value: str | None) -> Setting:
-        """Set it, or with None remove it."""
-        return Setting(*self._one(PUT, {"key": key, "value": value}))
+        """Set a value, or delete the setting if `value` is None."""
+        return Setting(*self._fetch_one(PUT, {"key": key, "value": value}))
 
     def swap(self, setting: Setting, value: str) -> Setting | None:
-        """Set it if no other program has changed it meanwhile; else return None."""
-        row = self._one(SWAP, {"key": setting.key, "value": value, "version": setting.version})
+        """Set a value if the setting is still at the same version. Otherwise, return None."""
+        row = self._fetch_one(
+            SWAP, {"key": setting.key, "value": value, "version": setting.version}
+        )
         return Setting(*row) if row else None
 
     def read(self, key: str) -> Setting | None:
-        """What it is, at the level `session`."""
-        row = self._one("SELECT key, value, version FROM setting WHERE key = ?", (key,))
+        """Return a setting, or None if it was never set."""
+        row = self._fetch_one("SELECT key, value, version FROM setting WHERE key = ?", (key,))
         return Setting(*row) if row else None
 
     def watch(self) -> Iterator[Setting]:
-        """Each change from now on, as soon as it is committed."""
+        """Return an iterator over all future changes, in commit order."""
         return (
             Setting(**new)
             for changes in self.connection.watch("setting")
@@ -97,12 +99,12 @@ class Settings:
             if new and kind != "schema"
         )
 
-    def _one(self, sql: str, parameters: Any) -> Any:
+    def _fetch_one(self, sql: str, parameters: Any) -> Any:
         return self.connection.execute(sql, parameters).fetchone()
 
 
-def near(url: str, number: int) -> str:
-    """The same cluster, with another node first: that one is asked as long as it works."""
+def prefer_node(url: str, number: int) -> str:
+    """Rotate the URL's nodes, so that the driver prefers the node at index `number`."""
     scheme, _, rest = url.partition("://")
     hosts, _, options = rest.partition("/")
     nodes = hosts.split(",")
@@ -111,66 +113,68 @@ def near(url: str, number: int) -> str:
 
 
 def reader(url: str, pipe: Pipe) -> None:
-    """Get a bookmark, read, and say what was read and at which node."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the process that started it.
+    """For each bookmark received, read the setting and send it back with the node's address."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     settings = Settings(url)
     while True:
         try:
-            settings.seen = pipe.recv()
+            settings.bookmark = pipe.recv()
         except EOFError:
             return
-        found = settings.read("limit")
-        pipe.send((found, settings.connection.node))
+        setting = settings.read("limit")
+        pipe.send((setting, settings.connection.node))
 
 
-def show(url: str, changes: int) -> None:
-    """Write, and let readers at all nodes read just after it."""
+def demo(url: str, changes: int) -> None:
+    """Write a setting repeatedly, and check that a reader on each node sees every write."""
     spawn = multiprocessing.get_context("spawn")
     pipes: list[Pipe] = []
     for number in range(3):
-        ours, theirs = spawn.Pipe()
-        spawn.Process(target=reader, args=(near(url, number), theirs), daemon=True).start()
-        theirs.close()
-        pipes.append(ours)
+        parent_end, child_end = spawn.Pipe()
+        spawn.Process(
+            target=reader, args=(prefer_node(url, number), child_end), daemon=True
+        ).start()
+        child_end.close()
+        pipes.append(parent_end)
     settings = Settings(url)
     settings.create()
     for value in range(changes):
         written = settings.put("limit", str(value))
         for pipe in pipes:
-            pipe.send(settings.seen)
-        print(f"written {written.value} as version {written.version}; read", end=" ")
+            pipe.send(settings.bookmark)
+        print(f"wrote {written.value} as version {written.version}; read", end=" ")
         for pipe in pipes:
-            found, node = pipe.recv()
-            assert found.version >= written.version, "a bookmark was not honoured"
-            print(f"{found.value} at {node}", end="  ")
+            setting, node = pipe.recv()
+            assert setting.version >= written.version, "the read ignored the bookmark"
+            print(f"{setting.value} at {node}", end="  ")
         print(flush=True)
 
 
 def main() -> None:
-    """The demonstration, or one command."""
-    parser = argparse.ArgumentParser("examples.settings", description="a store of settings")
-    parser.add_argument("--changes", type=int, default=10)
+    """Run the demonstration, or one of the commands."""
+    parser = argparse.ArgumentParser("examples.settings", description="Run a configuration store.")
+    parser.add_argument("--changes", type=int, default=10, help="number of writes in the demo")
     commands = parser.add_subparsers(dest="command")
     command = commands.add_parser("set")
     command.add_argument("key")
     command.add_argument("value")
     command = commands.add_parser("get")
     command.add_argument("key")
-    command.add_argument("--seen", metavar="BOOKMARK", help="see at least what its giver saw")
+    command.add_argument("--bookmark", help="wait until the writes up to this bookmark are visible")
     commands.add_parser("watch")
     options = parser.parse_args()
     if options.command is None:
         with cluster() as url:
-            show(url, options.changes)
+            demo(url, options.changes)
         return
     settings = Settings()
     settings.create()
     if options.command == "set":
         settings.put(options.key, options.value)
-        print(settings.seen)
+        print(settings.bookmark)
     elif options.command == "get":
-        if options.seen:
-            settings.seen = options.seen
+        if options.bookmark:
+            settings.bookmark = options.bookmark
         print(settings.read(options.key))
     else:
         for setting in settings.watch():

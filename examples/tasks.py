@@ -1,10 +1,11 @@
-"""A task queue: every task is done once, though its workers die in the middle of them.
+"""A task queue that completes every task exactly once, even if workers crash.
 
-    python -m examples.tasks                  # workers are killed on the way; the books must agree
+    python -m examples.tasks                  # kills workers at random, then checks the totals
 
-The tasks are payments. A worker claims one for a while (a lease), does it, and marks it done in the
-same transaction as its effect. When it dies, or is too slow, the lease ends and the task is
-another worker's. Claims are counted: who comes back late finds that his claim is not the last one.
+Each task is a payment. A worker claims a task with a time-limited lease. It then makes the payment
+and marks the task as done in one transaction. If the worker crashes or is too slow, the lease
+expires and another worker claims the task. Each claim increments a counter, which acts as a fencing
+token: a worker can finish a task only if it holds the latest claim.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ CREATE INDEX IF NOT EXISTS task_to_do ON task(id) WHERE done_by IS NULL;
 CREATE TABLE IF NOT EXISTS account(payee TEXT PRIMARY KEY, cents INTEGER NOT NULL);
 """
 
-# One statement takes a task and returns it: no other worker can come between, and the driver may
-# repeat it after a lost answer, since a repeated write gets the first answer. The time is the
-# cluster's, the same on every node, and never goes back; no worker's clock matters.
+# A single statement claims a task and returns it, so two workers can't claim the same task. If the
+# response is lost, the driver retries and gets the original result. unixepoch() reads the cluster's
+# clock, which never goes backward, so the workers' clocks don't matter.
 CLAIM = """
 UPDATE task SET claims = claims + 1, leased_until = unixepoch('subsec') + :seconds
 WHERE id = (
@@ -49,11 +50,11 @@ DONE = "UPDATE task SET done_by = ? WHERE id = ? AND claims = ? AND done_by IS N
 PAY = """
 INSERT INTO account VALUES (?, ?) ON CONFLICT DO UPDATE SET cents = cents + excluded.cents
 """
-TO_DO = "SELECT count(*) FROM task WHERE done_by IS NULL"
+COUNT_PENDING = "SELECT count(*) FROM task WHERE done_by IS NULL"
 
 
 class Task(NamedTuple):
-    """A task in the hands of a worker; `claim` is the how manieth hands these are."""
+    """A claimed task. `claim` is the number of times that the task has been claimed."""
 
     id: int
     payee: str
@@ -62,82 +63,84 @@ class Task(NamedTuple):
 
 
 def claim(connection: raftsql.Connection, seconds: float) -> Task | None:
-    """The next task, for so long; None when there is none to be had now."""
+    """Lease the next task for `seconds`. Return None if no task is available."""
     row = connection.execute(CLAIM, {"seconds": seconds}).fetchone()
     return Task(*row) if row else None
 
 
 def finish(connection: raftsql.Connection, task: Task, worker: str) -> bool:
-    """Mark it done, and pay, together; False, and nothing is paid, if the claim is not the last."""
+    """Make the payment and mark the task as done. Return False if the claim is out of date."""
 
-    def both(connection: raftsql.Connection) -> bool:
+    def pay(connection: raftsql.Connection) -> bool:
         if not connection.execute(DONE, (worker, task.id, task.claim)).rowcount:
             return False
         connection.execute(PAY, (task.payee, task.cents))
         return True
 
-    return connection.run_transaction(both)
+    return connection.run_transaction(pay)
 
 
 def work(url: str, worker: str, lease: float) -> None:
-    """Do tasks until none is left, in a process that may be killed at any time."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the process that started it.
+    """Process tasks until all are done. The process may be killed at any time."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     connection = raftsql.connect(url, autocommit=True)
-    while connection.execute(TO_DO).fetchone() != (0,):
+    while connection.execute(COUNT_PENDING).fetchone() != (0,):
         task = claim(connection, lease)
         if task is None:
-            time.sleep(lease / 10)  # All are in other hands.
+            time.sleep(lease / 10)  # Other workers have claimed the remaining tasks.
             continue
-        time.sleep(random.uniform(0.01, 0.05))  # The work itself.
+        time.sleep(random.uniform(0.01, 0.05))  # Simulate the work.
         finish(connection, task, worker)
     connection.close()
 
 
 def fill(connection: raftsql.Connection, count: int) -> None:
-    """Put so many tasks into the queue."""
+    """Add `count` tasks to the queue."""
     rows = [(random.choice(("Ada", "Grace", "Barbara")), 100 + k) for k in range(count)]
     connection.executemany("INSERT INTO task(payee, cents) VALUES (?, ?)", rows)
 
 
-def run(url: str, *, tasks: int, workers: int, deaths: int, lease: float) -> None:
-    """Let workers do tasks, and kill some of them on the way."""
+def run(url: str, *, tasks: int, workers: int, kills: int, lease: float) -> None:
+    """Run workers until all tasks are done, killing `kills` of them along the way."""
     connection = raftsql.connect(url, autocommit=True)
     connection.executescript(SCHEMA)
     fill(connection, tasks)
     spawn = multiprocessing.get_context("spawn")
-    crew: list[BaseProcess] = []
-    while (left := connection.execute(TO_DO).fetchone()[0]) or any(w.is_alive() for w in crew):
-        crew = [worker for worker in crew if worker.is_alive()]
-        while left and len(crew) < workers:
+    processes: list[BaseProcess] = []
+    while (remaining := connection.execute(COUNT_PENDING).fetchone()[0]) or any(
+        w.is_alive() for w in processes
+    ):
+        processes = [worker for worker in processes if worker.is_alive()]
+        while remaining and len(processes) < workers:
             name = f"worker-{random.randrange(10**6)}"
-            crew.append(spawn.Process(target=work, args=(url, name, lease), daemon=True))
-            crew[-1].start()
+            processes.append(spawn.Process(target=work, args=(url, name, lease), daemon=True))
+            processes[-1].start()
         time.sleep(0.3)
-        if deaths and left < tasks:
-            deaths -= 1
-            random.choice(crew).kill()
-            print(f"{left} tasks left; a worker is killed", flush=True)
+        if kills and remaining < tasks:
+            kills -= 1
+            random.choice(processes).kill()
+            print(f"{remaining} tasks left; killed a worker", flush=True)
     report(connection)
     connection.close()
 
 
 def report(connection: raftsql.Connection) -> None:
-    """Compare the tasks with the accounts; both come from one moment."""
+    """Compare the total of the tasks with the total of the accounts, in one snapshot."""
     with connection.transaction():
         done, claims, owed = connection.execute(
             "SELECT count(done_by), sum(claims), sum(cents) FROM task"
         ).fetchone()
         (paid,) = connection.execute("SELECT sum(cents) FROM account").fetchone()
-    print(f"{done} tasks done, {claims - done} of them taken over from others")
+    print(f"{done} tasks done, {claims - done} claimed again after a lease expired")
     print(f"{owed} cents owed, {paid} paid: {'equal' if owed == paid else 'NOT EQUAL'}")
 
 
 def main() -> None:
-    """Run the queue on RAFTSQL_URL's cluster, or on one of its own."""
-    parser = argparse.ArgumentParser("examples.tasks", description="a task queue")
+    """Run the queue on the cluster in RAFTSQL_URL, or on a temporary cluster."""
+    parser = argparse.ArgumentParser("examples.tasks", description="Run a task queue.")
     parser.add_argument("--tasks", type=int, default=200)
     parser.add_argument("--workers", type=int, default=4)
-    parser.add_argument("--deaths", type=int, default=5, help="how many workers are killed")
+    parser.add_argument("--kills", type=int, default=5, help="number of workers to kill")
     parser.add_argument("--lease", type=float, default=2.0, metavar="SECONDS")
     with cluster() as url:
         run(url, **vars(parser.parse_args()))

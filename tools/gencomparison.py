@@ -1,6 +1,6 @@
-"""Write the ratios of docs/concepts/comparison.md from docs/reference/benchmarks.md.
+"""Generate the table of ratios in docs/concepts/comparison.md from docs/reference/benchmarks.md.
 
-A measurement is told in one place; who compares takes it from there. --check only compares.
+With --check, exit with an error if the table is out of date instead of updating it.
 """
 
 import re
@@ -33,58 +33,58 @@ row, which hides PostgreSQL's ability to run transactions concurrently.
 """
 
 
-def measured() -> dict[str, dict[str, str]]:
-    """The table of three nodes: each workload's cells by their heading."""
+def load_results() -> dict[str, dict[str, str]]:
+    """Return the three-node benchmark results, keyed by workload and then by column heading."""
     text = (ROOT / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
     lines = text[text.index("| workload |") :].splitlines()
-    heads = [head.strip() for head in lines[0].strip("|").split("|")]
-    found = {}
+    headings = [heading.strip() for heading in lines[0].strip("|").split("|")]
+    results = {}
     for line in lines[2:]:
         if not line.startswith("|"):
             break
-        cells = dict(zip(heads, (cell.strip() for cell in line[1:-1].split("|")), strict=True))
+        cells = dict(zip(headings, (cell.strip() for cell in line[1:-1].split("|")), strict=True))
         if cells.get("nodes") == "3":
-            found[cells["workload"]] = cells
-    return found
+            results[cells["workload"]] = cells
+    return results
 
 
 def ratio(cell: str) -> str:
-    """By how many times ours is better, as the table has it: in bold where it is worse."""
-    found = re.search(r"\*{0,2}x[\d.]+\*{0,2}$", cell)
-    return found[0].replace("x", "") if found else ""
+    """Extract the ratio from a results cell, keeping its bold formatting."""
+    match = re.search(r"\*{0,2}x[\d.]+\*{0,2}$", cell)
+    return match[0].replace("x", "") if match else ""
 
 
 def table(rows: tuple[str, ...]) -> str:
-    """Our figures, and ours divided by each peer's."""
-    known = measured()
-    if missing := [row for row in rows if row not in known]:
-        sys.exit(f"the measurements have no {missing}: see tools/gencomparison.py")
-    chosen = [known[row] for row in rows]
+    """Return a Markdown table of raftsql's rates and their ratios to the other systems."""
+    results = load_results()
+    if missing := [row for row in rows if row not in results]:
+        sys.exit(f"workloads missing from the benchmark results: {missing}")
+    chosen = [results[row] for row in rows]
     lines = [f"| three nodes | raftsql | {' | '.join(f'to {peer}' for peer in PEERS)} |"]
     lines.append("|---|---|" + "---|" * len(PEERS))
     for cells in chosen:
-        ours = cells["raftsql"].partition(" (")[0]
+        rate = cells["raftsql"].partition(" (")[0]
         ratios = " | ".join(ratio(cells.get(peer, "")) for peer in PEERS)
-        lines.append(f"| {cells['workload']} | {ours} | {ratios} |")
+        lines.append(f"| {cells['workload']} | {rate} | {ratios} |")
     return "\n".join(lines)
 
 
-def written() -> str:
-    """The page, with the table between its marks."""
+def render() -> str:
+    """Return the text of the comparison page with an up-to-date table."""
     text = PAGE.read_text(encoding="utf-8")
-    marked = re.compile(r"(<!-- ratios -->\n).*?(<!-- end of ratios -->)", re.DOTALL)
-    if not marked.search(text):
-        sys.exit(f"{PAGE} has lost the marks around its ratios")
-    return marked.sub(lambda found: f"{found[1]}{table(WORKLOADS)}\n{found[2]}", text)
+    markers = re.compile(r"(<!-- ratios -->\n).*?(<!-- end of ratios -->)", re.DOTALL)
+    if not markers.search(text):
+        sys.exit(f"missing <!-- ratios --> markers in {PAGE}")
+    return markers.sub(lambda match: f"{match[1]}{table(WORKLOADS)}\n{match[2]}", text)
 
 
 def main() -> None:
     """Update the page, or with --check verify that it is up to date."""
-    text = written()
+    text = render()
     if "--check" not in sys.argv:
         PAGE.write_text(text, encoding="utf-8")
     elif text != PAGE.read_text(encoding="utf-8"):
-        sys.exit(f"{PAGE} is stale, run `make configuration`")
+        sys.exit(f"{PAGE} is out of date; run `make configuration`")
 
 
 if __name__ == "__main__":

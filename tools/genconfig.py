@@ -1,4 +1,7 @@
-"""Write the tables in the documents that the code defines; with --check, only compare."""
+"""Generate the tables of settings and metrics in the reference documentation.
+
+With --check, exit with an error if a table is out of date instead of updating it.
+"""
 
 import sys
 from pathlib import Path
@@ -8,27 +11,27 @@ from raftsql.server import metrics, settings
 DOCS = Path(__file__).parent.parent / "docs"
 
 
-def written(page: str, name: str, table: str) -> str:
-    """The page, with the table between its marks as it is now."""
+def replace_table(page: str, name: str, table: str) -> str:
+    """Return the page with `table` inserted between the markers for `name`."""
     begin, end = f"<!-- {name} -->\n", f"<!-- end of {name} -->"
-    before, began, rest = page.partition(begin)
-    _, ended, after = rest.partition(end)
-    if not began or not ended:
-        sys.exit(f"a page has lost the marks around its table of {name}")
+    before, has_begin, rest = page.partition(begin)
+    _, has_end, after = rest.partition(end)
+    if not has_begin or not has_end:
+        sys.exit(f"missing markers around the {name} table")
     return f"{before}{begin}{table}\n{end}{after}"
 
 
 def main() -> None:
-    """Settings and metrics, each to its page."""
+    """Update both pages, or with --check verify that they are up to date."""
     for page, name, table in (
         ("reference/configuration.md", "settings", settings.table()),
         ("reference/metrics.md", "metrics", metrics.table()),
     ):
         text = (DOCS / page).read_text()
         if "--check" not in sys.argv:
-            (DOCS / page).write_text(written(text, name, table))
-        elif written(text, name, table) != text:
-            sys.exit(f"docs/{page} is stale, run `make configuration`")
+            (DOCS / page).write_text(replace_table(text, name, table))
+        elif replace_table(text, name, table) != text:
+            sys.exit(f"docs/{page} is out of date; run `make configuration`")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
-"""What hatchling adds to the packages: the project's address, and a README whose links lead there.
+"""A hatchling hook that sets the package's project URLs and README.
 
-The address is in the variable REPOSITORY, such as https://example.org/owner/raftsql: a clone does
-not know where it will be published. Without it the README stays as it is.
+Relative links don't work on a package index. If the REPOSITORY environment variable contains the
+repository's URL, such as https://example.org/owner/raftsql, the hook makes the README's links
+absolute. Otherwise, it leaves the README unchanged and sets no URLs.
 """
 
 import os
@@ -14,28 +15,28 @@ ROOT = Path(__file__).parent.parent
 _RELATIVE = re.compile(r"(?P<image>!?)(?P<text>\[[^\]]*\])\((?!https?:|#)(?P<target>[^)\s]+)\)")
 
 
-class Addresses(MetadataHookInterface):
-    """Sets `readme` and `urls`."""
+class ProjectMetadataHook(MetadataHookInterface):
+    """The hook that sets the `readme` and `urls` metadata fields."""
 
     def update(self, metadata: dict[str, object]) -> None:
         text = (ROOT / "README.md").read_text(encoding="utf-8")
-        if home := os.environ.get("REPOSITORY", "").rstrip("/"):
+        if repository := os.environ.get("REPOSITORY", "").rstrip("/"):
             tag = f"v{metadata['version']}"
-            text = absolute(text, home, tag)
+            text = absolute(text, repository, tag)
             metadata["urls"] = {
-                "Source": home,
-                "Documentation": f"{home}/blob/{tag}/README.md#documentation",
-                "Changelog": f"{home}/blob/{tag}/CHANGELOG.md",
-                "Issues": f"{home}/issues",
+                "Source": repository,
+                "Documentation": f"{repository}/blob/{tag}/README.md#documentation",
+                "Changelog": f"{repository}/blob/{tag}/CHANGELOG.md",
+                "Issues": f"{repository}/issues",
             }
         metadata["readme"] = {"content-type": "text/markdown", "text": text}
 
 
-def absolute(text: str, home: str, tag: str) -> str:
-    """The text with the repository's address before each link within it."""
+def absolute(text: str, repository: str, tag: str) -> str:
+    """Return the Markdown text with its relative links pointing to the repository at `tag`."""
 
-    def whole(link: re.Match[str]) -> str:
+    def replace(link: re.Match[str]) -> str:
         kind = "raw" if link["image"] else "blob"
-        return f"{link['image']}{link['text']}({home}/{kind}/{tag}/{link['target']})"
+        return f"{link['image']}{link['text']}({repository}/{kind}/{tag}/{link['target']})"
 
-    return _RELATIVE.sub(whole, text)
+    return _RELATIVE.sub(replace, text)

@@ -1,8 +1,8 @@
-"""A library: Django with its admin, four worker processes, and a cluster that may lose any node.
+"""A lending library built with Django, served by four gunicorn workers.
 
     python -m examples.library                # then open http://127.0.0.1:8000/
 
-The librarian logs in at /admin/ as "admin", with the password "admin".
+Log in at /admin/ with the user name "admin" and the password "admin".
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from examples.cluster import cluster
 TITLES = ("Dune", "Emma", "Momo", "Ulysses")
 
 
-def furnish() -> None:
-    """Make the tables, and put in a librarian and some books; all of it may be there already."""
+def seed_database() -> None:
+    """Run the migrations, and create the admin user and some books if they don't exist."""
     import django
     from django.core.management import call_command
 
@@ -38,12 +38,14 @@ def furnish() -> None:
 
 def main() -> None:
     """Serve until Ctrl-C."""
-    parser = argparse.ArgumentParser("examples.library", description="a library")
+    parser = argparse.ArgumentParser(
+        "examples.library", description="Serve a Django lending library."
+    )
     parser.add_argument("--port", type=int, default=8000)
     port = parser.parse_args().port
     with cluster() as url:
         os.environ |= {"RAFTSQL_URL": url, "DJANGO_SETTINGS_MODULE": "examples.library.settings"}
-        furnish()
+        seed_database()
         print(f"cluster  {url}\npage     http://127.0.0.1:{port}/", flush=True)
         command = [sys.executable, "-m", "gunicorn", "--workers=4", f"--bind=127.0.0.1:{port}"]
         subprocess.run([*command, "--log-level=warning", "examples.library.wsgi"], check=False)

@@ -1,4 +1,4 @@
-"""Books and loans in Django's admin."""
+"""Admin site configuration for books and loans."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from examples.library.models import Book, Loan
 
 @admin.register(Book)
 class BookAdmin(admin.ModelAdmin):
-    """Books, with a search."""
+    """The list of books, searchable by title."""
 
     list_display = ("title", "copies")
     search_fields = ("title",)
@@ -17,7 +17,7 @@ class BookAdmin(admin.ModelAdmin):
 
 @admin.register(Loan)
 class LoanAdmin(admin.ModelAdmin):
-    """Loans, by day."""
+    """The list of loans, browsable by date."""
 
     list_display = ("book", "reader", "since")
     date_hierarchy = "since"

@@ -1,4 +1,4 @@
-"""Books, and who has them."""
+"""Models for books and loans."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from django.db import models
 
 
 class Book(models.Model):
-    """A title, of which the library has some copies."""
+    """A book title and the number of copies that the library owns."""
 
     title = models.CharField(max_length=200, unique=True)
     copies = models.PositiveIntegerField(default=1)
@@ -19,7 +19,7 @@ class Book(models.Model):
 
 
 class Loan(models.Model):
-    """A copy that a reader has at home."""
+    """One copy of a book that is lent to a reader."""
 
     book = models.ForeignKey(Book, models.PROTECT, related_name="loans")
     reader = models.CharField(max_length=100)

@@ -1,18 +1,18 @@
-"""The settings of the library."""
+"""Django settings for the library example."""
 
-SECRET_KEY = "an example has no secrets"
+SECRET_KEY = "insecure-example-key"
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "examples.library.views"
 STATIC_URL = "static/"
 USE_TZ = True
 
 DATABASES = {
-    # Without a NAME: what RAFTSQL_URL names. Each request is one transaction, so that it may be
-    # answered again if its transaction was lost with the leader.
-    "default": {"ENGINE": "raftsql_django", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None},
-    # The same database. Its reads ask the connected node alone, and may be a moment old.
-    "near": {
-        "ENGINE": "raftsql_django",
+    # NAME defaults to RAFTSQL_URL. Each request is one transaction, so that RetryMiddleware can
+    # run the request again after a failover.
+    "default": {"ENGINE": "raftsql.django", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None},
+    # The same database, read from the connected node. Results may be slightly out of date.
+    "replica": {
+        "ENGINE": "raftsql.django",
         "CONN_MAX_AGE": None,
         "OPTIONS": {"consistency": "stale"},
         "TEST": {"MIRROR": "default"},
@@ -30,7 +30,7 @@ INSTALLED_APPS = [
     "django.contrib.staticfiles",
 ]
 MIDDLEWARE = [
-    "raftsql_django.RetryMiddleware",  # the first, so that all others see each try
+    "raftsql.django.RetryMiddleware",  # first, so that retries rerun all middleware
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.common.CommonMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",

@@ -1,4 +1,4 @@
-"""The pages: all books, a loan, and what is read most."""
+"""Views and URL patterns for the library example."""
 
 from __future__ import annotations
 
@@ -13,31 +13,35 @@ from examples.library.models import Book
 
 
 def books(request: HttpRequest) -> HttpResponse:
-    """Each book, and how many copies are left."""
-    found = Book.objects.annotate(left=F("copies") - Count("loans"))
-    return render(request, "books.html", {"books": found})
+    """List the books and the number of available copies of each."""
+    catalog = Book.objects.annotate(left=F("copies") - Count("loans"))
+    return render(request, "books.html", {"books": catalog})
 
 
 @require_POST
-def lend(request: HttpRequest, number: int) -> HttpResponse:
-    """Give a copy to a reader, or answer 409 if there is none left."""
-    # Other writers wait from here on: the number of loans can't change before this one is made.
-    book = get_object_or_404(Book.objects.select_for_update(), pk=number)
+def lend(request: HttpRequest, book_id: int) -> HttpResponse:
+    """Lend a copy of a book, or respond with 409 if none is available."""
+    # select_for_update() takes the write lock, so the number of loans can't change until commit.
+    book = get_object_or_404(Book.objects.select_for_update(), pk=book_id)
     if book.loans.count() >= book.copies:
-        return HttpResponse("all copies are lent", status=409)
+        return HttpResponse("all copies are on loan", status=409)
     book.loans.create(reader=request.POST.get("reader", "a reader"))
     return redirect("/")
 
 
 def popular(request: HttpRequest) -> HttpResponse:
-    """The books with the most loans. The connected node answers, also while there is no leader."""
-    most = Book.objects.using("near").annotate(number=Count("loans")).order_by("-number")[:10]
-    return JsonResponse({book.title: book.number for book in most})
+    """Return the ten books with the most loans. This stale read works without a leader."""
+    top_books = (
+        Book.objects.using("replica")
+        .annotate(loan_count=Count("loans"))
+        .order_by("-loan_count")[:10]
+    )
+    return JsonResponse({book.title: book.loan_count for book in top_books})
 
 
 urlpatterns = [
     path("", books),
-    path("lend/<int:number>", lend),
+    path("lend/<int:book_id>", lend),
     path("popular", popular),
     path("admin/", admin.site.urls),
 ]

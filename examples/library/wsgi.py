@@ -1,4 +1,4 @@
-"""The application for gunicorn, which serves the admin's own files too."""
+"""The WSGI application for gunicorn. It also serves the admin site's static files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Pages as the tests read them: blocks of code, what they show, headings and links."""
+"""A minimal Markdown parser that extracts code blocks, heading anchors and links.
+
+An HTML comment on the line above a fenced block is the block's marker:
+
+- `<!-- output -->`: the expected output of the previous block.
+- `<!-- file: NAME -->`: a file that the reader saves as NAME.
+- `<!-- prompt -->`: a transcript of the interactive shell.
+- `<!-- screen: NAME -->`: a screen that tests/shell/test_screens.py checks.
+"""
 
 from __future__ import annotations
 
@@ -7,85 +15,93 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-_FENCE = re.compile(r"^```(?P<kind>[\w-]*)\s*$")
-_MARK = re.compile(r"^<!-- (?P<mark>[\w-]+(?:: [\w.-]+)?) -->$")
+_FENCE = re.compile(r"^(?P<indent> *)```(?P<kind>[\w-]*)\s*$")
+_MARKER = re.compile(r"^ *<!-- (?P<marker>[\w-]+(?:: [\w.-]+)?) -->$")
 _HEADING = re.compile(r"^#{1,6} (?P<text>.+?)\s*$")
+_LIST_ITEM = re.compile(r"^(?:\d+\.|-) ")
 _LINK = re.compile(r"(?<!!)\[(?:[^\]\[]|\[[^\]]*\])*\]\((?P<target>[^)\s]+)\)")
 
 
 def pages() -> list[Path]:
-    """Every page that a reader meets."""
+    """Return all documentation pages except the decision records."""
     top = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")]
     docs = sorted((ROOT / "docs").rglob("*.md"))
     return [*top, *(page for page in docs if page.parent.name != "decisions")]
 
 
 def name_of(page: Path) -> str:
-    """How the tests call a page."""
+    """Return the page's path relative to the repository root."""
     return str(page.relative_to(ROOT))
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """A piece of code: where it stands, what it is written in, and the mark above it, if any."""
+    """A code block. `kind` is its language, or "plain" or "indented" if it names none."""
 
     page: Path
     line: int
     kind: str
     text: str
-    mark: str = ""
+    marker: str = ""
 
     @property
-    def place(self) -> str:
-        """For people."""
+    def location(self) -> str:
+        """The block's position as `path:line`, for failure messages."""
         return f"{name_of(self.page)}:{self.line}"
 
 
 def blocks(page: Path) -> list[Block]:
-    """The fenced and the indented blocks of a page, in their order."""
+    """Return the page's fenced and indented code blocks in order.
+
+    Indented text inside a list item is a paragraph, so code in a list must be fenced.
+    """
     lines = page.read_text(encoding="utf-8").splitlines()
-    found: list[Block] = []
-    at = 0
-    while at < len(lines):
-        if fence := _FENCE.match(lines[at]):
-            end = lines.index("```", at + 1)
-            mark = _MARK.match(lines[at - 1]) if at else None
-            text = "\n".join(lines[at + 1 : end])
-            kind = fence["kind"] or "plain"
-            found.append(Block(page, at + 2, kind, text, mark["mark"] if mark else ""))
-            at = end
-        elif lines[at].startswith("    ") and (at == 0 or not lines[at - 1].strip()):
-            end = at
+    result: list[Block] = []
+    in_list = False
+    index = 0
+    while index < len(lines):
+        line = lines[index]
+        if line and not line.startswith(" "):
+            in_list = bool(_LIST_ITEM.match(line))
+        if fence := _FENCE.match(line):
+            indent = fence["indent"]
+            end = lines.index(f"{indent}```", index + 1)
+            comment = _MARKER.match(lines[index - 1]) if index else None
+            text = "\n".join(code.removeprefix(indent) for code in lines[index + 1 : end])
+            marker = comment["marker"] if comment else ""
+            result.append(Block(page, index + 2, fence["kind"] or "plain", text, marker))
+            index = end
+        elif line.startswith("    ") and not in_list and not lines[index - 1].strip():
+            end = index
             while end < len(lines) and (lines[end].startswith("    ") or not lines[end].strip()):
                 end += 1
-            text = "\n".join(line[4:] for line in lines[at:end]).rstrip()
-            found.append(Block(page, at + 1, "indented", text))
-            at = end - 1
-        at += 1
-    return found
+            text = "\n".join(code[4:] for code in lines[index:end]).rstrip()
+            result.append(Block(page, index + 1, "indented", text))
+            index = end - 1
+        index += 1
+    return result
 
 
 def prose(page: Path) -> str:
-    """The page without its blocks of code, in which nothing is a link or a heading."""
+    """Return the page's text with its code blocks blanked out."""
     lines = page.read_text(encoding="utf-8").splitlines()
     for block in blocks(page):
-        for number in range(block.line - 1, block.line + block.text.count("\n")):
-            lines[number] = ""
+        for index in range(block.line - 1, block.line + block.text.count("\n")):
+            lines[index] = ""
     return "\n".join(lines)
 
 
 def anchors(page: Path) -> set[str]:
-    """What may stand after the # of a link to the page."""
-    found: set[str] = set()
+    """Return the anchors of the page's headings."""
+    slugs: set[str] = set()
     for line in prose(page).splitlines():
         if heading := _HEADING.match(line):
             plain = re.sub(r"[`*]|\[([^\]]*)\]\([^)]*\)", r"\1", heading["text"]).lower()
-            slug = re.sub(r"[^\w\- ]", "", plain).replace(" ", "-")
-            found.add(slug)
-    return found
+            slugs.add(re.sub(r"[^\w\- ]", "", plain).replace(" ", "-"))
+    return slugs
 
 
 def links(page: Path) -> list[str]:
-    """The targets of all links of a page."""
-    text = re.sub(r"`[^`]*`", "", prose(page))
+    """Return the targets of the page's links."""
+    text = re.sub(r"`[^`\n]*`", "", prose(page))
     return [link["target"] for link in _LINK.finditer(text)]

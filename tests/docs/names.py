@@ -1,4 +1,4 @@
-"""The public names of raftsql, taken from the code, and the pages that have to tell of them."""
+"""Collects raftsql's public names from the code, and checks that the reference documents them."""
 
 from __future__ import annotations
 
@@ -26,119 +26,124 @@ DOCS = Path(__file__).parents[2] / "docs"
 SUBCOMMANDS = ("add", "passwd", "remove", "grant", "revoke", "list")
 
 
-class Named(NamedTuple):
-    """A public name, and how a page would write it."""
+class PublicName(NamedTuple):
+    """A public name and the regular expression that finds it in a page."""
 
     name: str
-    written: str
+    pattern: str
 
 
-class Kind(NamedTuple):
-    """Names of one kind, and the pages that may tell about them."""
+class Category(NamedTuple):
+    """A category of public names, and the pages that may document them."""
 
     title: str
-    names: list[Named]
-    homes: tuple[str, ...]
+    names: list[PublicName]
+    pages: tuple[str, ...]
 
 
 def word(name: str) -> str:
-    """A name that is neither the beginning nor the end of a longer one."""
+    """Return a pattern that matches `name`, but not as part of a longer name."""
     return rf"(?<![\w.-]){re.escape(name)}(?![\w-])"
 
 
-def named(names: Iterable[str]) -> list[Named]:
-    """Names that a page writes as they are."""
-    return [Named(name, word(name)) for name in names]
+def named(names: Iterable[str]) -> list[PublicName]:
+    """Return a PublicName for each name that must appear verbatim."""
+    return [PublicName(name, word(name)) for name in names]
 
 
-def helped(*arguments: str) -> list[str]:
-    """The flags of a command, from its `--help`."""
-    said = StringIO()
+def help_flags(*arguments: str) -> list[str]:
+    """Return the flags listed by a command's `--help`."""
+    output = StringIO()
     wide = patch.dict(os.environ, COLUMNS="240")
-    with wide, suppress(SystemExit), redirect_stdout(said):
+    with wide, suppress(SystemExit), redirect_stdout(output):
         cli_main.main([*arguments, "--help"])
-    found = re.findall(r"^ {2}(?:-h, )?(--?[\w-]+)", said.getvalue(), re.MULTILINE)
-    return [flag for flag in found if flag != "--help"]
+    result = re.findall(r"^ {2}(?:-h, )?(--?[\w-]+)", output.getvalue(), re.MULTILINE)
+    return [flag for flag in result if flag != "--help"]
 
 
-def flags() -> list[Named]:
-    """The flags of all commands but `serve`, whose flags are settings."""
-    found = []
+def flags() -> list[PublicName]:
+    """Return the flags of all commands except `serve`, whose flags are settings."""
+    result = []
     calls: list[tuple[str, ...]] = [
         (name,) for name in cli_main.COMMANDS if name not in ("serve", "user")
     ]
-    calls += [("user", what) for what in SUBCOMMANDS]
+    calls += [("user", subcommand) for subcommand in SUBCOMMANDS]
     for call in calls:
-        for flag in helped(*call):
+        for flag in help_flags(*call):
             name = f"{' '.join(call)} {flag}"
-            written = rf"(?s)(?=.*raftsql {call[0]}\b)(?=.*{word(flag)})"
-            found.append(Named(name, written))
-    return found
+            pattern = rf"(?s)(?=.*raftsql {call[0]}\b)(?=.*{word(flag)})"
+            result.append(PublicName(name, pattern))
+    return result
 
 
 def errors() -> list[str]:
-    """The exceptions of the driver."""
+    """Return the names of the driver's exception classes."""
     classes = {name: getattr(raftsql_driver, name) for name in raftsql_driver.__all__}
-    return [n for n, one in classes.items() if isinstance(one, type) and issubclass(one, Exception)]
+    return [
+        n for n, item in classes.items() if isinstance(item, type) and issubclass(item, Exception)
+    ]
 
 
-def pages() -> list[Named]:
-    """What a node serves over HTTP."""
+def http_endpoints() -> list[PublicName]:
+    """Return the paths of a node's monitoring endpoints."""
     return named(re.findall(r'Route\("(/\w+)"', inspect.getsource(web)))
 
 
-def kinds() -> list[Kind]:
-    """All of it."""
-    operating = ("reference/cli.md", "operations/security.md", "guides/console.md", "operations/runbooks/lost-quorum.md")
+def categories() -> list[Category]:
+    """Return all categories of public names."""
+    cli_pages = (
+        "reference/cli.md",
+        "operations/security.md",
+        "guides/console.md",
+        "operations/runbooks/lost-quorum.md",
+    )
     shell = [
         flag
         for action in shell_command.parser()._actions
         for flag in action.option_strings
         if flag not in ("-h", "--help")
     ]
-    settings = [*(one.name for one in SETTINGS), "--config", "--print-config"]
+    settings = [*(item.name for item in SETTINGS), "--config", "--print-config"]
     variables = [f"RAFTSQL_{name}" for name in OTHER_VARIABLES]
-    measured = [f"raftsql_{one.name}" for one in metrics.METRICS]
-    others = [
-        Named(f"raftsql.{name}", rf"\b{name}\b")
-        for name in raftsql_driver.__all__
-        if name not in errors()
-    ]
+    metric_names = [f"raftsql_{item.name}" for item in metrics.METRICS]
     return [
-        Kind("Commands", _commands(), operating),
-        Kind("Flags of commands", flags(), operating),
-        Kind("Settings of a node", named(settings), ("reference/configuration.md",)),
-        Kind("Variables of the environment", named(variables), ("reference/configuration.md", "guides/driver.md")),
-        Kind("Options of the shell", named(shell), ("guides/shell.md",)),
-        Kind("Commands of the shell", named(commands.registry()), ("guides/shell.md",)),
-        Kind("Formats of the shell", named(MODES), ("guides/shell.md",)),
-        Kind("Options of a URL", named([*conninfo._OPTIONS, "host"]), ("guides/driver.md",)),
-        Kind(
-            "Levels of reads",
-            named(one.name.lower() for one in frames.Consistency),
+        Category("Commands", _commands(), cli_pages),
+        Category("Command flags", flags(), cli_pages),
+        Category("Node settings", named(settings), ("reference/configuration.md",)),
+        Category(
+            "Environment variables",
+            named(variables),
+            ("reference/configuration.md", "reference/connection.md"),
+        ),
+        Category("Shell options", named(shell), ("reference/shell.md",)),
+        Category("Shell commands", named(commands.registry()), ("reference/shell.md",)),
+        Category("Shell formats", named(MODES), ("reference/shell.md",)),
+        Category("URL options", named([*conninfo._OPTIONS, "host"]), ("reference/connection.md",)),
+        Category(
+            "Consistency levels",
+            named(item.name.lower() for item in frames.Consistency),
             ("concepts/consistency.md",),
         ),
-        Kind("Errors", named(errors()), ("concepts/transactions.md", "guides/driver.md")),
-        Kind("Other names of the driver", others, ("guides/driver.md", "guides/from-sqlite3.md")),
-        Kind("Pages over HTTP", pages(), ("operations/monitoring.md",)),
-        Kind("Metrics", named(measured), ("reference/metrics.md",)),
+        Category("Errors", named(errors()), ("reference/errors.md",)),
+        Category("HTTP endpoints", http_endpoints(), ("operations/monitoring.md",)),
+        Category("Metrics", named(metric_names), ("reference/metrics.md",)),
     ]
 
 
-def _commands() -> list[Named]:
-    return [Named(f"raftsql {name}", rf"raftsql {name}\b") for name in cli_main.COMMANDS]
+def _commands() -> list[PublicName]:
+    return [PublicName(f"raftsql {name}", rf"raftsql {name}\b") for name in cli_main.COMMANDS]
 
 
-def untold(kind: Kind) -> list[str]:
-    """The names of a kind that none of its pages tells about."""
-    return [one.name for one in kind.names if not is_told(one, kind.homes)]
+def undocumented(category: Category) -> list[str]:
+    """Return the names in a category that none of its pages documents."""
+    return [item.name for item in category.names if not is_documented(item, category.pages)]
 
 
-def is_told(one: Named, homes: tuple[str, ...]) -> bool:
-    """Whether a section of one of these pages has a name."""
-    return any(re.search(one.written, text) for home in homes for text in sections(DOCS / home))
+def is_documented(item: PublicName, pages: tuple[str, ...]) -> bool:
+    """Return whether a section of one of the pages mentions the name."""
+    return any(re.search(item.pattern, text) for page in pages for text in sections(DOCS / page))
 
 
 def sections(page: Path) -> list[str]:
-    """What stands below each of a page's headings."""
+    """Split a page at its headings, and return the text of each section."""
     return re.split(r"^#{1,3} .+$", page.read_text("utf-8"), flags=re.MULTILINE)[1:]

@@ -1,7 +1,8 @@
-"""A reader who types what a page says, in the page's order, and compares what is shown.
+"""Runs a page's code blocks in order, as a reader would, and compares the output.
 
-Addresses of the pages stand for those of real nodes, and are turned back in what these say. In
-shown output `…` stands for anything within a line, and a line that is nothing else for any lines.
+The addresses in a page are replaced with those of real nodes, and replaced back in the output. In
+expected output, `…` matches any text within a line, and a line containing only `…` matches any
+number of lines.
 """
 
 from __future__ import annotations
@@ -28,37 +29,38 @@ from tests.nodes import BOUND_SECONDS, status_of, until
 from tests.shell.terminal import Terminal
 
 COMMAND_SECONDS = 60.0
-PEERS_ARE = 1_000
-"""With TLS a node's peers are served at its port plus this."""
+PEER_PORT_OFFSET = 1_000
+"""The distance between a node's client port and its peer port when TLS is enabled."""
 PROGRAMS = (
     "raftsql", "make", "python", "pytest", "pip", "curl", "kill", "systemctl", "git",
     "cat", "echo", "mv", "openssl", "sed", "sqlite3",
 )  # fmt: skip
-"""A line that begins with one of these is a command, also in an indented block."""
+"""An indented block is run as shell commands if it starts with one of these programs."""
 _SECONDS = re.compile(r"\d+\\\.\d+\\ s\b")
-"""How long something took, in a pattern."""
+"""A duration in regex-escaped expected output. Durations vary from run to run."""
 SSH = "import subprocess, sys; sys.exit(subprocess.call(sys.argv[2], shell=True))"
-"""Another machine, which is this one."""
+"""A replacement for ssh that runs the command locally."""
 SERVICES = re.compile(r"raftsql (?:up|serve)\b(?!.*--(?:print-config|help|version))")
 
 
 class Session:
-    """What lasts from block to block of one page: files, variables, names of Python, nodes."""
+    """The state shared by a page's blocks: files, environment, Python globals and nodes."""
 
-    def __init__(self, folder: Path, addresses: list[str] | None = None) -> None:
-        self.folder = folder
-        self.said = ""
-        self.places: dict[str, str] = {}
-        self.scenes: dict[str, Callable[[Session, str], str | None]] = {}
-        """What else happens at a line that begins so; the line to run instead, or None."""
+    def __init__(self, directory: Path, addresses: list[str] | None = None) -> None:
+        self.directory = directory
+        self.output = ""
+        self.substitutions: dict[str, str] = {}
+        self.hooks: dict[str, Callable[[Session, str], str | None]] = {}
+        """Callbacks by command prefix. Each returns the command to run instead, or None to skip
+        it."""
         self.services: dict[str, nodes.Process] = {}
         self.names: dict[str, Any] = {"__name__": "page"}
         self.environment = self._environment()
         if addresses:
-            self.settle(addresses)
+            self.use_cluster(addresses)
 
     def _environment(self) -> dict[str, str]:
-        programs = self.folder / "programs"
+        programs = self.directory / "programs"
         nodes.put_program(programs)
         for name, module in (
             ("python", sys.executable),
@@ -67,81 +69,85 @@ class Session:
             program = programs / name
             program.write_text(f'#!/bin/sh\nexec {module} "$@"\n')
             program.chmod(program.stat().st_mode | stat.S_IXUSR)
-        kept = {name: v for name, v in os.environ.items() if not name.startswith("RAFTSQL_")}
-        kept |= {"PATH": f"{programs}:{kept['PATH']}", "HOME": str(self.folder), "PAGER": "cat"}
-        kept |= {"PYTHONPATH": str(ROOT), "NO_COLOR": "1", "TMPDIR": str(self.folder)}
-        return kept
+        environment = {name: v for name, v in os.environ.items() if not name.startswith("RAFTSQL_")}
+        environment |= {
+            "PATH": f"{programs}:{environment['PATH']}",
+            "HOME": str(self.directory),
+            "PAGER": "cat",
+        }
+        environment |= {"PYTHONPATH": python_path, "NO_COLOR": "1", "TMPDIR": str(self.directory)}
+        return environment
 
-    def settle(self, addresses: list[str]) -> None:
-        """From here on the addresses of the pages mean these."""
+    def use_cluster(self, addresses: list[str]) -> None:
+        """Map the default addresses in the documentation to these nodes."""
         documented = ["127.0.0.1:4001", "127.0.0.1:4002", "127.0.0.1:4003"]
-        self.places.update(zip(documented, addresses, strict=False))
+        self.substitutions.update(zip(documented, addresses, strict=False))
         url = f"raftsql://{','.join(addresses)}/"
         self.environment.setdefault("RAFTSQL_URL", url)
         self.names.setdefault("url", f"raftsql://{addresses[0]}/")
 
-    def real(self, text: str) -> str:
-        """A page's text with what its places stand for."""
-        for documented, real in self.places.items():
-            text = text.replace(documented, real)
+    def to_actual(self, text: str) -> str:
+        """Replace documented addresses and paths with the ones used in this test."""
+        for documented, actual in self.substitutions.items():
+            text = text.replace(documented, actual)
         return text
 
-    def shown(self, text: str) -> str:
-        """What a program says, as the page would have it."""
-        for documented, real in self.places.items():
-            text = text.replace(real, documented)
+    def to_documented(self, text: str) -> str:
+        """Replace this test's addresses and paths with the documented ones."""
+        for documented, actual in self.substitutions.items():
+            text = text.replace(actual, documented)
         return text
 
-    def play(self, block: Block) -> None:
-        """Do what a reader would do with the block."""
-        if block.mark.startswith("file: "):
-            target = self.folder / block.mark.removeprefix("file: ")
-            target.write_text(self.real(block.text) + "\n", encoding="utf-8")
-        elif block.mark == "output":
-            assert_shown(block.text, self.said)
-        elif block.mark == "prompt":
+    def run_block(self, block: Block) -> None:
+        """Run the block, save it as a file, or compare it with the last output."""
+        if block.marker.startswith("file: "):
+            target = self.directory / block.marker.removeprefix("file: ")
+            target.write_text(self.to_actual(block.text) + "\n", encoding="utf-8")
+        elif block.marker == "output":
+            assert_output(block.text, self.output)
+        elif block.marker == "prompt":
             self._prompt(block)
         elif block.kind == "python":
             self._python(block)
         elif block.kind == "console":
-            for command, expected in dialogue(block.text):
-                self.run(command, failing="error" in expected.lower())
-                assert_shown(expected, self.said)
+            for command, expected in console_commands(block.text):
+                self.run(command, expect_failure="error" in expected.lower())
+                assert_output(expected, self.output)
         else:
             for command in logical_lines(block.text):
                 self.run(command)
 
-    def run(self, command: str, *, failing: bool = False) -> None:
-        """Run one line of a shell; what it says is kept."""
-        for beginning, scene in self.scenes.items():
-            if command.startswith(beginning):
-                instead = scene(self, command)
-                if instead is None:
+    def run(self, command: str, *, expect_failure: bool = False) -> None:
+        """Run one command line, and store its output in `self.output`."""
+        for prefix, hook in self.hooks.items():
+            if command.startswith(prefix):
+                replacement = hook(self, command)
+                if replacement is None:
                     return
-                command = instead
+                command = replacement
         if command.startswith("#"):
             return
         if assigned := re.fullmatch(r"export (\w+)=(.*)", command):
-            value = shlex.split(self.real(assigned[2]))
+            value = shlex.split(self.to_actual(assigned[2]))
             self.environment[assigned[1]] = value[0] if value else ""
         elif SERVICES.match(command):
             self.serve(command)
         else:
-            self.finish(command, failing=failing)
+            self.finish(command, expect_failure=expect_failure)
 
-    def finish(self, command: str, *, failing: bool = False) -> None:
-        """Run a command that ends."""
-        done = subprocess.run(
-            ["bash", "-o", "pipefail", "-c", self.real(command)],
-            cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL, capture_output=True,
+    def finish(self, command: str, *, expect_failure: bool = False) -> None:
+        """Run a command to completion, and check its exit status."""
+        result = subprocess.run(
+            ["bash", "-o", "pipefail", "-c", self.to_actual(command)],
+            cwd=self.directory, env=self.environment, stdin=subprocess.DEVNULL, capture_output=True,
             text=True, timeout=COMMAND_SECONDS, check=False,
         )  # fmt: skip
-        self.said = self.shown(done.stdout + done.stderr)
-        said = f"{command}\nended with {done.returncode}: {self.said}"
-        assert (done.returncode != 0) == failing, said
+        self.output = self.to_documented(result.stdout + result.stderr)
+        message = f"{command}\nexited with {result.returncode}: {self.output}"
+        assert (result.returncode != 0) == expect_failure, message
 
     def serve(self, command: str) -> None:
-        """Start what runs until it is ended, and wait until it can be used."""
+        """Start a long-running command, and wait until it is ready."""
         line = re.sub(r"\s*(?:&|(?<=\s)#.*)\s*$", "", command)
         words = shlex.split(line)
         if words[1] == "up":
@@ -150,24 +156,24 @@ class Session:
         self.serve_node(line)
 
     def serve_node(self, line: str) -> None:
-        """Start one node, and wait until it answers."""
-        words = shlex.split(self.real(line))
+        """Start one node, and wait until it responds."""
+        words = shlex.split(self.to_actual(line))
         address = words[words.index("--listen") + 1] if "--listen" in words else ""
         log = self._start(line, words)
-        until(lambda: self._serves(line, log, address), f"an answer of {line}")
+        until(lambda: self._serves(line, log, address), f"a response from {line}")
 
     def _serves(self, line: str, log: Path, address: str) -> bool:
         code = self.services[line].poll()
-        assert code is None, f"{line}\nended with {code}: {log.read_text()}"
-        authority = f"?sslrootcert={self.folder / 'ca.crt'}" if "--tls-ca" in line else ""
-        return bool(self.status(f"raftsql://{address}/{authority}"))
+        assert code is None, f"{line}\nexited with {code}: {log.read_text()}"
+        tls_options = f"?sslrootcert={self.directory / 'ca.crt'}" if "--tls-ca" in line else ""
+        return bool(self.status(f"raftsql://{address}/{tls_options}"))
 
     def status(self, url: str) -> dict[str, Any]:
-        """What a node says of itself; nothing when it does not answer."""
-        return status_of(self.real(url))
+        """Return a node's status, or an empty dict if the node doesn't respond."""
+        return status_of(self.to_actual(url))
 
     def _up(self, words: list[str], line: str) -> None:
-        ports = free_ports_in_a_row(int(words[words.index("--nodes") + 1]) if "--nodes" in words
+        ports = consecutive_free_ports(int(words[words.index("--nodes") + 1]) if "--nodes" in words
                                     else 3)  # fmt: skip
         first = int(words[words.index("--port") + 1]) if "--port" in words else 4001
         if "--port" in words:
@@ -175,30 +181,32 @@ class Session:
         else:
             words += ["--port", str(ports[0])]
         for number, port in enumerate(ports):
-            self.places[f"127.0.0.1:{first + number}"] = f"127.0.0.1:{port}"
-        log = self._start(line, [self.real(word) for word in words])
-        until(lambda: "raftsql://" in self._said_by(line, log), "the cluster's URL")
-        self.said = self.shown(log.read_text())
+            self.substitutions[f"127.0.0.1:{first + number}"] = f"127.0.0.1:{port}"
+        log = self._start(line, [self.to_actual(word) for word in words])
+        until(lambda: "raftsql://" in self._output_of(line, log), "the cluster's URL")
+        self.output = self.to_documented(log.read_text())
         if first == 4001:
-            self.settle([f"127.0.0.1:{port}" for port in ports])
+            self.use_cluster([f"127.0.0.1:{port}" for port in ports])
 
-    def _said_by(self, line: str, log: Path) -> str:
+    def _output_of(self, line: str, log: Path) -> str:
         code = self.services[line].poll()
-        said = log.read_text()
-        assert code is None, f"{line}\nended with {code}: {said}"
-        return said
+        output = log.read_text()
+        assert code is None, f"{line}\nexited with {code}: {output}"
+        return output
 
     def _start(self, line: str, words: list[str]) -> Path:
-        log = self.folder / f"service{len(self.services)}.log"
+        log = self.directory / f"service{len(self.services)}.log"
         command = [*nodes.PROGRAM, *words[1:]]
-        assert nodes.forks is not None, "tests have a fork server"
-        with log.open("wb") as out, open(os.devnull) as nothing:
-            files = nothing.fileno(), out.fileno(), out.fileno()
-            self.services[line] = nodes.forks.start(command, files, self.environment, self.folder)
+        assert nodes.forks is not None, "the fork server is not running"
+        with log.open("wb") as out, open(os.devnull) as devnull:
+            files = devnull.fileno(), out.fileno(), out.fileno()
+            self.services[line] = nodes.forks.start(
+                command, files, self.environment, self.directory
+            )
         return log
 
     def stop(self, line: str) -> None:
-        """Ctrl-C for what a line has started."""
+        """Stop the process that was started by this command line."""
         process = self.services.pop(line)
         process.send_signal(signal.SIGTERM)
         try:
@@ -208,68 +216,70 @@ class Session:
             process.wait()
 
     def end(self) -> None:
-        """The reader goes home."""
+        """Stop all processes that the page started."""
         for line in reversed(list(self.services)):
             with suppress(ProcessLookupError):
                 self.stop(line)
 
     def _python(self, block: Block) -> None:
-        said = StringIO()
-        code = "\n" * (block.line - 1) + self.real(block.text)
+        output = StringIO()
+        code = "\n" * (block.line - 1) + self.to_actual(block.text)
         before = dict(os.environ)
-        ours = {
+        overrides = {
             n: v for n, v in self.environment.items() if n == "PATH" or n.startswith("RAFTSQL_")
         }
-        os.environ.update(ours)
+        os.environ.update(overrides)
         try:
-            with warnings.catch_warnings(), redirect_stdout(said):
+            with warnings.catch_warnings(), redirect_stdout(output):
                 warnings.simplefilter("ignore", ResourceWarning)
                 exec(compile(code, str(block.page), "exec", dont_inherit=True), self.names)
         finally:
             os.environ.clear()
             os.environ.update(before)
-        self.said = self.shown(said.getvalue())
+        self.output = self.to_documented(output.getvalue())
 
     def _prompt(self, block: Block) -> None:
-        """What stands after the prompts is typed; the screen has to be the block's."""
+        """Type the transcript's input into the shell, and compare the screen."""
         typed = re.findall(r"^(?:raftsql\*?>|   \.\.\.) (.+)$", block.text, re.MULTILINE)
         terminal = Terminal(
             self.environment["RAFTSQL_URL"], columns=96, lines=45, environment=self.environment,
-            folder=self.folder,
+            directory=self.directory,
         )  # fmt: skip
         try:
             terminal.prompted().see("│ linearizable")
             for line in typed:
-                terminal.enter(self.real(line))
+                terminal.enter(self.to_actual(line))
             screen = terminal.prompted().screen()
         finally:
             terminal.close()
-        lines = [line.rstrip() for line in self.shown(screen).splitlines()]
+        lines = [line.rstrip() for line in self.to_documented(screen).splitlines()]
         start = next(k for k, line in enumerate(lines) if line.startswith("raftsql> "))
         end = max(k for k, line in enumerate(lines) if re.match(r"raftsql\*?>$", line))
-        assert_shown(block.text, "\n".join(lines[start:end]))
+        assert_output(block.text, "\n".join(lines[start:end]))
 
 
-def free_ports_in_a_row(count: int, *, also: int = 0) -> list[int]:
-    """Ports that follow each other and that nobody listens on, of four digits as in the pages; with
-    `also`, those so much higher are free too."""
+def consecutive_free_ports(count: int, *, offset: int = 0) -> list[int]:
+    """Return consecutive free ports with four digits, so that tables align as in the pages.
+
+    If `offset` is given, each port plus `offset` is free too.
+    """
     starts = list(range(5200, 9990, 10))
-    random.shuffle(starts)  # Several workers look at the same time.
+    random.shuffle(starts)  # Avoid collisions between parallel test workers.
     for start in starts:
         ports = list(range(start, start + count))
-        if all(is_free(port) and (not also or is_free(port + also)) for port in ports):
+        if all(is_free(port) and (not offset or is_free(port + offset)) for port in ports):
             return ports
-    raise AssertionError("no ports are free")
+    raise AssertionError("no free ports")
 
 
 def logical_lines(text: str) -> list[str]:
-    """Lines of a shell, each with those that continue it."""
+    """Split a shell script into commands, joining lines that end with a backslash."""
     joined = re.sub(r"\\\n\s*", "", text)
     return [line.strip() for line in joined.splitlines() if line.strip()]
 
 
-def dialogue(text: str) -> Iterator[tuple[str, str]]:
-    """The commands of a console, each with what it shows."""
+def console_commands(text: str) -> Iterator[tuple[str, str]]:
+    """Yield each command of a console block with its expected output."""
     for part in re.split(r"^\$ ", text, flags=re.MULTILINE)[1:]:
         lines = part.splitlines()
         count = 1
@@ -278,11 +288,13 @@ def dialogue(text: str) -> Iterator[tuple[str, str]]:
         yield "\n".join(lines[:count]).replace("\\\n", ""), "\n".join(lines[count:])
 
 
-def assert_shown(expected: str, said: str) -> None:
-    """What is shown in the page is what was said."""
-    wanted = "".join(_pattern(line) for line in expected.strip("\n").splitlines())
-    found = "".join(line.rstrip() + "\n" for line in said.strip("\n").splitlines())
-    assert re.fullmatch(wanted, found), f"shown in the page:\n{expected}\n\nsaid now:\n{said}"
+def assert_output(expected: str, output: str) -> None:
+    """Assert that the output matches the expected text from the page."""
+    pattern = "".join(_pattern(line) for line in expected.strip("\n").splitlines())
+    actual = "".join(line.rstrip() + "\n" for line in output.strip("\n").splitlines())
+    assert re.fullmatch(pattern, actual), (
+        f"expected output:\n{expected}\n\nactual output:\n{output}"
+    )
 
 
 def _pattern(line: str) -> str:

@@ -1,4 +1,4 @@
-"""The functions that ARCHITECTURE.md names are in the code."""
+"""Checks that the functions mentioned in ARCHITECTURE.md exist."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ SUFFIXES = {"md", "py", "toml", "yml"}
 
 
 @cache
-def code() -> dict[str, str]:
-    """The text of each class, and of each module, by name."""
-    found: dict[str, str] = {}
-    for folder in ("raftsql", "driver", "shell", "proto"):
-        for path in (ROOT / folder).rglob("*.py"):
+def sources_by_name() -> dict[str, str]:
+    """Return the source code of every module and class, keyed by name."""
+    sources: dict[str, str] = {}
+    for directory in ("raftsql", "driver", "shell", "proto"):
+        for path in (ROOT / directory).rglob("*.py"):
             text = path.read_text(encoding="utf-8")
-            found[path.stem] = found.get(path.stem, "") + text
+            sources[path.stem] = sources.get(path.stem, "") + text
             for part in re.split(r"^(?=class )", text, flags=re.MULTILINE)[1:]:
                 name = re.match(r"class (\w+)", part)
                 assert name is not None
-                found[name[1]] = found.get(name[1], "") + part
-    return found
+                sources[name[1]] = sources.get(name[1], "") + part
+    return sources
 
 
-def test_functions_named_on_the_page_exist() -> None:
+def test_mentioned_functions_exist() -> None:
     named = [
         (match["home"], match["name"])
         for match in NAMED.finditer((ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8"))
@@ -36,5 +36,7 @@ def test_functions_named_on_the_page_exist() -> None:
     assert [
         f"{home}.{name}"
         for home, name in named
-        if not re.search(rf"^ *(?:async )?def {name}\b", code().get(home, ""), re.MULTILINE)
+        if not re.search(
+            rf"^ *(?:async )?def {name}\b", sources_by_name().get(home, ""), re.MULTILINE
+        )
     ] == []

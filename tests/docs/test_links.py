@@ -1,4 +1,4 @@
-"""Links lead somewhere: to files that are there, and to headings that are in them."""
+"""Checks that links in the documentation point to existing files and headings."""
 
 from __future__ import annotations
 
@@ -8,44 +8,44 @@ import pytest
 
 from tests.docs.markdown import ROOT, anchors, links, name_of, pages
 
-EVERY = [*pages(), *sorted((ROOT / "docs").glob("*/*.md"))]
+ALL_PAGES = [*pages(), *sorted((ROOT / "docs/decisions").glob("*.md"))]
 
 
-def problem(page: Path, target: str) -> str:
-    """Why a link leads nowhere; empty when it does not."""
+def link_error(page: Path, target: str) -> str:
+    """Return the reason that a link is broken, or an empty string if the link is valid."""
     path, _, anchor = target.partition("#")
-    goal = (page.parent / path).resolve() if path else page
-    if not goal.exists():
-        return f"{target}: there is no such file"
-    if not goal.is_relative_to(ROOT):
-        return f"{target}: it leads out of the project"
-    if anchor and goal.suffix == ".md" and anchor not in anchors(goal):
-        return f"{target}: {name_of(goal)} has no such heading"
+    path_on_disk = (page.parent / path).resolve() if path else page
+    if not path_on_disk.exists():
+        return f"{target}: no such file"
+    if not path_on_disk.is_relative_to(ROOT):
+        return f"{target}: outside the repository"
+    if anchor and path_on_disk.suffix == ".md" and anchor not in anchors(path_on_disk):
+        return f"{target}: {name_of(path_on_disk)} has no such heading"
     return ""
 
 
-@pytest.mark.parametrize("page", EVERY, ids=name_of)
-def test_every_link_within_the_project_leads_somewhere(page: Path) -> None:
-    inner = [target for target in links(page) if "://" not in target]
-    assert [said for target in inner if (said := problem(page, target))] == []
+@pytest.mark.parametrize("page", ALL_PAGES, ids=name_of)
+def test_internal_links_are_valid(page: Path) -> None:
+    internal = [target for target in links(page) if "://" not in target]
+    assert [error for target in internal if (error := link_error(page, target))] == []
 
 
-def test_a_link_that_leads_nowhere_would_be_noticed(tmp_path: Path) -> None:
+def test_detects_broken_links() -> None:
     page = ROOT / "README.md"
-    assert "no such file" in problem(page, "docs/absent.md")
-    assert "no such heading" in problem(page, "docs/guides/driver.md#absent")
-    assert "out of the project" in problem(page, "../../")
-    assert problem(page, "docs/guides/driver.md#connecting") == ""
+    assert "no such file" in link_error(page, "docs/absent.md")
+    assert "no such heading" in link_error(page, "docs/guides/driver.md#absent")
+    assert "outside the repository" in link_error(page, "../../")
+    assert link_error(page, "docs/guides/driver.md#pipelines") == ""
 
 
-def test_every_page_is_reached_from_the_readme() -> None:
-    reached, waiting = set(), [ROOT / "README.md"]
-    while waiting:
-        page = waiting.pop()
+def test_every_page_is_reachable_from_readme() -> None:
+    reached, pending = set(), [ROOT / "README.md"]
+    while pending:
+        page = pending.pop()
         if page in reached or page.suffix != ".md" or not page.is_file():
             continue
         reached.add(page)
-        waiting += [
+        pending += [
             (page.parent / target.partition("#")[0]).resolve()
             for target in links(page)
             if "://" not in target
@@ -53,7 +53,7 @@ def test_every_page_is_reached_from_the_readme() -> None:
     assert [name_of(page) for page in pages() if page not in reached] == []
 
 
-def test_the_index_of_decisions_lists_every_decision() -> None:
-    folder = ROOT / "docs" / "decisions"
-    listed = set(links(folder / "README.md"))
-    assert [page.name for page in folder.glob("[0-9]*.md") if page.name not in listed] == []
+def test_decision_index_is_complete() -> None:
+    directory = ROOT / "docs" / "decisions"
+    listed = set(links(directory / "README.md"))
+    assert [page.name for page in directory.glob("[0-9]*.md") if page.name not in listed] == []

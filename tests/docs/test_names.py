@@ -1,4 +1,4 @@
-"""The pages tell of every public name, and have the numbers that were measured."""
+"""Checks that the documentation covers every public name and has up-to-date benchmark ratios."""
 
 from __future__ import annotations
 
@@ -8,39 +8,42 @@ from raftsql.cli import main
 from raftsql_driver.errors import Error
 from raftsql_shell.commands import registry
 from raftsql_shell.program import EPILOG
-from tests.docs.names import Kind, kinds, named, untold, word
+from tests.docs.names import Category, categories, named, undocumented, word
 from tools import gencomparison
 
 
-def test_every_public_name_is_told_on_a_page() -> None:
-    assert {kind.title: missing for kind in kinds() if (missing := untold(kind))} == {}
+def test_every_public_name_is_documented() -> None:
+    assert {
+        category.title: missing for category in categories() if (missing := undocumented(category))
+    } == {}
 
 
-def test_a_name_that_no_page_tells_would_be_noticed() -> None:
+def test_detects_undocumented_name() -> None:
     absent, present = named(["--absent", "--unchecked"])
-    assert untold(Kind("Flags", [absent, present], ("reference/cli.md", "guides/driver.md"))) == ["--absent"]
+    assert undocumented(
+        Category("Flags", [absent, present], ("reference/cli.md", "guides/driver.md"))
+    ) == ["--absent"]
 
 
-def test_a_name_within_a_longer_one_does_not_count() -> None:
+def test_name_does_not_match_inside_longer_name() -> None:
     assert re.search(word("--url"), "`--url URL`")
     assert not re.search(word("--url"), "--url-of-it and x--url")
 
 
-def test_no_kind_of_name_is_forgotten() -> None:
-    found = {kind.title: {one.name for one in kind.names} for kind in kinds()}
-    assert all(found.values())
-    assert found["Commands of the shell"] == set(registry())
-    assert {"Error", "OutcomeUnknown", "AnswerLost"} <= found["Errors"]
-    assert {one.__name__ for one in Error.__subclasses__()} <= found["Errors"]
-    assert {"backup --sql", "user grant --on", "up --shell"} <= found["Flags of commands"]
-    assert "/readyz" in found["Pages over HTTP"]
+def test_collects_names_in_every_category() -> None:
+    names = {category.title: {item.name for item in category.names} for category in categories()}
+    assert all(names.values())
+    assert names["Shell commands"] == set(registry())
+    assert {"Error", "OutcomeUnknown", "ResultLost"} <= names["Errors"]
+    assert {item.__name__ for item in Error.__subclasses__()} <= names["Errors"]
+    assert {"backup --sql", "user grant --on", "up --shell"} <= names["Command flags"]
+    assert "/readyz" in names["HTTP endpoints"]
 
 
-def test_ratios_are_those_that_were_measured() -> None:
-    """`make configuration` takes them from docs/reference/benchmarks.md."""
-    assert gencomparison.written() == gencomparison.PAGE.read_text(encoding="utf-8")
+def test_comparison_ratios_are_up_to_date() -> None:
+    assert gencomparison.render() == gencomparison.PAGE.read_text(encoding="utf-8")
 
 
-def test_the_shells_help_names_all_other_commands() -> None:
-    _, _, told = EPILOG.partition("Other commands of raftsql:")
-    assert [name for name in main.COMMANDS if not re.search(rf"\b{name}\b", told)] == []
+def test_top_level_help_lists_every_command() -> None:
+    _, _, listing = EPILOG.partition("Other commands of raftsql:")
+    assert [name for name in main.COMMANDS if not re.search(rf"\b{name}\b", listing)] == []

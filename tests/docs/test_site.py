@@ -1,4 +1,4 @@
-"""The documentation as pages: built strictly, whole, and with nothing from elsewhere."""
+"""Checks that the documentation site builds in strict mode and is self-contained."""
 
 from __future__ import annotations
 
@@ -13,71 +13,85 @@ import pytest
 
 from tests.docs.markdown import ROOT, pages
 
-pytest.importorskip("material", reason="the group docs is not installed")
+pytest.importorskip("material", reason="the docs dependency group is not installed")
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
 
-LOADS = {"script": "src", "img": "src", "iframe": "src", "source": "src", "link": "href"}
-"""What a browser fetches by itself when it opens a page."""
+RESOURCE_ATTRIBUTES = {
+    "script": "src",
+    "img": "src",
+    "iframe": "src",
+    "source": "src",
+    "link": "href",
+}
+"""The tags that make a browser load a resource, and the attribute that holds its URL."""
 
 
-class Seen(HTMLParser):
-    """The places that a page has, leads to, and loads from."""
+class ParsedPage(HTMLParser):
+    """The anchors, links and loaded resources of an HTML page."""
 
     def __init__(self, page: Path) -> None:
         super().__init__()
-        self.places: set[str] = {""}
+        self.anchors: set[str] = {""}
         self.links: list[str] = []
-        self.loads: list[str] = []
+        self.resources: list[str] = []
         self.feed(page.read_text(encoding="utf-8"))
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        known = dict(attrs)
-        self.places.add(known.get("id") or "")
-        if tag == "a" and known.get("href"):
-            self.links.append(str(known["href"]))
-        if tag in LOADS and known.get("rel") != "canonical" and known.get(LOADS[tag]):
-            self.loads.append(str(known[LOADS[tag]]))
+        attributes = dict(attrs)
+        self.anchors.add(attributes.get("id") or "")
+        if tag == "a" and attributes.get("href"):
+            self.links.append(str(attributes["href"]))
+        if (
+            tag in RESOURCE_ATTRIBUTES
+            and attributes.get("rel") != "canonical"
+            and attributes.get(RESOURCE_ATTRIBUTES[tag])
+        ):
+            self.resources.append(str(attributes[RESOURCE_ATTRIBUTES[tag]]))
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Seen]:
-    folder = tmp_path_factory.mktemp("site")
-    done = subprocess.run(
-        [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(folder)],
+def site(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, ParsedPage]:
+    directory = tmp_path_factory.mktemp("site")
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet"]
+    result = subprocess.run(
+        [*command, "--site-dir", str(directory)],
         cwd=ROOT, env={**os.environ, "NO_MKDOCS_2_WARNING": "1"}, capture_output=True, text=True,
         check=False, timeout=110,
     )  # fmt: skip
-    assert (done.returncode, done.stderr) == (0, "")
-    return {page: Seen(page) for page in folder.rglob("*.html")}
+    assert (result.returncode, result.stderr) == (0, "")
+    return {page: ParsedPage(page) for page in directory.rglob("*.html")}
 
 
-def test_every_page_is_there_and_in_the_menu(site: dict[Path, Seen]) -> None:
-    menu = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2]
+def test_every_page_is_built_and_in_navigation(site: dict[Path, ParsedPage]) -> None:
+    nav = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2]
     built = {page.stem for page in site}
     for page in pages():
         name = "index" if page.stem == "README" else page.stem.lower()
         assert name in built
-        assert f"{name}.md" in menu
+        assert f"{name}.md" in nav
 
 
-def test_every_link_of_the_site_leads_somewhere(site: dict[Path, Seen]) -> None:
-    lost = []
-    for page, seen in site.items():
-        for link in seen.links:
+def test_site_links_are_valid(site: dict[Path, ParsedPage]) -> None:
+    broken = []
+    for page, parsed in site.items():
+        for link in parsed.links:
             target, _, anchor = link.partition("#")
             if re.match(r"[a-z]+:", link) or page.name == "404.html":
                 continue
-            goal = (page.parent / target).resolve() if target else page
-            if not goal.exists() or (goal in site and anchor not in site[goal].places):
-                lost.append(f"{page.name}: {link}")
-    assert lost == []
+            path = (page.parent / target).resolve() if target else page
+            if not path.exists() or (path in site and anchor not in site[path].anchors):
+                broken.append(f"{page.name}: {link}")
+    assert broken == []
 
 
-def test_nothing_is_loaded_from_elsewhere(site: dict[Path, Seen]) -> None:
-    elsewhere = [
-        load for seen in site.values() for load in seen.loads if re.match("(?:https?:)?//", load)
+def test_site_loads_no_external_resources(site: dict[Path, ParsedPage]) -> None:
+    external = [
+        resource
+        for parsed in site.values()
+        for resource in parsed.resources
+        if re.match("(?:https?:)?//", resource)
     ]
-    assert elsewhere == []
-    folder = next(page.parent for page in site if page.name == "404.html")
-    for sheet in folder.rglob("*.css"):
+    assert external == []
+    directory = next(page.parent for page in site if page.name == "404.html")
+    for sheet in directory.rglob("*.css"):
         assert not re.search(r"url\(['\"]?(?:https?:)?//", sheet.read_text(encoding="utf-8"))

@@ -1,4 +1,4 @@
-"""Real nodes for the examples, and the examples as a reader would start them."""
+"""A fixture that runs the examples as subprocesses."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ ROOT = Path(__file__).parents[2]
 
 
 class Start(Protocol):
-    """Starts an example; without a URL it has a cluster of its own."""
+    """A function that starts an example. Without `url`, the example starts its own cluster."""
 
     def __call__(self, name: str, *flags: str, url: str = "") -> subprocess.Popen[str]: ...
 
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Examples as processes, which end with the test."""
+    """Yield a function that starts examples, and stop them when the test ends."""
     started: list[subprocess.Popen[str]] = []
 
-    def one(name: str, *flags: str, url: str = "") -> subprocess.Popen[str]:
+    def start_example(name: str, *flags: str, url: str = "") -> subprocess.Popen[str]:
         environment = {n: v for n, v in os.environ.items() if not n.startswith("RAFTSQL_")}
         process = subprocess.Popen(
             [sys.executable, "-m", f"examples.{name}", *flags],
@@ -37,7 +37,7 @@ def start() -> Iterator[Start]:
         started.append(process)
         return process
 
-    yield one
+    yield start_example
     for process in started:
         if process.poll() is None:
             process.send_signal(signal.SIGINT)

@@ -1,4 +1,4 @@
-"""A cluster of an example's own: it is there when it is needed, and gone with the example."""
+"""Tests that the examples start a temporary cluster and stop it when they exit."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 def first_line(process: subprocess.Popen[str], pattern: str) -> str:
-    """The first thing it says that looks like this."""
+    """Read the process's output, and return the first match of `pattern`."""
     assert process.stdout is not None
     lines = []
     for line in process.stdout:
         lines.append(line)
-        if found := re.search(pattern, line):
-            return found[0]
+        if match := re.search(pattern, line):
+            return match[0]
     raise AssertionError(f"no {pattern} in: {''.join(lines)}")
 
 
-def is_there(page: str) -> bool:
+def is_serving(page: str) -> bool:
     try:
         with urlopen(page, timeout=10) as response:
             return b"Box office" in response.read()
@@ -38,44 +38,42 @@ def is_there(page: str) -> bool:
         return False
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_example_that_is_stopped_leaves_no_node_behind(
-    start: Start, number: signal.Signals
-) -> None:
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+def test_signal_stops_example_and_its_nodes(start: Start, signum: signal.Signals) -> None:
     process = start("settings", "--changes", "100000")
     node = first_line(process, r"127\.0\.0\.1:\d+")
-    process.send_signal(number)
-    said, _ = process.communicate(timeout=30)
-    assert process.returncode == 0, said
-    assert "Traceback" not in said
-    assert raftsql("status", "--url", node).returncode == 3, "nobody answers there any more"
+    process.send_signal(signum)
+    output, _ = process.communicate(timeout=30)
+    assert process.returncode == 0, output
+    assert "Traceback" not in output
+    assert raftsql("status", "--url", node).returncode == 3, "the node is still running"
 
 
 @pytest.mark.parametrize(
-    ("name", "flags", "words"),
+    ("name", "flags", "expected"),
     [
-        ("settings", ["--changes", "3"], "written 2 as version 3; read 2 at"),
-        ("tasks", ["--tasks", "20", "--deaths", "1", "--lease", "1"], "20 tasks done"),
-        ("failover", [], " 0 lost, 0 twice"),
+        ("settings", ["--changes", "3"], "wrote 2 as version 3; read 2 at"),
+        ("tasks", ["--tasks", "20", "--kills", "1", "--lease", "1"], "20 tasks done"),
+        ("failover", [], " 0 lost, 0 duplicated"),
     ],
 )
-def test_an_example_that_is_done_ends_with_its_cluster(
-    start: Start, name: str, flags: list[str], words: str
+def test_example_runs_to_completion(
+    start: Start, name: str, flags: list[str], expected: str
 ) -> None:
     process = start(name, *flags)
-    said, _ = process.communicate(timeout=100)
-    assert process.returncode == 0, said
-    assert words in said
+    output, _ = process.communicate(timeout=100)
+    assert process.returncode == 0, output
+    assert expected in output
 
 
-def test_the_page_is_there_with_a_cluster_of_its_own_until_ctrl_c(start: Start) -> None:
+def test_web_example_serves_until_interrupted(start: Start) -> None:
     port = free_port()
     process = start("web", "--port", str(port))
     url = first_line(process, r"raftsql://\S+")
     page = f"http://127.0.0.1:{port}/"
-    until(lambda: process.poll() is not None or is_there(page), "the page")
+    until(lambda: process.poll() is not None or is_serving(page), "the page")
     process.send_signal(signal.SIGINT)
-    said, _ = process.communicate(timeout=30)
-    assert process.returncode == 0, said
-    assert "Traceback" not in said
+    output, _ = process.communicate(timeout=30)
+    assert process.returncode == 0, output
+    assert "Traceback" not in output
     assert raftsql("status", "--url", url).returncode == 3

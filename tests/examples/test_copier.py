@@ -1,6 +1,6 @@
-"""The copy of a table stays equal while leaders and the copier are killed.
+"""Tests that the copier keeps its copy correct while it and the leader are killed.
 
-python -m tests.examples.test_copier 20     # so many random runs
+python -m tests.examples.test_copier 20     # run seeds 1 to 20
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ STATEMENTS = (
 )
 
 
-def run(seed: int, folder: Path) -> str:
-    """Write, kill the copier and leaders at random, and compare the copy in the end."""
-    chance, copier, kills = random.Random(seed), None, [0, 0]
-    with Nodes(3, folder=folder / "nodes") as nodes:
+def run(seed: int, directory: Path) -> str:
+    """Write while killing the copier and the leader at random, then compare the copy."""
+    rng, copier, kills = random.Random(seed), None, [0, 0]
+    with Nodes(3, directory=directory / "nodes") as nodes:
         nodes.wait_for_leader(voters=3)
-        file = folder / "copy.db"
+        file = directory / "copy.db"
         command = [sys.executable, "-m", "examples.copier", nodes.url, "stock", str(file)]
         connection = raftsql.connect(nodes.url, autocommit=True)
         connection.execute("CREATE TABLE stock(id INTEGER PRIMARY KEY, name TEXT, amount INT)")
         try:
-            copier = launch(command, folder / "copier.log")
-            ends, next_kill, writes = time.monotonic() + SECONDS, 0.0, 0
-            while time.monotonic() < ends:
-                if chance.random() < 0.3:
+            copier = launch(command, directory / "copier.log")
+            deadline, next_kill, writes = time.monotonic() + SECONDS, 0.0, 0
+            while time.monotonic() < deadline:
+                if rng.random() < 0.3:
                     with suppress(raftsql.SerializationFailure), connection.transaction():
-                        for sql in chance.choices(STATEMENTS, k=3):
+                        for sql in rng.choices(STATEMENTS, k=3):
                             connection.execute(sql)
                 else:
-                    connection.execute(chance.choice(STATEMENTS))
+                    connection.execute(rng.choice(STATEMENTS))
                 writes += 1
                 if time.monotonic() > next_kill:
-                    next_kill = time.monotonic() + chance.uniform(0.2, 2.0)
-                    if chance.random() < 0.6:
+                    next_kill = time.monotonic() + rng.uniform(0.2, 2.0)
+                    if rng.random() < 0.6:
                         end([copier])
-                        copier = launch(command, folder / "copier.log")
+                        copier = launch(command, directory / "copier.log")
                         kills[0] += 1
                     elif all(nodes.processes[number].poll() is None for number in (1, 2, 3)):
                         leader = nodes.leader()
@@ -64,21 +64,21 @@ def run(seed: int, folder: Path) -> str:
                             nodes.start(leader)
                             kills[1] += 1
             rows = connection.execute(READ).fetchall()
-            until(lambda: copied(file) == rows, f"a copy equal to {len(rows)} rows")
+            until(lambda: copied_rows(file) == rows, f"a copy equal to {len(rows)} rows")
         finally:
             if copier is not None:
                 end([copier])
             connection.close()
-    log = (folder / "copier.log").read_text()
+    log = (directory / "copier.log").read_text()
     assert "Traceback" not in log, log
     return f"seed {seed}: {len(rows)} rows equal after {writes} writes, {kills[0]} kills of the" + (
         f" copier and {kills[1]} of leaders"
     )
 
 
-def copied(file: Path) -> list[Any]:
-    """The rows of the copy."""
-    with suppress(sqlite3.OperationalError):  # There may be none yet.
+def copied_rows(file: Path) -> list[Any]:
+    """Return the rows in the copy."""
+    with suppress(sqlite3.OperationalError):  # The table may not exist yet.
         copy = sqlite3.connect(file)
         try:
             return copy.execute(READ).fetchall()
@@ -88,7 +88,7 @@ def copied(file: Path) -> list[Any]:
 
 
 @pytest.mark.long
-def test_a_copy_stays_equal_while_leaders_and_the_copier_are_killed(tmp_path: Path) -> None:
+def test_copy_survives_leader_and_copier_crashes(tmp_path: Path) -> None:
     run(1, tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""The library: no reader and no librarian sees an error while the leader is killed."""
+"""Tests that users of the library example see no errors when the leader is killed."""
 
 from __future__ import annotations
 
@@ -25,44 +25,44 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 class Browser:
-    """Reads pages, and sends their forms."""
+    """An HTTP client that keeps cookies and submits forms."""
 
     def __init__(self, port: int) -> None:
         self._root = f"http://127.0.0.1:{port}"
         self._opener = build_opener(HTTPCookieProcessor(CookieJar()))
 
     def get(self, path: str) -> str:
-        with self._opener.open(self._root + path, timeout=60) as answer:
-            text: str = answer.read().decode()
+        with self._opener.open(self._root + path, timeout=60) as response:
+            text: str = response.read().decode()
             return text
 
     def post(self, page: str, path: str, **fields: str) -> int:
-        """Send a form of a page; the status of the answer."""
+        """Submit a form with the CSRF token from `page`, and return the response's status."""
         token = re.search(r'name="csrfmiddlewaretoken" value="(\w+)"', self.get(page))
-        assert token is not None, "the page has a form"
+        assert token is not None, "the page has no form"
         body = urlencode({"csrfmiddlewaretoken": token[1], **fields}).encode()
         try:
-            with self._opener.open(self._root + path, body, timeout=60) as answer:
-                status: int = answer.status
+            with self._opener.open(self._root + path, body, timeout=60) as response:
+                status: int = response.status
                 return status
         except HTTPError as error:
             with error:
                 return error.code
 
 
-def serves(port: int) -> bool:
+def is_serving(port: int) -> bool:
     try:
         return "Momo" in Browser(port).get("/")
     except URLError:
         return False
 
 
-def test_nobody_sees_an_error_while_the_leader_is_killed(cluster: Cluster, start: Start) -> None:
+def test_requests_succeed_during_failover(cluster: Cluster, start: Start) -> None:
     cluster.of(3)
     port = free_port()
     start("library", "--port", str(port), url=cluster.url)
-    until(lambda: serves(port), "the first page")
-    some = Event()
+    until(lambda: is_serving(port), "the first page")
+    in_progress = Event()
 
     def reader(name: str) -> list[int]:
         browser = Browser(port)
@@ -71,28 +71,28 @@ def test_nobody_sees_an_error_while_the_leader_is_killed(cluster: Cluster, start
     def librarian() -> list[int]:
         browser = Browser(port)
         login = "/admin/login/?next=/admin/"
-        told = [browser.post(login, login, username="admin", password="admin")]
+        statuses = [browser.post(login, login, username="admin", password="admin")]
         for number in range(20):
             page = "/admin/library/book/add/"
-            told.append(browser.post(page, page, title=f"Volume {number}", copies="1"))
+            statuses.append(browser.post(page, page, title=f"Volume {number}", copies="1"))
             if number == 4:
-                some.set()
-        return told
+                in_progress.set()
+        return statuses
 
     with ThreadPoolExecutor() as pool:
         readers = [pool.submit(reader, name) for name in ("Ada", "Barbara", "Grace")]
-        desk = pool.submit(librarian)
-        assert some.wait(BOUND_SECONDS)
+        librarian_future = pool.submit(librarian)
+        assert in_progress.wait(BOUND_SECONDS)
         cluster.leader().kill()
-        told = [status for each in readers for status in each.result()]
-        assert set(desk.result()) == {200}
+        statuses = [status for future in readers for status in future.result()]
+        assert set(librarian_future.result()) == {200}
 
-    assert set(told) == {200, 409}
+    assert set(statuses) == {200, 409}
     with raftsql.connect(cluster.url) as connection:
         lent = "SELECT count(*) FROM library_loan GROUP BY book_id"
         assert connection.execute(lent).fetchall() == [(5,)] * 4
         added = "SELECT count(*) FROM library_book WHERE title LIKE 'Volume%'"
         assert connection.execute(added).fetchone() == (20,)
         connection.close()
-    assert told.count(200) == 20, "a reader was told of each loan"
+    assert statuses.count(200) == 20, "each loan must have one successful response"
     assert '"Momo": 5' in Browser(port).get("/popular")

@@ -1,4 +1,4 @@
-"""The task queue: nothing lost and nothing twice, whoever dies."""
+"""Tests that the task queue example completes every task exactly once."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def paid(connection: raftsql.Connection) -> int:
     return cents
 
 
-def test_a_worker_who_comes_back_after_its_lease_changes_nothing(
+def test_worker_with_expired_lease_cannot_finish_task(
     queue: raftsql.Connection,
 ) -> None:
     tasks.fill(queue, 1)
@@ -45,25 +45,25 @@ def test_a_worker_who_comes_back_after_its_lease_changes_nothing(
     assert not tasks.finish(queue, late, "late")
     assert paid(queue) == 0
     assert tasks.finish(queue, second, "second")
-    assert not tasks.finish(queue, second, "second"), "nor does who finishes again"
+    assert not tasks.finish(queue, second, "second"), "a task must not be finished twice"
     assert paid(queue) == second.cents
     assert queue.execute("SELECT done_by FROM task").fetchall() == [("second",)]
 
 
-def test_a_task_is_in_one_pair_of_hands(queue: raftsql.Connection) -> None:
+def test_concurrent_workers_claim_distinct_tasks(queue: raftsql.Connection) -> None:
     tasks.fill(queue, TASKS)
     with ThreadPoolExecutor(4) as pool:
         claims = list(pool.map(lambda _: tasks.claim(queue, 60), range(TASKS + 5)))
-    had = [task.id for task in claims if task is not None]
-    assert sorted(had) == list(range(1, TASKS + 1))
+    claimed_ids = [task.id for task in claims if task is not None]
+    assert sorted(claimed_ids) == list(range(1, TASKS + 1))
 
 
 @pytest.mark.long
-def test_every_task_is_done_once_though_workers_and_the_leader_are_killed(
+def test_tasks_complete_once_despite_worker_and_leader_crashes(
     cluster: Cluster, start: Start
 ) -> None:
     cluster.of(3)
-    flags = ["--tasks", str(TASKS), "--workers", "3", "--deaths", "2", "--lease", "1"]
+    flags = ["--tasks", str(TASKS), "--workers", "3", "--kills", "2", "--lease", "1"]
     process = start("tasks", *flags, url=cluster.url)
     with raftsql.connect(cluster.url, autocommit=True) as connection:
 
@@ -71,16 +71,16 @@ def test_every_task_is_done_once_though_workers_and_the_leader_are_killed(
             try:
                 (count,) = connection.execute("SELECT count(done_by) FROM task").fetchone()
             except raftsql.OperationalError:
-                return 0  # There is no such table yet.
+                return 0  # The table doesn't exist yet.
             assert isinstance(count, int)
             return count
 
         until(lambda: done() > 5, "some tasks done")
         cluster.leader().kill()
-        said, _ = process.communicate(timeout=90)
-        assert process.returncode == 0, said
-        assert said.count("a worker is killed") == 2
-        assert "equal" in said
+        output, _ = process.communicate(timeout=90)
+        assert process.returncode == 0, output
+        assert output.count("killed a worker") == 2
+        assert "equal" in output
         assert done() == TASKS
         owed = connection.execute("SELECT sum(cents) FROM task").fetchone()
         assert owed == (paid(connection),)

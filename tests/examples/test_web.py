@@ -1,4 +1,4 @@
-"""The box office: bookings go on, and no seat is sold twice, while the leader is killed."""
+"""Tests that the box office example never sells a seat twice, even during a failover."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.operations.nodes import Nodes
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
-def ask(port: int, method: str, path: str, body: Any = None) -> tuple[int, Any]:
-    """One request; the status and the JSON that came back."""
+def send(port: int, method: str, path: str, body: Any = None) -> tuple[int, Any]:
+    """Send a request, and return the response's status and JSON body."""
     connection = HTTPConnection("127.0.0.1", port, timeout=60)
     try:
         connection.request(method, path, body if isinstance(body, str) else json.dumps(body))
@@ -35,67 +35,65 @@ def ask(port: int, method: str, path: str, body: Any = None) -> tuple[int, Any]:
         connection.close()
 
 
-def serves(port: int) -> bool:
+def is_serving(port: int) -> bool:
     try:
-        return ask(port, "GET", "/seats")[0] == 200
+        return send(port, "GET", "/seats")[0] == 200
     except OSError:
         return False
 
 
-def test_each_seat_has_who_was_told_so_though_the_leader_is_killed(
-    cluster: Cluster, start: Start
-) -> None:
+def test_bookings_match_responses_during_failover(cluster: Cluster, start: Start) -> None:
     cluster.of(3)
     port = free_port()
     start("web", "--port", str(port), url=cluster.url)
-    until(lambda: serves(port), "the first page")
-    some = Event()
+    until(lambda: is_serving(port), "the first page")
+    in_progress = Event()
 
     def visitor(name: str) -> list[tuple[int, list[int]]]:
-        """Try to book every pair of neighbours, in an order of one's own."""
+        """Try to book every pair of adjacent seats, in random order."""
         pairs = [[number, number + 1] for number in range(1, 61)]
         random.Random(name).shuffle(pairs)
-        told = []
+        results = []
         for count, pair in enumerate(pairs):
-            status, _ = ask(port, "POST", "/bookings", {"name": name, "seats": pair})
-            told.append((status, pair))
+            status, _ = send(port, "POST", "/bookings", {"name": name, "seats": pair})
+            results.append((status, pair))
             if count == 10:
-                some.set()
-        return told
+                in_progress.set()
+        return results
 
     with ThreadPoolExecutor() as pool:
         visitors = {name: pool.submit(visitor, name) for name in ("Ada", "Barbara", "Grace")}
-        assert some.wait(BOUND_SECONDS)
+        assert in_progress.wait(BOUND_SECONDS)
         cluster.leader().kill()
-        told = {name: done.result() for name, done in visitors.items()}
+        results = {name: future.result() for name, future in visitors.items()}
 
-    statuses = Counter(status for each in told.values() for status, _ in each)
-    assert set(statuses) == {201, 409}, "nobody saw an error"
+    statuses = Counter(status for attempts in results.values() for status, _ in attempts)
+    assert set(statuses) == {201, 409}, "a request failed"
     sold = [
         (number, name)
-        for name, each in told.items()
-        for status, pair in each
+        for name, attempts in results.items()
+        for status, pair in attempts
         if status == 201
         for number in pair
     ]
-    assert len(sold) == len(dict(sold)), "no seat was sold twice"
-    _, seats = ask(port, "GET", "/seats")
+    assert len(sold) == len(dict(sold)), "a seat was sold twice"
+    _, seats = send(port, "GET", "/seats")
     assert {int(number): name for number, name in seats.items() if name} == dict(sold)
     with raftsql.connect(cluster.url) as connection:
         count = connection.execute("SELECT count(*) FROM booking").fetchone()
-    assert count == (statuses[201],), "nor booked twice by the one who has it"
+    assert count == (statuses[201],), "a booking was stored twice"
 
 
-def test_a_wish_that_can_not_be_had_changes_nothing(nodes: Nodes, start: Start) -> None:
+def test_rejected_booking_changes_nothing(nodes: Nodes, start: Start) -> None:
     port = free_port()
     start("web", "--port", str(port), url=nodes.url)
-    until(lambda: serves(port), "the first page")
-    assert ask(port, "POST", "/bookings", {"name": "Ada", "seats": [7, 8]})[0] == 201
+    until(lambda: is_serving(port), "the first page")
+    assert send(port, "POST", "/bookings", {"name": "Ada", "seats": [7, 8]})[0] == 201
     for seats in ([8, 9], [101]):
-        status, said = ask(port, "POST", "/bookings", {"name": "Grace", "seats": seats})
+        status, response = send(port, "POST", "/bookings", {"name": "Grace", "seats": seats})
         assert status == 409
-        assert "not free" in said["error"]
-    for wish in ("", "[]", '{"name": "Grace"}', '{"name": "Grace", "seats": ["best"]}'):
-        assert ask(port, "POST", "/bookings", wish)[0] == 400
-    _, seats = ask(port, "GET", "/seats")
+        assert "not available" in response["error"]
+    for body in ("", "[]", '{"name": "Grace"}', '{"name": "Grace", "seats": ["best"]}'):
+        assert send(port, "POST", "/bookings", body)[0] == 400
+    _, seats = send(port, "GET", "/seats")
     assert {number for number, name in seats.items() if name} == {"7", "8"}

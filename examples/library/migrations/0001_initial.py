@@ -1,4 +1,4 @@
-"""The first tables."""
+"""The initial schema."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    """Books and loans."""
+    """The migration that creates the Book and Loan tables."""
 
     initial = True
     dependencies = ()

@@ -1,0 +1,301 @@
+"""Setup for pages whose commands assume existing data, several machines, or a failure."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import signal
+import sqlite3
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import raftsql
+from tests.docs.markdown import ROOT
+from tests.docs.session import PEER_PORT_OFFSET, Session, consecutive_free_ports
+from tests.nodes import launch, until, until_archived
+
+BOOKS = (
+    "CREATE TABLE author(id INTEGER PRIMARY KEY, name TEXT, born INTEGER);"
+    "CREATE TABLE book(id INTEGER PRIMARY KEY, title TEXT, author INTEGER, price REAL);"
+    "INSERT INTO author VALUES(1, 'Ursula K. Le Guin', 1929);"
+)
+
+
+def create_library(session: Session) -> None:
+    """Create the tables and script files that the shell guide uses."""
+    session.run(f'raftsql -c "{BOOKS}"')
+    (session.directory / "schema.sql").write_text("CREATE TABLE shelf(a);")
+    (session.directory / "data.sql").write_text("INSERT INTO shelf VALUES(1);")
+
+
+class Machines:
+    """The hosts 10.0.0.1 to 10.0.0.3 of the operations pages, simulated by local processes."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.lines: dict[int, str] = {}
+        self.directories: dict[int, str] = {}
+        self.start_count = 0
+        self.survivor_restarted: bool | None = None
+        """Whether the survivor of a lost quorum has restarted, or None if quorum was never lost."""
+        ports = consecutive_free_ports(6)
+        for number in (1, 2, 3):
+            address = f"127.0.0.1:{ports[number - 1]}"
+            session.substitutions[f"10.0.0.{number}:4001"] = address
+            session.substitutions[f"n{number}:4001"] = address
+            session.substitutions[f"10.0.0.{number}:4080"] = f"127.0.0.1:{ports[number + 2]}"
+        session.substitutions["s3://bucket"] = f"file://{session.directory}/bucket"
+        (session.directory / "bucket" / "daily").mkdir(parents=True)
+        session.substitutions["/etc/raftsql/node.toml"] = str(session.directory / "node.toml")
+        (session.directory / "node.toml").write_text(
+            f'archive_to = "{session.directory}/bucket/archive"\narchive_every_seconds = 1\n'
+        )
+        url = session.to_actual("raftsql://10.0.0.1:4001,10.0.0.2:4001,10.0.0.3:4001/")
+        session.environment |= {"RAFTSQL_URL": url, "PRODUCTION": url}
+        session.hooks |= {
+            "raftsql serve --data-dir /var/lib/raftsql/data": self.serve,
+            "systemctl restart": self.restart,
+            "systemctl reload": self.reload,
+            "systemctl start": self.start_service,
+            "mv /var/lib/raftsql/data": lambda _, line: self.with_data_dir(3, line),
+            "raftsql remove 3": self.remove,
+            "raftsql status --json --url 10.0.0.2:4001": self.lose_quorum,
+            "systemctl stop": self.stop_survivor,
+            "cp -a /var/lib/raftsql/data": lambda _, line: self.with_data_dir(2, line),
+            "raftsql recover": lambda _, line: self.with_data_dir(2, line),
+            "raftsql restore backup.db --url …": lambda *_: "raftsql restore backup.db --yes",
+            "raftsql restore --at": self.restore_point_in_time,
+            "raftsql 127.0.0.1:5001": lambda _, line: line.replace("…", "account"),
+        }
+
+    def serve(self, _: Session, line: str) -> None:
+        """Run a `raftsql serve` command: on all hosts to bootstrap, or on one host to join."""
+        match = re.search(r"--listen 10\.0\.0\.(\d)", line)
+        assert match
+        if "--bootstrap-expect" in line:
+            for number in (1, 2, 3):
+                command = re.sub(r"(--(?:listen|http)) 10\.0\.0\.1", rf"\1 10.0.0.{number}", line)
+                self.start(number, f"{command} --node-id {number} --config node.toml")
+            self.until_voters(3)
+            self.session.run(
+                "raftsql -c 'CREATE TABLE account(cents); INSERT INTO account VALUES(1)'"
+            )
+        elif "--join" in line:
+            self.start(int(match[1]), line, empty=True)
+            self.until_voters(3)
+
+    def start(self, number: int, line: str, *, empty: bool = False) -> None:
+        """Start a host's node, in a new data directory if `empty` is true."""
+        self.start_count += 1
+        if empty or number not in self.directories:
+            self.directories[number] = f"data{number}-{self.start_count}"
+        self.lines[number] = self.with_data_dir(number, line)
+        self.session.serve_node(self.lines[number])
+
+    def with_data_dir(self, number: int, line: str) -> str:
+        """Replace the documented data directory with that of the given host."""
+        return line.replace("/var/lib/raftsql/data", self.directories[number])
+
+    def start_service(self, *_: object) -> None:
+        """Simulate `systemctl start`.
+
+        Normally this joins host 3 with an empty directory. After a lost quorum, the first call
+        starts the survivor, and the second call joins the other hosts.
+        """
+        if self.survivor_restarted is not None:
+            self.start_after_loss()
+            return
+        line = "raftsql serve --data-dir /var/lib/raftsql/data --listen 10.0.0.3:4001"
+        self.start(3, f"{line} --join 10.0.0.1:4001,10.0.0.2:4001", empty=True)
+        self.until_voters(3)
+
+    def restore_point_in_time(self, *_: object) -> str:
+        self.until_archived()
+        return "raftsql restore --at now --yes"
+
+    def until_archived(self) -> None:
+        """Wait until the archive contains every committed write."""
+
+        def leader() -> dict[str, Any]:
+            statuses = [self.status(number) for number in (1, 2, 3)]
+            return next((status for status in statuses if status.get("role") == "leader"), {})
+
+        until_archived(leader)
+
+    def stop_survivor(self, *_: object) -> None:
+        self.stop(2)
+        self.survivor_restarted = False
+
+    def start_after_loss(self) -> None:
+        if not self.survivor_restarted:
+            self.survivor_restarted = True
+            self.start(2, "raftsql serve --data-dir /var/lib/raftsql/data --listen 10.0.0.2:4001")
+            return
+        for number in (1, 3):
+            line = f"raftsql serve --data-dir /var/lib/raftsql/data --listen 10.0.0.{number}:4001"
+            self.start(number, f"{line} --join 10.0.0.2:4001", empty=True)
+        self.until_voters(3)
+
+    def stop(self, number: int) -> None:
+        self.session.stop(self.lines[number])
+
+    def restart(self, *_: object) -> None:
+        """Simulate `systemctl restart` on host 3."""
+        self.stop(3)
+        self.start(3, self.lines[3])
+
+    def reload(self, *_: object) -> None:
+        """Simulate `systemctl reload` on every host."""
+        for line in self.lines.values():
+            self.session.services[line].send_signal(signal.SIGHUP)
+
+    def remove(self, _: Session, line: str) -> str:
+        """Remove host 3's node from the cluster, and stop it."""
+        number = self.status(3)["node_id"]
+        self.session.finish(line.replace("remove 3", f"remove {number}"))
+        self.stop(3)
+        return "# removed"
+
+    def lose_quorum(self, _: Session, line: str) -> str:
+        self.stop(1)
+        self.stop(3)
+        return line
+
+    def status(self, number: int) -> dict[str, Any]:
+        return self.session.status(f"10.0.0.{number}:4001")
+
+    def until_voters(self, count: int) -> None:
+        def voters() -> bool:
+            members = [m for m in self.status(2).get("members", []) if m["voter"]]
+            return len(members) == count and all(self.status(n).get("ready") for n in (1, 2, 3))
+
+        until(voters, f"{count} voters")
+
+
+def running_machines(session: Session) -> Machines:
+    """Start the three-host cluster described in docs/operations/deployment.md."""
+    nodes = "10.0.0.1:4001,10.0.0.2:4001,10.0.0.3:4001"
+    machines = Machines(session)
+    machines.serve(
+        session,
+        "raftsql serve --data-dir /var/lib/raftsql/data --listen 10.0.0.1:4001 "
+        f"--join {nodes} --bootstrap-expect 3 --insecure",
+    )
+    return machines
+
+
+def deleted_customers(session: Session) -> None:
+    """Start a cluster, and delete rows by mistake. The page calls the index before that 48212."""
+    machines = running_machines(session)
+    (port,) = consecutive_free_ports(1)
+    session.substitutions["127.0.0.1:5001"] = f"127.0.0.1:{port}"
+    machines.until_archived()  # The archive needs a base copy from before the mistake.
+    url = session.environment["RAFTSQL_URL"]
+    with closing(raftsql.connect(url, autocommit=True)) as connection:
+        connection.execute("CREATE TABLE customers(id INTEGER PRIMARY KEY, name)")
+        connection.execute("INSERT INTO customers(name) VALUES ('Anna'), ('Boris')")
+        connection.execute("DELETE FROM customers")
+    machines.until_archived()
+    session.run("raftsql history customers --json")
+    session.substitutions["48212"] = str(json.loads(session.output)[-1]["entry"] - 1)
+
+
+def shared_machines(session: Session) -> None:
+    """Map the addresses of the three hosts to the shared test cluster."""
+    for number in (1, 2, 3):
+        session.substitutions[f"10.0.0.{number}:4001"] = session.substitutions[
+            f"127.0.0.1:400{number}"
+        ]
+
+
+PASSWORD = "correct-horse-battery"
+
+
+class SecureMachines:
+    """The hosts of docs/operations/security.md, with users and one shared TLS certificate."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        session.substitutions["IP:10.0.0.1"] = "IP:127.0.0.1"
+        session.substitutions["/etc/ca.crt"] = str(session.directory / "ca.crt")
+        for number, port in enumerate(consecutive_free_ports(3, offset=PEER_PORT_OFFSET), start=1):
+            session.substitutions[f"10.0.0.{number}:4001"] = f"127.0.0.1:{port}"
+        session.hooks |= {
+            "raftsql serve": self.serve,
+            "raftsql user add": lambda _, line: f"echo {PASSWORD} | {line}",
+            "raftsql 'raftsql://root": lambda _, line: f"{line} -c .tables".replace("…", PASSWORD),
+            "raftsql.connect": self.connect,
+        }
+
+    def serve(self, _: Session, line: str) -> None:
+        for number in (1, 2, 3):
+            command = line.replace("--listen 10.0.0.1", f"--listen 10.0.0.{number}")
+            self.session.serve_node(f"{command} --data-dir node{number}")
+        url = "raftsql://10.0.0.1:4001/?sslrootcert=/etc/ca.crt"
+        until(lambda: self.session.status(url).get("leader"), "a leader")
+
+    def connect(self, session: Session, line: str) -> None:
+        """Create the user `ann`, and run the documented `raftsql.connect` call."""
+        url = f"raftsql://root:{PASSWORD}@10.0.0.1:4001/?sslrootcert=ca.crt"
+        session.run(f"raftsql user add ann --role read --url '{url}'")
+        call = session.to_actual(line.replace("…", PASSWORD))
+        exec(f"import raftsql; connection = {call}", session.names)
+        assert session.names["connection"].execute("SELECT 1").fetchall() == [(1,)]
+        session.names["connection"].close()
+
+
+def copy_proto_file(session: Session) -> None:
+    """Copy the service definition into the reader's directory, as the gRPC guide instructs."""
+    shutil.copy(ROOT / "proto" / "database.proto", session.directory)
+
+
+def create_sqlite_file(session: Session) -> None:
+    """Create the database file that the sqlite3 migration guide loads."""
+    with closing(sqlite3.connect(session.directory / "app.db")) as connection:
+        connection.executescript(
+            "CREATE TABLE person(id INTEGER PRIMARY KEY, name TEXT);"
+            "INSERT INTO person(name) VALUES ('Ada'), ('Grace')"
+        )
+
+
+def create_csv_export(session: Session) -> None:
+    """Create the file that the PostgreSQL migration guide exports with psql."""
+    (session.directory / "person.csv").write_text("id,name,active\n1,Ada,1\n2,Grace,0\n")
+
+
+def run_uvicorn_in_background(session: Session) -> None:
+    """Make the FastAPI guide's `uvicorn` command start a server on a free port."""
+    (port,) = consecutive_free_ports(1)
+    session.substitutions["127.0.0.1:8000"] = f"127.0.0.1:{port}"
+
+    def start(_: Session, line: str) -> None:
+        command = [sys.executable, "-m", *line.split(), "--port", str(port)]
+        log = session.directory / "uvicorn.log"
+        session.services[line] = launch(command, log, session.environment, session.directory)
+        until(lambda: "Uvicorn running" in log.read_text(), "uvicorn to start")
+
+    session.hooks["uvicorn "] = start
+
+
+STARTS_OWN_NODES = (running_machines, deleted_customers)
+"""Setup functions that start nodes, so their pages don't need the shared cluster."""
+
+SETUP: dict[str, Callable[[Session], object]] = {
+    "docs/guides/fastapi.md": run_uvicorn_in_background,
+    "docs/guides/from-postgresql.md": create_csv_export,
+    "docs/guides/from-sqlite3.md": create_sqlite_file,
+    "docs/guides/shell.md": create_library,
+    "docs/operations/deployment.md": Machines,
+    "docs/operations/monitoring.md": shared_machines,
+    "docs/operations/runbooks/disk-full.md": shared_machines,
+    "docs/operations/backup.md": running_machines,
+    "docs/operations/runbooks/deleted-rows.md": deleted_customers,
+    "docs/operations/runbooks/replace-node.md": running_machines,
+    "docs/operations/runbooks/corrupted-node.md": running_machines,
+    "docs/operations/runbooks/lost-quorum.md": running_machines,
+    "docs/guides/grpc.md": copy_proto_file,
+    "docs/operations/security.md": SecureMachines,
+}
