@@ -1,1 +1,1 @@
-"""SQLite: connections, apply, transactions, readers, backup and checksum."""
+"""The database engine: runs SQL on SQLite, applies the Raft log, and copies and checks files."""

@@ -1,7 +1,7 @@
 """The state machine: applies committed log entries to SQLite, each of them exactly once.
 
-Rows, the log position and the results in sessions are committed together. There are two ways in
-which a write gets there:
+Rows, the log position and the results stored in sessions are committed together. A write is applied
+in one of two ways:
 
 * On the leader, the open SQLite transaction usually contains the entries already (`pipeline`), and
   applying them is one COMMIT.
@@ -31,10 +31,10 @@ from raftsql.engine.changes import end_watch, extend_watch
 from raftsql.engine.chunks import StagedChunks, is_chunk
 from raftsql.engine.errors import (
     MALFORMED,
-    DatabaseDamaged,
+    DatabaseCorrupted,
     Diverged,
-    MachineStopped,
-    stop_for,
+    StateMachineStopped,
+    fatal_error_for,
     stop_if_exhausted,
 )
 from raftsql.engine.headers import (
@@ -71,20 +71,20 @@ from raftsql.sql.commands import (
     encode,
 )
 
-BATCH_ENTRIES_MAX: Final = 2_000
-"""Maximum number of entries in one SQLite transaction. A session keeps the results of all of them
-until the transaction ends."""
+MAX_BATCH_ENTRIES: Final = 2_000
+"""Maximum number of entries in one SQLite transaction. Sessions hold the results of all these
+entries in memory until the transaction ends."""
 
 _IN_SESSION: Final = frozenset({CommandKind.VACUUM, CommandKind.QUERY_OUTCOME})
-"""The kinds of commands besides WRITE whose results are kept for retries."""
+"""The command kinds, other than WRITE, whose results are stored for retries."""
 
-NEVER_HAPPENED: Final = encode(
-    Failed(ErrorCode.NEVER_HAPPENED, 0, "the transaction was rolled back: run it again")
+NOT_APPLIED: Final = encode(
+    Failed(ErrorCode.NOT_APPLIED, 0, "the transaction was rolled back; run it again")
 )
 
 
 class StateMachine(Writer):
-    """One database, and the position up to which the log is applied to it."""
+    """A database and the position up to which the log has been applied to it."""
 
     def __init__(self, path: Path, vfs: str) -> None:
         super().__init__(path, vfs)
@@ -93,27 +93,27 @@ class StateMachine(Writer):
 
     @classmethod
     def open(cls, path: Path, *, vfs: str = "") -> StateMachine:
-        """Open or create the database. `vfs` names the VFS beneath, for faulty disks in tests."""
+        """Open or create the database. Tests pass `vfs` to simulate a faulty disk."""
         check_last_page(path)
         try:
             machine = cls(path, vfs)
         except apsw.Error as error:
-            raise stop_for(path, error) from error
+            raise fatal_error_for(path, error) from error
         try:
             check_all_pages(machine.connection, path)
-        except DatabaseDamaged:
+        except DatabaseCorrupted:
             machine.close()
             raise
         return machine
 
     def owner(self, session: int) -> int | None:
-        """Return the number of a session's user (0: no user), or None for an unknown session."""
+        """Return the ID of a session's user (0 for no user), or None for an unknown session."""
         client = self.sessions.clients.get(session)
         return None if client is None else client.owner
 
     @property
     def received(self) -> Position:
-        """The last entry that `apply` has processed. It is beyond `applied` while chunks are
+        """The last entry that `apply` has processed. It is ahead of `applied` while chunks are
         staged."""
         return self.applied if self._staged is None else self._staged.last
 
@@ -124,11 +124,11 @@ class StateMachine(Writer):
 
     @property
     def newest_change(self) -> int:
-        """The index of the newest entry whose changes are kept; 0 while none are recorded."""
+        """The index of the newest entry with recorded changes, or 0 if recording is off."""
         return 0 if self.recorder is None else self.recorder.newest
 
     def close(self) -> None:
-        """Close the database without a checkpoint; the open transaction is rolled back."""
+        """Close the database without a checkpoint, and roll back the open transaction."""
         self.pipeline.is_open = False
         if self._staged is not None:
             self._staged.close()
@@ -139,7 +139,7 @@ class StateMachine(Writer):
         self.interrupter.poll(self.connection)
 
     def interrupt(self) -> None:
-        """Make the work in the writer thread raise `Interrupted`, because the node shuts down."""
+        """Make the work in the writer thread raise `Interrupted`. Call this during shutdown."""
         self.interrupter.is_shutting_down = True
 
     def begin_transaction(
@@ -159,7 +159,7 @@ class StateMachine(Writer):
 
         Raises:
             Diverged: The entry after `applied` has a different result than on the leader.
-            MachineStopped: This node's database has failed.
+            StateMachineStopped: This node's database has failed.
         """
         results: list[bytes | None] = []
         while len(results) < len(entries) and entries[len(results)].index <= self.received.index:
@@ -183,7 +183,7 @@ class StateMachine(Writer):
                 if kind is CommandKind.RESTORE:
                     break
                 if kind is None or kind is CommandKind.WRITE:
-                    results += self._replay(entries[start : start + BATCH_ENTRIES_MAX])
+                    results += self._replay(entries[start : start + MAX_BATCH_ENTRIES])
                     continue
                 self._check_next(entry)
                 results.append(self._apply_command(entry))
@@ -192,7 +192,7 @@ class StateMachine(Writer):
         return results
 
     def skip(self, entry: Entry) -> None:
-        """Skip a RESTORE that `restore.recorded_answer` has rejected."""
+        """Skip a RESTORE for which `restore.recorded_result` has returned a result."""
         self._check_next(entry)
         with self.guard:
             self.pipeline.discard()
@@ -202,7 +202,7 @@ class StateMachine(Writer):
 
     def _check_next(self, entry: Entry) -> None:
         last = self.received.index
-        assert entry.index == last + 1, f"entry {entry.index} can't follow {last}"
+        assert entry.index == last + 1, f"entry {entry.index} cannot follow entry {last}"
 
     def _stage(self, entry: Entry) -> None:
         self._check_next(entry)
@@ -215,10 +215,10 @@ class StateMachine(Writer):
         self._check_next(entry)
         staged, body = self._staged, decode_chunked_write(memoryview(entry.payload)[HEADER_BYTES:])
         if staged is None or staged.size != body.size_bytes:
-            raise MachineStopped(f"entry {entry.index} does not match the chunks before it")
+            raise StateMachineStopped(f"entry {entry.index} does not match the chunks before it")
         self._staged = None
         with closing(staged):
-            # After a membership, the entry does not have the index that the leader expected.
+            # A membership entry between the chunks shifts the index that the leader expected.
             if staged.membership is None and (results := self.pipeline.commit([entry])):
                 return results[0]
             self._begin_after(staged)
@@ -244,11 +244,11 @@ class StateMachine(Writer):
             self.set_membership(staged.membership)
 
     def _replay(self, entries: Sequence[Entry]) -> list[bytes | None]:
-        """Apply as many of the first entries as can share one SQLite transaction."""
+        """Apply the longest prefix of `entries` that can share one SQLite transaction."""
         results: list[bytes | None] = []
         self.begin()
         for index, entry in enumerate(entries, self.applied.index + 1):
-            assert entry.index == index, f"entry {entry.index} can't follow {index - 1}"
+            assert entry.index == index, f"entry {entry.index} cannot follow entry {index - 1}"
             if entry.kind != COMMAND:
                 if entry.kind == MEMBERSHIP:
                     self.set_membership(entry.payload)
@@ -259,7 +259,7 @@ class StateMachine(Writer):
                 break
             body = decode_write(memoryview(entry.payload)[HEADER_BYTES:])
             if body.interactive and self.statements.state.wrote_virtual:
-                break  # On the leader it began with nothing in the memory of virtual tables.
+                break  # The leader began this transaction with no buffered virtual table state.
             compare = entry.term != self.outvoted.term
             try:
                 results.append(replay(self, index, header, body, compare_results=compare))
@@ -298,7 +298,7 @@ class StateMachine(Writer):
     def _vacuum(self, entry: Entry, header: Header) -> bytes:
         """Run VACUUM, which commits before the position is stored.
 
-        After a crash in between it runs again, which has no further effect.
+        If the node crashes between the two commits, it runs VACUUM again, which is harmless.
         """
         sql, parameters = decode_pair(memoryview(entry.payload)[HEADER_BYTES:])
         statements, authorizer = self.statements, self.authorizer
@@ -345,9 +345,9 @@ class StateMachine(Writer):
                 except InvalidAccessChange as error:
                     return encode(Failed(ErrorCode.PERMISSION_DENIED, 0, str(error)))
             case CommandKind.QUERY_OUTCOME:
-                return NEVER_HAPPENED  # If it had happened, its session would have the result.
+                return NOT_APPLIED  # The session would have the result of an applied write.
             case CommandKind.VERIFY | CommandKind.DISCARD_CHUNKS:
-                pass  # Only its position counts.
+                pass  # These commands only mark a position in the log.
             case kind:
-                raise MachineStopped(f"{kind.name} is not applied here")
+                raise StateMachineStopped(f"unexpected command kind: {kind.name}")
         return DONE

@@ -20,14 +20,14 @@ import apsw
 
 from raftsql.engine.schema import Schema
 from raftsql.sql import allowlist, classify
-from raftsql.sql.access import CATALOGUES, CHANGES_SCHEMA, READS, WRITES, Use, folded
+from raftsql.sql.access import CATALOG_TABLES, CHANGES_SCHEMA, READS, WRITES, Use, fold_name
 from raftsql.sql.allowlist import (
     COUNTER_FUNCTIONS,
     FORBIDDEN_FUNCTIONS,
     GET_PRAGMAS,
     LOCAL_PRAGMAS,
     PAGE_NUMBERS,
-    REFUSED_FUNCTIONS,
+    REJECTED_FUNCTIONS,
     REPLICATED_PRAGMAS,
     SCHEMA_PRAGMAS,
     SETTING_PRAGMAS,
@@ -38,19 +38,20 @@ from raftsql.sql.allowlist import (
     table_rejection,
 )
 from raftsql.sql.references import FULL_TEXT_FUNCTIONS, exposes_cursor, joined_tables
-from raftsql_common.tokens import ascii_capitals
+from raftsql_common.tokens import ascii_upper
 
 INTERNAL_PREFIX: Final = allowlist.INTERNAL_PREFIX.lower()
-"""The prefix of the system tables; SQLite refuses to drop or alter tables with it."""
+"""The name prefix of the system tables. SQLite does not allow dropping or altering such tables."""
 
 SAMPLES: Final = "sqlite_stat4"
-"""The table of samples that ANALYZE takes in some builds of SQLite. With samples SQLite calls
-functions of constants when it compiles a statement, which may happen again in the event loop."""
+"""The table in which some builds of SQLite store samples from ANALYZE. It must stay empty: with
+samples, SQLite evaluates constant function calls at compile time, possibly in the event loop."""
 
-ACTIONS_MAX: Final = 20_000
-"""Uses of columns and functions in one statement, with its views expanded. Views of views double
-them with every level, and compiling cannot be interrupted: 65,000, where SQLite itself gives up,
-take half a minute, and these 0.4 s."""
+MAX_ACTIONS: Final = 20_000
+"""Maximum number of column references and function calls in a statement, with its views expanded.
+
+Each level of nested views can double this number, and compiling cannot be interrupted. Compiling
+takes 0.4 s at this limit, and 30 s at SQLite's own limit of 65,000."""
 
 OK: Final = apsw.SQLITE_OK
 
@@ -59,11 +60,11 @@ DENY: Final = apsw.SQLITE_DENY
 _PRAGMAS_WITH_ARGUMENT: Final = SCHEMA_PRAGMAS | WRITE_PRAGMAS
 
 
-def _actions(*beginnings: str) -> frozenset[int]:
-    """Return the codes of SQLite's actions whose names have one of these beginnings."""
+def _actions(*prefixes: str) -> frozenset[int]:
+    """Return the codes of the authorizer actions whose names start with one of the prefixes."""
     named = apsw.mapping_authorizer_function.items()
     return frozenset(
-        code for name, code in named if isinstance(code, int) and str(name).startswith(beginnings)
+        code for name, code in named if isinstance(code, int) and str(name).startswith(prefixes)
     )
 
 
@@ -80,16 +81,17 @@ _ROW_CHANGES: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQ
 _TABLE_USES: Final = _ROW_CHANGES | {apsw.SQLITE_READ}
 
 _RESTRUCTURING_READS: Final = frozenset(
-    {(use, table) for use in _TABLE_USES for table in CATALOGUES}
+    {(use, table) for use in _TABLE_USES for table in CATALOG_TABLES}
     | {(apsw.SQLITE_READ, "pragma_quick_check"), (apsw.SQLITE_PRAGMA, "quick_check")}
 )
-"""SQLite's own reports in an ALTER or DROP; ADD COLUMN ... CHECK tests the old rows."""
+"""The actions that SQLite itself performs during an ALTER or DROP. For example, ADD COLUMN with a
+CHECK constraint runs quick_check on the existing rows."""
 
 _MAY_JOIN_ROOTPAGE: Final = re.compile("natural|rootpage", re.IGNORECASE)
 
 
 class Authorizer:
-    """The writer's authorizer, and its findings about the last compiled statement."""
+    """The authorizer of the writer connection, and its observations about the last statement."""
 
     def __init__(self) -> None:
         self.internal = True
@@ -97,85 +99,93 @@ class Authorizer:
         self.vacuuming = False
         """Set while VACUUM runs, which attaches a database and copies every table."""
         self.savepoints = False
-        """Set in an interactive transaction, whose client may use savepoints."""
+        """Set in an interactive transaction, where the client may use savepoints."""
         self.schema = Schema()
         self.readers_are_stale = False
-        """Whether schema or statistics may have changed since readers last reloaded them."""
+        """Whether the schema or the statistics may have changed since readers last loaded them."""
         self.start()
 
     def start(self, sql: str = "") -> None:
-        """Start watching a new statement."""
+        """Reset the observations for a new statement."""
         named = joined_tables(sql) | classify.internal_tables(sql)
-        self._unreported = self.schema.joins | {"": set(map(folded, named))}
-        """Tables that SQLite may not report, by the view or trigger that reads them."""
+        self._unreported = self.schema.joins | {"": set(map(fold_name, named))}
+        """Tables that SQLite may not report, keyed by the view or trigger that reads them."""
         self.uses: set[Use] = set()
-        """The rights that the statement needs."""
+        """The permissions that the statement needs."""
         self._text = sql
         self._cursor_columns: set[str] = set()
-        """Full-text tables whose column of the same name it may read, in capitals."""
-        self._reads_namesake = False
-        """Whether it reads a column with the name of a virtual table from another table."""
+        """The uppercase names of the full-text tables whose hidden column may be read."""
+        self._reads_lookalike_column = False
+        """Whether the statement reads a column that is named after a different, virtual table."""
         self._calls_full_text = False
-        """Whether it calls a function of a full-text table."""
-        self._through: set[str] = set()
-        """The views and triggers that it runs."""
+        """Whether the statement calls a full-text auxiliary function, such as bm25()."""
+        self._definitions_used: set[str] = set()
+        """The views and triggers that the statement uses."""
         self.compiling = True
-        """False from its first step on: later reports come from virtual tables."""
+        """False once the statement has started to run. Later actions come from virtual tables."""
         self._actions = 0
-        self.refusal: str | None = None
+        self.rejection: str | None = None
         self.changes_schema = False
-        """Whether it changes the schema or the planner's statistics."""
+        """Whether the statement changes the schema or the query planner's statistics."""
         self.restructures = False
-        """Whether it is an ALTER or a DROP, in which SQLite itself reads and writes the schema."""
+        """Whether the statement is an ALTER or DROP, for which SQLite reads and writes the
+        schema."""
         self.uses_counters = False
-        """Whether it calls last_insert_rowid(), changes() or total_changes()."""
+        """Whether the statement calls last_insert_rowid(), changes() or total_changes()."""
         self.fires_triggers = False
-        """Whether it may fire a trigger."""
+        """Whether the statement may fire a trigger."""
         self.moves_savepoints = False
-        """Whether it is a SAVEPOINT, a RELEASE or a ROLLBACK TO."""
+        """Whether the statement is a SAVEPOINT, RELEASE or ROLLBACK TO."""
         self.writes_virtual = False
-        """Whether it, or a trigger, changes rows of a virtual table."""
+        """Whether the statement or one of its triggers writes to a virtual table."""
         self.target: str | None = None
-        """The first table it inserts into."""
+        """The first table that the statement inserts into."""
         self.dropped: str | None = None
         """The table that the statement drops."""
 
     def writing(
-        self, action: int, first: str | None, second: str | None, schema: str | None, by: str | None
+        self,
+        action: int,
+        first: str | None,
+        second: str | None,
+        schema: str | None,
+        source: str | None,
     ) -> int:
-        """Check one action of a client's statement, on the leader or in a replay."""
+        """Authorize one action of a client's statement, on the leader or in a replay."""
         if self.internal:
             return OK
         if self.vacuuming:
             return DENY if action == apsw.SQLITE_ATTACH and first != "" else OK
-        name, through = folded(first or ""), folded(by or "")
-        # In an order that is the same on every node, as the answer has to be.
+        name, through = fold_name(first or ""), fold_name(source or "")
+        # Sort the tables, so that every node reports the same error.
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
             if table in self.schema.full_text:  # USING may compare the column.
-                self._cursor_columns.add(ascii_capitals(table))
+                self._cursor_columns.add(ascii_upper(table))
             text = self.schema.definitions.get(through, self._text)
-            column = "rootpage" if table in CATALOGUES and _MAY_JOIN_ROOTPAGE.search(text) else ""
-            if self.writing(apsw.SQLITE_READ, table, column, "main", by) == DENY:
+            column = (
+                "rootpage" if table in CATALOG_TABLES and _MAY_JOIN_ROOTPAGE.search(text) else ""
+            )
+            if self.writing(apsw.SQLITE_READ, table, column, "main", source) == DENY:
                 return DENY
-        self._note(action, name, second, by)
+        self._observe(action, name, second, source)
         if action == apsw.SQLITE_DROP_TABLE and self.compiling:
             self.dropped = first
         if self.schema.full_text:
-            self._note_search(action, name, folded(second or ""), through)
+            self._observe_full_text(action, name, fold_name(second or ""), through)
         if action == apsw.SQLITE_ANALYZE and name in self.schema.segments:
-            return apsw.SQLITE_IGNORE  # Its statistics would differ between nodes as its rows do.
-        reason = self._refusal(action, name, second, schema, by)
+            return apsw.SQLITE_IGNORE  # The rows, and so the statistics, differ between nodes.
+        reason = self._rejection(action, name, second, schema, source)
         if reason is None:
             return OK
-        self.refusal = self.refusal or reason
+        self.rejection = self.rejection or reason
         return DENY
 
-    def _note(self, action: int, name: str, second: str | None, by: str | None) -> None:
-        if action == apsw.SQLITE_INSERT and by is None and self.target is None:
+    def _observe(self, action: int, name: str, second: str | None, source: str | None) -> None:
+        if action == apsw.SQLITE_INSERT and source is None and self.target is None:
             self.target = name
         if self.compiling:
             self.uses |= uses_of(action, name, second)
-        if by is not None and folded(by) in self.schema.triggers:
+        if source is not None and fold_name(source) in self.schema.triggers:
             self.fires_triggers = True
         changes_rows = action in _ROW_CHANGES
         if changes_rows and name in self.schema.virtual:
@@ -184,137 +194,142 @@ class Authorizer:
             self.restructures = True
         if action in _SCHEMA or (changes_rows and name.startswith("sqlite_stat")):
             self.changes_schema = self.readers_are_stale = True
-        elif action == apsw.SQLITE_FUNCTION and ascii_capitals(second or "") in COUNTER_FUNCTIONS:
+        elif action == apsw.SQLITE_FUNCTION and ascii_upper(second or "") in COUNTER_FUNCTIONS:
             self.uses_counters = True
         elif action == apsw.SQLITE_SAVEPOINT:
             self.moves_savepoints = True
 
-    def _note_search(self, action: int, name: str, second: str, through: str) -> None:
-        self._through.update({name, through} & self.schema.definitions.keys())
+    def _observe_full_text(self, action: int, name: str, second: str, through: str) -> None:
+        self._definitions_used.update({name, through} & self.schema.definitions.keys())
         if action == apsw.SQLITE_READ and second in self.schema.virtual:
             if name != second:
-                self._reads_namesake = True
+                self._reads_lookalike_column = True
             elif name in self.schema.full_text:
-                self._cursor_columns.add(ascii_capitals(name))
-        elif action == apsw.SQLITE_FUNCTION and ascii_capitals(second) in FULL_TEXT_FUNCTIONS:
+                self._cursor_columns.add(ascii_upper(name))
+        elif action == apsw.SQLITE_FUNCTION and ascii_upper(second) in FULL_TEXT_FUNCTIONS:
             self._calls_full_text = True
 
     @property
     def exposes_cursor(self) -> bool:
-        """Whether the statement may store the number of searches of this process."""
+        """Whether the statement may use a full-text cursor ID, which differs between nodes."""
         if not (self._cursor_columns or self._calls_full_text):
             return False
-        texts = [self._text, *map(self.schema.definitions.__getitem__, self._through)]
-        return (self._calls_full_text and self._reads_namesake) or any(
+        texts = [self._text, *map(self.schema.definitions.__getitem__, self._definitions_used)]
+        return (self._calls_full_text and self._reads_lookalike_column) or any(
             exposes_cursor(text, self._cursor_columns) for text in texts
         )
 
     def _is_search(self, action: int, name: str, second: str | None) -> bool:
-        """Return whether an action calls a full-text function or reads a cursor's number."""
+        """Return whether an action calls a full-text function or reads a full-text cursor ID."""
         if action == apsw.SQLITE_FUNCTION:
-            return ascii_capitals(second or "") in FULL_TEXT_FUNCTIONS
-        return action == apsw.SQLITE_READ and name == folded(second or "") in self.schema.full_text
+            return ascii_upper(second or "") in FULL_TEXT_FUNCTIONS
+        return (
+            action == apsw.SQLITE_READ and name == fold_name(second or "") in self.schema.full_text
+        )
 
-    def _refusal(
-        self, action: int, name: str, second: str | None, schema: str | None, by: str | None
+    def _rejection(
+        self, action: int, name: str, second: str | None, schema: str | None, source: str | None
     ) -> str | None:
         if action == apsw.SQLITE_SAVEPOINT and self.savepoints:
             return None
         if self.compiling:
             self._actions += 1
-            if self._actions > ACTIONS_MAX:
+            if self._actions > MAX_ACTIONS:
                 return (
-                    f"it uses columns and functions more than {ACTIONS_MAX} times, once its views"
-                    " are written out, which takes too long to compile"
+                    f"statement too complex: it has more than {MAX_ACTIONS} column references and"
+                    " function calls after its views are expanded; simplify it or its views"
                 )
         elif action == apsw.SQLITE_PRAGMA and name == "data_version":
             return None  # FTS5 checks whether its own cache is still valid.
-        elif by is not None and self.schema.full_text and self._is_search(action, name, second):
+        elif source is not None and self.schema.full_text and self._is_search(action, name, second):
             # A full-text table reads its content through a view, whose text was not checked.
-            return f"the view {by} may tell how many searches this process has begun"
+            return (
+                f"the view {source} may expose a full-text cursor ID, which differs between nodes"
+            )
         if self.restructures:
             if (action, name) in _RESTRUCTURING_READS:
                 return None
-            if action == apsw.SQLITE_FUNCTION:  # ALTER TABLE calls some that no statement can name.
-                is_refused = ascii_capitals(second or "") in REFUSED_FUNCTIONS
-                return _refusal_of_function(second) if is_refused else None
+            if action == apsw.SQLITE_FUNCTION:  # ALTER TABLE calls SQLite's internal functions.
+                is_rejected = ascii_upper(second or "") in REJECTED_FUNCTIONS
+                return _function_rejection(second) if is_rejected else None
         elif self.compiling and action in _TABLE_USES and name in self.schema.segments:
-            return f"{name} depends on where transactions ended, which differs between nodes"
-        return _refusal_in_write(action, name, second, schema)
+            return f"a write cannot use {name}: its internal layout differs between nodes"
+        return _write_rejection(action, name, second, schema)
 
 
 def uses_of(action: int, name: str, second: str | None) -> set[Use]:
-    """Return the rights that an action needs; `name` is in small letters."""
+    """Return the permissions that an action needs. `name` is lowercase."""
     if action == apsw.SQLITE_READ:
         return {(READS, name)}
     if action in _ROW_CHANGES:
         return {(WRITES, name)}
     is_pragma = action == apsw.SQLITE_PRAGMA
     if action in _SCHEMA or (
-        is_pragma and second is not None and ascii_capitals(name) in WRITE_PRAGMAS
+        is_pragma and second is not None and ascii_upper(name) in WRITE_PRAGMAS
     ):
         return {(CHANGES_SCHEMA, "")}
     if is_pragma and name == "foreign_key_check":
-        return {(READS, folded(second or "pragma_foreign_key_check"))}
+        return {(READS, fold_name(second or "pragma_foreign_key_check"))}
     return set()
 
 
-def verdict_in_query(action: int, name: str, second: str | None, schema: str | None) -> int:
-    """Judge one action of a client's query on a reader; `name` is in small letters."""
+def authorize_query(action: int, name: str, second: str | None, schema: str | None) -> int:
+    """Authorize one action of a client's query on a reader. `name` is lowercase."""
     if action in _TABLE_USES:
         if (name, second) == ("pragma_database_list", "file"):
-            return apsw.SQLITE_IGNORE  # The node's path is read as NULL.
-        # SQLite reports no schema for a table of which no column is read.
-        is_stand_in = schema == "temp" or (schema is None and not second)
-        return DENY if name.startswith(INTERNAL_PREFIX) and not is_stand_in else OK
+            return apsw.SQLITE_IGNORE  # Return NULL instead of the path of the database file.
+        # SQLite reports no schema name if the query reads none of the table's columns.
+        is_placeholder = schema == "temp" or (schema is None and not second)
+        return DENY if name.startswith(INTERNAL_PREFIX) and not is_placeholder else OK
     if action == apsw.SQLITE_FUNCTION:
-        return DENY if ascii_capitals(second or "") in FORBIDDEN_FUNCTIONS else OK
+        return DENY if ascii_upper(second or "") in FORBIDDEN_FUNCTIONS else OK
     if action == apsw.SQLITE_PRAGMA:
-        pragma = ascii_capitals(name)
-        asks = second is None and (pragma in GET_PRAGMAS or pragma in SETTING_PRAGMAS)
-        return OK if asks or pragma in SCHEMA_PRAGMAS or pragma in LOCAL_PRAGMAS else DENY
+        pragma = ascii_upper(name)
+        is_read = second is None and (pragma in GET_PRAGMAS or pragma in SETTING_PRAGMAS)
+        return OK if is_read or pragma in SCHEMA_PRAGMAS or pragma in LOCAL_PRAGMAS else DENY
     return DENY if action in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH) else OK
 
 
-def _refusal_in_write(action: int, name: str, second: str | None, schema: str | None) -> str | None:
+def _write_rejection(action: int, name: str, second: str | None, schema: str | None) -> str | None:
     if action in _TEMPORARY or (action in _ROW_CHANGES and schema == "temp"):
         return "temporary tables, views and triggers are not replicated"
     if action in _TABLE_USES:
-        return _refusal_of_table(action, name, second)
+        return _table_rejection(action, name, second)
     if action == apsw.SQLITE_FUNCTION:
-        return _refusal_of_function(second)
+        return _function_rejection(second)
     if action == apsw.SQLITE_PRAGMA:
-        if ascii_capitals(name) in (
-            REPLICATED_PRAGMAS if second is None else _PRAGMAS_WITH_ARGUMENT
-        ):
+        if ascii_upper(name) in (REPLICATED_PRAGMAS if second is None else _PRAGMAS_WITH_ARGUMENT):
             return None
         if second is None:
-            return f"PRAGMA {name} tells of one node: read it outside of a transaction that writes"
-        return f"PRAGMA {name} can't be replicated"
+            return (
+                f"PRAGMA {name} returns a value that differs between nodes; run it outside a write"
+                " transaction"
+            )
+        return f"PRAGMA {name} cannot be replicated"
     if action in (apsw.SQLITE_TRANSACTION, apsw.SQLITE_SAVEPOINT):
-        return "a command can't begin or end a transaction"
+        return "transaction control statements are not allowed inside a write"
     if action in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
-        return "no other database can be attached"
+        return "attached databases are not supported"
     if action == apsw.SQLITE_CREATE_VTABLE:
-        reason = module_rejection(ascii_capitals(second or ""))
+        reason = module_rejection(ascii_upper(second or ""))
         return _message(f"the module {second}", reason)
     return None
 
 
-def _refusal_of_function(name: str | None) -> str | None:
-    reason = function_rejection(ascii_capitals(name or ""), in_write=True)
-    return _message(folded(f"{name}()"), reason)
+def _function_rejection(name: str | None) -> str | None:
+    reason = function_rejection(ascii_upper(name or ""), in_write=True)
+    return _message(fold_name(f"{name}()"), reason)
 
 
-def _refusal_of_table(action: int, table: str, column: str | None) -> str | None:
+def _table_rejection(action: int, table: str, column: str | None) -> str | None:
     if table == SAMPLES and action in (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE):
         return f"{table} must stay empty, because raftsql does not use sampled statistics"
-    if action == apsw.SQLITE_READ and column == "rootpage" and table in CATALOGUES:
+    if action == apsw.SQLITE_READ and column == "rootpage" and table in CATALOG_TABLES:
         return _message("rootpage", PAGE_NUMBERS)
-    return _message(table, table_rejection(ascii_capitals(table), in_write=True))
+    return _message(table, table_rejection(ascii_upper(table), in_write=True))
 
 
-def _message(what: str, reason: Explanation | None) -> str | None:
+def _message(subject: str, reason: Explanation | None) -> str | None:
     if reason is None:
         return None
-    return f"{what} is not allowed: {reason.why}. Instead, {reason.instead}."
+    return f"{subject} is not allowed: {reason.reason}. Instead, {reason.alternative}."

@@ -1,8 +1,10 @@
-"""Backups for users: a plain SQLite file without the tables of the cluster, or SQL text.
+"""Creates backups for users: a plain SQLite file without the system tables, or an SQL dump.
 
-The system tables are removed from a copy. SQLite does not drop tables with such names, so they are
-renamed first, and their pages are overwritten with zeros, since they hold answers and secrets. The
-SQL text is exact to the last bit of every value, and any SQLite can read it.
+The system tables are removed from a copy of the database. SQLite does not allow dropping tables
+with their names, so they are renamed first. Their pages are overwritten with zeros, because they
+contain stored results and secrets.
+
+An SQL dump preserves every value exactly, and can be loaded into plain SQLite.
 """
 
 from __future__ import annotations
@@ -16,17 +18,17 @@ import apsw
 from raftsql.engine import checksum, snapshot
 from raftsql.engine.authorizer import INTERNAL_PREFIX, SAMPLES
 from raftsql.engine.checksum import Checksum
-from raftsql.engine.connection import add_functions
-from raftsql.engine.schema import PLAIN, stored_columns, tables_called
+from raftsql.engine.functions import add_functions
+from raftsql.engine.schema import PLAIN, stored_columns, tables_with_prefix
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import WORD, literal, quoted, terminated, tokenize
 
 CHUNK_BYTES: Final = 512 * 1024
-"""The size of one chunk: gRPC moves chunks of this size fastest."""
+"""The size of a chunk of a backup in transit. gRPC has its highest throughput at this size."""
 
 
 def checksum_of(path: Path) -> Checksum:
-    """Return the checksum of a backup, for comparison with the cluster's at that position."""
+    """Return the checksum of a backup file, for comparison with the cluster's checksum."""
     connection = snapshot.open_immutable(path)
     connection.execute("BEGIN")
     try:
@@ -40,7 +42,7 @@ def remove_internals(path: Path) -> None:
     connection = _open_writable(path)
     renamed = _free_prefix(connection)
     connection.pragma("writable_schema", True)
-    # An index of theirs is found by its name while its table is parsed, so it is renamed alike.
+    # SQLite finds an automatic index by name when it parses the table, so rename the indexes too.
     connection.execute(
         "UPDATE sqlite_schema SET tbl_name = ?2 || substr(tbl_name, length(?1) + 1),"
         " name = CASE WHEN name = tbl_name THEN ?2 || substr(name, length(?1) + 1)"
@@ -51,13 +53,13 @@ def remove_internals(path: Path) -> None:
     )
     connection.close()
     connection = _open_writable(path)
-    for name in tables_called(connection, renamed):
+    for name in tables_with_prefix(connection, renamed):
         connection.execute(f"DROP TABLE {quoted(name)}")
     connection.close()
 
 
 def _free_prefix(connection: apsw.Connection) -> str:
-    """Return a prefix that no name has, so that no table of the user is in the way or dropped."""
+    """Return a prefix that no existing name has, so that no user table is affected."""
     names = [str(name).lower() for (name,) in connection.execute("SELECT name FROM sqlite_schema")]
     prefix = INTERNAL_PREFIX.removeprefix("sqlite_")
     while any(name.startswith(prefix) for name in names):
@@ -68,14 +70,14 @@ def _free_prefix(connection: apsw.Connection) -> str:
 def _open_writable(path: Path) -> apsw.Connection:
     connection = add_functions(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE))
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
-    # The file is worthless until this is done, so nothing of it need survive a crash.
+    # An unfinished backup is discarded, so these changes need not survive a crash.
     connection.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
     connection.pragma("secure_delete", True)
     return connection
 
 
 def dump(connection: apsw.Connection) -> Iterator[str]:
-    """Yield statements that make an equal database of an empty one, each with its semicolon."""
+    """Yield the SQL statements that recreate the database. Each one ends with a semicolon."""
     assert connection.in_transaction, "a dump needs a read transaction"
     objects: list[Any] = connection.execute(
         "SELECT type, name, rootpage, sql FROM sqlite_schema"
@@ -102,27 +104,32 @@ def dump(connection: apsw.Connection) -> Iterator[str]:
         yield from _rows(connection, "sqlite_sequence")
     for kind in ("index", "view", "trigger"):
         yield from (
-            terminated(sql) for each, _, _, sql in objects if each == kind and sql is not None
+            terminated(sql)
+            for object_type, _, _, sql in objects
+            if object_type == kind and sql is not None
         )
     yield "COMMIT;\n"
     if virtual:
-        # Off again, and the connection forgets the schema it knew without the virtual tables.
+        # RESET turns the setting off and reloads the schema, which now has the virtual tables.
         yield "PRAGMA writable_schema = RESET;\n"
 
 
 def _table(connection: apsw.Connection, name: str, sql: str | None) -> Iterator[str]:
-    if name in ("sqlite_sequence", SAMPLES):  # SQLite makes both, and nodes take no samples.
+    if name in ("sqlite_sequence", SAMPLES):  # SQLite creates both tables itself.
         return
     if name.startswith("sqlite_stat"):
-        yield "ANALYZE sqlite_schema;\n"  # It makes the table.
+        yield "ANALYZE sqlite_schema;\n"  # This creates the statistics table.
     else:
         yield terminated(sql or "")
     yield from _rows(connection, name)
 
 
 def _has_autoincrement(sql: str | None) -> bool:
-    """Return whether a table has AUTOINCREMENT: with the first of them SQLite makes
-    sqlite_sequence, which stays when they are dropped, and nothing else makes it."""
+    """Return whether a table definition uses AUTOINCREMENT.
+
+    Only such a definition creates sqlite_sequence. The source database may have that table without
+    one, because SQLite keeps it after the last AUTOINCREMENT table is dropped.
+    """
     return any(token.kind is WORD and token.key == "AUTOINCREMENT" for token in tokenize(sql or ""))
 
 

@@ -1,12 +1,11 @@
-"""The changes of rows and tables, kept for clients that watch them.
+"""Records changes to rows and tables for clients that watch them (the change feed).
 
-While the cluster is watched, SQLite's preupdate hook reports each changed row, and the changes of
-an entry are stored in the transaction that applies it. So every node has the same changes under the
-same log index, however it came to them, and a restart loses none.
+While a client is watching, SQLite's preupdate hook reports each changed row. The changes of a log
+entry are stored in the transaction that applies the entry. Recording also starts and stops at a log
+entry. Every node therefore has the same changes at the same index, and a restart loses none.
 
-SQLite notifies virtual tables of each undo: failed statements, savepoints, transactions. So the
-recorder is also a virtual table, without rows. Recording begins and ends with an entry of the log,
-so that all nodes keep the same changes.
+The hook does not report rollbacks of statements, savepoints or transactions, but SQLite reports
+them to virtual tables. The recorder is therefore also an empty virtual table.
 """
 
 from __future__ import annotations
@@ -14,36 +13,36 @@ from __future__ import annotations
 import re
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 import apsw
 import msgspec
 
 from raftsql.engine import system_tables
 from raftsql.engine.connection import PinnedEnvironment
-from raftsql.sql.access import READS, Access, Rights, folded
+from raftsql.engine.statements import Statements
+from raftsql.sql.access import READS, Access, Permissions, fold_name
 from raftsql.sql.commands import ErrorCode, Failed, encode
 from raftsql_common.tokens import quoted
 
-if TYPE_CHECKING:
-    from raftsql.engine.statements import Statements
+RETENTION_MS: Final = 3_600_000
+"""How long changes are retained. Recording also continues for this long after the last watch."""
 
-WATCHED_MS: Final = 3_600_000
-"""Changes are recorded for so long after a client has last watched, and kept for so long."""
+MAX_RETAINED_BYTES: Final = 64 << 20
+"""Maximum total size of the retained changes. The oldest changes are dropped first."""
 
-KEPT_BYTES_MAX: Final = 64 << 20
-"""Bytes of changes that are kept; the oldest are dropped for new ones."""
+MAX_ENTRY_BYTES: Final = 4 << 20
+"""Maximum size of the recorded changes of one entry. After a larger entry, clients must read the
+affected tables again."""
 
-ENTRY_BYTES_MAX: Final = 4 << 20
-"""Bytes of changes that are recorded of one entry. After a larger one, clients have to read the
-tables again."""
+TOO_MANY_CHANGES: Final = f"the transaction changed more than {MAX_ENTRY_BYTES >> 20} MiB of rows"
 
-TOO_MANY: Final = f"the transaction changed more than {ENTRY_BYTES_MAX >> 20} MiB of rows"
+CREATED_WITH_ROWS: Final = (
+    "the table was created with rows, by ALTER TABLE RENAME or CREATE TABLE AS"
+)
 
-FILLED: Final = "it was created with rows in it, by a new name or from a query"
-
-COMPUTED: Final = (
-    "it has a virtual computed column, and SQLite does not report the changes of such tables:"
+HAS_VIRTUAL_COLUMN: Final = (
+    "the table has a VIRTUAL generated column, so SQLite cannot report its changes;"
     " make the column STORED"
 )
 
@@ -52,7 +51,7 @@ INVALID_TEXT: Final = "a changed row contains text that is not valid UTF-8"
 UNDO_TABLE: Final = "sqlite_raftsql_undo"
 
 JOIN: Final = f"INSERT INTO {UNDO_TABLE} SELECT 1 WHERE 0"
-"""Makes SQLite notify the recorder of each undo in the open transaction."""
+"""A no-op that makes SQLite report rollbacks in the open transaction to the recorder."""
 
 _TABLES_SQL: Final = (
     "SELECT t.name, t.sql, c.name, c.hidden FROM main.sqlite_schema t, pragma_table_xinfo(t.name) c"
@@ -66,74 +65,74 @@ _COLUMNS_SQL: Final = (
 )
 
 _INSERT: Final = "INSERT INTO sqlite_raftsql_history VALUES (?, ?, ?)"
-"""Stores the changes of an entry. Clients can continue from the index of the first row on."""
+"""Stores the changes of an entry. Clients can resume from any index at or after the first row's."""
 
 _DELETE: Final = "DELETE FROM sqlite_raftsql_history"
 
 _VIRTUAL_COLUMN: Final = 2
-"""The value of `hidden` in table_xinfo."""
+"""The value of `hidden` in table_xinfo for a VIRTUAL generated column."""
 
 
 class Watched(msgspec.Struct, array_like=True, frozen=True):
-    """Whether changes are recorded, and the name of the log that their indexes belong to."""
+    """The replicated state of the change feed."""
 
     history: str = ""
+    """The ID of the log history that positions refer to. A restore or recovery changes it."""
     until_ms: int = 0
-    """When recording ends, by the log's clock; 0 while it is off."""
+    """The time at which recording ends, on the log's clock, or 0 if recording is off."""
     ended: str = ""
-    """The history that the last restore or recovery has ended."""
+    """The ID of the history before the last restore or recovery."""
 
     def position(self, index: int) -> str:
-        """Return the name of the state after an entry, as clients keep it."""
+        """Return the position after an entry, in the form that clients store."""
         return f"{self.history}-{index}"
 
 
 def watched(connection: apsw.Connection) -> Watched:
-    found = system_tables.fact(connection, system_tables.WATCHED)
+    found = system_tables.get_fact(connection, system_tables.WATCHED)
     return Watched() if found is None else msgspec.msgpack.decode(found, type=Watched)
 
 
-def _keep(connection: apsw.Connection, state: Watched) -> Watched:
-    system_tables.keep_fact(connection, system_tables.WATCHED, encode(state))
+def _store(connection: apsw.Connection, state: Watched) -> Watched:
+    system_tables.set_fact(connection, system_tables.WATCHED, encode(state))
     return state
 
 
 def begin_history(connection: apsw.Connection, index: int, clock_ms: int, seed: int) -> None:
-    """Forget all changes: the entry at `index` replaces the database, or may have lost entries
-    before it."""
+    """Discard all changes and start a new history, after a restore or recovery at `index`."""
     before = watched(connection)
     connection.execute(_DELETE)
     if before.history:
-        _keep(connection, Watched(_history_name(seed), before.until_ms, before.history))
+        _store(connection, Watched(_history_id(seed), before.until_ms, before.history))
         connection.execute(_INSERT, (index, clock_ms, encode([])))
 
 
 def extend_watch(connection: apsw.Connection, index: int, clock_ms: int, seed: int) -> Watched:
-    """Record changes after the entry at `index`, for WATCHED_MS at least."""
+    """Record the changes after the entry at `index`, for at least `RETENTION_MS`."""
     before = watched(connection)
     if not before.until_ms:
         connection.execute(_INSERT, (index, clock_ms, encode([])))
-    history = before.history or _history_name(seed)
-    return _keep(connection, Watched(history, clock_ms + WATCHED_MS, before.ended))
+    history = before.history or _history_id(seed)
+    return _store(connection, Watched(history, clock_ms + RETENTION_MS, before.ended))
 
 
 def end_watch(connection: apsw.Connection, before: Watched) -> Watched:
-    """Record no more changes, and drop those that are kept."""
+    """Stop recording, and discard the retained changes."""
     connection.execute(_DELETE)
-    return _keep(connection, Watched(before.history, 0, before.ended))
+    return _store(connection, Watched(before.history, 0, before.ended))
 
 
-def _history_name(seed: int) -> str:
+def _history_id(seed: int) -> str:
     return f"{seed & 0xFFFFFFFF:08x}"
 
 
-# For clients.
+# Reading changes.
 
 PAGE_BYTES: Final = 1 << 20
-"""Bytes of changes that are scanned for one answer; those of one entry stay together."""
+"""Approximate size of the changes that are scanned for one response. An entry is never split."""
 
-READ_AGAIN: Final = (
-    ": read the tables again, and go on from the raftsql_position() of the same transaction"
+RESYNC_HINT: Final = (
+    "; read the tables again, and resume from the raftsql_position() of the same transaction"
 )
 
 _POSITION: Final = re.compile(r"([0-9a-f]{8})-([0-9]{1,18})")
@@ -147,7 +146,7 @@ class ChangeFilter(NamedTuple):
     """The changes that a client asks for."""
 
     tables: tuple[str, ...] = ()
-    """As the client spells them; none: all that its user may read."""
+    """Table names as the client spelled them. Empty means all tables that the user may read."""
     columns: tuple[str, ...] = ()
 
 
@@ -157,20 +156,20 @@ class ChangePage(NamedTuple):
     upto: int
     """The last entry that was scanned."""
     commits: list[tuple[int, int, list[Any]]]
-    """Index, clock and changes of each entry with wanted ones."""
+    """The index, timestamp and changes of each entry that has matching changes."""
 
 
 def parse_position(position: str) -> tuple[str, int] | None:
-    """Return history and index of a position; None if it is not one."""
+    """Return the history ID and the index of a position, or None if it is invalid."""
     if not position:
         return "", 0
     found = _POSITION.fullmatch(position)
     return None if found is None else (found[1], int(found[2]))
 
 
-def changes_lost(why: str) -> Failed:
-    """Return the answer to a client that can't get all changes."""
-    return Failed(ErrorCode.CHANGES_LOST, 0, why + READ_AGAIN)
+def changes_lost(reason: str) -> Failed:
+    """Return the error for a client that has missed changes."""
+    return Failed(ErrorCode.CHANGES_LOST, 0, reason + RESYNC_HINT)
 
 
 def permission_error(access: Access, user: int, since: int, wanted: ChangeFilter) -> Failed | None:
@@ -180,14 +179,16 @@ def permission_error(access: Access, user: int, since: int, wanted: ChangeFilter
     Changes are recorded under the name that the table had at the time, and grants belong to names,
     so renaming a table does not make its earlier changes readable.
     """
-    if not access.on:
+    if not access.is_enabled:
         return None
-    account, rights = access.numbered(user), access.rights(user)
+    account, permissions = access.user_by_number(user), access.permissions(user)
     if account is None:
         return Failed(ErrorCode.PERMISSION_DENIED, 0, "the user of this watch no longer exists")
-    for name in map(folded, wanted.tables):
-        if rights is not None and (why := rights.problem({(READS, name)}, {name: name})):
-            return Failed(ErrorCode.PERMISSION_DENIED, 0, why)
+    for name in map(fold_name, wanted.tables):
+        if permissions is not None and (
+            reason := permissions.denial_reason({(READS, name)}, {name: name})
+        ):
+            return Failed(ErrorCode.PERMISSION_DENIED, 0, reason)
     for table in wanted.tables:
         if since < (account.can_read_since(table) or 0):
             return changes_lost(
@@ -201,17 +202,17 @@ def permission_error(access: Access, user: int, since: int, wanted: ChangeFilter
 
 
 def changes_since(
-    connection: apsw.Connection, since: int, wanted: ChangeFilter, rights: Rights | None
+    connection: apsw.Connection, since: int, wanted: ChangeFilter, permissions: Permissions | None
 ) -> ChangePage | Failed:
-    """Return the changes of the entries after `since`, of about PAGE_BYTES."""
+    """Return the changes of the entries after `since`, scanning about `PAGE_BYTES` at most."""
     history = "FROM main.sqlite_raftsql_history"
     ((oldest,),) = connection.execute(f"SELECT min(log_index) {history}", can_cache=False)
     if oldest is None or since < oldest:
         return changes_lost(
-            "the next changes are gone: they are kept while clients watch, for up to"
-            f" {WATCHED_MS // 60_000} minutes and {KEPT_BYTES_MAX >> 20} MiB"
+            "the changes after this position are no longer available (changes are retained for up"
+            f" to {RETENTION_MS // 60_000} minutes and {MAX_RETAINED_BYTES >> 20} MiB)"
         )
-    tables = frozenset(map(folded, wanted.tables))
+    tables = frozenset(map(fold_name, wanted.tables))
     is_visible: dict[str, bool] = {}
     found = ChangePage(since, [])
     size = 0
@@ -221,16 +222,16 @@ def changes_since(
         for change in _decode(packed):
             kind, table, old, _ = change
             if table not in is_visible:
-                is_visible[table] = _is_visible(table, tables, rights)
+                is_visible[table] = _is_visible(table, tables, permissions)
             if not is_visible[table]:
                 continue
             if kind == "lost":
                 if found.commits:
                     return found
                 return changes_lost(f"{table}, entry {index}: {msgspec.msgpack.decode(old)}")
-            narrowed = _narrowed(change, wanted.columns) if wanted.columns else change
-            if narrowed is not None:
-                selected.append(narrowed)
+            projected = _project(change, wanted.columns) if wanted.columns else change
+            if projected is not None:
+                selected.append(projected)
         found = found._replace(upto=index)
         if selected:
             found.commits.append((index, clock_ms, selected))
@@ -240,15 +241,15 @@ def changes_since(
     return found
 
 
-def _is_visible(table: str, tables: frozenset[str], rights: Rights | None) -> bool:
-    name = folded(table)
+def _is_visible(table: str, tables: frozenset[str], permissions: Permissions | None) -> bool:
+    name = fold_name(table)
     return (not tables or name in tables) and (
-        rights is None or rights.problem({(READS, name)}, {name: name}) is None
+        permissions is None or permissions.denial_reason({(READS, name)}, {name: name}) is None
     )
 
 
-def _narrowed(change: Any, columns: tuple[str, ...]) -> Any:
-    """Return a change of these columns, or None if it changes none of them."""
+def _project(change: Any, columns: tuple[str, ...]) -> Any:
+    """Restrict a change to these columns. Return None if none of them changed."""
     kind, table, *packed = change
     if kind == "schema":
         return change
@@ -260,42 +261,45 @@ def _narrowed(change: Any, columns: tuple[str, ...]) -> Any:
 
 
 def filter_error(connection: apsw.Connection, wanted: ChangeFilter) -> Failed | None:
-    """Return the error for a wanted table or column that will have no changes, if any."""
-    for name, table in {folded(table): table for table in wanted.tables}.items():
+    """Return an error if the filter names a table or column that cannot be watched."""
+    for name, table in {fold_name(table): table for table in wanted.tables}.items():
         found: list[Any] = connection.execute(_COLUMNS_SQL, (table,), can_cache=False).fetchall()
         if not found:
             return _sql_error(f"no such table: {table}")
         kind, rootpage = found[0][:2]
         if kind == "view" or not rootpage or name.startswith("sqlite_"):
-            return _sql_error(f"{table} has no rows of its own: watch the tables that it reads")
+            return _sql_error(
+                f"cannot watch {table}: it is a view, a virtual table or an internal table; watch"
+                " the underlying tables instead"
+            )
         if any(hidden == _VIRTUAL_COLUMN for *_, hidden in found):
-            return _sql_error(f"{table} can't be watched: {COMPUTED}")
+            return _sql_error(f"cannot watch {table}: {HAS_VIRTUAL_COLUMN}")
         missing = set(wanted.columns).difference(column for _, _, column, _ in found)
         if missing:
             return _sql_error(f"no such column: {table}.{min(missing)}")
     return None
 
 
-def _sql_error(why: str) -> Failed:
-    return Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, why)
+def _sql_error(reason: str) -> Failed:
+    return Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, reason)
 
 
 # The recorder.
 
 
 class Table(NamedTuple):
-    """A table as changes are recorded of it."""
+    """The definition of a table whose changes are recorded."""
 
     sql: str
     columns: list[str]
     is_readable: bool
-    """Whether SQLite reports its rows."""
+    """Whether SQLite's preupdate hook can report the table's rows."""
 
 
 class _Recorded(NamedTuple):
     entry: list[int]
-    """Shared by the records of an entry, since a transaction gets its place in the log at its
-    end."""
+    """The log index, in a list that all records of the entry share. An interactive transaction
+    gets its index only at COMMIT."""
     clock_ms: int
     table: str
     is_lost: bool
@@ -303,7 +307,7 @@ class _Recorded(NamedTuple):
 
 
 _Mark = tuple[int, list[int], int, int, frozenset[str], dict[str, Table]]
-"""The state of a recorder that a rollback returns to."""
+"""A saved state of the recorder, which a rollback restores."""
 
 
 class Recorder:
@@ -311,44 +315,44 @@ class Recorder:
 
     def __init__(self, statements: Statements, pinned: PinnedEnvironment) -> None:
         self._statements = statements
-        self._own = statements.own
+        self._query = statements.execute_internal
         self._pinned = pinned
         self._records: list[_Recorded] = []
         self._entry = [0]
-        """The entry of the last record; 0 for a transaction that has no place in the log yet."""
+        """The index of the current entry, or 0 for a transaction that has no index yet."""
         self._entry_bytes = 0
         self.waiting_bytes = 0
-        """The size of all records that are not stored yet."""
+        """The total size of the records that have not been stored yet."""
         self._lost: frozenset[str] = frozenset()
-        """Tables with more changes than are recorded of this entry."""
+        """The tables whose changes could not be recorded for the current entry."""
         self._marks: dict[int, _Mark] = {}
-        """By the numbers that SQLite gives to savepoints and statements."""
-        ((self._kept_bytes, self.newest),) = self._own(
+        """The saved state for each open savepoint or statement, keyed by SQLite's level."""
+        ((self._retained_bytes, self.newest),) = self._query(
             "SELECT coalesce(sum(length(content)), 0), coalesce(max(log_index), 0)"
             " FROM sqlite_raftsql_history"
         )
         self._oldest_ms = 0
-        """The clock of the oldest changes that a client can have; 0: it was not looked up yet."""
+        """The timestamp of the oldest available changes, or 0 if it has not been read yet."""
         self._tables = self._read_tables()
-        self._begun = self._mark()
+        self._initial_mark = self._mark()
         connection = statements.connection
         connection.create_module(UNDO_TABLE, cast(Any, self), eponymous_only=True, iVersion=2)
-        connection.preupdate_hook(self._changed, id=self)
+        connection.preupdate_hook(self._on_change, id=self)
         statements.state.listeners.append(self.follow_schema)
 
-    # SQLite's reports of changes.
+    # Recording changes.
 
-    def _changed(self, update: apsw.PreUpdate) -> None:
+    def _on_change(self, update: apsw.PreUpdate) -> None:
         table = self._tables.get(update.table_name)
         if table is None or self._is_lost(update.table_name):
             return
         if not table.is_readable:
-            self._lose(update.table_name, COMPUTED)
+            self._mark_lost(update.table_name, HAS_VIRTUAL_COLUMN)
             return
         try:
             old, new = update.old, update.new
         except UnicodeDecodeError:
-            self._lose(update.table_name, INVALID_TEXT)
+            self._mark_lost(update.table_name, INVALID_TEXT)
             return
         self._add(
             update.op.lower(),
@@ -358,19 +362,19 @@ class Recorder:
         )
 
     def follow_schema(self) -> None:
-        """Record how the tables differ from those before the last statement."""
+        """Record the table definitions that the last statement changed."""
         before, self._tables = self._tables, self._read_tables()
         for name in sorted(before.keys() | self._tables.keys()):
             old, new = before.get(name), self._tables.get(name)
             if old == new:
                 continue
             self._add("schema", name, old and {"sql": old.sql}, new and {"sql": new.sql})
-            if old is None and self._own(f"SELECT 1 FROM main.{quoted(name)} LIMIT 1"):
-                self._lose(name, FILLED)
+            if old is None and self._query(f"SELECT 1 FROM main.{quoted(name)} LIMIT 1"):
+                self._mark_lost(name, CREATED_WITH_ROWS)
 
     def _read_tables(self) -> dict[str, Table]:
         tables: dict[str, Table] = {}
-        for (name, sql), columns in groupby(self._own(_TABLES_SQL), itemgetter(0, 1)):
+        for (name, sql), columns in groupby(self._query(_TABLES_SQL), itemgetter(0, 1)):
             if self._statements.schema.kinds.get(name) == "table" and not name.startswith(
                 "sqlite_"
             ):
@@ -384,26 +388,26 @@ class Recorder:
             return
         packed = encode((kind, table, old, new))
         self._entry_bytes += len(packed)
-        if self._entry_bytes > ENTRY_BYTES_MAX and kind != "lost":
-            self._lose(table, TOO_MANY)
+        if self._entry_bytes > MAX_ENTRY_BYTES and kind != "lost":
+            self._mark_lost(table, TOO_MANY_CHANGES)
             return
         self.waiting_bytes += len(packed)
         clock_ms = self._pinned.vfs.clock_ms
         self._records.append(_Recorded(self._entry, clock_ms, table, kind == "lost", packed))
 
     def _is_lost(self, table: str) -> bool:
-        """Return whether clients have to read the table again after this entry anyway."""
+        """Return whether the table's changes are already marked as lost for the current entry."""
         index = self._pinned.index
         if index != self._entry[0]:
             self._entry, self._entry_bytes, self._lost = [index], 0, frozenset()
         return table in self._lost
 
-    def _lose(self, table: str, why: str) -> None:
-        """Record that clients have to read the table again."""
-        self._add("lost", table, why, None)
+    def _mark_lost(self, table: str, reason: str) -> None:
+        """Mark a table's changes as lost, so that clients read the table again."""
+        self._add("lost", table, reason, None)
         self._lost |= {table}
 
-    # The methods of the virtual table, by which SQLite reports each undo.
+    # The virtual table interface, through which SQLite reports rollbacks.
 
     def Create(self, *_: Any) -> tuple[str, Recorder]:
         return "CREATE TABLE undo(marks)", self
@@ -426,7 +430,7 @@ class Recorder:
         self._marks.clear()
         self._entry = [-1]
         self.waiting_bytes = 0
-        self._begun = self._mark()
+        self._initial_mark = self._mark()
 
     def Savepoint(self, level: int) -> None:
         self._marks[level] = self._mark()
@@ -438,7 +442,7 @@ class Recorder:
         self._restore(self._marks[level])
 
     def Rollback(self) -> None:
-        self._restore(self._begun)
+        self._restore(self._initial_mark)
 
     def _mark(self) -> _Mark:
         return (
@@ -457,13 +461,13 @@ class Recorder:
     # The end of a transaction.
 
     def set_index(self, index: int) -> None:
-        """Give the last transaction its place in the log."""
+        """Assign a log index to the records of the last interactive transaction."""
         if self._records and not self._records[-1].entry[0]:
             self._records[-1].entry[0] = index
         self._entry = [-1]
 
     def save(self) -> None:
-        """Store the records. The result depends on the log alone, not on the batches of a node."""
+        """Store the records. The stored rows do not depend on how the node batches entries."""
         if not self._records:
             return
         for (index,), group in groupby(self._records, itemgetter(0)):
@@ -472,19 +476,22 @@ class Recorder:
             changes = encode(
                 [msgspec.Raw(r.packed) for r in records if r.is_lost or r.table not in lost]
             )
-            self._own(_INSERT, [index, records[-1].clock_ms, changes])
-            self._kept_bytes += len(changes)
+            self._query(_INSERT, [index, records[-1].clock_ms, changes])
+            self._retained_bytes += len(changes)
         self.newest, clock_ms = index, records[-1].clock_ms
         self._records.clear()
-        if self._kept_bytes > KEPT_BYTES_MAX or clock_ms - self._oldest_ms > WATCHED_MS:
+        if self._retained_bytes > MAX_RETAINED_BYTES or clock_ms - self._oldest_ms > RETENTION_MS:
             self._drop_oldest(clock_ms)
 
     def _drop_oldest(self, clock_ms: int) -> None:
-        """Drop changes that are too old or too many. The first row marks where the others begin."""
+        """Drop changes beyond the retention limits. The first row stays, to mark the start."""
         oldest = "SELECT log_index, clock_ms, length(content) FROM sqlite_raftsql_history"
-        while len(rows := self._own(f"{oldest} ORDER BY log_index LIMIT 2")) > 1:
+        while len(rows := self._query(f"{oldest} ORDER BY log_index LIMIT 2")) > 1:
             (first, _, size), (_, self._oldest_ms, _) = rows
-            if self._kept_bytes <= KEPT_BYTES_MAX and clock_ms - self._oldest_ms <= WATCHED_MS:
+            if (
+                self._retained_bytes <= MAX_RETAINED_BYTES
+                and clock_ms - self._oldest_ms <= RETENTION_MS
+            ):
                 return
-            self._own(f"{_DELETE} WHERE log_index = ?", [first])
-            self._kept_bytes -= size
+            self._query(f"{_DELETE} WHERE log_index = ?", [first])
+            self._retained_bytes -= size

@@ -1,11 +1,12 @@
-"""A checksum of the schema and of all rows, to find out whether two databases have the same
-content.
+"""Computes a checksum of the schema and all rows, to compare the contents of two databases.
 
-It is logical: page layout, free pages, indexes and the cluster's tables do not count, so a vacuumed
-copy, a backup and a rebuilt node agree. Each value counts with its type, and invalid UTF-8 by its
-bytes. The segments of full-text indexes are left out, because their layout depends on how entries
-were grouped into transactions. With `cluster`, sessions and other state of the cluster count too.
-The work is done in steps, in one read transaction; callers may stop between two steps.
+The checksum is logical. It ignores page layout, free pages, index contents and the system tables,
+so a vacuumed copy, a backup and a rebuilt node all have the same checksum. It covers the type of
+each value, and the raw bytes of invalid UTF-8. It omits the segments of full-text indexes, because
+their layout depends on how entries were batched. With `cluster=True`, it also covers sessions and
+the other replicated state.
+
+The work is done in small steps within one read transaction. The caller can stop it between steps.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import msgspec
 from raftsql.engine import system_tables
 from raftsql.engine.authorizer import INTERNAL_PREFIX
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import stop_for
+from raftsql.engine.errors import fatal_error_for
 from raftsql.engine.schema import (
     GENERATED_STORED,
     OBJECTS_SQL,
@@ -31,17 +32,17 @@ from raftsql.engine.schema import (
 )
 from raftsql.engine.sessions import Sessions
 from raftsql.raft.messages import Position
-from raftsql.sql.access import folded
+from raftsql.sql.access import fold_name
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import quoted
 
 STEP_BYTES: Final = 1 << 18
-"""Canonical bytes in one step: about a millisecond's work."""
+"""The number of encoded bytes to hash in one step, which takes about a millisecond."""
 
 _DIGEST_BYTES: Final = 16
 
 _INVALID_TEXT: Final = 1
-"""The msgpack extension that stands for text whose bytes are not UTF-8."""
+"""The msgpack extension type for text that is not valid UTF-8."""
 
 _encoder: Final = msgspec.msgpack.Encoder()
 
@@ -52,14 +53,14 @@ class TableChecksum(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Checksum(msgspec.Struct, array_like=True, frozen=True):
-    """The checksum of a database: its schema, and each table."""
+    """The checksums of a database's schema and of each of its tables."""
 
     schema: bytes
     tables: dict[str, TableChecksum]
 
     @property
     def total(self) -> bytes:
-        """One digest over all of it: equal when everything is."""
+        """A single digest of the schema and all tables."""
         digest = hashlib.blake2b(self.schema, digest_size=_DIGEST_BYTES)
         for name in sorted(self.tables):
             digest.update(_encoder.encode((name, self.tables[name])))
@@ -67,7 +68,7 @@ class Checksum(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Difference(msgspec.Struct, array_like=True, frozen=True):
-    """The difference of two checksums: the schema, or the tables with these names."""
+    """The difference between two checksums: whether the schemas differ, and which tables do."""
 
     schema: bool
     tables: list[str]
@@ -77,7 +78,7 @@ class Difference(msgspec.Struct, array_like=True, frozen=True):
 
 
 def compare(left: Checksum, right: Checksum) -> Difference:
-    """Return the difference of two databases, which is false if they are equal."""
+    """Return the difference between two checksums. The result is falsy if they are equal."""
     names = sorted(left.tables.keys() | right.tables.keys())
     return Difference(
         schema=left.schema != right.schema,
@@ -87,39 +88,44 @@ def compare(left: Checksum, right: Checksum) -> Difference:
 
 def checksum_file(
     path: Path,
-    begun: Callable[[Position], None] = lambda position: None,
-    between: Callable[[], None] = lambda: None,
+    on_start: Callable[[Position], None] = lambda position: None,
+    on_step: Callable[[], None] = lambda: None,
     *,
     cluster: bool = False,
     vfs: str = "",
 ) -> Checksum:
-    """Return the checksum of a database as it is now, after reporting its position to `begun`."""
+    """Return the current checksum of a database file.
+
+    `on_start` is called with the log position of the read snapshot. See `compute` for `on_step`.
+    """
     connection = open_connection(path, ConnectionKind.SERVICE, vfs=vfs)
     try:
         connection.execute("BEGIN")
-        begun(system_tables.position(connection)[0])
-        return compute(connection, between, cluster=cluster)
+        on_start(system_tables.position(connection)[0])
+        return compute(connection, on_step, cluster=cluster)
     except apsw.Error as error:
-        raise stop_for(path, error) from error
+        raise fatal_error_for(path, error) from error
     finally:
         connection.close(True)
 
 
 def compute(
     connection: apsw.Connection,
-    between: Callable[[], None] = lambda: None,
+    on_step: Callable[[], None] = lambda: None,
     *,
     cluster: bool = False,
 ) -> Checksum:
-    """Return the checksum of a read snapshot. `between` is called after every STEP_BYTES, and may
-    raise to end the work."""
+    """Return the checksum of the connection's read snapshot.
+
+    `on_step` is called after every `STEP_BYTES`, and may raise an exception to stop the work.
+    """
     assert connection.in_transaction, "a checksum needs a read transaction"
     tables = _cluster_checksums(connection) if cluster else {}
     schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
     for name, kind in sorted(schema.kinds.items()):
-        is_left_out = folded(name) in schema.segments or name.startswith(INTERNAL_PREFIX)
-        if kind in ("table", "shadow") and not is_left_out:
-            tables[name] = _table_checksum(connection, name, between)
+        is_omitted = fold_name(name) in schema.segments or name.startswith(INTERNAL_PREFIX)
+        if kind in ("table", "shadow") and not is_omitted:
+            tables[name] = _table_checksum(connection, name, on_step)
     return Checksum(_schema_digest(connection), tables)
 
 
@@ -156,10 +162,10 @@ def _schema_digest(connection: apsw.Connection) -> bytes:
 
 
 def _table_checksum(
-    connection: apsw.Connection, name: str, between: Callable[[], None]
+    connection: apsw.Connection, name: str, on_step: Callable[[], None]
 ) -> TableChecksum:
-    """Return the checksum of a table's rows, in the order of its key."""
-    # A virtual generated column is computed from the others; computing it may even fail.
+    """Return the checksum of a table's rows, in primary key order."""
+    # Skip VIRTUAL generated columns: they follow from the others, and computing them may fail.
     columns = stored_columns(connection, name, (PLAIN, GENERATED_STORED))
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     encode_into, buffer, rows = _encoder.encode_into, bytearray(), 0
@@ -174,7 +180,7 @@ def _table_checksum(
         if len(buffer) >= STEP_BYTES:
             digest.update(buffer)
             buffer.clear()
-            between()
+            on_step()
     digest.update(buffer)
     return TableChecksum(rows, digest.digest())
 

@@ -29,7 +29,7 @@ from typing import Final
 import apsw
 from msgspec import Raw
 
-from raftsql.engine.errors import MachineStopped, disk_full
+from raftsql.engine.errors import StateMachineStopped, disk_full
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, MEMBERSHIP, kind_of
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.commands import (
@@ -71,7 +71,7 @@ class StatementLog:
     """The statements that the leader has executed for one write."""
 
     def __init__(self, directory: Path) -> None:
-        """`directory` is on the disk of the database."""
+        """Create an empty log. `directory` must be on the same disk as the database."""
         self._directory = directory
         self._count = 0
         self.size = 0
@@ -79,7 +79,7 @@ class StatementLog:
         self.inline: list[LoggedStatement] = []
         """The statements, as long as they fit in one entry."""
         self.spool: Spool | None = None
-        """The statements from then on."""
+        """The statements, once they no longer fit in one entry."""
         self._summary: dict[str, int] = {}
 
     def __len__(self) -> int:
@@ -116,10 +116,16 @@ class StatementLog:
         if self.spool is None:
             self.spool = Spool(self._directory)
         summary = self._summary
-        for each in self.inline:
-            fields = _RECORD.pack(each.work, each.clock_ms, each.seed, each.digest, each.failed)
-            self.spool.append(fields, memoryview(each.body))
-            for sql, times in texts_in(each.work, each.body):
+        for statement in self.inline:
+            fields = _RECORD.pack(
+                statement.work,
+                statement.clock_ms,
+                statement.seed,
+                statement.digest,
+                statement.failed,
+            )
+            self.spool.append(fields, memoryview(statement.body))
+            for sql, times in texts_in(statement.work, statement.body):
                 text = sql[:MAX_SUMMARY_CHARACTERS]
                 if text in summary or len(summary) < MAX_SUMMARY_TEXTS:
                     summary[text] = summary.get(text, 0) + times
@@ -159,7 +165,7 @@ class StagedChunks:
         return _statements_in(self._spool)
 
     def add(self, entry: Entry) -> None:
-        """Stage a chunk or a membership. Raises MachineStopped if the disk fails."""
+        """Stage a chunk or a membership. Raises StateMachineStopped if the disk fails."""
         self.last = Position(entry.index, entry.term)
         if entry.kind == MEMBERSHIP:
             self.membership = entry.payload
@@ -167,7 +173,7 @@ class StagedChunks:
         try:
             self._spool.write(memoryview(entry.payload)[HEADER_BYTES:])
         except OSError as error:
-            raise MachineStopped(
+            raise StateMachineStopped(
                 f"cannot write entry {entry.index} to a temporary file: {error}"
             ) from error
 

@@ -1,4 +1,4 @@
-"""Compiles clients' statements on the writer, checks them, and caches what is known about them.
+"""Compiles and checks clients' statements on the writer connection, and caches their properties.
 
 SQLite calls the authorizer only while it compiles a statement. The first use of a statement
 therefore bypasses SQLite's statement cache, and the authorizer's observations become a
@@ -18,9 +18,9 @@ import apsw
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.connection import InternalQuery, hide_addresses
 from raftsql.engine.cost import is_cheap
-from raftsql.engine.errors import BINDING_ERRORS, Undo
+from raftsql.engine.errors import BINDING_ERRORS, StatementFailure
 from raftsql.engine.rowids import hides_rowids
-from raftsql.engine.schema import HAS_ROWID_SQL, added_query, feeds_index
+from raftsql.engine.schema import HAS_ROWID_SQL, added_column_query, defines_indexable_expression
 from raftsql.sql.access import NO_USERS, Access, Use
 from raftsql.sql.classify import is_blank, leading_word
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
@@ -33,45 +33,47 @@ MAX_CACHED_CHARACTERS: Final = 16 << 20
 _ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
 
 _SEVERAL_STATEMENTS: Final = Failed(
-    ErrorCode.SQL, apsw.SQLITE_MISUSE, "a command holds one statement; use a script for several"
+    ErrorCode.SQL,
+    apsw.SQLITE_MISUSE,
+    "a request can contain only one statement; send several statements as a script",
 )
 
 
 @dataclass(slots=True)
 class CompiledStatement:
-    """What compiling has revealed about a statement."""
+    """The properties of a statement, as observed while it was compiled."""
 
     columns: list[Column] | None = None
     changes_rows: bool = False
-    """Whether it is an INSERT, UPDATE or DELETE."""
+    """Whether the statement is an INSERT, UPDATE or DELETE."""
     inserts: bool = False
     reads: bool = True
-    """Whether it is read-only."""
+    """Whether the statement is read-only."""
     explains: bool = False
-    """Whether it is an EXPLAIN. These are never cached: after a schema change, SQLite reads freed
-    memory when it runs one that is still prepared."""
+    """Whether the statement is an EXPLAIN. These are never cached, because SQLite reads freed
+    memory if it runs a prepared EXPLAIN after a schema change."""
     uses_counters: bool = False
-    """Whether it calls changes(), total_changes() or last_insert_rowid()."""
+    """Whether the statement calls changes(), total_changes() or last_insert_rowid()."""
     has_nested_counters: bool = False
-    """Whether it may fire a trigger that calls one of those functions."""
+    """Whether the statement may fire a trigger that calls one of the counter functions."""
     writes_virtual: bool = False
-    """Whether it changes a virtual table, which may buffer rows in memory."""
+    """Whether the statement writes to a virtual table, which may buffer rows in memory."""
     exposes_cursor: bool = False
-    """Whether it uses the cursor ID of a full-text table, which differs between nodes."""
+    """Whether the statement uses a full-text cursor ID, which differs between nodes."""
     target: str | None = None
-    """The table that it inserts into."""
+    """The table that the statement inserts into."""
     uses: frozenset[Use] = frozenset()
-    """The permissions that it needs."""
+    """The permissions that the statement needs."""
     allowed_users: set[int] = field(default_factory=set)
     """The users who are known to have those permissions."""
     is_plain: bool = False
-    """Whether it only changes rows: it returns none, reads no counter, and keeps the schema."""
+    """Whether the statement only changes rows, without RETURNING, counters or schema changes."""
     is_examined: bool = False
     """Whether `Compiler.examine` has set the fields below."""
     is_cheap: bool = False
-    """Whether it may run in the event loop: see `raftsql.engine.cost`."""
+    """Whether the statement may run in the event loop. See `raftsql.engine.cost`."""
     is_quick: bool = False
-    """Whether it is plain, fires no trigger, and needs no update hook to check its rowids."""
+    """Whether the statement is plain, fires no trigger, and needs no hook to check its rowids."""
 
 
 class Compiler:
@@ -87,7 +89,7 @@ class Compiler:
         self._cached_characters = 0
         self._access = NO_USERS
         self.user = 0
-        """The number of the user whose permissions apply."""
+        """The ID of the user whose permissions apply."""
 
     # Permissions.
 
@@ -99,12 +101,14 @@ class Compiler:
     def check_permissions(self, statement: CompiledStatement) -> None:
         """Raise Undo if the current user may not run a statement."""
         if problem := self._permission_problem(statement):
-            raise Undo(Failed(ErrorCode.PERMISSION_DENIED, 0, problem), ran=False)
+            raise StatementFailure(Failed(ErrorCode.PERMISSION_DENIED, 0, problem), ran=False)
 
     def _permission_problem(self, statement: CompiledStatement) -> str | None:
-        rights = self._access.rights(self.user)
-        if rights and (
-            problem := rights.problem(statement.uses, self._authorizer.schema.governing)
+        permissions = self._access.permissions(self.user)
+        if permissions and (
+            problem := permissions.denial_reason(
+                statement.uses, self._authorizer.schema.grant_tables
+            )
         ):
             return problem
         statement.allowed_users.add(self.user)
@@ -174,34 +178,36 @@ class Compiler:
         """Compile and check a query without running it."""
         if sql in self.cache:
             return self.cache[sql]
-        found: list[CompiledStatement] = []
+        compiled: list[CompiledStatement] = []
 
         def stop(statement: CompiledStatement) -> None:
-            found.append(statement)
+            compiled.append(statement)
             raise apsw.ExecTraceAbort
 
         with suppress(apsw.ExecTraceAbort):
             self.compile(sql, apsw._null_bindings, stop)  # type: ignore[attr-defined] # As apsw.ext.
-        if found[0].reads:
-            self.remember(sql, found[0])
-        return found[0]
+        if compiled[0].reads:
+            self.remember(sql, compiled[0])
+        return compiled[0]
 
     def _restrict_quoted_strings(self, sql: str) -> None:
         """Disallow "strings" in double quotes in an index or a generated column.
 
         Adding a column with that name would change the expression, and so corrupt the index.
         """
-        if leading_word(sql) not in ("CREATE", "ALTER") or not feeds_index(sql):
+        if leading_word(sql) not in ("CREATE", "ALTER") or not defines_indexable_expression(sql):
             return
         self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 0)
-        query = added_query(sql)  # ALTER TABLE ignores the setting, so compile its expression.
+        query = added_column_query(
+            sql
+        )  # ALTER TABLE ignores the setting, so compile its expression.
         if query is None:
             return
         self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
         try:
             self._connection.execute(f"EXPLAIN {query}", can_cache=False).close(force=True)
         except apsw.Error as error:
-            error.error_offset = -1  # type: ignore[attr-defined] # The query is not the user's.
+            error.error_offset = -1  # type: ignore[attr-defined] # The user did not write it.
             raise
         finally:
             self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 1)
@@ -210,7 +216,7 @@ class Compiler:
     def _inspect(self, cursor: apsw.Cursor, sql: str, text: str) -> CompiledStatement:
         """Check the statement `text` at the start of `sql`, which SQLite has just compiled."""
         if not is_blank(sql, len(text)):
-            raise Undo(_SEVERAL_STATEMENTS, ran=False)
+            raise StatementFailure(_SEVERAL_STATEMENTS, ran=False)
         statement = CompiledStatement() if is_blank(text) else self._observe(cursor, text)
         self.check_permissions(statement)
         self._authorizer.compiling = False
@@ -240,14 +246,15 @@ class Compiler:
         )
 
     def examine(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
-        """Read a statement's bytecode, to find out whether it is cheap and whether it is quick.
+        """Inspect a statement's bytecode to set `is_cheap` and `is_quick`.
 
         This compiles the statement again, so it is worthwhile only from the second use on.
         """
         statement.is_examined = True
         if statement.has_nested_counters:
-            # It is neither. EXPLAIN would reset SQLite's changes() on this node only, and restoring
-            # that counter flushes FTS4 tables, which changes last_insert_rowid().
+            # Such a statement is neither cheap nor quick. EXPLAIN would reset SQLite's changes() on
+            # this node only. Restoring that counter flushes FTS4 tables, which changes
+            # last_insert_rowid().
             return
         if not statement.changes_rows and leading_word(sql) != "SELECT":
             return

@@ -13,8 +13,8 @@ import apsw
 
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.compiler import CompiledStatement
-from raftsql.engine.connection import coded
-from raftsql.sql.admission import INTEGER_MAX
+from raftsql.engine.errors import with_code
+from raftsql.sql.admission import MAX_INTEGER
 from raftsql.sql.commands import Counters
 
 _TOTAL_WITH_VIRTUAL_TABLES: Final = (
@@ -41,8 +41,8 @@ class ClientCounters:
         self._total_offset = 0
         """The client's total_changes() minus that of the connection."""
         self._saw_virtual_tables = False
-        """Whether there were any at the start of a statement since `load`. The total includes
-        their internal changes even after they are dropped."""
+        """Whether a virtual table existed at the start of any statement since `load`. The total
+        includes the internal changes of virtual tables even after they are dropped."""
         self._running: CompiledStatement | None = None
         for name, function in ("changes", self._changes), ("total_changes", self._total_changes):
             connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
@@ -91,8 +91,8 @@ class ClientCounters:
 
     def _total_changes(self, *_: apsw.SQLiteValue) -> int:
         if self._saw_virtual_tables:
-            raise coded(apsw.SQLError(_TOTAL_WITH_VIRTUAL_TABLES), apsw.SQLITE_ERROR)
-        return min(self.total, INTEGER_MAX)  # A client can send any number.
+            raise with_code(apsw.SQLError(_TOTAL_WITH_VIRTUAL_TABLES), apsw.SQLITE_ERROR)
+        return min(self.total, MAX_INTEGER)  # A client can send any number.
 
     def _set_native_changes(self) -> None:
         """Set SQLite's own counter, for a statement whose triggers may call changes().

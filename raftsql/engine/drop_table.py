@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.sql.access import folded
+from raftsql.sql.access import fold_name
 from raftsql.sql.commands import KEEP_CHILD_ROWS, ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
@@ -37,7 +37,7 @@ def cascade_error(query: Query, table: str) -> Failed | None:
     applies different type conversions than a foreign key action does, and could miss a row.
     """
     for (child,) in query(_CHILD_TABLES_SQL):
-        if folded(child) == folded(table):
+        if fold_name(child) == fold_name(table):
             continue
         for action, columns in _changing_keys(query, child, table):
             has_key = " AND ".join(f"{quoted(column)} IS NOT NULL" for column in columns)
@@ -61,7 +61,7 @@ def _changing_keys(query: Query, child: str, parent: str) -> list[tuple[str, lis
     for key, _, table, column, _, _, action, _ in query(
         f"PRAGMA foreign_key_list({quoted(child)})"
     ):
-        if folded(table) == folded(parent) and action in _CHANGING_ACTIONS:
+        if fold_name(table) == fold_name(parent) and action in _CHANGING_ACTIONS:
             keys.setdefault(key, (action, []))[1].append(column)
     return list(keys.values())
 

@@ -17,41 +17,48 @@ from raftsql.sql.commands import ErrorCode, Failed
 
 
 def code_of(error: BaseException) -> int:
-    """Return SQLite's extended result code; SQLITE_INTERNAL if the error is not SQLite's."""
+    """Return SQLite's extended result code, or SQLITE_INTERNAL for any other exception."""
     code: int = getattr(error, "extendedresult", apsw.SQLITE_INTERNAL)
     return code
 
 
-class MachineStopped(Exception):
-    """This node can't go on: nothing of the batch was committed, and the machine is unusable.
+def with_code(error: apsw.Error, code: int) -> apsw.Error:
+    """Attach an SQLite result code to an error. An error without a code would stop the node."""
+    error.result = code  # type: ignore[attr-defined]
+    error.extendedresult = code  # type: ignore[attr-defined]
+    return error
 
-    Reopening it, after what caused this was dealt with, is safe: the log applies the rest again.
+
+class StateMachineStopped(Exception):
+    """The state machine has failed on this node, and the current batch was not committed.
+
+    Once the cause is fixed, it is safe to reopen the database. The log supplies the lost entries.
     """
 
 
-class DatabaseDamaged(MachineStopped):
-    """The database file does not hold what was written to it."""
+class DatabaseCorrupted(StateMachineStopped):
+    """The database file is corrupted."""
 
     def __init__(self, path: Path, error: Exception) -> None:
-        what = f"{path}: {error}"
+        problem = f"{path}: {error}"
         if code_of(error) == apsw.SQLITE_IOERR_DATA:
-            what = f"{path}: a page does not match its checksum"
+            problem = f"{path}: a page does not match its checksum"
         super().__init__(
-            f"the database is damaged: {what}. Remove this node from the cluster, move its data"
-            " directory away, and let it join again: it gets a copy from the others. If it was"
-            " the only node, restore the newest backup into a new cluster"
+            f"the database is corrupted: {problem}. Remove this node from the cluster, move its"
+            " data directory aside, and join it again to get a copy from the other nodes. If this"
+            " is the only node, restore the latest backup into a new cluster"
         )
 
 
-def stop_for(path: Path, error: apsw.Error) -> MachineStopped:
-    """Return the reason to stop after an error that is this node's own."""
-    if is_damage(error):
-        return DatabaseDamaged(path, error)
-    return MachineStopped(f"the database {path} failed: {error} (SQLite's code {code_of(error)})")
+def fatal_error_for(path: Path, error: apsw.Error) -> StateMachineStopped:
+    """Return the exception that stops the node after a local SQLite failure."""
+    if is_corruption(error):
+        return DatabaseCorrupted(path, error)
+    return StateMachineStopped(f"database {path} failed: {error} (SQLite code {code_of(error)})")
 
 
-def is_damage(error: apsw.Error) -> bool:
-    """Return whether SQLite found that a file does not hold what was written to it."""
+def is_corruption(error: apsw.Error) -> bool:
+    """Return whether an SQLite error reports a corrupted file."""
     code = code_of(error)
     return code == apsw.SQLITE_IOERR_DATA or code & 0xFF in (
         apsw.SQLITE_NOTADB,
@@ -59,11 +66,11 @@ def is_damage(error: apsw.Error) -> bool:
     )
 
 
-class Diverged(MachineStopped):
+class Diverged(StateMachineStopped):
     """A replayed statement has a different result here than on the leader."""
 
 
-_OF_ENVIRONMENT: Final = frozenset(
+_ENVIRONMENT_CODES: Final = frozenset(
     {
         apsw.SQLITE_PERM,
         apsw.SQLITE_BUSY,
@@ -76,36 +83,38 @@ _OF_ENVIRONMENT: Final = frozenset(
         apsw.SQLITE_NOTADB,
     }
 )
-"""Primary result codes that concern the disk, the memory or another process, and not the rows. A
-page that does not match its checksum is SQLITE_IOERR_DATA."""
+"""Primary result codes that are caused by the disk, memory or another process, and not by the data.
+A page checksum mismatch is among them, as SQLITE_IOERR_DATA."""
 
 
 def is_repairable(error: BaseException) -> bool:
-    """Return whether another node's snapshot repairs an error: the disk is sound, and the rows are
-    wrong or make SQLite fail."""
+    """Return whether another node's snapshot can fix an error.
+
+    That is the case if the disk is healthy, but the data has diverged or makes SQLite fail.
+    """
     if isinstance(error, Diverged):
         return True
     if isinstance(error, apsw.Error):
-        return getattr(error, "extendedresult", apsw.SQLITE_IOERR) & 0xFF not in _OF_ENVIRONMENT
+        return getattr(error, "extendedresult", apsw.SQLITE_IOERR) & 0xFF not in _ENVIRONMENT_CODES
     return error.__cause__ is not None and is_repairable(error.__cause__)
 
 
 class Interrupted(Exception):
-    """The writer's work was rolled back because the node is shutting down."""
+    """The work on the writer connection was rolled back because the node is shutting down."""
 
 
 class DatabaseLocked(Exception):
-    """Another process holds the write lock, and the caller can't wait. Run the work again in a
-    thread that can."""
+    """Another process has locked the database, and this thread must not block. Retry the work in
+    the writer thread."""
 
 
-class Undo(Exception):
-    """Fails a statement with an error of raftsql's own. If the statement `ran`, the caller must
-    roll back its changes."""
+class StatementFailure(Exception):
+    """A statement error that raftsql raises itself. If `ran` is true, the caller must roll back the
+    statement's changes."""
 
-    def __init__(self, answer: Failed, *, ran: bool) -> None:
-        super().__init__(answer.message)
-        self.answer = answer
+    def __init__(self, result: Failed, *, ran: bool) -> None:
+        super().__init__(result.message)
+        self.result = result
         self.ran = ran
 
 
@@ -117,10 +126,10 @@ def is_exhaustion(code: int) -> bool:
 def stop_if_exhausted(error: Exception) -> None:
     """Stop the state machine if a statement from the log has run out of disk space or memory."""
     if is_exhaustion(code_of(error)):
-        raise MachineStopped(f"SQLite failed with code {code_of(error)}: {error}") from error
+        raise StateMachineStopped(f"SQLite failed with code {code_of(error)}: {error}") from error
 
 
-SAME_EVERYWHERE: Final = frozenset(
+DETERMINISTIC_CODES: Final = frozenset(
     {
         apsw.SQLITE_ERROR,
         apsw.SQLITE_TOOBIG,
@@ -130,7 +139,7 @@ SAME_EVERYWHERE: Final = frozenset(
         apsw.SQLITE_RANGE,
     }
 )
-"""Primary result codes that follow from the rows and the command alone."""
+"""Primary result codes that depend only on the data and the statement."""
 
 BINDING_ERRORS: Final = (
     apsw.BindingsError,
@@ -140,22 +149,22 @@ BINDING_ERRORS: Final = (
     KeyError,
     ValueError,
 )
-"""apsw's errors for parameters that do not fit a statement."""
+"""The exceptions that APSW raises for parameters that do not match a statement."""
 
 SQL_ERRORS: Final = (apsw.Error, *BINDING_ERRORS)
 
 FOREIGN_KEY_FAILED: Final = Failed(
     ErrorCode.SQL, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed"
 )
-"""COMMIT's error, returned by the command itself, since it shares the COMMIT with others."""
+"""The error for a deferred violation. It is returned per write, because writes share one COMMIT."""
 
-REFERRED_TO: Final = (
-    ": rows of other tables refer to this one. Delete them first, or write PRAGMA foreign_keys ="
+DROP_TABLE_HINT: Final = (
+    ": rows in other tables refer to this table. Delete them first, or run PRAGMA foreign_keys ="
     " OFF before the transaction"
 )
-"""Programs for SQLite drop such a table, to create it again, while its foreign keys are off."""
+"""The hint for a failed DROP TABLE. Migration tools often assume that foreign keys are off."""
 
-MALFORMED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, "the command's body is malformed")
+MALFORMED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, "malformed command body")
 
 
 def disk_full(problem: str, hint: str) -> Failed:
@@ -174,37 +183,38 @@ def invalid_text(error: UnicodeDecodeError) -> Failed:
     )
 
 
-def answer_to(error: Exception, sql: str, *, refusal: str | None) -> Failed:
-    """Return the result for a statement's error, or raise MachineStopped if this node has failed.
+def result_for_error(error: Exception, sql: str, *, rejection: str | None) -> Failed:
+    """Return the result for a statement's error, or raise StateMachineStopped if this node has
+    failed.
 
-    `refusal` is the reason for which the authorizer rejected the statement, if it did.
+    `rejection` is the reason for which the authorizer rejected the statement, if it did.
     """
-    if refusal is not None:
-        return Failed(ErrorCode.NONDETERMINISTIC, apsw.SQLITE_AUTH, refusal)
+    if rejection is not None:
+        return Failed(ErrorCode.NONDETERMINISTIC, apsw.SQLITE_AUTH, rejection)
     if isinstance(error, UnicodeDecodeError):
         return invalid_text(error)
-    if isinstance(error, KeyError):  # Its text is the bare name.
-        error = ValueError(f"there is no value for parameter {error}")
+    if isinstance(error, KeyError):  # The message is only the parameter's name.
+        error = ValueError(f"missing value for parameter {error}")
     if isinstance(error, BINDING_ERRORS):
-        return Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, f"the parameters do not fit: {error}")
-    assert isinstance(error, apsw.Error), f"only SQL errors are answers, not {error!r}"
+        return Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, f"invalid parameters: {error}")
+    assert isinstance(error, apsw.Error), f"expected an SQL error, got {error!r}"
     extended = code_of(error)
     code = extended & 0xFF
     # A virtual table's contents contradict each other. Users can cause that with plain SQL (FTS5's
     # external content), and it is the same on every node. A corrupt page has a different code.
     inconsistent = extended == apsw.SQLITE_CORRUPT_VTAB
-    # An R-tree is written to by a statement that still reads it.
-    in_its_own_way = extended == apsw.SQLITE_LOCKED_VTAB
-    if code in SAME_EVERYWHERE or is_exhaustion(code) or inconsistent or in_its_own_way:
+    # A statement writes to an R-tree that it is still reading.
+    self_locked = extended == apsw.SQLITE_LOCKED_VTAB
+    if code in DETERMINISTIC_CODES or is_exhaustion(code) or inconsistent or self_locked:
         text = str(error)
         if extended == apsw.SQLITE_CONSTRAINT_FOREIGNKEY and sql.lstrip()[:4].upper() == "DROP":
-            text += REFERRED_TO
+            text += DROP_TABLE_HINT
         return Failed(ErrorCode.SQL, extended, text, position_of(error, sql))
-    raise MachineStopped(f"SQLite failed with code {extended}: {error}") from error
+    raise StateMachineStopped(f"SQLite failed with code {extended}: {error}") from error
 
 
 def position_of(error: apsw.Error, sql: str) -> int:
-    """Turn SQLite's offset in bytes into one in characters."""
+    """Return the position of an error in characters. SQLite reports it in bytes."""
     offset: int = getattr(error, "error_offset", -1)
     if offset < 0 or sql.isascii():
         return offset

@@ -13,7 +13,7 @@ import apsw
 
 from raftsql.engine.connection import InternalQuery
 from raftsql.engine.drop_table import cascade_error, drop_settings, enforces_foreign_keys
-from raftsql.engine.errors import FOREIGN_KEY_FAILED, Undo
+from raftsql.engine.errors import FOREIGN_KEY_FAILED, StatementFailure
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import Failed
 
@@ -40,7 +40,7 @@ class ForeignKeys:
         if self.drops_may_cascade or not enforces_foreign_keys(self._connection):
             return
         if error := cascade_error(partial(self._query, can_cache=False), table):
-            raise Undo(error, ran=False)
+            raise StatementFailure(error, ran=False)
 
     def deferred_error(self, *, schema_may_defer: bool) -> Failed | None:
         """Return the error that COMMIT would raise now because of deferred foreign keys.

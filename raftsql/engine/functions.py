@@ -1,9 +1,11 @@
-"""The SQL functions that raftsql adds to SQLite's; the first call of one loads this module.
+"""The SQL functions that raftsql adds to SQLite, most of them for Django.
 
-Each is a method of `Functions` with its SQL name, and `raftsql.sql.allowlist` declares it. They
-answer every value alike on each node: an unreadable date gives NULL, a number counts as text where
-text is asked for, and only the date functions are called with a NULL: the others return NULL.
-Nothing here may depend on the machine or on Python's version.
+Each function is a method of `Functions` with its SQL name, and is declared in
+`raftsql.sql.allowlist`. Results must be the same on every node, so nothing here may depend on the
+platform or the Python version.
+
+An invalid date yields NULL, and a number is converted where text is expected. Only the date
+functions are called with NULL arguments. The other scalar functions return NULL for them.
 """
 
 from __future__ import annotations
@@ -23,14 +25,21 @@ from zoneinfo import ZoneInfo
 import apsw
 
 from raftsql.engine import regexp
-from raftsql.engine.connection import FunctionHost, coded, integer_of
-from raftsql.sql.admission import LENGTH_MAX
+from raftsql.engine.errors import with_code
+from raftsql.engine.seeded_random import SeededRandom
+from raftsql.sql.admission import MAX_INTEGER, MAX_LENGTH, MIN_INTEGER
+from raftsql.sql.allowlist import (
+    ADDED_AGGREGATES,
+    ADDED_FUNCTIONS,
+    PLAIN_AGGREGATES,
+    UNSTABLE_FUNCTIONS,
+)
 
-DATE_LENGTH_MAX: Final = 100
+MAX_DATE_LENGTH: Final = 100
 
 Value = None | int | float | str | bytes
 
-Chosen = TypeVar("Chosen")
+T = TypeVar("Chosen")
 
 _DATE: Final = re.compile(
     r"\s*(\d{4})-(\d\d?)-(\d\d?)(?:[ T]+(\d\d?):(\d\d?)(?::(\d\d?)(?:\.(\d+))?)?"
@@ -45,29 +54,101 @@ _SHIFTED_ZONE: Final = re.compile(r"(.*?)([-+])(\d\d?)(?::?(\d\d))?", re.ASCII)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
+def integer_of(value: object) -> int:
+    """Convert a value as SQLite's CAST(value AS INTEGER) does."""
+    match value:
+        case int():
+            return value
+        case float():
+            return int(max(MIN_INTEGER, min(MAX_INTEGER, value)))
+        case str() | bytes():
+            text = value if isinstance(value, str) else value.decode("latin-1")
+            prefix = _INTEGER.match(text)
+            assert prefix is not None, "the pattern also matches the empty string"
+            return max(MIN_INTEGER, min(MAX_INTEGER, int(f"{prefix[1]}0{prefix[2]}")))
+        case _:
+            return 0
+
+
+_INTEGER: Final = re.compile(r"[ \t\n\v\f\r]*+([-+]?)0*+([0-9]{0,20})")
+"""The integer prefix of a string. Twenty digits already overflow, so the rest is ignored."""
+
+
 def _size(text: str) -> int:
-    """Return the length of a text in bytes."""
+    """Return the length of a string in UTF-8 bytes."""
     return len(text if text.isascii() else text.encode())
 
 
 def _error(message: str) -> apsw.Error:
-    return coded(apsw.SQLError(message), apsw.SQLITE_ERROR)
+    return with_code(apsw.SQLError(message), apsw.SQLITE_ERROR)
 
 
 def _hashing(algorithm: str) -> Callable[[Functions, Value], str]:
-    def hashed(self: Functions, value: Value) -> str:
+    def compute(self: Functions, value: Value) -> str:
         content = value if isinstance(value, bytes) else self._text(value).encode()
         return hashlib.new(algorithm, content, usedforsecurity=False).hexdigest()
 
-    return hashed
+    return compute
 
 
 def _aggregate(create: Callable[[], Variance | Fold]) -> Callable[[Functions], Variance | Fold]:
     return lambda self: create()
 
 
+class FunctionHost:
+    """Registers the functions that raftsql adds to SQLite, and owns their random number generator.
+
+    A function call is a single instruction for SQLite, however long it takes. Each call therefore
+    checks the connection's progress handler first.
+    """
+
+    def __init__(self, progress: Callable[[], bool] = lambda: False) -> None:
+        self._progress = progress
+        self._seed = int.from_bytes(apsw.randomness(8), "little")
+        self._random: SeededRandom | None = None
+        self._functions = Functions(self)
+
+    def draw(self) -> SeededRandom:
+        """Return the random number generator. Most statements never create one."""
+        if self._random is None:
+            self._random = SeededRandom(self._seed)
+        return self._random
+
+    def install(self, connection: apsw.Connection) -> None:
+        """Register the functions on a connection. Defaults, triggers and views may use them too."""
+        for name, count in ADDED_FUNCTIONS.items():
+            flags = apsw.SQLITE_INNOCUOUS
+            if name not in UNSTABLE_FUNCTIONS:
+                flags |= apsw.SQLITE_DETERMINISTIC
+            connection.create_scalar_function(
+                name.lower(), self._wrap(name.lower()), count, flags=flags
+            )
+        for name in ADDED_AGGREGATES:
+            add: Callable[..., None] = connection.create_window_function
+            if name in PLAIN_AGGREGATES:
+                add = connection.create_aggregate_function
+            add(name.lower(), self._wrap(name.lower()), 1, flags=apsw.SQLITE_INNOCUOUS)
+
+    def _wrap(self, name: str) -> Callable[..., Any]:
+        function: Callable[..., Any] = getattr(self._functions, name)
+        is_date = name.startswith("django_")
+
+        def call(*arguments: apsw.SQLiteValue) -> Any:
+            if self._progress():
+                raise with_code(apsw.InterruptError("interrupted"), apsw.SQLITE_INTERRUPT)
+            return function(*arguments) if is_date or None not in arguments else None
+
+        return call
+
+
+def add_functions(connection: apsw.Connection) -> apsw.Connection:
+    """Register raftsql's functions on a connection, because the schema may refer to them."""
+    FunctionHost().install(connection)
+    return connection
+
+
 class Functions:
-    """The functions of one connection."""
+    """The implementations of the added functions for one connection."""
 
     def __init__(self, host: FunctionHost) -> None:
         self._host = host
@@ -88,7 +169,7 @@ class Functions:
         return "".join(self._padded(text, length, fill)[::-1])
 
     def _padded(self, text: Value, length: Value, fill: Value) -> tuple[str, str]:
-        """Return the padding that a text needs for a length, and the text, cut to it."""
+        """Return the padding needed to reach `length`, and the text truncated to that length."""
         plain, size, filling = self._text(text), integer_of(length), self._text(fill)
         missing = size - len(plain)
         if missing <= 0 or not filling:
@@ -104,8 +185,8 @@ class Functions:
 
     def _check_size(self, size: int) -> None:
         """Reject a result of this many bytes if it is too large."""
-        if size > LENGTH_MAX:
-            raise coded(apsw.TooBigError("string or blob too big"), apsw.SQLITE_TOOBIG)
+        if size > MAX_LENGTH:
+            raise with_code(apsw.TooBigError("string or blob too big"), apsw.SQLITE_TOOBIG)
 
     def reverse(self, text: Value) -> str:
         return self._text(text)[::-1]
@@ -118,7 +199,7 @@ class Functions:
     sha512 = _hashing("sha512")
 
     def _text(self, value: Value) -> str:
-        """Read a value as text. In a BLOB, invalid UTF-8 becomes U+FFFD."""
+        """Convert a value to text. Invalid UTF-8 in a BLOB becomes U+FFFD."""
         match value:
             case str():
                 return value
@@ -139,7 +220,7 @@ class Functions:
         return 1 / tangent if tangent else None
 
     def rand(self) -> float:
-        """Return a number from 0 up to 1, without 1."""
+        """Return a random number in the range [0, 1)."""
         return (self._host.draw().word() >> 11) * 2.0**-53
 
     def uuidv4(self) -> str:
@@ -150,10 +231,10 @@ class Functions:
     bit_or = _aggregate(lambda: Fold(operator.or_, integer_of))
     bit_xor = _aggregate(lambda: Fold(operator.xor, integer_of))
     any_value = _aggregate(lambda: Fold(lambda first, _: first, lambda value: value))
-    var_pop = _aggregate(lambda: Variance(of_sample=False, root=False))
-    var_samp = _aggregate(lambda: Variance(of_sample=True, root=False))
-    stddev_pop = _aggregate(lambda: Variance(of_sample=False, root=True))
-    stddev_samp = _aggregate(lambda: Variance(of_sample=True, root=True))
+    var_pop = _aggregate(lambda: Variance(is_sample=False, root=False))
+    var_samp = _aggregate(lambda: Variance(is_sample=True, root=False))
+    stddev_pop = _aggregate(lambda: Variance(is_sample=False, root=True))
+    stddev_samp = _aggregate(lambda: Variance(is_sample=True, root=True))
 
     # Dates and times
 
@@ -163,39 +244,39 @@ class Functions:
     def django_datetime_extract(
         self, part: Value, when: Value, zone: Value, stored: Value
     ) -> int | None:
-        found = self._in_zone(when, zone, stored)
-        return None if found is None else _choose(_PARTS, part)(found)
+        parsed = self._in_zone(when, zone, stored)
+        return None if parsed is None else _lookup(_PARTS, part)(parsed)
 
     def django_time_extract(self, part: Value, when: Value) -> int | None:
-        found = _time_of(when)
-        return None if found is None else _choose(_TIME_PARTS, part)(found)
+        parsed = _time_of(when)
+        return None if parsed is None else _lookup(_TIME_PARTS, part)(parsed)
 
     def django_date_trunc(self, unit: Value, when: Value, zone: Value, stored: Value) -> str | None:
-        found = self._in_zone(when, zone, stored)
-        return None if found is None else _choose(_DAYS, unit)(found).isoformat()
+        parsed = self._in_zone(when, zone, stored)
+        return None if parsed is None else _lookup(_DAYS, unit)(parsed).isoformat()
 
     def django_datetime_trunc(
         self, unit: Value, when: Value, zone: Value, stored: Value
     ) -> str | None:
-        found = self._in_zone(when, zone, stored)
-        if found is None:
+        parsed = self._in_zone(when, zone, stored)
+        if parsed is None:
             return None
         if unit in _TIMES:
-            return f"{found.date().isoformat()} {_choose(_TIMES, unit)(found.time())}"
-        return f"{_choose(_DAYS, unit)(found).isoformat()} 00:00:00"
+            return f"{parsed.date().isoformat()} {_lookup(_TIMES, unit)(parsed.time())}"
+        return f"{_lookup(_DAYS, unit)(parsed).isoformat()} 00:00:00"
 
     def django_time_trunc(self, unit: Value, when: Value, zone: Value, stored: Value) -> str | None:
         whole = self._in_zone(when, zone, stored)
-        found = _time_of(when) if whole is None else whole.time()
-        return None if found is None else _choose(_TIMES, unit)(found)
+        parsed = _time_of(when) if whole is None else whole.time()
+        return None if parsed is None else _lookup(_TIMES, unit)(parsed)
 
     def django_datetime_cast_date(self, when: Value, zone: Value, stored: Value) -> str | None:
-        found = self._in_zone(when, zone, stored)
-        return None if found is None else found.date().isoformat()
+        parsed = self._in_zone(when, zone, stored)
+        return None if parsed is None else parsed.date().isoformat()
 
     def django_datetime_cast_time(self, when: Value, zone: Value, stored: Value) -> str | None:
-        found = self._in_zone(when, zone, stored)
-        return None if found is None else found.time().isoformat()
+        parsed = self._in_zone(when, zone, stored)
+        return None if parsed is None else parsed.time().isoformat()
 
     def django_time_diff(self, left: Value, right: Value) -> int | None:
         """Return the microseconds from `right` to `left`."""
@@ -212,7 +293,7 @@ class Functions:
     def django_format_dtdelta(
         self, operator: Value, left: Value, right: Value
     ) -> str | int | float | None:
-        """Calculate with dates, and with durations in microseconds."""
+        """Apply an arithmetic operator to dates, or to durations in microseconds."""
         if operator is None or left is None or right is None:
             return None
         sign = str(operator).strip()
@@ -225,54 +306,57 @@ class Functions:
             return product if -(1 << 63) <= product < 1 << 63 else float(product)
         if sign == "/":
             return left / right if right else None
-        raise _error(f"django_format_dtdelta has no operator {sign[:20]!r}")
+        raise _error(f"invalid operator for django_format_dtdelta: {sign[:20]!r}")
 
     def _in_zone(self, when: Value, zone: Value, stored: Value) -> datetime | None:
-        """Read a timestamp that is in the zone `stored`, and show its date and time in `zone`."""
-        found = _datetime_of(when)
-        if found is None or (zone is None and stored is None):
-            return found
+        """Parse a timestamp in the time zone `stored`, and convert it to `zone`."""
+        parsed = _datetime_of(when)
+        if parsed is None or (zone is None and stored is None):
+            return parsed
         origin = str(stored or "UTC")
         target = str(zone or origin)
-        if len(target) > DATE_LENGTH_MAX:
-            _zone(target)  # There is none.
+        if len(target) > MAX_DATE_LENGTH:
+            _zone(target)  # No zone has such a long name, so this raises the error.
         if target == origin:
             _zone(origin)
-            return found
+            return parsed
         try:
             if target not in _zone_names() and (shift := _SHIFTED_ZONE.fullmatch(target)):
                 by = timedelta(hours=int(shift[3]), minutes=int(shift[4] or 0))
-                found += by if shift[2] == "+" else -by
+                parsed += by if shift[2] == "+" else -by
                 target = shift[1] or origin
-            aware = found.replace(tzinfo=_zone(origin))
+            aware = parsed.replace(tzinfo=_zone(origin))
             return aware.astimezone(_zone(target)).replace(tzinfo=None)
         except OverflowError:
-            raise _error(f"{found} in {target[:100]} is no date of the years 1 to 9999") from None
+            raise _error(
+                f"date out of range: {parsed} in {target[:100]} (the year must be 1 to 9999)"
+            ) from None
 
 
 class Variance:
-    """The aggregates of `var_pop`, `var_samp`, `stddev_pop` and `stddev_samp`.
+    """The aggregate behind `var_pop`, `var_samp`, `stddev_pop` and `stddev_samp`.
 
-    Sums are exact, so the order of the rows does not matter, and a window may take values away.
+    The sums are exact, so the order of the rows does not matter and a window can remove values.
     """
 
-    def __init__(self, *, of_sample: bool, root: bool) -> None:
-        self._of_sample = of_sample
+    def __init__(self, *, is_sample: bool, root: bool) -> None:
+        self._is_sample = is_sample
         self._root = root
         self._count = self._infinite = 0
         self._sum = self._squares = 0
         self._scale = 0
-        """Sums are whole numbers: the sum is `_sum / 2**_scale`, and of squares `2**(2*_scale)`."""
+        """The binary scale of the integer sums. The real sum is `_sum / 2**_scale`, and the real
+        sum of squares is `_squares / 2**(2 * _scale)`."""
 
     def inverse(self, value: Value) -> None:
-        """Take a value away that was added."""
+        """Remove a value that has left the window."""
         self.step(value, -1)
 
     def step(self, value: Value, sign: int = 1) -> None:
         if value is None:
             return
         if not isinstance(value, int | float):
-            raise _error("a variance is of numbers, not of text or blobs")
+            raise _error("variance and standard deviation need numbers, not text or blobs")
         self._count += sign
         if not math.isfinite(value):
             self._infinite += sign
@@ -288,8 +372,8 @@ class Variance:
         self._squares += sign * whole * whole
 
     def value(self) -> float | None:
-        """Return the result for the values so far; NULL for too few numbers."""
-        divisor = self._count - self._of_sample
+        """Return the current result, or NULL if there are too few values."""
+        divisor = self._count - self._is_sample
         if divisor <= 0 or self._infinite:
             return None
         spread = self._count * self._squares - self._sum * self._sum
@@ -303,7 +387,7 @@ class Variance:
 
 
 class Fold:
-    """An aggregate that combines all values which are not NULL; NULL where there are none."""
+    """An aggregate that combines all non-NULL values. The result is NULL if there are none."""
 
     def __init__(
         self, combine: Callable[[Any, Any], Value], read: Callable[[Value], Value]
@@ -314,8 +398,8 @@ class Fold:
 
     def step(self, value: Value) -> None:
         if value is not None:
-            found = self._read(value)
-            self._value = found if self._value is None else self._combine(self._value, found)
+            parsed = self._read(value)
+            self._value = parsed if self._value is None else self._combine(self._value, parsed)
 
     def final(self) -> Value:
         return self._value
@@ -333,7 +417,7 @@ def _shifted(sign: str, left: Value, right: Value) -> str | None:
         difference = datetime.combine(one, _clock(one)) - datetime.combine(other, _clock(other))
         return str(difference) if sign == "-" else None
     except OverflowError:
-        raise _error("the result is no date of the years 1 to 9999") from None
+        raise _error("date out of range: the year must be 1 to 9999") from None
 
 
 def _clock(when: date) -> time:
@@ -341,7 +425,7 @@ def _clock(when: date) -> time:
 
 
 def _date_or_duration(value: Value) -> date | timedelta | None:
-    """Read an operand. A date without a time of day stays one, and only whole days move it."""
+    """Parse an operand. A date without a time stays a date, so only whole days can change it."""
     if isinstance(value, int):
         try:
             return timedelta(microseconds=value)
@@ -353,13 +437,13 @@ def _date_or_duration(value: Value) -> date | timedelta | None:
     return when.date()
 
 
-def _parsed(pattern: re.Pattern[str], build: Callable[..., Chosen], value: Value) -> Chosen | None:
-    # On a longer text, a pattern may take the square of its length.
-    is_short = isinstance(value, str) and len(value) <= DATE_LENGTH_MAX
-    found = pattern.fullmatch(str(value)) if is_short else None
-    if found is None:
+def _parsed(pattern: re.Pattern[str], build: Callable[..., T], value: Value) -> T | None:
+    # Limit the length, because matching can take quadratic time.
+    is_short = isinstance(value, str) and len(value) <= MAX_DATE_LENGTH
+    parsed = pattern.fullmatch(str(value)) if is_short else None
+    if parsed is None:
         return None
-    *numbers, fraction = found.groups(default="0")
+    *numbers, fraction = parsed.groups(default="0")
     try:
         return build(*map(int, numbers), int(fraction[:6].ljust(6, "0")))
     except ValueError:
@@ -381,19 +465,19 @@ def _zone_names() -> frozenset[str]:
 
 @cache
 def _zone(name: str) -> ZoneInfo:
-    """Load a zone from the table that is in the fingerprint, never from the machine's own."""
+    """Load a time zone from the tzdata package, which the fingerprint covers, not from the OS."""
     if name not in _zone_names():
-        raise _error(f"there is no time zone {name[:100]!r}")
+        raise _error(f"unknown time zone: {name[:100]!r}")
     with resources.files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as file:
         return ZoneInfo.from_file(file, key=name)
 
 
-def _choose(table: dict[str, Chosen], name: Value) -> Chosen:
-    found = table.get(name) if isinstance(name, str) else None
-    if found is None:
+def _lookup(table: dict[str, T], name: Value) -> T:
+    parsed = table.get(name) if isinstance(name, str) else None
+    if parsed is None:
         known = ", ".join(table)
-        raise _error(f"{str(name)[:100]!r} is no part of a date or time here: use one of {known}")
-    return found
+        raise _error(f"invalid date or time part: {str(name)[:100]!r}; use one of {known}")
+    return parsed
 
 
 _TIME_PARTS: Final[dict[str, Callable[[Any], int]]] = {

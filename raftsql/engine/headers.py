@@ -6,11 +6,11 @@ from typing import Any, Final
 
 import msgspec
 
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.raft.messages import EntryKind
 from raftsql.sql.commands import HEADER, VERSION, CommandKind
 
-# Plain integers: comparing them costs a third of comparing enum members, once for every entry.
+# These are plain integers because they are compared for every entry, and enums are much slower.
 COMMAND: Final = int(EntryKind.COMMAND)
 
 MEMBERSHIP: Final = int(EntryKind.MEMBERSHIP)
@@ -22,18 +22,18 @@ _KINDS: Final = {int(kind): kind for kind in CommandKind}
 HEADER_BYTES: Final = HEADER.size
 
 SETTINGS_AT: Final = 2
-"""The offset of the settings in a payload: two bytes, which include the user's number."""
+"""The offset of the two bytes in a payload that hold the settings and the user ID."""
 
 decode_pair = msgspec.msgpack.Decoder(tuple[str, list[Any] | dict[str, Any] | None]).decode
-"""Reads a Statement as a tuple, at half the cost."""
+"""Decodes a `Statement` as a tuple, which takes half the time."""
 
 
 class Header(msgspec.Struct):
-    """The leader's decisions for one command."""
+    """The decoded header of a command. See `raftsql.sql.commands.HEADER`."""
 
     kind: int
     settings: int
-    """The connection's settings, which include its user's number."""
+    """The connection's settings and the user ID."""
     clock_ms: int
     seed: int
     session: int
@@ -42,12 +42,12 @@ class Header(msgspec.Struct):
 
 
 def settings_of(payload: bytes) -> int:
-    """Return the settings of a command, which include its user's number."""
+    """Return the settings of a command, including the user ID."""
     return payload[SETTINGS_AT] | payload[SETTINGS_AT + 1] << 8
 
 
 def header_of(payload: bytes) -> Header:
-    """Read a header; a command of an unknown version stops the machine."""
+    """Decode a command's header. Raise StateMachineStopped if its version is unknown."""
     version, *fields = HEADER.unpack_from(payload)
     if version != VERSION:
         raise _unknown(f"version {version}")
@@ -55,7 +55,7 @@ def header_of(payload: bytes) -> Header:
 
 
 def kind_of(payload: bytes) -> CommandKind:
-    """Return a command's kind; an unknown one, or one of another version, stops the machine."""
+    """Return a command's kind. Raise StateMachineStopped if its kind or version is unknown."""
     version, kind = payload[:2]
     if version != VERSION:
         raise _unknown(f"version {version}")
@@ -64,8 +64,8 @@ def kind_of(payload: bytes) -> CommandKind:
     return _KINDS[kind]
 
 
-def _unknown(what: str) -> MachineStopped:
-    return MachineStopped(
-        f"a command of {what} is in the log, which this program does not know. Start this node with"
-        " the release that the others run"
+def _unknown(detail: str) -> StateMachineStopped:
+    return StateMachineStopped(
+        f"the log contains a command of unknown {detail}; run the same release of raftsql as the"
+        " other nodes"
     )

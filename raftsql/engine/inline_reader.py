@@ -15,7 +15,8 @@ from typing import Final
 
 import apsw
 
-from raftsql.engine.connection import STATEMENTS_CACHED, coded
+from raftsql.engine.connection import STATEMENT_CACHE_SIZE
+from raftsql.engine.errors import with_code
 from raftsql.engine.reader import (
     ConnectionCounters,
     Limits,
@@ -24,11 +25,11 @@ from raftsql.engine.reader import (
     Reader,
 )
 from raftsql.engine.schema import OBJECTS_SQL, Schema
-from raftsql.sql.access import CATALOGUES, Rights, folded
-from raftsql.sql.admission import LENGTH_MAX
+from raftsql.sql.access import CATALOG_TABLES, Permissions, fold_name
+from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import Failed, Parameters
 from raftsql.sql.cost import CHEAP_FUNCTIONS, MAX_CHEAP_CHARACTERS, has_cheap_text
-from raftsql_common.tokens import ascii_capitals
+from raftsql_common.tokens import ascii_upper
 
 MAX_VALUE_BYTES: Final = 32 << 10
 """Maximum size of a parameter, a column or an intermediate value."""
@@ -96,7 +97,7 @@ class _BudgetFile(apsw.VFSFile):
 
     def xRead(self, amount: int, offset: int) -> bytes:
         if self.budget.spend_page():
-            raise coded(apsw.InterruptError("interrupted"), apsw.SQLITE_INTERRUPT)
+            raise with_code(apsw.InterruptError("interrupted"), apsw.SQLITE_INTERRUPT)
         return super().xRead(amount, offset)
 
 
@@ -104,12 +105,12 @@ class InlineReader(Reader):
     """A reader that gives up on every query that is not provably cheap."""
 
     def __init__(self, path: Path, clock: Callable[[], float], *, vfs: str = "") -> None:
-        """`clock` returns monotonic seconds."""
+        """Open the connection. `clock` returns monotonic time in seconds."""
         self._budget = _Budget(clock)
         self._vfs = _BudgetVFS(vfs, self._budget)
         super().__init__(path, vfs=self._vfs.name)
         self._checked_texts: dict[str, bool] = {}
-        """Whether each recent text is cheap under the current schema."""
+        """Whether each recent statement is cheap under the current schema."""
         self._computed_tables: set[str] = set()
         self._is_expensive = False
         """Whether the authorizer has found that the running query is not cheap."""
@@ -124,16 +125,16 @@ class InlineReader(Reader):
         sql: str,
         parameters: Parameters,
         counters: ConnectionCounters,
-        rights: Rights | None,
+        permissions: Permissions | None,
         max_rows: int,
     ) -> Page | Failed | None:
-        """Return the complete result of a query; None if it is not cheap, or exceeds a page."""
+        """Return the complete result of a query, or None if it is not cheap or exceeds one page."""
         if not self._has_cheap_text(sql):
             return None
         self._is_expensive = False
         self._budget.start()
         try:
-            result = self.first(sql, parameters, counters, Limits(max_rows), rights)
+            result = self.first(sql, parameters, counters, Limits(max_rows), permissions)
         except ReadCancelled:
             return None
         finally:
@@ -149,7 +150,7 @@ class InlineReader(Reader):
         is_cheap = self._checked_texts.get(sql)
         if is_cheap is None:
             is_cheap = has_cheap_text(sql, self._computed_tables)
-            if len(self._checked_texts) >= STATEMENTS_CACHED:
+            if len(self._checked_texts) >= STATEMENT_CACHE_SIZE:
                 self._checked_texts.clear()
             if len(sql) <= MAX_CHEAP_CHARACTERS:
                 self._checked_texts[sql] = is_cheap
@@ -157,10 +158,10 @@ class InlineReader(Reader):
 
     def _load_schema(self) -> None:
         # The limit applies to the schema's own text too.
-        self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, LENGTH_MAX)
+        self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_LENGTH)
         self._schema = Schema(self.control(OBJECTS_SQL, can_cache=False))
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
-        self._computed_tables = set(map(ascii_capitals, self._schema.computed))
+        self._computed_tables = set(map(ascii_upper, self._schema.computed))
         self._checked_texts.clear()
 
     def _authorize(
@@ -173,7 +174,9 @@ class InlineReader(Reader):
 
     def _is_cheap_action(self, action: int, table: str, function: str) -> bool:
         if action == apsw.SQLITE_FUNCTION:
-            return ascii_capitals(function) in CHEAP_FUNCTIONS
+            return ascii_upper(function) in CHEAP_FUNCTIONS
         if action == apsw.SQLITE_READ:  # Built-in virtual tables are not in the schema.
-            return folded(table) in self._schema.governing or folded(table) in CATALOGUES
+            return (
+                fold_name(table) in self._schema.grant_tables or fold_name(table) in CATALOG_TABLES
+            )
         return action == apsw.SQLITE_SELECT

@@ -1,4 +1,4 @@
-"""Stops a running statement on the writer.
+"""Interrupts a running statement on the writer connection.
 
 The leader executes each write before it is logged, so it may stop the write for any local reason:
 a timeout, a cancellation or a full disk. Nothing has to be deterministic about that, because a
@@ -38,7 +38,7 @@ def no_limit() -> None:
 
 
 class Interrupter:
-    """SQLite's progress handler on the writer."""
+    """SQLite's progress handler on the writer connection."""
 
     def __init__(self) -> None:
         self.check: Check | None = None

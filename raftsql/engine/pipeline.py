@@ -68,7 +68,7 @@ class Executed(Struct, eq=False):
     payload: bytes
     result: bytes
     cheap_statements: int | None
-    """The number of its statements if all of them are cheap (see `cost`), otherwise None."""
+    """The number of statements if all of them are cheap (see `cost.py`), otherwise None."""
     chunks: StatementLog | None = None
     """The statements of a large write. Their chunks have to be proposed before the payload."""
 
@@ -82,10 +82,10 @@ class Transaction(Protocol):
     def is_cheap(self) -> bool: ...
 
     def restore(self) -> None:
-        """Run its statements again after `Pipeline.unwind`."""
+        """Run the transaction's statements again after `Pipeline.unwind`."""
 
     def abort(self) -> None:
-        """Fail its later statements, because the data beneath it has changed."""
+        """Fail the transaction's later statements, because the underlying data has changed."""
 
 
 class Pipeline:
@@ -102,7 +102,7 @@ class Pipeline:
 
     @property
     def next_index(self) -> int:
-        """The expected log index of the next command. If it gets another one, it is replayed."""
+        """The expected log index of the next command. A command at another index is replayed."""
         return self.writer.applied.index + len(self.executed) + 1
 
     @property
@@ -173,7 +173,7 @@ class Pipeline:
         result: Done | Failed
         has_savepoint, is_undone = bool(self.executed) and not is_cheap, False
         if has_savepoint:
-            statements.own("SAVEPOINT raftsql")
+            statements.execute_internal("SAVEPOINT raftsql")
         writer.interrupter.start(check)
         try:
             result, keep = run(statements, write.work, write.body, write.counters), True
@@ -195,8 +195,8 @@ class Pipeline:
             self.unwind()
         elif has_savepoint:
             if not keep:
-                statements.own("ROLLBACK TO raftsql")
-            statements.own("RELEASE raftsql")
+                statements.execute_internal("ROLLBACK TO raftsql")
+            statements.execute_internal("RELEASE raftsql")
         return result, keep
 
     def _can_use_savepoint(self, result: Done | Failed) -> bool:
@@ -204,14 +204,17 @@ class Pipeline:
         assert isinstance(result, Failed), "only a failed write is undone"
         statements = self.writer.statements
         statements.state.after_undo()
-        # Only the end of a transaction resets the schema and the memory of virtual tables.
+        # Only the end of a transaction resets the schema and the state of virtual tables.
         if statements.state.needs_reload or is_exhaustion(result.code):
             return False
         return self.writer.connection.in_transaction
 
     def known_result(self, write: WriteRequest) -> bytes | None:
-        """Return the result of a write that must not execute: a retry, or one that its session
-        rejects. This includes retries of commands that are executed but not yet committed."""
+        """Return the result of a write that must not execute, or None for a new write.
+
+        A write must not execute if its session rejects it, or if it is a retry. This includes
+        retries of commands that are executed but not yet committed.
+        """
         if not write.session:
             return None
         return self.writer.sessions.lookup(write.session, write.sequence, write.acknowledged)
@@ -302,7 +305,7 @@ class Pipeline:
                 self.writer.roll_back()
 
     def discard(self, first: int = 0) -> None:
-        """Roll back the open transaction, and the executed commands from number `first` on."""
+        """Roll back the open transaction, and drop the commands in `executed[first:]`."""
         self.unwind()
         del self.executed[first:]
         if self.transaction is not None:
@@ -336,7 +339,7 @@ class Pipeline:
             return False
 
     def is_cheap_statement(self, sql: str, settings: int) -> bool:
-        """Return whether an earlier run with the same settings has shown a statement is cheap."""
+        """Return whether a statement was found to be cheap in a run with the same settings."""
         cached = self.writer.statements.compiler.cache.get(sql)
         if cached is None or not cached.is_cheap:
             return False

@@ -21,23 +21,23 @@ from typing import Final, assert_never
 import apsw
 import msgspec
 
-from raftsql.engine.errors import code_of, is_damage
+from raftsql.engine.errors import code_of, is_corruption
 from raftsql.engine.reader import (
-    BYTES_MAX,
+    MAX_PAGE_BYTES,
     ConnectionCounters,
     Expired,
+    FatalReadError,
     Limits,
     LocalCursor,
     Page,
-    ReadBroken,
     ReadBusy,
     ReadCancelled,
     Reader,
 )
 from raftsql.engine.temporary_files import ReserveVFS, shares_disk
 from raftsql.raft.messages import ORIGIN, Position
-from raftsql.sql.access import Rights
-from raftsql.sql.admission import LENGTH_MAX
+from raftsql.sql.access import Permissions
+from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
 
 
@@ -51,7 +51,7 @@ class Query(_Message, tag=10):
     sql: str
     parameters: Parameters
     counters: ConnectionCounters
-    rights: Rights | None
+    permissions: Permissions | None
     max_rows: int
     in_transaction: bool
     """Whether to keep the read snapshot for further queries, until `Reset`."""
@@ -130,7 +130,7 @@ def pack(message: Request | Response) -> bytearray:
 _encoder: Final = msgspec.msgpack.Encoder()
 
 _ROW_TOO_LARGE: Final = Failed(
-    ErrorCode.SQL, apsw.SQLITE_TOOBIG, f"row too large: the maximum is {LENGTH_MAX >> 20} MiB"
+    ErrorCode.SQL, apsw.SQLITE_TOOBIG, f"row too large: the maximum is {MAX_LENGTH >> 20} MiB"
 )
 
 
@@ -138,7 +138,7 @@ class WorkerSession:
     """A worker's connection, with its read snapshot and its cursors."""
 
     def __init__(self, path: Path, interrupted: Expired, *, vfs: str = "") -> None:
-        """`interrupted` returns whether the node has asked to stop the running query."""
+        """Create a session. `interrupted` returns whether the node wants the query stopped."""
         self._path = path
         self._interrupted = interrupted
         self._vfs = vfs
@@ -177,7 +177,7 @@ class WorkerSession:
             outcome = self._execute(reader, request)
         except (ReadCancelled, ReadBusy) as error:
             outcome = Unavailable(str(error))
-        except ReadBroken as error:
+        except FatalReadError as error:
             outcome = self._outcome_of(error)
         except MemoryError:
             outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
@@ -189,13 +189,13 @@ class WorkerSession:
         return Response(outcome, self._position or ORIGIN, is_usable, apsw.memory_used())
 
     def _execute(self, reader: Reader, request: Query | Fetch) -> Rows | Failed:
-        limits = Limits(request.max_rows, BYTES_MAX, self._interrupted)
+        limits = Limits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
         if isinstance(request, Query):
             if request.in_transaction and self._position is None:
                 reader.control("BEGIN")
                 self._position = reader.position()
             sql, parameters, counters = request.sql, request.parameters, request.counters
-            page = reader.first(sql, parameters, counters, limits, request.rights)
+            page = reader.first(sql, parameters, counters, limits, request.permissions)
             return self._outcome(page, next(self._numbers))
         cursor = self._cursors.pop(request.cursor)
         try:
@@ -208,7 +208,7 @@ class WorkerSession:
         """Convert a page, and keep its cursor under the given number."""
         if isinstance(page, Failed):
             return page
-        if len(page.rows) > LENGTH_MAX:
+        if len(page.rows) > MAX_LENGTH:
             if page.more is not None:
                 page.more.close()
             return _ROW_TOO_LARGE
@@ -217,12 +217,14 @@ class WorkerSession:
         self._cursors[number] = page.more
         return Rows(page.columns, page.rows, page.length, number)
 
-    def _outcome_of(self, error: ReadBroken) -> Failed | Unavailable | Corrupted:
-        """Stop the node only for a bad database file. A query can cause other I/O errors, for
-        example by filling the directory for temporary files."""
+    def _outcome_of(self, error: FatalReadError) -> Failed | Unavailable | Corrupted:
+        """Convert a read failure to an outcome. Only a bad database file stops the node.
+
+        A query can cause other I/O errors, for example by filling the temporary directory.
+        """
         cause = error.__cause__
         if isinstance(cause, apsw.Error) and (
-            is_damage(cause) or code_of(cause) == apsw.SQLITE_IOERR_READ
+            is_corruption(cause) or code_of(cause) == apsw.SQLITE_IOERR_READ
         ):
             return Corrupted(str(error.reason(self._path)))
         if self._reader is None:

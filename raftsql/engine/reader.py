@@ -1,8 +1,8 @@
-"""One read-only connection: runs a client's query and encodes its rows in pages.
+"""Runs clients' queries on a read-only connection, and encodes the rows in pages.
 
-Each row is encoded as it is fetched, so neither a whole result nor a page of Python objects is ever
-in memory. SQLite itself says whether a statement is a query: it is read-only and has columns, or it
-is an EXPLAIN.
+Each row is encoded as soon as it is fetched, so memory never holds a whole result, or a page of
+Python objects. SQLite decides what counts as a query: an EXPLAIN, or a read-only statement that has
+result columns.
 """
 
 from __future__ import annotations
@@ -19,55 +19,51 @@ import apsw
 import msgspec
 
 from raftsql.engine import connection, system_tables
-from raftsql.engine.authorizer import DENY, OK, uses_of, verdict_in_query
+from raftsql.engine.authorizer import DENY, OK, authorize_query, uses_of
 from raftsql.engine.changes import watched
-from raftsql.engine.connection import (
-    STATEMENTS_CACHED,
-    ConnectionKind,
-    FunctionHost,
-    coded,
-    open_connection,
-)
+from raftsql.engine.connection import STATEMENT_CACHE_SIZE, ConnectionKind, open_connection
 from raftsql.engine.errors import (
-    SAME_EVERYWHERE,
-    MachineStopped,
+    DETERMINISTIC_CODES,
+    StateMachineStopped,
     code_of,
+    fatal_error_for,
     invalid_text,
     position_of,
-    stop_for,
+    with_code,
 )
+from raftsql.engine.functions import FunctionHost
 from raftsql.engine.schema import OBJECTS_SQL, Schema
 from raftsql.raft.messages import Position
-from raftsql.sql.access import READS, Rights, folded
+from raftsql.sql.access import READS, Permissions, fold_name
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
 from raftsql.sql.references import joined_tables
 
 T = TypeVar("T")
 
 PROGRESS_STEPS: Final = 50_000
-"""Steps of SQLite's machine between two checks of the deadline: about a millisecond."""
+"""The number of SQLite VM steps between deadline checks, which is about a millisecond."""
 
-ROWS_MAX: Final = 10_000
+MAX_PAGE_ROWS: Final = 10_000
 
-BYTES_MAX: Final = 256 * 1024
-"""The default size of a page: cheap for each row, and small enough for any memory."""
+MAX_PAGE_BYTES: Final = 256 * 1024
+"""The default page size: large enough to amortize the overhead, and small enough to buffer."""
 
-TEXT_CACHED_MAX: Final = 16 * 1024
-"""Characters of a text that is remembered. Of longer ones no compiled form is kept either, and a
-program that writes its values into the text sends another one each time."""
+MAX_CACHED_SQL_LENGTH: Final = 16 * 1024
+"""Maximum length of a query whose columns are cached. APSW does not cache longer statements either,
+and they are rarely repeated."""
 
 _ARRAY: Final = struct.Struct(">BI")
 
-_ARRAY_MARK: Final = 0xDD
-"""msgpack's array with a length of 32 bits, so that the length can be filled in afterwards."""
+_ARRAY_MARKER: Final = 0xDD
+"""The msgpack marker for an array with a 32-bit length, which can be filled in afterwards."""
 
 _SCHEMA_SQL: Final = "SELECT 1 FROM sqlite_schema LIMIT 0"
-"""Makes SQLite check whether its copy of the schema is current. It does not check for an EXPLAIN,
-which would show old tables and indexes, nor for a PRAGMA that finds nothing."""
+"""A query that makes SQLite reload a stale schema. SQLite skips that check for an EXPLAIN, and for
+a PRAGMA that returns no rows."""
 
 NOT_WATCHED: Final = (
-    "no changes are kept, since no client watches: begin to watch, then read the tables and this"
-    " position in one transaction"
+    "raftsql_position() is not available because no client is watching for changes; start a watch,"
+    " then read the tables and the position in one transaction"
 )
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -84,26 +80,26 @@ class ReadCancelled(Exception):
 
 
 class ReadBusy(Exception):
-    """The database can't be read right now. Try again later, or ask another node."""
+    """The database is temporarily unreadable. Retry later, or on another node."""
 
 
-class ReadBroken(MachineStopped):
-    """Reading failed by I/O, corruption or an unknown error, which stops the node."""
+class FatalReadError(StateMachineStopped):
+    """A read failed because of an I/O error, corruption or an unknown error. The node must stop."""
 
-    def reason(self, path: Path) -> MachineStopped:
-        """Return the reason to stop, in the words of a failed write."""
+    def reason(self, path: Path) -> StateMachineStopped:
+        """Return the exception that a write would raise for the same failure."""
         cause = self.__cause__
-        return stop_for(path, cause) if isinstance(cause, apsw.Error) else self
+        return fatal_error_for(path, cause) if isinstance(cause, apsw.Error) else self
 
 
 class ConnectionCounters(NamedTuple):
-    """The answers of changes() and its like for a client's connection, for use in a SELECT."""
+    """The values of last_insert_rowid(), changes() and total_changes() for a client's query."""
 
     last_insert_rowid: int = 0
     changes: int = 0
     total_changes: int = 0
     user: int = 0
-    """The number of the client's user; 0 without users."""
+    """The ID of the client's user, or 0 if the cluster has no users."""
 
 
 NO_COUNTERS: Final = ConnectionCounters()
@@ -113,34 +109,34 @@ Row = tuple[Any, ...]
 Described = tuple[tuple[str, str | None], ...]
 
 Expired = Callable[[], bool]
-"""Called every few steps of a query. Returning true interrupts the query."""
+"""A callback that runs periodically during a query. Returning true interrupts the query."""
 
 
 class _NotOneQuery(ValueError):
-    """Raised while SQLite compiles, and returned to the client."""
+    """The SQL is not exactly one query. The message is returned to the client."""
 
 
 class Limits(NamedTuple):
-    """The size of one page of a result, and the reasons to cancel the read."""
+    """The size limits for one page of a result, and the callback that cancels the query."""
 
-    rows_max: int = ROWS_MAX
-    bytes_max: int = BYTES_MAX
+    max_rows: int = MAX_PAGE_ROWS
+    max_bytes: int = MAX_PAGE_BYTES
     expired: Expired | None = None
 
 
 class Page(NamedTuple):
-    """The first rows of a result, or the next ones."""
+    """A batch of consecutive rows of a result."""
 
     columns: list[Column]
     rows: bytes
-    """msgpack: a list of rows, each a list of values."""
+    """The rows, encoded as a msgpack array of arrays."""
     length: int
     more: ServerCursor | None
-    """The cursor for the next page; None after the last one."""
+    """The cursor for the next page, or None if this is the last page."""
 
 
 class ServerCursor(ABC):
-    """The rows of a result that no page has contained yet. It keeps its read snapshot open."""
+    """The unfetched rows of a result. An open cursor keeps its read snapshot open."""
 
     began_ms: int | None = None
     """The time at which the client got the first page. The cursor's owner sets it."""
@@ -154,30 +150,30 @@ class LocalCursor(ServerCursor):
     """A cursor on a connection of this process."""
 
     def __init__(
-        self, sql: str, columns: list[Column], cursor: apsw.Cursor, ahead: tuple[Row, ...]
+        self, sql: str, columns: list[Column], cursor: apsw.Cursor, prefetched: tuple[Row, ...]
     ) -> None:
         self.sql = sql
         self._columns = columns
         self._cursor = cursor
-        self._rows: Iterator[Row] = chain(ahead, cursor)
-        """Rows that were fetched ahead, then the cursor's."""
+        self._rows: Iterator[Row] = chain(prefetched, cursor)
+        """The prefetched rows, followed by the rest of the cursor."""
 
     def fill(self, limits: Limits) -> Page:
-        """Pack rows until a page is full, at least one."""
-        rows_max, bytes_max = limits.rows_max, limits.bytes_max
+        """Encode rows until the page is full. A page may exceed the size limit by one row."""
+        max_rows, max_bytes = limits.max_rows, limits.max_bytes
         buffer = bytearray(_ARRAY.size)
         length = 0
         more = None
         for row in self._rows:
             _encode_into(row, buffer, -1)
             length += 1
-            if length >= rows_max or len(buffer) >= bytes_max:
+            if length >= max_rows or len(buffer) >= max_bytes:
                 following = next(self._rows, None)
                 if following is not None:
                     self._rows = chain((following,), self._cursor)
                     more = self
                 break
-        _ARRAY.pack_into(buffer, 0, _ARRAY_MARK, length)
+        _ARRAY.pack_into(buffer, 0, _ARRAY_MARKER, length)
         return Page(self._columns, bytes(buffer), length, more)
 
     def close(self) -> None:
@@ -190,37 +186,36 @@ def cursor_of(page: Page | Failed | None) -> ServerCursor | None:
 
 
 class Reader:
-    """A read-only connection, with the counters and rights of the query that runs on it."""
+    """A read-only connection that runs each query with its client's counters and permissions."""
 
     def __init__(self, path: Path, *, vfs: str = "") -> None:
         self._internal = True
         """Set while raftsql's own statements run."""
         self._expired: Expired | None = None
-        """Returns whether the running query is late; None while none runs."""
+        """The cancellation callback of the running query, or None if no query is running."""
         self._counters = NO_COUNTERS
-        self._rights: Rights | None = None
-        """Set while a query is compiled whose user may not read everything."""
+        self._permissions: Permissions | None = None
+        """The permissions to enforce, while a restricted user's query is compiled."""
         self._schema = Schema()
         self._schema_version: list[Row] = []
         """The version of `_schema`."""
-        self._problem: str | None = None
-        """The reason of a missing right."""
+        self._denial: str | None = None
+        """The reason why the current query was denied permission."""
         self._text = ""
-        """The text of the last query, as SQLite cut it; empty without one."""
+        """The SQL of the current query, as delimited by SQLite. Empty until one is compiled."""
         self._columns_by_text: dict[str, list[Column]] = {}
-        """The columns of each text that is known to be a query, and to show nothing of the schema
-        (see `_may_show_schema`)."""
+        """The result columns of recent queries, keyed by SQL. See also `_may_show_schema`."""
         self._compiled = False
-        """Whether SQLite compiled something since it was last set to false: it asks then."""
+        """Set by the authorizer callback, which SQLite calls whenever it compiles a statement."""
         self._described = False
-        """Whether the cursor was described before its first step. apsw keeps that description, also
-        when the step compiles the query again."""
+        """Whether the cursor's description was read before its first step. APSW caches the
+        description, even if that step recompiles the query."""
         self._pragma = ""
-        """The name of the PRAGMA that was compiled last, if it was one. Only reading ones pass."""
+        """The name of the PRAGMA that was just compiled, or "" for any other statement."""
         try:
             self.connection = open_connection(path, ConnectionKind.READER, vfs=vfs)
         except apsw.Error as error:
-            raise ReadBroken(f"{path} can't be opened for reading: {error}") from error
+            raise FatalReadError(f"cannot open {path} for reading: {error}") from error
         self._install(self.connection)
         system_tables.hide(self.connection)
         self._internal = False
@@ -231,8 +226,8 @@ class Reader:
             "changes": lambda: self._counters.changes,
             "total_changes": lambda: self._counters.total_changes,
         }
-        for name, answered in counters.items():
-            connection.create_scalar_function(name, answered, 0, flags=apsw.SQLITE_INNOCUOUS)
+        for name, function in counters.items():
+            connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
         connection.create_scalar_function("raftsql_position", self._position, 0)
         FunctionHost(self._is_expired).install(connection)
         connection.authorizer = self._authorize
@@ -240,8 +235,11 @@ class Reader:
         connection.set_progress_handler(self._is_expired, PROGRESS_STEPS)
 
     def control(self, sql: str, *, can_cache: bool = True) -> list[Row]:
-        """Run one of raftsql's own statements, such as BEGIN. It may be cached only if a client
-        that sends the same text learns nothing by it."""
+        """Run an internal statement, such as BEGIN, and return its rows.
+
+        A cached statement is not authorized again. Pass `can_cache=False` unless it is safe for a
+        client to run the same SQL.
+        """
         internal, self._internal = self._internal, True
         try:
             return self.connection.execute(sql, can_cache=can_cache).fetchall()
@@ -251,23 +249,24 @@ class Reader:
             self._internal = internal
 
     def position(self) -> Position:
-        """Return the applied position of the snapshot; takes the snapshot if there is none."""
+        """Return the log position of the read snapshot, taking the snapshot if necessary."""
         ((index, term, _),) = self.control(system_tables.POSITION_SQL, can_cache=False)
         return Position(index=index, term=term)
 
     def _position(self, *_: apsw.SQLiteValue) -> str:
-        """Compute `raftsql_position()`, from which a client that has read this state may watch."""
+        """Compute `raftsql_position()`, the change feed position of the read snapshot."""
         internal, self._internal = self._internal, True
         try:
-            found = watched(self.connection)
+            state = watched(self.connection)
         finally:
             self._internal = internal
-        if not found.until_ms:
-            raise coded(apsw.SQLError(NOT_WATCHED), apsw.SQLITE_ERROR)
-        return found.position(self.position().index)
+        if not state.until_ms:
+            raise with_code(apsw.SQLError(NOT_WATCHED), apsw.SQLITE_ERROR)
+        return state.position(self.position().index)
 
     def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
-        """Run a job of raftsql's own, to its end. A client's definition may fail in it."""
+        """Run an internal job without a deadline. Return SQL errors, which a user's schema can
+        cause, as `Failed`."""
         self._expired, self._internal = None, True
         try:
             return job(self.connection)
@@ -287,24 +286,24 @@ class Reader:
         parameters: Parameters,
         counters: ConnectionCounters,
         limits: Limits,
-        rights: Rights | None = None,
+        permissions: Permissions | None = None,
     ) -> Page | Failed:
-        """Run a query and return its first page. Without `rights` it may read every table.
+        """Run a query and return its first page. If `permissions` is None, all tables are readable.
 
         This may begin a transaction, so call `end_transaction` when the result has been read.
         """
         self._counters, self._expired = counters, limits.expired
         try:
-            if rights is not None:
-                return self._first_restricted(rights, sql, parameters, limits)
+            if permissions is not None:
+                return self._first_restricted(permissions, sql, parameters, limits)
             page = self._execute(sql, parameters, limits)
             if page is None:
                 if not self.connection.in_transaction:
                     self.control("BEGIN")
                     self.control("PRAGMA schema_version")
-                # The snapshot is taken, and with it the schema: the description fits the run.
-                page = self._execute(sql, parameters, limits, settled=True)
-                assert page is not None, "a query under a settled schema has its columns"
+                # The read snapshot fixes the schema, so the columns match this run.
+                page = self._execute(sql, parameters, limits, schema_is_fixed=True)
+                assert page is not None, "the columns are known when the schema is fixed"
             return page
         finally:
             self._expired = None
@@ -325,31 +324,35 @@ class Reader:
                 self.control(first_use, can_cache=False)
 
     def _first_restricted(
-        self, rights: Rights, sql: str, parameters: Parameters, limits: Limits
+        self, permissions: Permissions, sql: str, parameters: Parameters, limits: Limits
     ) -> Page | Failed:
-        """Run the query of a user who may not read everything. It is compiled each time, under a
-        schema that can't change, so that SQLite reports all that it reads."""
+        """Run a query for a user who may read only some tables.
+
+        The query is compiled every time, with the schema fixed, so that the authorizer sees every
+        table that it reads.
+        """
         self._pin_schema()
-        joined = {(READS, folded(table)) for table in joined_tables(sql)}  # SQLite reports none.
-        problem = rights.problem(joined, self._schema.governing)
+        # The authorizer does not report the tables of NATURAL and USING joins.
+        joined = {(READS, fold_name(table)) for table in joined_tables(sql)}
+        problem = permissions.denial_reason(joined, self._schema.grant_tables)
         if problem is not None:
             return Failed(ErrorCode.PERMISSION_DENIED, 0, problem)
-        self._rights, self._problem = rights, None
+        self._permissions, self._denial = permissions, None
         try:
-            page = self._execute(sql, parameters, limits, settled=True)
+            page = self._execute(sql, parameters, limits, schema_is_fixed=True)
         finally:
-            self._rights = None
-        if self._problem is not None:
+            self._permissions = None
+        if self._denial is not None:
             if (rest := cursor_of(page)) is not None:
                 rest.close()
-            return Failed(ErrorCode.PERMISSION_DENIED, 0, self._problem)
-        assert page is not None, "a query under a settled schema has its columns"
+            return Failed(ErrorCode.PERMISSION_DENIED, 0, self._denial)
+        assert page is not None, "the columns are known when the schema is fixed"
         return page
 
     def _execute(
-        self, sql: str, parameters: Parameters, limits: Limits, *, settled: bool = False
+        self, sql: str, parameters: Parameters, limits: Limits, *, schema_is_fixed: bool = False
     ) -> Page | Failed | None:
-        """Run a query. Return None if it has no rows and its columns may be of an older schema."""
+        """Run a query. Return None if its columns may be stale, so that it has to run again."""
         self._text = ""
         self._compiled = self._described = False
         cursor: apsw.Cursor | None = None
@@ -358,12 +361,12 @@ class Reader:
         try:
             if shows_schema:
                 self.control(_SCHEMA_SQL)
-            can_cache = self._rights is None and not shows_schema
+            can_cache = self._permissions is None and not shows_schema
             cursor = self.connection.execute(sql, parameters, can_cache=can_cache)
             if not self._text:
-                return Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, "there is no statement in it")
+                return Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, "the query is empty")
             columns = self._columns_by_text[self._text]
-            if self._compiled and not settled:
+            if self._compiled and not schema_is_fixed:
                 recompiled = self._recompiled_columns(cursor)
                 if recompiled is None:
                     return None
@@ -374,18 +377,17 @@ class Reader:
             return query_failure(error, sql)
         finally:
             fails = page is None and self._compiled
-            if fails or shows_schema or len(self._text) > TEXT_CACHED_MAX:
+            if fails or shows_schema or len(self._text) > MAX_CACHED_SQL_LENGTH:
                 self._columns_by_text.pop(self._text, None)
             if page is None and cursor is not None:
                 cursor.close(force=True)
 
     def _recompiled_columns(self, cursor: apsw.Cursor) -> list[Column] | None:
-        """Return the columns of a query that was compiled again by its first step.
+        """Return the columns of a query that SQLite recompiled during its first step.
 
-        SQLite does that with one from the cache when the schema has changed. (Virtual
-        tables compile statements of their own then, which looks the same.) If it has rows it can
-        be described now. If it was described before, or that step was its last one, it must run
-        once more.
+        SQLite recompiles a cached statement after a schema change. A virtual table that compiles
+        its own statements looks the same. Return None if the query has to run again, because APSW
+        has cached the old description or the query has already finished.
         """
         if self._described:
             return None
@@ -419,16 +421,16 @@ class Reader:
         if self._internal:
             return OK
         self._compiled = True
-        name = folded(first or "")
+        name = fold_name(first or "")
         self._pragma = name if action == apsw.SQLITE_PRAGMA else ""
-        if self._rights is not None and not self._text:
+        if self._permissions is not None and not self._text:
             uses = uses_of(action, name, second)
-            uses |= {(READS, table) for table in self._schema.joins.get(folded(by or ""), ())}
-            problem = self._rights.problem(uses, self._schema.governing)
+            uses |= {(READS, table) for table in self._schema.joins.get(fold_name(by or ""), ())}
+            problem = self._permissions.denial_reason(uses, self._schema.grant_tables)
             if problem is not None:
-                self._problem = problem
+                self._denial = problem
                 return DENY
-        return verdict_in_query(action, name, second, schema)
+        return authorize_query(action, name, second, schema)
 
     def _before_first_step(self, cursor: apsw.Cursor, sql: str, _: object) -> bool:
         if self._internal:
@@ -444,33 +446,35 @@ class Reader:
         if not cursor.has_vdbe:
             return
         if self._text:
-            raise _NotOneQuery("one query at a time: there is a second statement")
+            raise _NotOneQuery("a request can contain only one statement")
         described = cursor.get_description()
         self._described = True
-        # SQLite takes PRAGMA journal_mode for a write, also where it only asks.
+        # SQLite marks PRAGMA journal_mode as a write, even when it only reads the value.
         reads = cursor.is_readonly or self._pragma != ""
         if not cursor.is_explain and not (reads and described):
-            raise _NotOneQuery("this is not a query: it can't run on a reader")
+            raise _NotOneQuery("the statement is not a query, so it cannot run as a read")
         connection.hide_addresses(cursor)
         if self._pragma == "database_list":
             cursor.row_trace = _without_path
-        if len(self._columns_by_text) >= STATEMENTS_CACHED:
+        if len(self._columns_by_text) >= STATEMENT_CACHE_SIZE:
             self._columns_by_text.clear()
         self._columns_by_text[sql] = _columns(described)
         self._text = sql
 
 
 def _without_path(_: apsw.Cursor, row: Row) -> Row:
-    """Show a database without its path, as if it were in memory."""
+    """Remove the file path from a row of PRAGMA database_list."""
     return tuple("" if str(value).startswith("/") else value for value in row)
 
 
 def _may_show_schema(sql: str) -> bool:
-    """Return whether it may be an EXPLAIN or a PRAGMA. They are not cached: an EXPLAIN that was
-    prepared before the schema changed reads memory that is gone, and ends the process; and that
-    something is a PRAGMA is seen when it is compiled."""
-    folded = sql.lower()  # Ten times as fast as a pattern.
-    return "explain" in folded or "pragma" in folded
+    """Return whether a statement may be an EXPLAIN or a PRAGMA, which must not be cached.
+
+    An EXPLAIN that was prepared before a schema change reads freed memory and crashes the process.
+    A PRAGMA can be recognized only while it is compiled.
+    """
+    lowercase = sql.lower()  # This is ten times faster than a regular expression.
+    return "explain" in lowercase or "pragma" in lowercase
 
 
 def _columns(described: Described) -> list[Column]:
@@ -488,13 +492,12 @@ def _first_page(sql: str, columns: list[Column], cursor: apsw.Cursor, limits: Li
     return LocalCursor(sql, columns, cursor, (row, second)).fill(limits)
 
 
-_ANSWERED: Final = SAME_EVERYWHERE.union(
+_QUERY_ERROR_CODES: Final = DETERMINISTIC_CODES.union(
     {
         apsw.SQLITE_ABORT,
         apsw.SQLITE_READONLY,
         apsw.SQLITE_MISUSE,
-        # A sort that found no space, in memory or in the folder for temporary files: the query's
-        # fault or its neighbours', and the database was only read.
+        # A sort ran out of memory or temporary disk space. The database itself is unaffected.
         apsw.SQLITE_FULL,
         apsw.SQLITE_NOMEM,
     }
@@ -502,17 +505,17 @@ _ANSWERED: Final = SAME_EVERYWHERE.union(
 
 
 def query_failure(error: BaseException, sql: str) -> Failed:
-    """Return the answer to an error of a query; raise any other error."""
+    """Return the result for a query's error. Raise an exception if the query is not the cause."""
     if isinstance(error, UnicodeDecodeError):
         return invalid_text(error)
     if isinstance(error, KeyError):
-        return Failed(ErrorCode.SQL, apsw.SQLITE_RANGE, f"there is no value for parameter {error}")
+        return Failed(ErrorCode.SQL, apsw.SQLITE_RANGE, f"missing value for parameter {error}")
     if not isinstance(error, apsw.Error):
         return Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, str(error))
     if isinstance(error, apsw.BindingsError):
         return Failed(ErrorCode.SQL, apsw.SQLITE_RANGE, str(error))
     code = code_of(error)
-    if code & 0xFF not in _ANSWERED and code != apsw.SQLITE_CORRUPT_VTAB:
+    if code & 0xFF not in _QUERY_ERROR_CODES and code != apsw.SQLITE_CORRUPT_VTAB:
         raise _exception_for(error) from error
     return Failed(ErrorCode.SQL, code, str(error), position_of(error, sql))
 
@@ -521,8 +524,8 @@ def _exception_for(error: apsw.Error) -> Exception:
     code = code_of(error)
     match code & 0xFF:
         case apsw.SQLITE_INTERRUPT:
-            return ReadCancelled("the read was cancelled")
+            return ReadCancelled("the read was canceled")
         case apsw.SQLITE_BUSY | apsw.SQLITE_LOCKED:
             return ReadBusy(str(error))
         case _:
-            return ReadBroken(f"{error} ({code})")
+            return FatalReadError(f"{error} ({code})")

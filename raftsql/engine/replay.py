@@ -40,7 +40,7 @@ SHOWN_CHARACTERS: Final = 200
 
 LARGE_BODY_BYTES: Final = 8 << 20
 PAUSE_SECONDS: Final = 0.1
-"""The writer thread pauses for this long after it has decoded a larger body."""
+"""How long the writer thread pauses after decoding a body larger than `LARGE_BODY_BYTES`."""
 
 T = TypeVar("T")
 
@@ -148,8 +148,11 @@ def replay_statements(
     counters: Counters | None = None,
     compare_results: bool = True,
 ) -> bytes:
-    """Replay statements. `counters` are those of an autocommit write, whose packed result is
-    returned; the statements of an interactive transaction have none."""
+    """Replay statements, and compare their results with the leader's.
+
+    For an autocommit write, pass its `counters` to get its packed result. For an interactive
+    transaction, pass None. The return value is then empty.
+    """
     statements, packed = writer.statements, b""
     result: Done | Failed
     for statement in logged:

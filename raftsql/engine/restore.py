@@ -1,9 +1,12 @@
-"""The inspection of a foreign database file, and the replacement of the cluster's database by it.
+"""Validates an uploaded database file, and replaces the cluster's database with it.
 
-The file may be hostile: damaged pages, a schema written by hand, functions in triggers, a CHECK
-that never ends. So it is opened read-only, without triggers and views and with small limits; the
-text of each object is judged like a client's statement, and all pages are checked. `prepare` gives
-an accepted file the system tables of the running cluster, and `install` puts it in place.
+The file is untrusted. It may have corrupted pages, a hand-edited schema, forbidden functions in
+triggers, or a CHECK constraint that never terminates. A restore therefore has three steps:
+
+1. `inspect` opens the file read-only, with triggers and views disabled. It validates each schema
+   object like a client's statement, and checks every page.
+2. `prepare` copies the system tables of the running cluster into the file.
+3. `install` atomically replaces the live database with the file.
 """
 
 from __future__ import annotations
@@ -19,24 +22,19 @@ import apsw
 from raftsql.engine import snapshot, system_tables
 from raftsql.engine.authorizer import DENY, INTERNAL_PREFIX, OK, SAMPLES
 from raftsql.engine.changes import begin_history
-from raftsql.engine.connection import (
-    CHECKSUM_BYTES,
-    LIMITS,
-    ConnectionKind,
-    add_functions,
-    open_connection,
-)
-from raftsql.engine.errors import MachineStopped, code_of
+from raftsql.engine.connection import CHECKSUM_BYTES, LIMITS, ConnectionKind, open_connection
+from raftsql.engine.errors import StateMachineStopped, code_of
+from raftsql.engine.functions import add_functions
 from raftsql.engine.headers import header_of
 from raftsql.engine.reader import PROGRESS_STEPS
-from raftsql.engine.rowids import ROWID_MAX
+from raftsql.engine.rowids import MAX_ROWID
 from raftsql.engine.schema import (
     MISPLACED,
     OBJECTS_SQL,
     Schema,
-    computed_in,
+    generated_expressions,
     rowid_name,
-    tables_called,
+    tables_with_prefix,
 )
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.snapshot import FILE_HEADER_BYTES, SQLITE_FILE, Disk
@@ -45,49 +43,52 @@ from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS
 from raftsql.sql.classify import Mode, StatementKind
-from raftsql_common.tokens import ascii_capitals, quoted
+from raftsql_common.tokens import ascii_upper, quoted
 
-FINDINGS_MAX: Final = 10
-"""Problems of one kind that are reported."""
+MAX_INTEGRITY_ERRORS: Final = 10
+"""Maximum number of errors that the integrity check reports."""
 
-CHANGED: Final = (
-    "its pages don't match their checksums: another program has written to it since it was backed "
-    "up, or it is damaged. If you know that it was written to, `raftsql restore --changed` takes it"
+CHECKSUM_MISMATCH: Final = (
+    "page checksums do not match: the file is corrupted, or another application modified it after "
+    "the backup. If it was modified on purpose, use `raftsql restore --changed`"
 )
 
-_CHECKSUM_FAULT: Final = f"error code={apsw.SQLITE_IOERR_DATA}"
+_CHECKSUM_ERROR: Final = f"error code={apsw.SQLITE_IOERR_DATA}"
 
 INSPECTION_CACHE_KIB: Final = 16_000
-"""The check looks up every row in every index. With SQLite's default of 2 MB it would read most
-pages again, and take a third longer."""
+"""The page cache size for the integrity check, which looks up every row in every index. With
+SQLite's default of 2 MB, the check rereads most pages and takes a third longer."""
 
 COPY_PROGRESS_STEPS: Final = 5_000
-"""A row is copied in four steps, however large it is."""
+"""The number of VM steps between deadline checks in a copy. A row of any size takes four steps."""
 
-HARMLESS_FINDINGS: Final = ("malformed inverted index", "unable to validate the inverted index")
-"""Beginnings of findings that are no damage: FTS4 compares its index with a table that users may
-change or drop."""
+HARMLESS_INTEGRITY_ERRORS: Final = (
+    "malformed inverted index",
+    "unable to validate the inverted index",
+)
+"""Prefixes of integrity errors that do not indicate corruption. FTS4 compares its index with an
+external content table, which users may change or drop."""
 
-_OWN_TABLES: Final = {
+_SQLITE_TABLES: Final = {
     "sqlite_sequence": "CREATE TABLE sqlite_sequence(name,seq)",
     "sqlite_stat1": "CREATE TABLE sqlite_stat1(tbl,idx,stat)",
     "sqlite_stat3": "CREATE TABLE sqlite_stat3(tbl,idx,neq,nlt,ndlt,sample)",
     "sqlite_stat4": "CREATE TABLE sqlite_stat4(tbl,idx,neq,nlt,ndlt,sample)",
 }
-"""The tables that SQLite itself creates. Another definition counts as damage at the next
-AUTOINCREMENT or ANALYZE, and no other table may have such a name."""
+"""The definitions of the tables that SQLite creates itself. With any other definition, the next
+AUTOINCREMENT insert or ANALYZE would report corruption."""
 
 
-class Defect(NamedTuple):
-    """A reason to refuse a file."""
+class RestoreProblem(NamedTuple):
+    """A reason why a file cannot be restored."""
 
-    where: str
-    """The file, or an object of its schema."""
-    why: str
+    location: str
+    """The word "file", or the schema object that has the problem."""
+    reason: str
 
 
 class InspectionTimeout(Exception):
-    """The time was up before the inspection had a result."""
+    """The deadline passed while a file was being inspected or copied."""
 
 
 def inspect(
@@ -95,54 +96,59 @@ def inspect(
     *,
     mode: Mode = Mode.PINNED,
     expired: Callable[[], bool] | None = None,
-    harmless: Callable[[], None] | None = None,
-) -> list[Defect]:
-    """Return the problems that prevent a restore of a closed file.
+    on_schema_valid: Callable[[], None] | None = None,
+) -> list[RestoreProblem]:
+    """Return the problems that prevent restoring a file. No connection may be writing to it.
 
-    `harmless` is called after the check of the schema, before that of the pages.
+    `on_schema_valid` is called after the schema has passed validation, before the pages are
+    checked.
+
+    Raises:
+        InspectionTimeout: `expired` returned true.
     """
     try:
         with path.open("rb") as file:
-            if broken := header_problem(file.read(FILE_HEADER_BYTES), path.stat().st_size):
-                return [Defect("file", broken)]
+            if problem := header_problem(file.read(FILE_HEADER_BYTES), path.stat().st_size):
+                return [RestoreProblem("file", problem)]
         connection = _open_to_inspect(path, expired)
     except (apsw.Error, OSError) as error:
-        return [Defect("file", f"it can't be opened: {error}")]
+        return [RestoreProblem("file", f"cannot open the file: {error}")]
     try:
-        # The schema first: it is short, and its expressions run in the check of the pages.
+        # Validate the schema first, because the integrity check evaluates its expressions.
         found = list(_schema_problems(connection, mode)) or list(_quoting_problems(connection))
-        if harmless is not None and not found:
-            harmless()
+        if on_schema_valid is not None and not found:
+            on_schema_valid()
         found = found or list(_page_problems(connection))
         return found or list(_rowid_problems(connection))
     except apsw.InterruptError as error:
-        raise InspectionTimeout(f"{path.name} could not be checked in time") from error
+        raise InspectionTimeout(f"timed out while checking {path.name}") from error
     except (apsw.Error, UnicodeError) as error:
-        return [Defect("file", describe_damage(error))]
+        return [RestoreProblem("file", describe_corruption(error))]
     finally:
         connection.close()
 
 
-def describe_damage(error: Exception) -> str:
-    """Describe the damage behind an error while pages were read."""
-    return CHANGED if code_of(error) == apsw.SQLITE_IOERR_DATA else f"it is damaged: {error}"
+def describe_corruption(error: Exception) -> str:
+    """Return a description of an error that occurred while reading a file's pages."""
+    if code_of(error) == apsw.SQLITE_IOERR_DATA:
+        return CHECKSUM_MISMATCH
+    return f"the file is corrupted: {error}"
 
 
 def header_problem(header: bytes, size: int | None = None) -> str:
-    """Return the fault that a file's header shows, and its size if known; or ""."""
+    """Check a file's header, and its size if known. Return the problem, or "" if there is none."""
     if len(header) < FILE_HEADER_BYTES or not header.startswith(SQLITE_FILE):
-        return "it is no SQLite database"
+        return "not an SQLite database"
     page = snapshot.page_size(header)
     if page < 512 or page & (page - 1):
-        return f"its header says pages of {page} bytes, which no database has"
+        return f"invalid page size in the header: {page} bytes"
     if size is not None and size % page:
-        return "it ends within a page: a part of it is missing"
+        return "the file is truncated: it ends in the middle of a page"
     pages = int.from_bytes(header[28:32], "big")
-    has_page_count = (
-        pages and header[24:28] == header[92:96]
-    )  # Else an old SQLite has written to it.
+    # Old versions of SQLite do not update the page count. The two counters then differ.
+    has_page_count = pages and header[24:28] == header[92:96]
     if size is not None and has_page_count and size < pages * page:
-        return f"it ends after {size // page} of its {pages} pages: the rest is missing"
+        return f"the file is truncated: it has {size // page} of {pages} pages"
     return ""
 
 
@@ -158,8 +164,8 @@ def _open_to_inspect(path: Path, expired: Callable[[], bool] | None) -> apsw.Con
 
 
 def _harden(connection: apsw.Connection) -> None:
-    for limit, most in LIMITS.items():
-        connection.limit(limit, most)
+    for limit, maximum in LIMITS.items():
+        connection.limit(limit, maximum)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
@@ -170,7 +176,7 @@ def _harden(connection: apsw.Connection) -> None:
 
 
 _INSPECTION_PRAGMAS: Final = frozenset(
-    # The last three of these are what full-text tables ask for themselves.
+    # Full-text tables read page_size, data_version and user_version internally.
     {"integrity_check", "table_list", "page_count", "page_size", "data_version", "user_version"}
     | {"cache_size"}
     # These show which tables have rowids.
@@ -181,10 +187,13 @@ _INSPECTION_PRAGMAS: Final = frozenset(
 def _authorize_inspection(
     action: int, first: str | None, second: str | None, schema: str | None, by: str | None
 ) -> int:
-    """Allow the actions of the check of pages, including writes that virtual tables prepare: the
-    connection is read-only."""
+    """Allow the actions that the integrity check needs.
+
+    That includes the writes that virtual tables prepare. They are harmless on this read-only
+    connection.
+    """
     if action == apsw.SQLITE_FUNCTION:
-        allowed = ascii_capitals(second or "") in ALLOWED_FUNCTIONS
+        allowed = ascii_upper(second or "") in ALLOWED_FUNCTIONS
     elif action == apsw.SQLITE_PRAGMA:
         allowed = (first or "").lower() in _INSPECTION_PRAGMAS
     else:
@@ -192,53 +201,53 @@ def _authorize_inspection(
     return OK if allowed else DENY
 
 
-def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Defect]:
+def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[RestoreProblem]:
     try:
         rows: list[Any] = connection.execute(
             "SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY rowid"
         ).fetchall()
     except UnicodeDecodeError as error:
-        yield Defect("file", f"the schema is not valid UTF-8: {error.object[:80]!r}")
+        yield RestoreProblem("file", f"the schema is not valid UTF-8: {error.object[:80]!r}")
         return
     is_readable = True
     for kind, name, table, sql in rows:
-        why = _problem_of(kind, name, table, sql, mode)
-        if why is not None:
+        reason = _problem_of(kind, name, table, sql, mode)
+        if reason is not None:
             is_readable = False
-            yield Defect(f"{_shown(kind)} {_shown(name)}", why)
+            yield RestoreProblem(f"{_truncate(kind)} {_truncate(name)}", reason)
     if is_readable:
         found = Schema(connection.execute(OBJECTS_SQL).fetchall()).misplaced
         if found is not None:
-            yield Defect(_shown(found[0]), MISPLACED.format(*map(_shown, found)))
+            yield RestoreProblem(_truncate(found[0]), MISPLACED.format(*map(_truncate, found)))
 
 
 def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str | None:
-    if not all(isinstance(each, str) for each in (kind, name, table)):
-        return "its entry in the schema is damaged"
+    if not all(isinstance(value, str) for value in (kind, name, table)):
+        return "its schema entry is corrupted"
     if INTERNAL_PREFIX in f"{name} {table}".lower():
-        return "it is a table of raftsql's own: take the file with `raftsql backup`"
+        return "it is a raftsql system table; create the file with `raftsql backup`"
     if sql is None:
         automatic = kind == "index" and name.startswith("sqlite_autoindex_")
         return None if automatic else "its definition is missing"
     if not isinstance(sql, str):
-        return "its entry in the schema is damaged"
-    if kind == "table" and sql == _OWN_TABLES.get(name):
+        return "its schema entry is corrupted"
+    if kind == "table" and sql == _SQLITE_TABLES.get(name):
         return None
     if name.lower().startswith("sqlite_"):
-        return "names that begin with sqlite_ are SQLite's own"
-    judged = statement_info(sql, mode)
-    if judged.message:
-        return judged.message
-    if judged.kind is not StatementKind.DDL:
-        return "its definition defines nothing"
+        return "names that start with sqlite_ are reserved"
+    info = statement_info(sql, mode)
+    if info.message:
+        return info.message
+    if info.kind is not StatementKind.DDL:
+        return "its definition is not a CREATE statement"
     return None
 
 
-def _quoting_problems(connection: apsw.Connection) -> Iterator[Defect]:
-    """Find strings in double quotes in indexes and computed columns.
+def _quoting_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
+    """Find double-quoted string literals in indexes and generated columns.
 
-    A new column of that name would change their meaning and damage the index. Clients' statements
-    can't use them either.
+    Adding a column with that name would change the expression and corrupt the index. Clients'
+    statements are subject to the same rule.
     """
     definitions: list[Any] = connection.execute(
         "SELECT type, name, sql FROM sqlite_schema WHERE type IN ('table', 'index')"
@@ -248,17 +257,17 @@ def _quoting_problems(connection: apsw.Connection) -> Iterator[Defect]:
     with closing(add_functions(apsw.Connection(":memory:"))) as empty:
         _harden(empty)
         empty.authorizer = _authorize_inspection
-        # To define takes a few steps.
+        # A definition takes only a few steps, so interrupt anything longer.
         empty.set_progress_handler(lambda: True, PROGRESS_STEPS)
         for kind, name, sql in definitions:
-            why = _misquoted(empty, kind, name, sql)
-            if why is not None:
-                yield Defect(f"{kind} {_shown(name)}", f"{why} {_REQUOTE}")
+            reason = _misquoted(empty, kind, name, sql)
+            if reason is not None:
+                yield RestoreProblem(f"{kind} {_truncate(name)}", f"{reason} {_QUOTING_HINT}")
 
 
 def _misquoted(empty: apsw.Connection, kind: str, name: str, sql: str) -> str | None:
-    """Define a table or an index again, without strings in double quotes."""
-    computed = ", ".join(computed_in(sql)) if kind == "table" else ""
+    """Recreate a table or index. Return SQLite's error if it has a double-quoted string literal."""
+    computed = ", ".join(generated_expressions(sql)) if kind == "table" else ""
     try:
         empty.config(apsw.SQLITE_DBCONFIG_DQS_DDL, int(kind == "table"))
         empty.execute(sql)
@@ -266,45 +275,48 @@ def _misquoted(empty: apsw.Connection, kind: str, name: str, sql: str) -> str | 
         if computed:
             empty.execute(f"EXPLAIN SELECT {computed} FROM {quoted(name)}")
     except apsw.Error as error:
-        return str(error) if _TEXT_MEANT in str(error) else None
+        return str(error) if _STRING_LITERAL_ERROR in str(error) else None
     return None
 
 
-_TEXT_MEANT: Final = "should this be a string literal"
-"""SQLite's error for a name in double quotes that is no column."""
+_STRING_LITERAL_ERROR: Final = "should this be a string literal"
+"""Part of SQLite's error message for a double-quoted name that matches no column."""
 
-_REQUOTE: Final = "Create it again with the text in single quotes"
+_QUOTING_HINT: Final = "Recreate it with the string in single quotes"
 
 
-def _shown(value: Any) -> str:
+def _truncate(value: Any) -> str:
     return str(value)[:80]
 
 
-def _rowid_problems(connection: apsw.Connection) -> Iterator[Defect]:
-    """Find tables with the last rowid, after which SQLite numbers rows at random."""
-    for name in tables_called(connection, ""):
+def _rowid_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
+    """Find tables that contain the largest rowid, after which SQLite assigns rowids at random."""
+    for name in tables_with_prefix(connection, ""):
         number = rowid_name(connection, name)
         highest = f"SELECT 1 FROM main.{quoted(name)} WHERE {number} > ?"
-        if number is not None and connection.execute(highest, (ROWID_MAX,)).fetchall():
-            yield Defect(
-                f"table {_shown(name)}",
-                f"it has the rowid {ROWID_MAX + 1}, after which SQLite numbers rows at random:"
-                " give that row another number",
+        if number is not None and connection.execute(highest, (MAX_ROWID,)).fetchall():
+            yield RestoreProblem(
+                f"table {_truncate(name)}",
+                f"it contains rowid {MAX_ROWID + 1}, after which SQLite assigns rowids at random;"
+                " change that rowid",
             )
 
 
-def _page_problems(connection: apsw.Connection) -> Iterator[Defect]:
+def _page_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
     connection.execute(f"PRAGMA cache_size = -{INSPECTION_CACHE_KIB}")
-    for (finding,) in connection.execute(f"PRAGMA integrity_check({FINDINGS_MAX})"):
-        if _CHECKSUM_FAULT in str(finding):
-            yield Defect("file", CHANGED)
+    for (message,) in connection.execute(f"PRAGMA integrity_check({MAX_INTEGRITY_ERRORS})"):
+        if _CHECKSUM_ERROR in str(message):
+            yield RestoreProblem("file", CHECKSUM_MISMATCH)
             return
-        if finding != "ok" and not str(finding).startswith(HARMLESS_FINDINGS):
-            yield Defect("file", str(finding))
+        if message != "ok" and not str(message).startswith(HARMLESS_INTEGRITY_ERRORS):
+            yield RestoreProblem("file", str(message))
 
 
-def recorded_answer(live: Path, entry: Entry) -> bytes | None:
-    """Return the answer to a RESTORE that must be skipped: a retry, or an unknown session."""
+def recorded_result(live: Path, entry: Entry) -> bytes | None:
+    """Return the result of a RESTORE that must be skipped, or None if it must be applied.
+
+    A RESTORE is skipped if it is a retry, or if its session is unknown.
+    """
     header = header_of(entry.payload)
     if not header.session:
         return None
@@ -313,13 +325,14 @@ def recorded_answer(live: Path, entry: Entry) -> bytes | None:
 
 
 def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
-    """Give an inspected file the system tables of the database at `live`, as they are after the
-    RESTORE in `entry`, and return that command's answer.
+    """Copy the system tables from `live` into an inspected file, and return the RESTORE's result.
 
-    All entries before it must be applied to `live`, and `recorded_answer` must be None. It may run
-    again after a crash at any point, since each step is a transaction of its own. It leaves `path`
-    closed and ready to be installed. Its cost does not depend on the size of the file, unlike that
-    of `copy_with_checksums`, which comes before.
+    The copied tables reflect the state after `entry`. All earlier entries must have been applied to
+    `live`, and `recorded_result` must have returned None. Afterwards, `path` is closed and ready
+    for `install`.
+
+    This function is idempotent, so it can run again after a crash. Its cost does not depend on the
+    size of the file.
     """
     try:
         snapshot.detach_wal(path)
@@ -332,17 +345,17 @@ def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
             system_tables.create(target)
             _copy_cluster_state(source, target, entry)
     except (apsw.Error, OSError) as error:
-        raise MachineStopped(f"{path.name} can't be prepared: {error}") from error
+        raise StateMachineStopped(f"cannot prepare {path.name} for restore: {error}") from error
     return DONE
 
 
 def begin(path: Path, position: Position, membership: bytes) -> None:
-    """Give a backup the tables of a new cluster, whose log begins after `position`."""
+    """Add the system tables of a new cluster to a backup. The log starts after `position`."""
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         system_tables.create(connection)
         connection.execute("BEGIN IMMEDIATE")
-        system_tables.keep_fact(connection, system_tables.MEMBERSHIP, membership)
+        system_tables.set_fact(connection, system_tables.MEMBERSHIP, membership)
         Sessions(connection).save(position.index, position.term, clock_ms=0)
         connection.execute("COMMIT")
     finally:
@@ -352,10 +365,10 @@ def begin(path: Path, position: Position, membership: bytes) -> None:
 def copy_with_checksums(
     source: Path, target: Path, *, expired: Callable[[], bool] | None = None
 ) -> None:
-    """Write the rows of another program's closed file into a new one, whose pages have checksums.
+    """Copy a plain SQLite database to a new file that has page checksums.
 
-    Its cost grows with the file, and it needs no state of the cluster. `expired` is called every
-    few megabytes. The new file is not synced.
+    The cost grows with the file size, but the copy needs no cluster state and can be made in
+    advance. `expired` is called every few megabytes. The new file is not synced.
     """
     connection = snapshot.open_immutable(source)
     try:
@@ -367,10 +380,11 @@ def copy_with_checksums(
         page = _first_page(connection, target)
 
         def write_first_page(action: int, operation: str | None, *_: str | None) -> int:
-            """Write it when the transaction begins that fills the new file.
+            """Write page 1 of the target when VACUUM begins its transaction.
 
-            The VFS enables checksums when it sees page 1, which SQLite writes last, so all other
-            pages would have none. Earlier than this, VACUUM refuses a file that is not empty.
+            The VFS enables checksums when it sees page 1. SQLite writes that page last, so the
+            other pages would have no checksums. Writing it any earlier would fail, because VACUUM
+            INTO requires an empty target.
             """
             if action == apsw.SQLITE_TRANSACTION and operation == "BEGIN":
                 target.write_bytes(page)
@@ -379,22 +393,24 @@ def copy_with_checksums(
         connection.authorizer = write_first_page
         connection.execute("VACUUM INTO ?", (str(target),))
     except apsw.InterruptError as error:
-        raise InspectionTimeout(f"{source.name} could not be copied in time") from error
+        raise InspectionTimeout(f"timed out while copying {source.name}") from error
     except apsw.Error as error:
-        raise OSError(f"{source.name} can't be copied: {error}") from error
+        raise OSError(f"cannot copy {source.name}: {error}") from error
     finally:
         connection.close(True)
 
 
 def _first_page(original: apsw.Connection, path: Path) -> bytes:
-    """Return the first page of an empty database with the same settings, and with checksums. It is
-    made at `path`, since the VFS adds checksums only to pages of files."""
+    """Return page 1 of an empty database that has the same settings, and checksums enabled.
+
+    The database is temporarily created at `path`, because the VFS adds checksums only to files.
+    """
     with closing(apsw.Connection(str(path))) as empty:
         empty.execute("PRAGMA synchronous = OFF")
         empty.reserve_bytes("main", CHECKSUM_BYTES)
-        for shape in ("page_size", "encoding", "auto_vacuum"):
-            empty.pragma(shape, original.pragma(shape))
-        empty.execute("PRAGMA user_version = 1")  # Without a change there is no page.
+        for setting in ("page_size", "encoding", "auto_vacuum"):
+            empty.pragma(setting, original.pragma(setting))
+        empty.execute("PRAGMA user_version = 1")  # SQLite writes no page until something changes.
     page = path.read_bytes()
     path.unlink()
     return page
@@ -405,10 +421,10 @@ def _copy_cluster_state(source: apsw.Connection, target: apsw.Connection, entry:
     source.execute("BEGIN")
     target.execute("BEGIN IMMEDIATE")
     last, clock_ms = system_tables.position(source)
-    assert last.index == entry.index - 1, f"{entry.index} can't be restored at {last.index}"
-    for name in tables_called(source, INTERNAL_PREFIX):
+    assert last.index == entry.index - 1, f"entry {entry.index} cannot follow entry {last.index}"
+    for name in tables_with_prefix(source, INTERNAL_PREFIX):
         _copy_rows(name, source, target)
-    for name in tables_called(target, SAMPLES):
+    for name in tables_with_prefix(target, SAMPLES):
         target.execute(f"DELETE FROM {quoted(name)}")
     sessions = Sessions(target)
     clock_ms = max(clock_ms, header.clock_ms)
@@ -423,23 +439,24 @@ def _copy_rows(name: str, source: apsw.Connection, target: apsw.Connection) -> N
     target.execute(f"DELETE FROM {quoted(name)}")
     rows = source.execute(f"SELECT * FROM {quoted(name)}")
     width = len(target.execute("SELECT 1 FROM pragma_table_info(?)", (name,)).fetchall())
-    marks = ", ".join("?" * width)
-    target.executemany(f"INSERT INTO {quoted(name)} VALUES ({marks})", rows)
+    placeholders = ", ".join("?" * width)
+    target.executemany(f"INSERT INTO {quoted(name)} VALUES ({placeholders})", rows)
 
 
-# A crash leaves the old database or the new one. The danger is the old WAL: SQLite finds it by name
-# and would replay it into the new file, and without it the old file may be incomplete. Hence three
-# steps:
-# 1. the new file, synced, gets the name `...-ready`; from now on it is the database;
-# 2. the old WAL and its index are removed, and the folder is synced;
-# 3. the new file gets the name of the database.
-# `finish_install` does steps 2 and 3, and every start of a node calls it before it opens the
-# database.
+# Installing a file must be atomic: a crash leaves either the old database or the new one. The
+# difficulty is the old WAL. SQLite finds it by name and would replay it into the new file, but the
+# old file may be incomplete without it. Installation therefore has three steps:
+#
+# 1. Sync the new file and rename it to `...-ready`. From now on, it counts as the database.
+# 2. Remove the old WAL and its index, and sync the directory.
+# 3. Rename the new file to the database's name.
+#
+# `finish_install` performs steps 2 and 3. A node calls it at startup, before opening the database.
 #
 # To keep the old database, step 1 uses the name `...-repaired` instead. `finish_install` then moves
 # the old file and its WAL aside before it renames the new file to `...-ready`.
 
-REPLACED_MAX: Final = 2
+MAX_REPLACED_FILES: Final = 2
 """Maximum number of replaced databases that are kept for inspection. The oldest is deleted."""
 
 _READY: Final = "-ready"
@@ -447,7 +464,7 @@ _READY: Final = "-ready"
 _REPAIRED: Final = "-repaired"
 
 WAL_LINK: Final = "-wal-link"
-"""Suffix of a hard link to the WAL, which preserves it if another program deletes the WAL."""
+"""Suffix of a hard link to the WAL, which preserves it if another process deletes the WAL."""
 
 _JOURNAL_SUFFIXES: Final = ("-wal", WAL_LINK, "-shm", "-journal")
 
@@ -458,25 +475,24 @@ def sibling_path(path: Path, suffix: str) -> Path:
 
 
 def install(incoming: Path, live: Path, disk: Disk, *, keep_old: bool = False) -> None:
-    """Replace the database at `live` by the file at `incoming`.
+    """Replace the database at `live` with the file at `incoming`, durably.
 
-    No connection may have either open. Both must be complete (no WAL beside `incoming`) and in one
-    folder. The result is durable on return. With `keep_old`, the old database becomes
-    `replaced-N.db` in that directory.
+    Both files must be closed and in the same directory, and `incoming` must have no WAL. With
+    `keep_old`, the old database is renamed to `replaced-N.db`.
     """
-    assert incoming.parent == live.parent, "a rename is one step only within a folder"
+    assert incoming.parent == live.parent, "both files must be in the same directory"
     leftover = sibling_path(incoming, "-wal")
     assert not leftover.exists() or not leftover.stat().st_size, (
-        f"{leftover} holds a part of the file that is to be installed"
+        f"the file to install has a non-empty WAL: {leftover}"
     )
     disk.sync_file(incoming)
     disk.rename(incoming, sibling_path(live, _REPAIRED if keep_old else _READY))
-    disk.sync_folder(live.parent)
+    disk.sync_directory(live.parent)
     finish_install(live, disk)
 
 
 def finish_install(live: Path, disk: Disk) -> bool:
-    """Complete an installation that a crash may have interrupted; return whether there was one."""
+    """Complete a pending installation, for example after a crash. Return whether there was one."""
     ready, repaired = sibling_path(live, _READY), sibling_path(live, _REPAIRED)
     if repaired.exists():
         _move_aside(live, disk)
@@ -485,9 +501,9 @@ def finish_install(live: Path, disk: Disk) -> bool:
         return False
     for suffix in _JOURNAL_SUFFIXES:
         disk.remove(sibling_path(live, suffix))
-    disk.sync_folder(live.parent)
+    disk.sync_directory(live.parent)
     disk.rename(ready, live)
-    disk.sync_folder(live.parent)
+    disk.sync_directory(live.parent)
     return True
 
 
@@ -502,10 +518,10 @@ def _move_aside(live: Path, disk: Disk) -> None:
     numbers = sorted(int(match[1]) for match in matches if match)
     numbers.append(max(numbers, default=0) + 1)
     paths = [live.with_name(f"replaced-{number}.db") for number in numbers]
-    for old in paths[:-REPLACED_MAX]:
+    for old in paths[:-MAX_REPLACED_FILES]:
         for suffix in (*_JOURNAL_SUFFIXES, ""):
             disk.remove(sibling_path(old, suffix))
     for suffix in ("-wal", ""):
         if sibling_path(live, suffix).exists():
             disk.rename(sibling_path(live, suffix), sibling_path(paths[-1], suffix))
-        disk.sync_folder(live.parent)
+        disk.sync_directory(live.parent)

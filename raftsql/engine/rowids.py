@@ -13,20 +13,20 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.engine.errors import Undo
+from raftsql.engine.errors import StatementFailure
 from raftsql.sql.commands import ErrorCode, Failed
 
-ROWID_MAX: Final = (1 << 63) - 2
+MAX_ROWID: Final = (1 << 63) - 2
 """The largest rowid that a write may use."""
 
 ROWID_TOO_HIGH: Final = Failed(
     ErrorCode.NONDETERMINISTIC,
     apsw.SQLITE_FULL,
-    f"the rowid {ROWID_MAX + 1} can't be used: SQLite would number later rows at random",
+    f"rowid {MAX_ROWID + 1} is not allowed, because SQLite would assign later rowids at random",
 )
 
 _OPAQUE_OPCODES: Final = frozenset({"Program", "VUpdate", "RowCell"})
-"""Opcodes that write rows out of sight: triggers, virtual tables, and copies of whole tables."""
+"""Opcodes that write rows indirectly: triggers, virtual tables, and bulk copies of tables."""
 
 _LOOP_OPCODES: Final = frozenset({"Next", "Prev", "Yield", "VNext", "SorterNext", "RowSetRead"})
 
@@ -34,8 +34,8 @@ _LOOP_OPCODES: Final = frozenset({"Next", "Prev", "Yield", "VNext", "SorterNext"
 def hides_rowids(program: list[Any], *, sets_rowid: bool) -> bool:
     """Return whether a statement could write the largest rowid without showing it in its result.
 
-    `program` is the result of EXPLAIN. `sets_rowid` says that last_insert_rowid() is that of the
-    statement's own row.
+    `program` is the result of EXPLAIN. `sets_rowid` means that last_insert_rowid() will return the
+    rowid of the row that the statement writes.
     """
     names = {row[1] for row in program}
     if names & _OPAQUE_OPCODES:
@@ -55,7 +55,7 @@ class RowidGuard:
         self._connection = connection
         self._is_hooked = False
         self.is_exceeded = False
-        """Whether the current statement has written a rowid above ROWID_MAX."""
+        """Whether the current statement has written a rowid above MAX_ROWID."""
 
     def start(self, *, use_hook: bool) -> None:
         """Start watching a statement."""
@@ -65,12 +65,12 @@ class RowidGuard:
             self._connection.set_update_hook(self._on_update if use_hook else None)
 
     def check(self, *, inserts: bool) -> None:
-        """Raise Undo if the statement has written a rowid above ROWID_MAX."""
+        """Raise Undo if the statement has written a rowid above MAX_ROWID."""
         if inserts and not self._is_hooked:
-            self.is_exceeded = self._connection.last_insert_rowid() > ROWID_MAX
+            self.is_exceeded = self._connection.last_insert_rowid() > MAX_ROWID
         if self.is_exceeded:
-            raise Undo(ROWID_TOO_HIGH, ran=True)
+            raise StatementFailure(ROWID_TOO_HIGH, ran=True)
 
     def _on_update(self, operation: int, schema: str, table: str, rowid: int) -> None:
-        if rowid > ROWID_MAX and operation != apsw.SQLITE_DELETE:
+        if rowid > MAX_ROWID and operation != apsw.SQLITE_DELETE:
             self.is_exceeded = True

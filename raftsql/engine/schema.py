@@ -1,7 +1,7 @@
-"""The facts that raftsql derives from the schema.
+"""Derives the properties of tables, views and triggers from sqlite_schema.
 
-The facts come from sqlite_schema. `pragma_table_list` is never used: it compiles every view to
-count its columns, which can take minutes for views of views.
+This module avoids `pragma_table_list`, which compiles every view to count its columns. That can
+take minutes for deeply nested views.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.sql.access import folded
+from raftsql.sql.access import fold_name
 from raftsql.sql.allowlist import COUNTER_FUNCTIONS
-from raftsql.sql.classify import alters_at
+from raftsql.sql.classify import alter_action_index
 from raftsql.sql.references import joined_tables, tables_read
-from raftsql_common.tokens import closings, quoted, tokenize, word
+from raftsql_common.tokens import matching_parentheses, quoted, tokenize, word
 
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
-"""The names of the rowid; a column with such a name hides it."""
+"""The aliases of the rowid. A column with one of these names hides that alias."""
 
 OBJECTS_SQL: Final = (
     "SELECT type, name, tbl_name, sql, rootpage = 0 FROM sqlite_schema WHERE sql IS NOT NULL"
@@ -37,8 +37,8 @@ _SHADOW_SUFFIXES: Final = (
 _SEGMENT_SUFFIXES: Final = ("_data", "_idx", "_segments", "_segdir", "_stat")
 
 MISPLACED: Final = (
-    "{} can't be defined upon {}, which belongs to SQLite or to a virtual table: indexes, foreign"
-    " keys, triggers and views there can crash SQLite"
+    "{} cannot refer to {}, which is internal to SQLite or to a virtual table: indexes, foreign"
+    " keys, triggers and views on such tables can crash SQLite"
 )
 
 _FULL_TEXT: Final = re.compile(r"\busing\b.*fts[345]", re.IGNORECASE | re.DOTALL)
@@ -54,28 +54,30 @@ _GENERATED: Final = re.compile(r"\bAS\b", re.IGNORECASE)
 
 
 class Schema:
-    """The facts about one state of the schema. Names are in small letters unless said otherwise."""
+    """The properties of one version of the schema. Names are lowercase unless noted."""
 
     def __init__(self, rows: Collection[Any] = ()) -> None:
-        """`rows` are those of OBJECTS_SQL."""
+        """Analyze the rows of `OBJECTS_SQL`."""
         self._objects: list[tuple[str, str, str, str]] = [row[:4] for row in rows]
         self.kinds: dict[str, str] = {
             name: "virtual" if kind == "table" and has_no_pages else kind
             for kind, name, _, _, has_no_pages in rows
             if kind in ("table", "view")
         }
-        """Tables and views by their names as spelled: table, view, virtual, or shadow."""
+        """The kind ("table", "view", "virtual" or "shadow") of each name, in its original case."""
         self.virtual = self._of_kind("virtual")
         self._mark_shadows()
         self._shadows = self._of_kind("shadow")
         self.segments = {name for name in self._shadows if name.endswith(_SEGMENT_SUFFIXES)}
-        """Shadow tables whose rows may depend on where transactions ended: FTS4 merges them then,
-        FTS5 counts changes of its settings. The results of searches do not."""
+        """Shadow tables whose rows may differ between nodes, although search results do not. FTS4
+        merges segments at each commit, and FTS5 counts changes to its settings."""
         self.definitions = {
-            folded(name): sql for kind, name, _, sql in self._objects if kind in ("view", "trigger")
+            fold_name(name): sql
+            for kind, name, _, sql in self._objects
+            if kind in ("view", "trigger")
         }
-        """The texts of views and triggers."""
-        self.triggers = {folded(name) for kind, name, *_ in self._objects if kind == "trigger"}
+        """The SQL of each view and trigger."""
+        self.triggers = {fold_name(name) for kind, name, *_ in self._objects if kind == "trigger"}
         text = "\n".join(sql for *_, sql in self._objects).lower()
         self.defers = "deferred" in text
         """Whether a foreign key may be deferred."""
@@ -85,11 +87,11 @@ class Schema:
         """Whether a definition may call changes(), total_changes() or last_insert_rowid()."""
 
     def _of_kind(self, wanted: str) -> set[str]:
-        return {folded(name) for name, kind in self.kinds.items() if kind == wanted}
+        return {fold_name(name) for name, kind in self.kinds.items() if kind == wanted}
 
     def _mark_shadows(self) -> None:
-        """Recognise shadow tables by their names and their siblings."""
-        spelled = {folded(name): name for name, kind in self.kinds.items() if kind == "table"}
+        """Recognize shadow tables by their names and by the presence of their sibling tables."""
+        spelled = {fold_name(name): name for name, kind in self.kinds.items() if kind == "table"}
         for owner, suffixes in product(self.virtual, _SHADOW_SUFFIXES):
             if all(owner + suffix in spelled for suffix in suffixes[:2]):
                 shadows = [spelled[owner + s] for s in suffixes if owner + s in spelled]
@@ -99,7 +101,7 @@ class Schema:
     def full_text(self) -> set[str]:
         """The full-text tables."""
         return {
-            folded(name)
+            fold_name(name)
             for _, name, _, sql in self._objects
             if _FULL_TEXT.search(sql) and word(tokenize(sql), 1) == "VIRTUAL"
         } & self.virtual
@@ -108,78 +110,83 @@ class Schema:
     def computed(self) -> set[str]:
         """The views, virtual tables and tables with generated columns: reading them runs code."""
         generated = {
-            folded(name)
+            fold_name(name)
             for _, name, _, sql in self._objects
             if self.kinds.get(name) in ("table", "shadow")
             and _GENERATED.search(sql)
-            and computed_in(sql)
+            and generated_expressions(sql)
         }
         return generated | self.virtual | self._of_kind("view")
 
     @cached_property
-    def governing(self) -> dict[str, str]:
-        """The table whose grant counts, for each table and view: a shadow's virtual table."""
-        names = (*map(folded, self.kinds), "sqlite_schema", "sqlite_temp_schema")
-        found = {name: name for name in names}
+    def grant_tables(self) -> dict[str, str]:
+        """A map from each table or view to the table whose grants apply to it.
+
+        A shadow table maps to its virtual table. Every other name maps to itself.
+        """
+        names = (*map(fold_name, self.kinds), "sqlite_schema", "sqlite_temp_schema")
+        result = {name: name for name in names}
         for name in self._shadows:
-            found[name] = max((t for t in self.virtual if name.startswith(f"{t}_")), key=len)
-        return found
+            result[name] = max((t for t in self.virtual if name.startswith(f"{t}_")), key=len)
+        return result
 
     @cached_property
     def joins(self) -> dict[str, set[str]]:
-        """The tables that each view and trigger reads by joins which SQLite does not report."""
-        found: dict[str, set[str]] = {}
+        """The tables that each view and trigger may read through NATURAL or USING joins."""
+        result: dict[str, set[str]] = {}
         for _, name, _, sql in self._objects:
             if tables := joined_tables(sql):
-                found.setdefault(folded(name), set()).update(map(folded, tables))
-        return found
+                result.setdefault(fold_name(name), set()).update(map(fold_name, tables))
+        return result
 
     @property
     def first_uses(self) -> list[str]:
-        """A query for each virtual table that uses it and reads no rows.
+        """One query per virtual table that initializes the table without reading any rows.
 
-        At its first use, a virtual table prepares statements of its own. Done in advance, they do
-        not count as uses of a client's statement.
+        A virtual table prepares internal statements when it is first used. Running these queries in
+        advance keeps the authorizer from attributing those statements to a client.
         """
         virtual = (name for name, kind in self.kinds.items() if kind == "virtual")
         return [f"SELECT 1 FROM {quoted(name)} LIMIT 0" for name in virtual]
 
     @property
     def misplaced(self) -> tuple[str, str] | None:
-        """The first object that is defined on a table of SQLite's own, and that table.
+        """The first object that depends on an internal table, and the name of that table.
 
-        Those are shadow tables, and names with sqlite_. Modules write to them without checks: an
-        index, a foreign key or a trigger there ends the process, or looks like a damaged file. So
-        does a full-text table whose content is read from itself, through others.
+        Internal tables are shadow tables and those whose names start with sqlite_. SQLite writes to
+        them without the usual checks, so an index, foreign key or trigger on one can crash the
+        process or look like corruption. A full-text table whose external content refers back to
+        itself has the same effect, and is reported too.
         """
-        # Most definitions have none of these, and need not be tokenized.
+        # Most definitions contain none of these substrings, and need not be tokenized.
         hints = {"sqlite_"}.union(*_SHADOW_SUFFIXES if self._shadows else ())
         for kind, name, table, sql in self._objects:
             if kind != "index" and not any(map(sql.lower().__contains__, hints)):
                 continue
-            if folded(name) in self._shadows or name.startswith("sqlite_"):
+            if fold_name(name) in self._shadows or name.startswith("sqlite_"):
                 continue
             for other in sorted(_base_tables(kind, table, sql)):
                 if other in self._shadows or other.startswith("sqlite_"):
                     return name, other
         for _, name, _, sql in self._objects:
-            if folded(name) in self.virtual and "=" in sql:
+            if fold_name(name) in self.virtual and "=" in sql:
                 for other in sorted(_base_tables("table", name, sql)):
-                    if folded(name) in self._read_through(other):
+                    if fold_name(name) in self._read_through(other):
                         return name, other
         return None
 
     def _read_through(self, first: str) -> set[str]:
-        """Return a table or view, and all that it reads by views and by external content."""
-        names, found = {first}, set[str]()
+        """Return a name and everything it reads, transitively, through views or external
+        content."""
+        names, result = {first}, set[str]()
         while names:
-            found |= names
+            result |= names
             read: set[str] = set()
             for kind, name, table, sql in self._objects:
-                if folded(name) in names and (kind == "view" or folded(name) in self.virtual):
+                if fold_name(name) in names and (kind == "view" or fold_name(name) in self.virtual):
                     read |= _base_tables(kind, table, sql)
-            names = read - found
-        return found
+            names = read - result
+        return result
 
 
 def _calls_counter(sql: str) -> bool:
@@ -194,24 +201,24 @@ def _calls_counter(sql: str) -> bool:
 
 
 def _base_tables(kind: str, table: str, sql: str) -> set[str]:
-    """Return the tables of an object, without those that any view or trigger may read."""
+    """Return the tables that a schema object depends on, except sqlite_ tables it only reads."""
     if kind == "index":
-        return {folded(table)}
+        return {fold_name(table)}
     tokens = tokenize(sql)
     if kind == "table" and word(tokens, 1) == "VIRTUAL":
         arguments = (token.key for before, token in pairwise(tokens) if before.key == "=")
-        return {folded(name) for name in arguments if not name.startswith("sqlite_")}
+        return {fold_name(name) for name in arguments if not name.startswith("sqlite_")}
     if kind == "table":
         return {
-            folded(token.key)
-            for place, token in enumerate(tokens)
-            if place and word(tokens, place - 1) == "REFERENCES"
+            fold_name(token.key)
+            for index, token in enumerate(tokens)
+            if index and word(tokens, index - 1) == "REFERENCES"
         }
-    read = {folded(name) for name in tables_read(sql)}
-    return {name for name in read if not name.startswith("sqlite_")} | {folded(table)} - {""}
+    read = {fold_name(name) for name in tables_read(sql)}
+    return {name for name in read if not name.startswith("sqlite_")} | {fold_name(table)} - {""}
 
 
-def tables_called(connection: apsw.Connection, prefix: str) -> list[str]:
+def tables_with_prefix(connection: apsw.Connection, prefix: str) -> list[str]:
     """Return the tables whose names begin with `prefix`."""
     rows = connection.execute(
         "SELECT name FROM sqlite_schema WHERE lower(type) = 'table' AND substr(name, 1, ?) = ?",
@@ -225,9 +232,9 @@ PLAIN, GENERATED_STORED = 0, 3
 
 
 def stored_columns(connection: apsw.Connection, table: str, kinds: Collection[int]) -> list[str]:
-    """Return the columns of these kinds, after the rowid if no column shows it."""
-    found = connection.execute("SELECT name, hidden FROM pragma_table_xinfo(?)", (table,))
-    columns = [quoted(str(name)) for name, hidden in found.fetchall() if hidden in kinds]
+    """Return the columns of the given kinds, preceded by the rowid unless a column aliases it."""
+    result = connection.execute("SELECT name, hidden FROM pragma_table_xinfo(?)", (table,))
+    columns = [quoted(str(name)) for name, hidden in result.fetchall() if hidden in kinds]
     rowid = _hidden_rowid(connection, table)
     return columns if rowid is None else [rowid, *columns]
 
@@ -238,13 +245,13 @@ HAS_ROWID_SQL: Final = (
     " AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'"
     "   AND name NOT IN (SELECT name FROM sqlite_schema WHERE type = 'index'))"
 )
-"""Whether a table has rowids. In a table WITHOUT ROWID the index of the primary key is the
-table itself, and so not in the schema."""
+"""A query for whether a table has rowids. The primary key index of a WITHOUT ROWID table is the
+table itself, so it has no entry in sqlite_schema."""
 
 
 def rowid_name(connection: apsw.Connection, table: str) -> str | None:
-    """Return a name of the table's rowid, also if a column shows it; None without one."""
-    if not _shows_rowid(connection, table):
+    """Return a name that refers to the table's rowid, or None if there is no such name."""
+    if not _has_rowid_alias(connection, table):
         return _hidden_rowid(connection, table)
     key = "SELECT name FROM pragma_table_xinfo(?) WHERE pk"
     ((column,),) = connection.execute(key, (table,)).fetchall()
@@ -252,20 +259,20 @@ def rowid_name(connection: apsw.Connection, table: str) -> str | None:
 
 
 def _hidden_rowid(connection: apsw.Connection, table: str) -> str | None:
-    """Return a name of the table's rowid, unless a column shows it."""
-    has_row_numbers = connection.execute(HAS_ROWID_SQL, (table,)).fetchall() == [(1,)]
-    if not has_row_numbers or _shows_rowid(connection, table):
+    """Return a name for the table's rowid, or None if it has none or a column aliases it."""
+    has_rowids = connection.execute(HAS_ROWID_SQL, (table,)).fetchall() == [(1,)]
+    if not has_rowids or _has_rowid_alias(connection, table):
         return None
     columns = connection.execute("SELECT lower(name) FROM pragma_table_xinfo(?)", (table,))
     taken = {name for (name,) in columns.fetchall()}
     return next((name for name in _ROWID_NAMES if name not in taken), None)
 
 
-def _shows_rowid(connection: apsw.Connection, table: str) -> bool:
-    """Return whether the primary key is the rowid, and not something with an index of its own.
+def _has_rowid_alias(connection: apsw.Connection, table: str) -> bool:
+    """Return whether the table's primary key is an alias for the rowid.
 
-    The type says too little: `INTEGER PRIMARY KEY DESC`, and an INTEGER that is one of several in a
-    primary key, have indexes beside a rowid that nothing shows.
+    The column type is not enough to decide this. `INTEGER PRIMARY KEY DESC` and composite keys have
+    their own index and a separate rowid.
     """
     ((keyed, indexed),) = connection.execute(
         "SELECT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE pk),"
@@ -275,28 +282,28 @@ def _shows_rowid(connection: apsw.Connection, table: str) -> bool:
     return bool(keyed) and not indexed
 
 
-def feeds_index(sql: str) -> bool:
-    """Return whether a text defines an index or a computed column, which may be indexed."""
+def defines_indexable_expression(sql: str) -> bool:
+    """Return whether a statement defines an index or a generated column."""
     tokens = tokenize(sql)
     if word(tokens, 1) == "TABLE":
-        return bool(computed_in(sql))
+        return bool(generated_expressions(sql))
     return "INDEX" in (word(tokens, 1), word(tokens, 2))
 
 
-def added_query(sql: str) -> str | None:
-    """Return a query with the expression of a computed column that ALTER TABLE adds."""
-    tokens, computed = tokenize(sql), computed_in(sql)
-    adding = alters_at(tokens)
+def added_column_query(sql: str) -> str | None:
+    """Return a query that evaluates the generated column that an ALTER TABLE adds, if any."""
+    tokens, computed = tokenize(sql), generated_expressions(sql)
+    adding = alter_action_index(tokens)
     if not computed or word(tokens, 0) != "ALTER" or word(tokens, adding) != "ADD":
         return None
     return f"SELECT {computed[0]} FROM {sql[tokens[2].start : tokens[adding].start]}"
 
 
-def computed_in(sql: str) -> list[str]:
-    """Return the expressions of a definition's computed columns, in parentheses."""
+def generated_expressions(sql: str) -> list[str]:
+    """Return the parenthesized expressions of the generated columns in a definition."""
     tokens = tokenize(sql)
     return [
         sql[tokens[opening].start : tokens[closing].end]
-        for opening, closing in sorted(closings(tokens).items())
+        for opening, closing in sorted(matching_parentheses(tokens).items())
         if word(tokens, opening - 1) == "AS" and tokens[closing].key == ")"
     ]

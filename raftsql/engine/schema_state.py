@@ -16,13 +16,13 @@ import apsw
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.connection import InternalQuery
-from raftsql.engine.errors import Undo
+from raftsql.engine.errors import StatementFailure
 from raftsql.engine.schema import MISPLACED, OBJECTS_SQL, Schema
 from raftsql.sql.commands import ErrorCode, Failed
 
 
 class SchemaState:
-    """Tracks the schema and the virtual tables through the writer's transactions."""
+    """Tracks the schema and the virtual tables across the writer connection's transactions."""
 
     def __init__(
         self, connection: apsw.Connection, authorizer: Authorizer, query: InternalQuery
@@ -31,7 +31,7 @@ class SchemaState:
         self._authorizer = authorizer
         self._query = query
         self.listeners: list[Callable[[], None]] = []
-        """Called after the schema was loaded."""
+        """Callbacks that run after the schema is loaded."""
         self.needs_reload = False
         """Whether SQLite has to reload the schema when the transaction ends."""
         self.needs_flush = False
@@ -62,8 +62,9 @@ class SchemaState:
             self.flush()  # A table that ROLLBACK TO removes could not be flushed at COMMIT.
 
     def follow_statement(self) -> None:
-        """Load the schema if the last statement changed it, possibly by ROLLBACK TO or through an
-        FTS3 table that created another table.
+        """Reload the schema if the last statement may have changed it.
+
+        ROLLBACK TO can change the schema, and so can an FTS3 table that creates a shadow table.
 
         Raises:
             Undo: The new schema is not allowed.
@@ -73,9 +74,9 @@ class SchemaState:
         if self._authorizer.changes_schema or self.needs_reload:
             self.needs_reload = True
             self.load()
-            if found := self._authorizer.schema.misplaced:
-                raise Undo(
-                    Failed(ErrorCode.NONDETERMINISTIC, 0, MISPLACED.format(*found)), ran=True
+            if misplaced := self._authorizer.schema.misplaced:
+                raise StatementFailure(
+                    Failed(ErrorCode.NONDETERMINISTIC, 0, MISPLACED.format(*misplaced)), ran=True
                 )
 
     def after_undo(self) -> None:

@@ -1,12 +1,14 @@
-"""Client sessions with their kept answers: a write with a session and a sequence number is applied
-once, and a retry gets the first answer (Raft thesis, section 6.3).
+"""Client sessions, which make writes idempotent (Raft thesis, section 6.3).
 
-Each write says up to which sequence number its client has seen all answers (`acknowledged`).
-Answers above are kept; a write at or below it is refused. This follows from the log alone.
-The answers of one batch share one row, so a batch costs one insert and one delete instead of a
-write per command. Floors and times are not stored: each session's newest record carries them.
+Each write carries a session ID and a sequence number. The session stores the result, so a retry
+gets the original result instead of being applied again. Each write also carries `acknowledged`, the
+sequence number up to which the client has received all results. Those results are discarded, and a
+write at or below that number is rejected. All of this state is derived from the log.
 
-Sessions and kept answers are shared fairly: a user may have as much as is left for all others.
+The results of one batch are stored in a single row, so a batch costs one insert and one delete. A
+session's `acknowledged` value and last activity are recovered from its newest record.
+
+Sessions and result memory are shared fairly: a user may take only as much as remains free.
 """
 
 from __future__ import annotations
@@ -20,168 +22,176 @@ import apsw
 import msgspec
 
 from raftsql.engine import system_tables
-from raftsql.sql.commands import ErrorCode, Failed, Opened, OpenSession, encode
+from raftsql.sql.commands import ErrorCode, Failed, OpenSession, SessionOpened, encode
 
-SESSIONS_MAX: Final = 10_000
-"""Open sessions; each may keep one batch's row alive."""
+MAX_SESSIONS: Final = 10_000
+"""Maximum number of open sessions. Each session can keep a batch's row from being deleted."""
 
-KEPT_BYTES_MAX: Final = 64 << 20
-"""Answers that are kept for retries, of all sessions. Each node has them in memory."""
+MAX_RETAINED_BYTES: Final = 64 << 20
+"""Maximum total size of the results stored for retries. Every node holds them in memory."""
 
-CROWDED_BYTES: Final = KEPT_BYTES_MAX // 2
-"""With fewer bytes no user can have reached its share."""
+QUOTA_THRESHOLD_BYTES: Final = MAX_RETAINED_BYTES // 2
+"""The total size of stored results below which no user can have reached its quota."""
 
-SESSION_BYTES_MAX: Final = 4 << 20
-"""Answers of one session. Beyond these bounds a write is still applied once, but a retry gets no
-rows."""
+MAX_SESSION_BYTES: Final = 4 << 20
+"""Maximum size of one session's stored results. Beyond this limit, a write is still applied exactly
+once, but a retry gets `RESULT_DROPPED`."""
 
 RECORD_BYTES: Final = 256
-"""The memory that a kept answer takes in addition to its own bytes."""
+"""The memory overhead of one stored result, in bytes."""
 
-KEEP_MS_MAX: Final = 24 * 3_600_000
-"""The longest time that a silent session may ask to be kept."""
+MAX_KEEP_MS: Final = 24 * 3_600_000
+"""Maximum idle timeout that a client may request for its session."""
 
-OUTSTANDING_MAX: Final = 4_096
-"""Unacknowledged writes of one session; more than any driver has in flight."""
+MAX_UNACKNOWLEDGED: Final = 4_096
+"""Maximum number of unacknowledged writes per session. The driver has fewer in flight."""
 
-ANSWER_BYTES_MAX: Final = 64 * 1024
-"""A longer answer is not kept: the write is still applied once, but a retry gets no rows."""
+MAX_STORED_RESULT_BYTES: Final = 64 * 1024
+"""Maximum size of a stored result. A retry of a write with a larger result gets
+`RESULT_DROPPED`."""
 
-FRESH_BYTES_MAX: Final = 16 << 20
-"""Bytes of answers after which a batch ends, since they are stored as one value."""
+MAX_UNSAVED_BYTES: Final = 16 << 20
+"""The total size of results at which a batch must end, because they are stored as one value."""
 
-WASTE_MIN: Final = 4 << 20
-"""Bytes of acknowledged records that may remain in stored rows before the rows are rewritten."""
+MIN_GARBAGE_BYTES: Final = 4 << 20
+"""The size of the acknowledged records that stored rows may contain before they are rewritten."""
 
-FLOOR_MAX: Final = 1 << 64
-"""Higher than any sequence number."""
+ALL_ACKNOWLEDGED: Final = 1 << 64
+"""A value above every sequence number."""
 
 Record = tuple[int, int, int, int, int, bytes]
-"""log index, session, sequence, acknowledged, clock in ms, packed answer."""
+"""A stored result: (log index, session, sequence, acknowledged, time in ms, packed result)."""
 
 _SESSION: Final = itemgetter(1)
 
 _SEQUENCE: Final = itemgetter(2)
 
 UNKNOWN: Final = encode(
-    Failed(
-        ErrorCode.SESSION_UNKNOWN, 0, "the session is not known, or has expired; nothing was done"
-    )
+    Failed(ErrorCode.SESSION_UNKNOWN, 0, "unknown or expired session; the write was not applied")
 )
 
-FORGOTTEN: Final = encode(
-    Failed(ErrorCode.SEQUENCE_FORGOTTEN, 0, "this write was answered, and its answer acknowledged")
-)
-
-DROPPED: Final = encode(
+ALREADY_ACKNOWLEDGED: Final = encode(
     Failed(
-        ErrorCode.ANSWER_DROPPED, 0, "this write was applied once; its answer was too long to keep"
-    )
-)
-
-CROWDED: Final = encode(
-    Failed(
-        ErrorCode.SESSIONS_FULL, 0, "this session or its user has too many unacknowledged writes"
-    )
-)
-
-_FORBIDDEN: Final = encode(Failed(ErrorCode.PERMISSION_DENIED, 0, ""))[:3]
-"""The beginning of the answer to a user without the right."""
-
-FULL: Final = encode(
-    Failed(
-        ErrorCode.SESSIONS_FULL,
+        ErrorCode.SEQUENCE_ACKNOWLEDGED,
         0,
-        "this user has too many client processes: end some of them",
+        "the client has already acknowledged this write, so its result is no longer stored",
+    )
+)
+
+RESULT_DROPPED: Final = encode(
+    Failed(
+        ErrorCode.RESULT_DISCARDED,
+        0,
+        "the write was applied, but its result was too large to store",
+    )
+)
+
+TOO_MANY_UNACKNOWLEDGED: Final = encode(
+    Failed(
+        ErrorCode.TOO_MANY_SESSIONS,
+        0,
+        "this session or its user has too many unacknowledged writes",
+    )
+)
+
+_PERMISSION_DENIED: Final = encode(Failed(ErrorCode.PERMISSION_DENIED, 0, ""))[:3]
+"""The prefix of every packed PERMISSION_DENIED result."""
+
+TOO_MANY_SESSIONS: Final = encode(
+    Failed(
+        ErrorCode.TOO_MANY_SESSIONS,
+        0,
+        "too many sessions for this user; close some client processes",
     )
 )
 
 _decode_records = msgspec.msgpack.Decoder(list[Record]).decode
 
-_OWNED: Final = b"\x00user"
+_USER_PREFIX: Final = b"\x00user"
 
 
 def user_nonce(nonce: bytes, user: int) -> bytes:
-    """Return a nonce that finds the sessions of one user only."""
-    return _OWNED + user.to_bytes(2) + nonce if user else nonce
+    """Prefix a nonce with a user ID, so that it can match only that user's sessions."""
+    return _USER_PREFIX + user.to_bytes(2) + nonce if user else nonce
 
 
 def owner_of(nonce: bytes) -> int:
-    """Return the number of the user whose sessions a nonce finds."""
-    start = len(_OWNED)
-    return int.from_bytes(nonce[start : start + 2]) if nonce.startswith(_OWNED) else 0
+    """Return the user ID in a nonce, or 0 if it has none."""
+    start = len(_USER_PREFIX)
+    return int.from_bytes(nonce[start : start + 2]) if nonce.startswith(_USER_PREFIX) else 0
 
 
-class Share(msgspec.Struct, eq=False):
-    """The sessions and the memory for answers that one user takes."""
+class Usage(msgspec.Struct, eq=False):
+    """The sessions and the result memory that one user is using."""
 
     sessions: int = 0
     kept_bytes: int = 0
     unused: set[int] = set()
-    """Sessions that have written nothing. One that wrote has an answer left, since the newest is
-    never acknowledged yet."""
+    """The user's sessions that have never written. Any other session has at least one stored
+    result, because a write cannot acknowledge itself."""
 
 
 class Session(msgspec.Struct, eq=False):
-    """One session."""
+    """The state of one client session."""
 
     number: int
     nonce: bytes
     keep_ms: int
     active_ms: int
-    share: Share
+    usage: Usage
     owner: int
-    """The number of its user; 0 while the cluster has no users."""
+    """The ID of the session's user, or 0 if the cluster had no users."""
     acknowledged: int = 0
     dropped_upto: int = 0
-    """`acknowledged` as of the last batch: answers up to it are gone from `answers`."""
-    answers: dict[int, Record] = {}
-    """By sequence; within a batch, some may be acknowledged already."""
+    """The value of `acknowledged` at the last save. Results up to it have been discarded."""
+    results: dict[int, Record] = {}
+    """The stored results, keyed by sequence number. Acknowledged ones remain until the next
+    save."""
     kept_bytes: int = 0
-    """The memory of the unacknowledged answers."""
+    """The memory used by the unacknowledged results, in bytes."""
     pins: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
-    """Rows with answers of this session: the highest sequence in the row, and the row's key."""
+    """The rows that contain this session's results, as (highest sequence number, row key)."""
 
 
 class Sessions:
-    """All sessions of one database, in memory; `save` makes the batch's part durable."""
+    """All sessions of a database, in memory. `save` writes the current batch to the database."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._cursor = connection.cursor()
         self.clients: dict[int, Session] = {}
         self._by_nonce: dict[bytes, Session] = {}
-        self._shares: dict[int, Share] = {}
-        """By the user's number."""
+        self._usage_by_user: dict[int, Usage] = {}
+        """The resource usage of each user, keyed by user ID."""
         self.kept_bytes = 0
-        """The memory of all unacknowledged answers."""
-        self.fresh: list[Record] = []
-        """Records since the last `save`."""
-        self.fresh_bytes = 0
-        """The bytes of their answers."""
+        """The memory used by all unacknowledged results, in bytes."""
+        self.unsaved: list[Record] = []
+        """The records added since the last `save`."""
+        self.unsaved_bytes = 0
+        """The total size of the results in `unsaved`."""
         self._pinned_by: dict[int, int] = {}
-        """The number of sessions that need a row, by its key."""
+        """The number of sessions that still need each row, keyed by the row's key."""
         self._sizes: dict[int, int] = {}
         self._stored_bytes = 0
-        self._stored_bytes_max = WASTE_MIN
+        self._max_stored_bytes = MIN_GARBAGE_BYTES
         self._unused_rows: list[int] = []
         self._newest = -1
         self.age_ms = 0
-        """The steady time that leaders have counted: no clock that is set can expire a session."""
+        """The monotonic time that leaders have logged. Wall clock jumps cannot expire a session."""
         self._load()
 
     def move(self, connection: apsw.Connection) -> None:
-        """Continue with another connection to the same file."""
-        assert not self.fresh, "fresh records belong to a transaction of the old connection"
+        """Switch to another connection to the same file."""
+        assert not self.unsaved, "the old connection has unsaved records"
         self._connection = connection
         self._cursor = connection.cursor()
 
     def _load(self) -> None:
-        self.age_ms = int(system_tables.fact(self._connection, system_tables.AGE) or 0)
+        self.age_ms = int(system_tables.get_fact(self._connection, system_tables.AGE) or 0)
         rows: Any = self._connection.execute(system_tables.SESSIONS)
         for number, nonce, keep_ms, active_ms in rows:
             self._add(number, nonce, keep_ms, active_ms)
-        rows = self._connection.execute(system_tables.ANSWERS)
+        rows = self._connection.execute(system_tables.RESULTS)
         for key, packed in rows:
             records = _decode_records(packed) if packed else []
             for record in records:
@@ -191,80 +201,87 @@ class Sessions:
         for client in self.clients.values():
             self._drop_acknowledged(client)
             self._recount(client)
-            if client.answers:
-                client.share.unused.discard(client.number)
+            if client.results:
+                client.usage.unused.discard(client.number)
 
     def _add(self, number: int, nonce: bytes, keep_ms: int, active_ms: int) -> Session:
         owner = owner_of(nonce)
-        share = self._shares.setdefault(owner, Share())
-        share.sessions += 1
-        share.unused.add(number)
-        client = Session(number, nonce, keep_ms, active_ms, share, owner)
+        usage = self._usage_by_user.setdefault(owner, Usage())
+        usage.sessions += 1
+        usage.unused.add(number)
+        client = Session(number, nonce, keep_ms, active_ms, usage, owner)
         self.clients[number] = self._by_nonce[nonce] = client
         return client
 
-    def _count(self, client: Session, more: int) -> None:
-        client.kept_bytes += more
-        client.share.kept_bytes += more
-        self.kept_bytes += more
+    def _count(self, client: Session, extra: int) -> None:
+        client.kept_bytes += extra
+        client.usage.kept_bytes += extra
+        self.kept_bytes += extra
 
     def _recount(self, client: Session) -> None:
-        self._count(client, _memory_of(client.answers.values()) - client.kept_bytes)
+        self._count(client, _memory_of(client.results.values()) - client.kept_bytes)
 
     def _remember(self, record: Record) -> None:
         client = self.clients.get(record[1])
         if client is not None:
-            client.answers[record[2]] = record
+            client.results[record[2]] = record
             client.acknowledged = max(client.acknowledged, record[3])
             client.active_ms = max(client.active_ms, record[4])
 
     def lookup(self, session: int, sequence: int, acknowledged: int = 0) -> bytes | None:
-        """Return the answer to a write that must not be applied again, or None for a new write.
+        """Return the result of a write that must not be applied, or None for a new write.
 
-        `acknowledged` comes with the write and counts before it is applied: a client that was
-        refused for too many unacknowledged writes could not continue otherwise.
+        The write's own `acknowledged` value is taken into account. Otherwise, a client that has
+        reached the limit on unacknowledged writes could never continue.
         """
         client = self.clients.get(session)
         if client is None:
             return UNKNOWN
         if sequence <= client.acknowledged:
-            return FORGOTTEN
-        record = client.answers.get(sequence)
+            return ALREADY_ACKNOWLEDGED
+        record = client.results.get(sequence)
         if record is not None:
             return record[5]
-        return CROWDED if self._is_crowded(client, max(client.acknowledged, acknowledged)) else None
+        return (
+            TOO_MANY_UNACKNOWLEDGED
+            if self._exceeds_limits(client, max(client.acknowledged, acknowledged))
+            else None
+        )
 
     def has_result(self, session: int, sequence: int) -> bool:
         """Return whether the result of a write is committed. Any thread may call this."""
         client = self.clients.get(session)
-        record = None if client is None else client.answers.get(sequence)
+        record = None if client is None else client.results.get(sequence)
         return record is not None and record[0] <= self._newest
 
     def has_nonce(self, nonce: bytes) -> bool:
         """Return whether an open session has this nonce. Any thread may call this."""
         return nonce in self._by_nonce
 
-    def _is_crowded(self, client: Session, acknowledged: int) -> bool:
-        if len(client.answers) >= OUTSTANDING_MAX and (
-            sum(sequence > acknowledged for sequence in client.answers) >= OUTSTANDING_MAX
+    def _exceeds_limits(self, client: Session, acknowledged: int) -> bool:
+        if len(client.results) >= MAX_UNACKNOWLEDGED and (
+            sum(sequence > acknowledged for sequence in client.results) >= MAX_UNACKNOWLEDGED
         ):
             return True
-        if self.kept_bytes < CROWDED_BYTES:
+        if self.kept_bytes < QUOTA_THRESHOLD_BYTES:
             return False
-        return not self._fits_share(
+        return not self._fits_quota(
             client, RECORD_BYTES - _acknowledged_bytes(client, acknowledged)
         )
 
-    def _fits_share(self, client: Session, more: int) -> bool:
-        """Return whether a user that takes so much more leaves as much for the others."""
-        return client.share.kept_bytes + more <= KEPT_BYTES_MAX - self.kept_bytes - more
+    def _fits_quota(self, client: Session, extra: int) -> bool:
+        """Return whether the user stays within its quota after using `extra` more bytes."""
+        return client.usage.kept_bytes + extra <= MAX_RETAINED_BYTES - self.kept_bytes - extra
 
     def record(
-        self, index: int, session: int, sequence: int, acknowledged: int, answer: bytes
+        self, index: int, session: int, sequence: int, acknowledged: int, result: bytes
     ) -> None:
-        """Keep the answer of a write that was just applied. The refusal of a user without the right
-        is not kept: a retry is refused again, or is the first one that writes."""
-        if answer.startswith(_FORBIDDEN):
+        """Store the result of a write that was just applied.
+
+        Permission errors are not stored. A retry is either denied again or applied for the first
+        time.
+        """
+        if result.startswith(_PERMISSION_DENIED):
             return
         client = self.clients[session]
         if acknowledged >= sequence:
@@ -273,59 +290,59 @@ class Sessions:
         if acknowledged > client.acknowledged:
             released = _acknowledged_bytes(client, acknowledged)
             client.acknowledged = acknowledged
-        if len(answer) > len(DROPPED) and not self._keeps(client, len(answer), released):
-            answer = DROPPED
-        self._count(client, RECORD_BYTES + len(answer) - released)
-        if not client.answers:
-            client.share.unused.discard(session)
-        record = (index, session, sequence, acknowledged, self.age_ms, answer)
-        client.answers[sequence] = record
-        self.fresh.append(record)
-        self.fresh_bytes += len(answer)
+        if len(result) > len(RESULT_DROPPED) and not self._can_store(client, len(result), released):
+            result = RESULT_DROPPED
+        self._count(client, RECORD_BYTES + len(result) - released)
+        if not client.results:
+            client.usage.unused.discard(session)
+        record = (index, session, sequence, acknowledged, self.age_ms, result)
+        client.results[sequence] = record
+        self.unsaved.append(record)
+        self.unsaved_bytes += len(result)
 
-    def _keeps(self, client: Session, size: int, released: int) -> bool:
+    def _can_store(self, client: Session, size: int, released: int) -> bool:
         return (
-            size <= ANSWER_BYTES_MAX
-            and client.kept_bytes + size - released <= SESSION_BYTES_MAX
-            and self._fits_share(client, RECORD_BYTES + size - released)
+            size <= MAX_STORED_RESULT_BYTES
+            and client.kept_bytes + size - released <= MAX_SESSION_BYTES
+            and self._fits_quota(client, RECORD_BYTES + size - released)
         )
 
     def undo(self) -> None:
-        """Forget all records since the last `save`, whose transaction was rolled back."""
-        for record in self.fresh:
+        """Discard the records added since the last `save`, after a rollback."""
+        for record in self.unsaved:
             client = self.clients[record[1]]
-            del client.answers[record[2]]
+            del client.results[record[2]]
             client.acknowledged = client.dropped_upto
-        for session in {record[1] for record in self.fresh}:
+        for session in {record[1] for record in self.unsaved}:
             client = self.clients[session]
             self._recount(client)
-            if not client.answers:
-                client.share.unused.add(session)
-        self.fresh.clear()
-        self.fresh_bytes = 0
+            if not client.results:
+                client.usage.unused.add(session)
+        self.unsaved.clear()
+        self.unsaved_bytes = 0
 
     def save(self, index: int, term: int, clock_ms: int) -> None:
         """Store the new records and the log position in the open transaction."""
-        fresh = self.fresh
-        packed = encode(fresh) if fresh else b""
+        unsaved = self.unsaved
+        packed = encode(unsaved) if unsaved else b""
         if self._newest not in self._pinned_by:
             self._unused_rows.append(self._newest)
         self._newest = index
-        for client in self._pin(index, fresh, self.fresh_bytes):
+        for client in self._pin(index, unsaved, self.unsaved_bytes):
             self._drop_acknowledged(client)
-        self.fresh, self.fresh_bytes = [], 0
-        # Rows are deleted first, so that the new one takes their pages and none changes hands.
+        self.unsaved, self.unsaved_bytes = [], 0
+        # Delete rows first, so that the new row reuses their pages instead of allocating others.
         if self._unused_rows:
             for key in self._unused_rows:
-                self._cursor.execute(system_tables.DROP_BATCH, (key,))
+                self._cursor.execute(system_tables.DELETE_BATCH, (key,))
             self._unused_rows.clear()
-        self._cursor.execute(system_tables.KEEP_BATCH, (index, term, clock_ms, packed))
-        if self._stored_bytes > self._stored_bytes_max:
+        self._cursor.execute(system_tables.INSERT_BATCH, (index, term, clock_ms, packed))
+        if self._stored_bytes > self._max_stored_bytes:
             self._rewrite(index, term, clock_ms)
 
-    def _pin(self, key: int, records: list[Record], answers_bytes: int) -> list[Session]:
-        """Count the sessions that need a row, and return them."""
-        # Clocks never go back, so a session's last record has its latest time.
+    def _pin(self, key: int, records: list[Record], results_bytes: int) -> list[Session]:
+        """Record which sessions have results in a row, and return those sessions."""
+        # The clock is monotonic, so a session's last record has its latest time.
         if len(set(map(_SESSION, records))) == 1:
             active = {records[-1][1]: records[-1][4]}
             highest = {records[-1][1]: max(map(_SEQUENCE, records))}
@@ -341,27 +358,28 @@ class Sessions:
                 clients.append(client)
         if clients:
             self._pinned_by[key] = len(clients)
-            self._sizes[key] = size = len(records) * RECORD_BYTES + answers_bytes
+            self._sizes[key] = size = len(records) * RECORD_BYTES + results_bytes
             self._stored_bytes += size
         return clients
 
     def _drop_acknowledged(self, client: Session) -> None:
-        """Forget acknowledged answers, and rows that hold no others."""
-        acknowledged, answers = client.acknowledged, client.answers
+        """Discard a session's acknowledged results, and release the rows that it no longer
+        needs."""
+        acknowledged, results = client.acknowledged, client.results
         if acknowledged == client.dropped_upto:
             return
-        if acknowledged - client.dropped_upto <= len(answers):
-            forget = answers.pop
+        if acknowledged - client.dropped_upto <= len(results):
+            forget = results.pop
             for sequence in range(client.dropped_upto + 1, acknowledged + 1):
                 forget(sequence, None)
         else:
-            client.answers = {s: record for s, record in answers.items() if s > acknowledged}
+            client.results = {s: record for s, record in results.items() if s > acknowledged}
         client.dropped_upto = acknowledged
         self._release(client, acknowledged)
 
     def _release(self, client: Session, acknowledged: int) -> None:
         pins = client.pins
-        # A row after one that is still needed stays too: that costs space, and saves a search.
+        # Release rows in order, and stop at the first one that is needed. This avoids a search.
         while pins and pins[0][0] <= acknowledged:
             _, key = pins.popleft()
             self._pinned_by[key] -= 1
@@ -373,54 +391,53 @@ class Sessions:
 
     def _rewrite(self, index: int, term: int, clock_ms: int) -> None:
         """Move the unacknowledged records into one row, so that the others can be deleted."""
-        kept = sorted(r for client in self.clients.values() for r in client.answers.values())
-        answers_bytes = sum(len(record[5]) for record in kept)
-        self._stored_bytes_max = 4 * (len(kept) * RECORD_BYTES + answers_bytes) + WASTE_MIN
-        if self._stored_bytes <= self._stored_bytes_max:
+        kept = sorted(r for client in self.clients.values() for r in client.results.values())
+        results_bytes = sum(len(record[5]) for record in kept)
+        self._max_stored_bytes = 4 * (len(kept) * RECORD_BYTES + results_bytes) + MIN_GARBAGE_BYTES
+        if self._stored_bytes <= self._max_stored_bytes:
             return
-        if answers_bytes > FRESH_BYTES_MAX:
-            self._stored_bytes_max = (
-                2 * self._stored_bytes
-            )  # Too long for one row: they stay where they are.
+        if results_bytes > MAX_UNSAVED_BYTES:
+            # The results do not fit in one row, so leave them where they are.
+            self._max_stored_bytes = 2 * self._stored_bytes
             return
         for key in {*self._pinned_by, index}:
-            self._cursor.execute(system_tables.DROP_BATCH, (key,))
+            self._cursor.execute(system_tables.DELETE_BATCH, (key,))
         self._pinned_by.clear()
         self._sizes.clear()
         self._stored_bytes = 0
         for client in self.clients.values():
             client.pins.clear()
-        self._cursor.execute(system_tables.KEEP_BATCH, (index, term, clock_ms, encode(kept)))
-        self._pin(index, kept, answers_bytes)
+        self._cursor.execute(system_tables.INSERT_BATCH, (index, term, clock_ms, encode(kept)))
+        self._pin(index, kept, results_bytes)
 
     def open(self, request: OpenSession, index: int) -> bytes:
-        """Open a session, or find the one that the same nonce has opened."""
+        """Open a session, or return the existing session with the same nonce."""
         client = self._by_nonce.get(request.nonce)
         if client is None:
             owner = owner_of(request.nonce)
             if not self._may_open(owner):
                 self._evict(owner)
             if not self._may_open(owner):
-                return FULL
+                return TOO_MANY_SESSIONS
             client = self._add(index, request.nonce, request.keep_ms, self.age_ms)
         client.active_ms = self.age_ms
         row = (client.number, client.nonce, client.keep_ms, client.active_ms)
-        self._connection.execute(system_tables.KEEP_SESSION, row)
-        return encode(Opened(client.number))
+        self._connection.execute(system_tables.UPSERT_SESSION, row)
+        return encode(SessionOpened(client.number))
 
     def _may_open(self, owner: int) -> bool:
-        """Return whether a user with one more session leaves as many for the others."""
-        share = self._shares.get(owner)
-        return share is None or share.sessions < SESSIONS_MAX - len(self.clients)
+        """Return whether a user stays within its quota after opening another session."""
+        usage = self._usage_by_user.get(owner)
+        return usage is None or usage.sessions < MAX_SESSIONS - len(self.clients)
 
     def _evict(self, owner: int) -> None:
-        """Close the user's oldest unused session, or else all expired ones.
+        """Close the user's oldest unused session. If there is none, close all expired sessions.
 
         The client of an unused session loses nothing: it can open another one.
         """
-        share = self._shares.get(owner)
-        if share is not None and share.unused:
-            self.close(min(share.unused))
+        usage = self._usage_by_user.get(owner)
+        if usage is not None and usage.unused:
+            self.close(min(usage.unused))
         else:
             self._close_expired()
 
@@ -429,12 +446,12 @@ class Sessions:
         if client is not None:
             del self._by_nonce[client.nonce]
             self._count(client, -client.kept_bytes)
-            client.share.sessions -= 1
-            client.share.unused.discard(number)
-            if not client.share.sessions:
-                del self._shares[client.owner]
-            self._connection.execute(system_tables.DROP_SESSION, (number,))
-            self._release(client, FLOOR_MAX)
+            client.usage.sessions -= 1
+            client.usage.unused.discard(number)
+            if not client.usage.sessions:
+                del self._usage_by_user[client.owner]
+            self._connection.execute(system_tables.DELETE_SESSION, (number,))
+            self._release(client, ALL_ACKNOWLEDGED)
 
     def close_of(self, owner: int) -> None:
         for client in list(self.clients.values()):
@@ -442,10 +459,9 @@ class Sessions:
                 self.close(client.number)
 
     def expire(self, passed_ms: int) -> None:
-        """Count the time that has passed, and close the sessions that were silent for longer than
-        they asked to be kept."""
+        """Advance the session clock, and close the sessions that have been idle for too long."""
         self.age_ms += max(0, passed_ms)
-        system_tables.keep_fact(self._connection, system_tables.AGE, b"%d" % self.age_ms)
+        system_tables.set_fact(self._connection, system_tables.AGE, b"%d" % self.age_ms)
         self._close_expired()
 
     def _close_expired(self) -> None:
@@ -454,9 +470,9 @@ class Sessions:
                 self.close(client.number)
 
     def contents(self) -> list[tuple[int, bytes, int, int, int, list[Record]]]:
-        """Return all sessions in order: equal on nodes that have applied the same log."""
+        """Return all sessions in order. Nodes that have applied the same log return equal lists."""
         return [
-            (c.number, c.nonce, c.keep_ms, c.active_ms, c.acknowledged, sorted(c.answers.values()))
+            (c.number, c.nonce, c.keep_ms, c.active_ms, c.acknowledged, sorted(c.results.values()))
             for c in sorted(self.clients.values(), key=lambda c: c.number)
         ]
 
@@ -466,13 +482,13 @@ def _memory_of(records: Iterable[Record]) -> int:
 
 
 def _acknowledged_bytes(client: Session, acknowledged: int) -> int:
-    """Return the memory of the answers that are newly acknowledged."""
-    answers, first = client.answers, client.acknowledged + 1
-    if acknowledged == first:  # One write at a time is what most clients do.
-        record = answers.get(first)
+    """Return the memory used by the results that `acknowledged` newly acknowledges."""
+    results, first = client.results, client.acknowledged + 1
+    if acknowledged == first:  # Most clients send one write at a time.
+        record = results.get(first)
         return 0 if record is None else RECORD_BYTES + len(record[5])
-    if acknowledged - first < len(answers):
-        found = (answers[n] for n in range(first, acknowledged + 1) if n in answers)
+    if acknowledged - first < len(results):
+        records = (results[n] for n in range(first, acknowledged + 1) if n in results)
     else:
-        found = (record for n, record in answers.items() if first <= n <= acknowledged)
-    return _memory_of(found)
+        records = (record for n, record in results.items() if first <= n <= acknowledged)
+    return _memory_of(records)

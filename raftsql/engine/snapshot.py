@@ -1,8 +1,8 @@
-"""A consistent copy of the database in one file, taken while writes go on.
+"""Copies the database to a single consistent file while writes continue.
 
-SQLite's backup API copies pages within one read transaction, so the copy has the state of its
-beginning. The file needs no WAL. It contains the system tables, and with them its position in the
-log, the membership and the sessions.
+SQLite's backup API copies the pages within one read transaction, so the copy reflects the state at
+its start. The copy has no WAL. It includes the system tables, and therefore the log position, the
+membership and the sessions.
 """
 
 from __future__ import annotations
@@ -18,30 +18,26 @@ from typing import TYPE_CHECKING, Final
 import apsw
 
 from raftsql.engine import system_tables
-from raftsql.engine.connection import (
-    CHECKSUM_BYTES,
-    ConnectionKind,
-    add_functions,
-    open_connection,
-)
-from raftsql.engine.errors import DatabaseDamaged, is_damage
+from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
+from raftsql.engine.errors import DatabaseCorrupted, is_corruption
+from raftsql.engine.functions import add_functions
 from raftsql.raft.messages import SnapshotMeta
 
 if TYPE_CHECKING:
     from hashlib import _Hash
 
 LOCK_BYTE: Final = 1 << 30
-"""The offset at which SQLite locks a file. It never uses the page there."""
+"""The offset of SQLite's lock bytes. SQLite never stores data in the page at this offset."""
 
-PAGES_A_STEP: Final = 1_000
-"""4 MB, some 3 ms: short enough to stop between two, and long enough that steps cost nothing."""
+PAGES_PER_STEP: Final = 1_000
+"""The number of pages to copy between progress reports: 4 MB, which takes about 3 ms."""
 
 PAGES_BETWEEN_SYNCS: Final = 4_000
-"""16 MB. One sync of a whole copy at its end holds up every other sync on the disk, the journal's
-above all: by 275 ms after 0.5 GB, where these keep it under 30."""
+"""The number of pages to copy between syncs (16 MB). A single sync of a 0.5 GB copy delays the
+journal's syncs by 275 ms. Periodic syncs keep that delay below 30 ms."""
 
 READ_BYTES: Final = 1 << 20
-"""The bytes that are read at once for a digest."""
+"""The read size for computing the digest of a file."""
 
 
 def live_bytes(path: Path) -> int:
@@ -55,65 +51,69 @@ def copy(
     path: Path,
     target: Path,
     disk: Disk,
-    between: Callable[[int], None] = lambda percent: None,
+    on_progress: Callable[[int], None] = lambda percent: None,
     *,
     vfs: str = "",
 ) -> SnapshotMeta:
     """Copy a database to `target`, a new file, and return its position and membership.
 
-    `between` gets the progress between two steps. An error, also one of `between`, ends the copy
-    and removes the file: DatabaseDamaged for a damaged page, OSError if the disk is full.
+    `on_progress` is called with a percentage between steps, and may raise an exception to stop the
+    copy. After any error, the partial file is removed.
+
+    Raises:
+        DatabaseCorrupted: The source has a corrupted page.
+        OSError: The copy failed, for example because the disk is full.
     """
-    assert not target.exists(), f"{target} is in the way"
+    assert not target.exists(), f"{target} already exists"
     try:
         with ExitStack() as opened:
             source = open_connection(path, ConnectionKind.SERVICE, vfs=vfs)
             opened.callback(source.close, True)
             source.execute("BEGIN")
             meta = meta_of(source)
-            made = apsw.Connection(str(target))
-            opened.callback(made.close)
+            destination = apsw.Connection(str(target))
+            opened.callback(destination.close)
             # An incomplete copy need not survive a crash.
-            made.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-            _enable_checksums(source, made)
-            backup = made.backup("main", source, "main")
+            destination.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+            _enable_checksums(source, destination)
+            backup = destination.backup("main", source, "main")
             opened.callback(backup.close, True)
             unsynced_pages = 0
-            while not backup.step(PAGES_A_STEP):
-                unsynced_pages += PAGES_A_STEP
+            while not backup.step(PAGES_PER_STEP):
+                unsynced_pages += PAGES_PER_STEP
                 if unsynced_pages >= PAGES_BETWEEN_SYNCS:
                     unsynced_pages = 0
                     disk.sync_file(target)
-                between(100 * (backup.page_count - backup.remaining) // backup.page_count)
+                on_progress(100 * (backup.page_count - backup.remaining) // backup.page_count)
         detach_wal(target)
         disk.sync_file(target)
-        disk.sync_folder(target.parent)
+        disk.sync_directory(target.parent)
     except BaseException as error:
         target.unlink(missing_ok=True)
-        if isinstance(error, apsw.Error) and is_damage(error):
-            raise DatabaseDamaged(path, error) from error
+        if isinstance(error, apsw.Error) and is_corruption(error):
+            raise DatabaseCorrupted(path, error) from error
         if isinstance(error, apsw.Error | OSError):
-            raise OSError(f"the database can't be copied: {error}") from error
+            raise OSError(f"cannot copy the database: {error}") from error
         raise
     return meta
 
 
-def _enable_checksums(source: apsw.Connection, made: apsw.Connection) -> None:
+def _enable_checksums(source: apsw.Connection, destination: apsw.Connection) -> None:
     """Enable page checksums before the first page is written.
 
     The VFS enables them when it sees page 1, which a copy may write last. A source without reserved
     bytes gets none, because they would overwrite its rows.
     """
     if source.reserve_bytes("main") == CHECKSUM_BYTES:
-        made.pragma("page_size", source.pragma("page_size"))
-        made.reserve_bytes("main", CHECKSUM_BYTES)
-        made.execute("CREATE TABLE first(page); DROP TABLE first")
+        destination.pragma("page_size", source.pragma("page_size"))
+        destination.reserve_bytes("main", CHECKSUM_BYTES)
+        destination.execute("CREATE TABLE first(page); DROP TABLE first")
 
 
 def meta_of(connection: apsw.Connection) -> SnapshotMeta:
-    """Return position and membership as the connection sees them."""
+    """Return the log position and the membership in the connection's read snapshot."""
     last, _ = system_tables.position(connection)
-    return SnapshotMeta(last, system_tables.fact(connection, system_tables.MEMBERSHIP) or b"")
+    return SnapshotMeta(last, system_tables.get_fact(connection, system_tables.MEMBERSHIP) or b"")
 
 
 SQLITE_FILE: Final = b"SQLite format 3\0"
@@ -128,7 +128,7 @@ _RESERVED_AT: Final = 20
 _ROLLBACK_FORMAT: Final = b"\x01\x01"
 
 FILE_HEADER_BYTES: Final = 100
-"""The header at the beginning of a database file."""
+"""The size of SQLite's database file header."""
 
 
 def page_size(header: bytes) -> int:
@@ -147,9 +147,9 @@ def has_snapshot_format(header: bytes) -> bool:
 
 
 def detach_wal(path: Path) -> None:
-    """Make a closed file's header say that no WAL belongs to it.
+    """Switch a closed file from WAL mode to a rollback journal.
 
-    With WAL in its header a file can't be opened where nothing may be created beside it.
+    SQLite cannot open a file in WAL mode if its directory is read-only.
     """
     with closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)) as connection:
         connection.execute("PRAGMA journal_mode = DELETE")
@@ -163,69 +163,75 @@ def open_immutable(path: Path) -> apsw.Connection:
 
 
 def new_digest() -> _Hash:
-    """Return the hash that checks files, for callers that process the bytes anyway.
+    """Return a new hash object for file digests.
 
-    Processors have instructions for SHA-256: it takes half the time of BLAKE2b.
+    SHA-256 has hardware support, which makes it twice as fast as BLAKE2b.
     """
     return hashlib.sha256()
 
 
-# SQLite reads zeros for pages beyond the end of a file and does not check their checksums, so rows
-# would disappear without an error. A file without a WAL must have the length that its header says.
-# With a WAL it may be shorter, by pages that are in the WAL only.
+# SQLite reads pages beyond the end of a file as zeros and does not verify their checksums, so a
+# truncated file would lose rows silently. The following checks detect that. A file may be shorter
+# than its page count only if the missing pages are in the WAL.
 
 _WAL_HEADER: Final = struct.Struct(">16x8s8x")
-"""The salts, which each frame of this run of the WAL repeats."""
+"""The WAL header. Only the salts are unpacked, which every valid frame repeats."""
 
 _FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
-"""The page's number, and the salts."""
+"""A WAL frame header. Only the page number and the salts are unpacked."""
 
 
 def check_last_page(path: Path) -> None:
-    """Stop before a file that ends within a page. A crash may leave one, but only beside the WAL or
-    the journal that makes it whole again."""
+    """Raise DatabaseCorrupted if the file ends in the middle of a page.
+
+    A crash can leave a partial page, but only together with a WAL or journal that completes it.
+    """
     journals = [path.with_name(path.name + suffix) for suffix in ("-wal", "-journal")]
-    if not path.exists() or any(each.exists() and each.stat().st_size for each in journals):
+    if not path.exists() or any(
+        journal.exists() and journal.stat().st_size for journal in journals
+    ):
         return
     size = path.stat().st_size
     with path.open("rb") as file:
         header = file.read(18)
     page = page_size(header) if header.startswith(SQLITE_FILE) else 0
-    if page and size % page:  # Where a page has no bytes SQLite itself says that it is damaged.
-        within = ValueError(f"it ends within a page, at byte {size} of pages of {page}")
-        raise DatabaseDamaged(path, within)
+    if page and size % page:  # SQLite detects an invalid header itself.
+        error = ValueError(
+            f"the file is truncated: {size} bytes is not a multiple of the page size {page}"
+        )
+        raise DatabaseCorrupted(path, error)
 
 
 def check_all_pages(connection: apsw.Connection, path: Path) -> None:
-    """Stop before a file that lacks pages which its WAL does not have either."""
+    """Raise DatabaseCorrupted if a page is in neither the database file nor the WAL."""
     size = path.stat().st_size
     page, count = (int(connection.pragma(name)) for name in ("page_size", "page_count"))
     beyond = set(range(size // page + 1, count + 1)) - {LOCK_BYTE // page + 1}
-    if beyond and (gone := beyond - _pages_in_wal(path, page)):
-        short = ValueError(
-            f"it ends at byte {size}, and lacks {len(gone)} of the {count} pages of {page} bytes"
+    if beyond and (missing := beyond - _pages_in_wal(path, page)):
+        error = ValueError(
+            f"the file is truncated at {size} bytes: {len(missing)} of {count} pages are missing"
         )
-        raise DatabaseDamaged(path, short)
+        raise DatabaseCorrupted(path, error)
 
 
 def _pages_in_wal(path: Path, page: int) -> set[int]:
-    """Return the pages of which the WAL has a version. It reads the frames' headers alone."""
+    """Return the numbers of the pages in the WAL. Only the frame headers are read."""
     wal = path.with_name(path.name + "-wal")
-    found: set[int] = set()
+    pages: set[int] = set()
     with wal.open("rb") as file:
         (salts,) = _WAL_HEADER.unpack(os.pread(file.fileno(), _WAL_HEADER.size, 0))
         last = wal.stat().st_size - _FRAME_HEADER.size - page
-        for place in range(_WAL_HEADER.size, last + 1, _FRAME_HEADER.size + page):
-            header = os.pread(file.fileno(), _FRAME_HEADER.size, place)
+        for offset in range(_WAL_HEADER.size, last + 1, _FRAME_HEADER.size + page):
+            header = os.pread(file.fileno(), _FRAME_HEADER.size, offset)
             number, salt = _FRAME_HEADER.unpack(header)
-            if salt != salts:  # From here on it is what an earlier run has left.
+            if salt != salts:  # The remaining frames are left over from before the last reset.
                 break
-            found.add(number)
-    return found
+            pages.add(number)
+    return pages
 
 
-# File operations in one class, so that tests can make them fail. A rename or removal is durable
-# once the folder is synced, and the content once the file is.
+# File operations are in one class, so that tests can inject faults. A rename or removal is durable
+# once the directory is synced. A file's content is durable once the file is synced.
 
 
 class Disk:
@@ -234,23 +240,23 @@ class Disk:
     def sync_file(self, path: Path) -> None:
         """Sync a file.
 
-        Never for a database file that is open: closing a second descriptor of it would drop the
-        locks that SQLite holds on it. A WAL has no locks on itself.
+        Never call this on an open database file. Closing a second descriptor would release SQLite's
+        POSIX locks on the file. It is safe for a WAL, which has no locks.
         """
         with path.open("r+b") as file:
             os.fdatasync(file.fileno())
 
-    def sync_folder(self, path: Path) -> None:
-        folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    def sync_directory(self, path: Path) -> None:
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(folder)
+            os.fsync(descriptor)
         finally:
-            os.close(folder)
+            os.close(descriptor)
 
     def rename(self, source: Path, target: Path) -> None:
-        """Rename a file in one step, replacing the target."""
+        """Rename a file atomically, replacing the target."""
         os.replace(source, target)
 
     def remove(self, path: Path) -> None:
-        """Remove a file, if it is there."""
+        """Remove a file if it exists."""
         path.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Runs clients' statements on the writer's connection, on the leader and in a replay.
+"""Runs clients' statements on the writer connection, on the leader and in a replay.
 
 All clients share that connection, and every node must compute the same result for a statement.
 `Statements` runs the statement and builds its result. It coordinates five parts:
@@ -25,41 +25,49 @@ from msgspec.structs import replace
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.compiler import CompiledStatement, Compiler
 from raftsql.engine.counters import ClientCounters
-from raftsql.engine.errors import SQL_ERRORS, Undo, answer_to, code_of, invalid_text, is_exhaustion
+from raftsql.engine.errors import (
+    SQL_ERRORS,
+    StatementFailure,
+    code_of,
+    invalid_text,
+    is_exhaustion,
+    result_for_error,
+)
 from raftsql.engine.foreign_keys import ForeignKeys
 from raftsql.engine.interrupt import Interrupter
-from raftsql.engine.rowids import ROWID_MAX, ROWID_TOO_HIGH, RowidGuard
+from raftsql.engine.rowids import MAX_ROWID, ROWID_TOO_HIGH, RowidGuard
 from raftsql.engine.schema import FAIL, Schema
 from raftsql.engine.schema_state import SchemaState
 from raftsql.sql.access import CHANGES_SCHEMA
 from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Parameters, Statement, Value
 
-COMMAND_ERRORS: Final = (*SQL_ERRORS, Undo)
+COMMAND_ERRORS: Final = (*SQL_ERRORS, StatementFailure)
 
-ROWS_BYTES_MAX: Final = 8 * 1024 * 1024
+MAX_ROWS_BYTES: Final = 8 * 1024 * 1024
 """Maximum size of the rows in one result, which is sent in one message."""
 
 NO_COUNT: Final = -1
-"""`rowcount` of a statement that is not an INSERT, UPDATE or DELETE, as in Python's sqlite3."""
+"""The `rowcount` of a statement that is not an INSERT, UPDATE or DELETE, as in Python's sqlite3."""
 
-TOO_MANY_ROWS: Final = Failed(
+WRITE_RESULT_TOO_LARGE: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_TOOBIG,
-    f"the statement returns more than {ROWS_BYTES_MAX} bytes of rows; it was undone",
+    f"result too large: the statement returns more than {MAX_ROWS_BYTES} bytes of rows, so it was"
+    " rolled back",
 )
 
-TOO_MANY_READ: Final = Failed(
+READ_RESULT_TOO_LARGE: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_TOOBIG,
-    f"the query returns more than {ROWS_BYTES_MAX} bytes of rows, which is too much inside a "
-    "transaction that writes: read them in parts (LIMIT), or before its first write",
+    f"result too large: a query in a write transaction can return at most {MAX_ROWS_BYTES} bytes of"
+    " rows; use LIMIT to read them in batches, or read them before the first write",
 )
 
 _EXPOSES_CURSOR: Final = Failed(
     ErrorCode.NONDETERMINISTIC,
     0,
-    "a full-text table's column of its own name counts the searches of one process, which differ"
-    " between nodes: write `docs MATCH …`, and give functions of full-text search the table's name",
+    "the hidden column of a full-text table contains a cursor ID, which differs between nodes; use"
+    " it only in `table MATCH …` or as the first argument of a function such as bm25()",
 )
 
 
@@ -80,12 +88,12 @@ class _Result:
                 for value in row:
                     if isinstance(value, str | bytes):
                         self._size += len(value)
-                if self._size > ROWS_BYTES_MAX:
-                    too_many = TOO_MANY_READ if statement.reads else TOO_MANY_ROWS
-                    raise Undo(too_many, ran=not statement.reads)
+                if self._size > MAX_ROWS_BYTES:
+                    too_large = READ_RESULT_TOO_LARGE if statement.reads else WRITE_RESULT_TOO_LARGE
+                    raise StatementFailure(too_large, ran=not statement.reads)
                 self.rows.append(list(row))
         except UnicodeDecodeError as error:
-            raise Undo(invalid_text(error), ran=not statement.reads) from error
+            raise StatementFailure(invalid_text(error), ran=not statement.reads) from error
         finally:
             cursor.execute("")  # Resets an unfinished statement, which would block others.
 
@@ -104,23 +112,25 @@ class Statements:
         self._interrupter = interrupter
         self._cursor = connection.cursor()
         self._rowids = RowidGuard(connection)
-        self.compiler = Compiler(connection, authorizer, self.own)
+        self.compiler = Compiler(connection, authorizer, self.execute_internal)
         self.counters = ClientCounters(connection, authorizer)
-        self.foreign_keys = ForeignKeys(connection, self.own)
-        self.state = SchemaState(connection, authorizer, self.own)
+        self.foreign_keys = ForeignKeys(connection, self.execute_internal)
+        self.state = SchemaState(connection, authorizer, self.execute_internal)
         self.state.listeners.append(self.compiler.clear_cache)
         self.was_read = self.had_effect = False
         """Whether the last statement of an interactive transaction was a query, and whether other
         nodes have to run it too."""
         self._failed_row = -1
-        """The row of parameters that failed in a transaction, counted from 0."""
+        """The zero-based index of the parameter row that failed in a transaction, or -1."""
 
     @property
     def schema(self) -> Schema:
         return self._authorizer.schema
 
-    def own(self, sql: str, bindings: Parameters = None, *, can_cache: bool = True) -> list[Any]:
-        """Run one of raftsql's own statements, which is neither authorized nor interrupted."""
+    def execute_internal(
+        self, sql: str, bindings: Parameters = None, *, can_cache: bool = True
+    ) -> list[Any]:
+        """Run an internal statement, bypassing the authorizer and the interrupter."""
         internal, self._authorizer.internal = self._authorizer.internal, True
         check, self._interrupter.check = self._interrupter.check, None
         try:
@@ -152,9 +162,9 @@ class Statements:
         """Run several statements, and return the sum of their changes."""
         self.counters.load(counters)
         changes, rowid = NO_COUNT, 0
-        for each in statements:
+        for item in statements:
             result = _Result()
-            statement = self._run(each.sql, each.parameters, result)
+            statement = self._run(item.sql, item.parameters, result)
             if statement.changes_rows:
                 changes = max(changes, 0) + result.changes
             if statement.inserts:
@@ -229,7 +239,7 @@ class Statements:
 
     def _start_new(self, statement: CompiledStatement) -> None:
         if statement.exposes_cursor:  # Also in a query: the ID could decide whether it fails.
-            raise Undo(_EXPOSES_CURSOR, ran=False)
+            raise StatementFailure(_EXPOSES_CURSOR, ran=False)
         if self._authorizer.dropped is not None and not statement.explains:
             self.foreign_keys.check_drop(self._authorizer.dropped)
         self.state.start_statement(statement)
@@ -277,7 +287,7 @@ class Statements:
         switch to this method at different rows."""
         changes, check_rowids = self.connection.changes, self._rowids.check
         # A virtual table may have left a last_insert_rowid() that is too high.
-        is_stale = self.connection.last_insert_rowid() > ROWID_MAX
+        is_stale = self.connection.last_insert_rowid() > MAX_ROWID
         self._rowids.start(use_hook=not statement.is_quick or is_stale)
 
         def checked() -> Iterator[Any]:
@@ -322,25 +332,25 @@ class Statements:
     # Errors.
 
     def failure(self, error: Exception, sql: str) -> Failed:
-        """Return the result for an error, or raise MachineStopped if this node has failed."""
+        """Return the result for an error, or raise StateMachineStopped if this node has failed."""
         self.state.after_undo()
-        refusal, self._authorizer.refusal = self._authorizer.refusal, None
+        rejection, self._authorizer.rejection = self._authorizer.rejection, None
         row, self._failed_row = self._failed_row, -1
         if self._interrupter.error is not None:
             return self._interrupter.error
-        if isinstance(error, Undo):
-            failed = error.answer
+        if isinstance(error, StatementFailure):
+            failed = error.result
         elif self._rowids.is_exceeded:
             failed = ROWID_TOO_HIGH
         else:
-            failed = answer_to(error, sql, refusal=refusal)
+            failed = result_for_error(error, sql, rejection=rejection)
         return failed if row < 0 else replace(failed, row=row)
 
     def must_undo(self, error: Exception) -> bool:
         """Return whether a failed statement has left changes that a replay must not repeat."""
         if is_exhaustion(code_of(error)):
             return True
-        return self._rowids.is_exceeded or (isinstance(error, Undo) and error.ran)
+        return self._rowids.is_exceeded or (isinstance(error, StatementFailure) and error.ran)
 
     def may_keep_rows(self, error: Exception, sql: str) -> bool:
         """Return whether a failed statement may have kept its earlier rows on purpose, as OR FAIL,
@@ -350,8 +360,10 @@ class Statements:
         return self.schema.uses_fail or FAIL.search(sql) is not None
 
     def was_undone(self, error: Exception) -> bool:
-        """Return whether SQLite has undone a failed statement that does not use FAIL, and nothing
-        else. After other errors than a violated constraint, some rows may remain."""
+        """Return whether SQLite has rolled back exactly the failed statement, assuming no OR FAIL.
+
+        That is guaranteed only for constraint violations. Other errors may leave some rows behind.
+        """
         return (
             self._has_conflict_resolution(error)
             and self.connection.in_transaction

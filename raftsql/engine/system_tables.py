@@ -1,8 +1,9 @@
-"""The tables of raftsql inside the database file, changed in the same transactions as the user's.
+"""raftsql's system tables, which are updated in the same transactions as the user's data.
 
-Their names begin with `sqlite_raftsql_`, so SQLite refuses to drop, alter or index them. In
-sqlite_schema their type is `TABLE`: SQLite takes it for `table`, and programs that list all tables
-`WHERE type = 'table'` don't meet them. Both need a writable schema briefly; nothing else does.
+Their names start with `sqlite_raftsql_`, so SQLite does not allow dropping, altering or indexing
+them. Their type in sqlite_schema is uppercase `TABLE`. SQLite treats that like `table`, but tools
+that list tables with `WHERE type = 'table'` do not see them. Creating the tables and setting their
+type briefly requires a writable schema.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import apsw
 import msgspec
 
 from raftsql.engine.connection import FORMAT_VERSION
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.raft.messages import Position
 from raftsql.sql.access import NO_USERS, Access, decode_access
 
@@ -41,7 +42,7 @@ CREATE TABLE sqlite_raftsql_history(
 ) STRICT;
 INSERT INTO sqlite_raftsql_position VALUES (0, 0, 0, x'');
 """
-"""The history has the changes of each entry while the cluster is watched."""
+"""The SQL that creates the system tables. The history table holds the change feed."""
 
 _SET_TYPE: Final = "UPDATE sqlite_schema SET type = '{}' WHERE name GLOB 'sqlite_raftsql_*';"
 
@@ -49,48 +50,48 @@ _ANY_LISTED: Final = (
     "SELECT 1 FROM sqlite_schema WHERE name GLOB 'sqlite_raftsql_*' AND type != 'TABLE'"
 )
 
-# One row a batch of commands: its last place in the log, and the answers that clients may ask for
-# again. The newest row is the position; older ones stay while an answer in them does. So a batch
-# costs one insert and one delete, nearly always in the same page.
+# The position table has one row per batch of commands, with the batch's last index and the results
+# that clients may retry. The newest row is the applied position. An older row stays until all its
+# results are acknowledged. A batch thus costs one insert and one delete, usually in the same page.
 
 POSITION_SQL: Final = (
     "SELECT log_index, term, clock_ms FROM main.sqlite_raftsql_position"
     " ORDER BY log_index DESC LIMIT 1"
 )
-"""The applied index, its term and its clock, which identify a read snapshot."""
+"""A query for the applied index, term and clock, which identify a read snapshot."""
 
 MEMBERSHIP: Final = "membership"
 
 FORMAT: Final = "format"
 
 OUTVOTED: Final = "outvoted"
-"""The most recent `OutvotedLeader`."""
+"""The name of the fact that stores the most recent `OutvotedLeader`."""
 
 AGE: Final = "age"
-"""The steady time by which sessions expire, in ms."""
+"""The name of the fact that stores the monotonic clock for session expiry, in milliseconds."""
 
 WATCHED: Final = "watched"
-"""Whether changes are recorded: `Watched` of `raftsql.engine.changes`."""
+"""The name of the fact that stores `raftsql.engine.changes.Watched`."""
 
 ACCESS: Final = "access"
-"""Users and grants: `Access` of `raftsql.sql.access`."""
+"""The name of the fact that stores the users and grants (`raftsql.sql.access.Access`)."""
 
 
 def create(connection: apsw.Connection) -> None:
-    """Create the tables if the file has none; refuse a file of another format."""
+    """Create the system tables if they are missing. Reject a file with another format version."""
     if connection.table_exists("main", "sqlite_raftsql_position"):
-        found = fact(connection, FORMAT)
-        if found != b"%d" % FORMAT_VERSION:
-            raise MachineStopped(
-                f"the database {connection.filename} has format {found!r}, this program"
-                f" {FORMAT_VERSION}: start the release of raftsql that wrote it"
+        value = get_fact(connection, FORMAT)
+        if value != b"%d" % FORMAT_VERSION:
+            raise StateMachineStopped(
+                f"database {connection.filename} has format version {value!r}, but this release"
+                f" needs version {FORMAT_VERSION}; use the release of raftsql that created it"
             )
         if connection.execute(_ANY_LISTED).fetchall():  # A crash has interrupted a VACUUM.
             _define(connection, _SET_TYPE.format("TABLE"))
         return
     connection.execute("BEGIN IMMEDIATE")
     _define(connection, TABLES + _SET_TYPE.format("TABLE"))
-    keep_fact(connection, FORMAT, b"%d" % FORMAT_VERSION)
+    set_fact(connection, FORMAT, b"%d" % FORMAT_VERSION)
     connection.execute("COMMIT")
 
 
@@ -106,7 +107,7 @@ def _define(connection: apsw.Connection, tables: str) -> None:
 
 @contextmanager
 def listed(connection: apsw.Connection) -> Iterator[None]:
-    """Give our tables the type `table` for a VACUUM, which copies no others."""
+    """Temporarily give the system tables the type `table`, because VACUUM copies only that type."""
     _define(connection, _SET_TYPE.format("table"))
     try:
         yield
@@ -114,32 +115,34 @@ def listed(connection: apsw.Connection) -> Iterator[None]:
         _define(connection, _SET_TYPE.format("TABLE"))
 
 
-_STAND_INS: Final = "".join(
+_PLACEHOLDER_TABLES: Final = "".join(
     f"CREATE TEMP TABLE {definition};"
     for definition in re.findall(r"CREATE TABLE (.*?);", TABLES, re.DOTALL)
 )
 
 
 def hide(connection: apsw.Connection) -> None:
-    """Hide our tables from a reader behind empty ones of the same names: SQLite looks for a name
-    without a schema in `temp` first."""
+    """Hide the system tables from a reader behind empty temporary tables with the same names.
+
+    SQLite resolves an unqualified name in `temp` first.
+    """
     connection.execute("PRAGMA query_only = OFF")
-    _define(connection, _STAND_INS)
+    _define(connection, _PLACEHOLDER_TABLES)
     connection.execute("PRAGMA query_only = ON")
 
 
-def fact(connection: apsw.Connection, name: str) -> bytes | None:
+def get_fact(connection: apsw.Connection, name: str) -> bytes | None:
     sql = "SELECT value FROM main.sqlite_raftsql_facts WHERE name = ?"
-    found: Any = connection.execute(sql, (name,)).get
-    return None if found is None else bytes(found)
+    value: Any = connection.execute(sql, (name,)).get
+    return None if value is None else bytes(value)
 
 
-KEEP_FACT: Final = "INSERT OR REPLACE INTO sqlite_raftsql_facts VALUES (?, ?)"
+SET_FACT: Final = "INSERT OR REPLACE INTO sqlite_raftsql_facts VALUES (?, ?)"
 
 
-def keep_fact(connection: apsw.Connection, name: str, value: bytes) -> None:
-    """Store a fact in the open transaction."""
-    connection.execute(KEEP_FACT, (name, value))
+def set_fact(connection: apsw.Connection, name: str, value: bytes) -> None:
+    """Store a named value in the facts table, in the open transaction."""
+    connection.execute(SET_FACT, (name, value))
 
 
 class OutvotedLeader(msgspec.Struct, array_like=True, frozen=True):
@@ -155,33 +158,33 @@ class OutvotedLeader(msgspec.Struct, array_like=True, frozen=True):
 
 
 def outvoted_leader(connection: apsw.Connection) -> OutvotedLeader:
-    found = fact(connection, OUTVOTED)
-    return msgspec.msgpack.decode(found, type=OutvotedLeader) if found else OutvotedLeader()
+    value = get_fact(connection, OUTVOTED)
+    return msgspec.msgpack.decode(value, type=OutvotedLeader) if value else OutvotedLeader()
 
 
 def access(connection: apsw.Connection) -> Access:
-    found = fact(connection, ACCESS)
-    return NO_USERS if found is None else decode_access(found)
+    value = get_fact(connection, ACCESS)
+    return NO_USERS if value is None else decode_access(value)
 
 
 def position(connection: apsw.Connection) -> tuple[Position, int]:
-    """Return the last applied place in the log, and the clock of the last command."""
+    """Return the last applied log position, and the clock of the last command."""
     index, term, clock_ms = connection.execute(POSITION_SQL).get
     return Position(index=index, term=term), clock_ms
 
 
-KEEP_BATCH: Final = "INSERT INTO sqlite_raftsql_position VALUES (?, ?, ?, ?)"
+INSERT_BATCH: Final = "INSERT INTO sqlite_raftsql_position VALUES (?, ?, ?, ?)"
 
-DROP_BATCH: Final = "DELETE FROM sqlite_raftsql_position WHERE log_index = ?"
+DELETE_BATCH: Final = "DELETE FROM sqlite_raftsql_position WHERE log_index = ?"
 
 
-ANSWERS: Final = "SELECT log_index, answers FROM sqlite_raftsql_position ORDER BY log_index"
-"""The last index of each batch, and its answers."""
+RESULTS: Final = "SELECT log_index, answers FROM sqlite_raftsql_position ORDER BY log_index"
+"""A query for the last index and the packed results of each stored batch."""
 
 SESSIONS: Final = (
     "SELECT number, nonce, keep_ms, active_ms FROM sqlite_raftsql_sessions ORDER BY number"
 )
 
-KEEP_SESSION: Final = "INSERT OR REPLACE INTO sqlite_raftsql_sessions VALUES (?, ?, ?, ?)"
+UPSERT_SESSION: Final = "INSERT OR REPLACE INTO sqlite_raftsql_sessions VALUES (?, ?, ?, ?)"
 
-DROP_SESSION: Final = "DELETE FROM sqlite_raftsql_sessions WHERE number = ?"
+DELETE_SESSION: Final = "DELETE FROM sqlite_raftsql_sessions WHERE number = ?"

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.engine.connection import coded
+from raftsql.engine.errors import with_code
 
 CHECK_BYTES: Final = 1 << 20
 """Number of bytes that are written between two measurements of the free space."""
@@ -24,7 +24,7 @@ def shares_disk(database: Path) -> bool:
     """Return whether SQLite's temporary files are on the same file system as the database."""
     # SQLite searches in this order: https://sqlite.org/tempfiles.html#tempdir
     candidates = os.getenv("SQLITE_TMPDIR"), os.getenv("TMPDIR"), "/var/tmp", "/usr/tmp", "/tmp"
-    usable = (each for each in candidates if each and os.access(each, os.W_OK | os.X_OK))
+    usable = (path for path in candidates if path and os.access(path, os.W_OK | os.X_OK))
     return Path(next(usable, ".")).stat().st_dev == database.parent.stat().st_dev
 
 
@@ -53,9 +53,9 @@ class ReserveVFS(apsw.VFS):
             message = (
                 "database or disk is full: the query's temporary files would leave less than"
                 f" {self._reserve_bytes >> 20} MiB free. Sort or group fewer rows, free disk space,"
-                " or lower free_bytes_min"
+                " or lower min_free_bytes"
             )
-            raise coded(apsw.FullError(message), apsw.SQLITE_FULL)
+            raise with_code(apsw.FullError(message), apsw.SQLITE_FULL)
 
 
 class _ReserveFile(apsw.VFSFile):

@@ -14,11 +14,11 @@ import apsw
 from msgspec import Raw
 from msgspec.structs import replace
 
-from raftsql.engine.answers import Answer, Answers, changed_answer, tables_written
 from raftsql.engine.chunks import StatementLog
 from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.interrupt import ABANDONED, Check
 from raftsql.engine.pipeline import Executed, Pipeline, WriteRequest
+from raftsql.engine.read_set import ReadSet, RecordedRead, find_changed_read, tables_written
 from raftsql.engine.replay import digest_in_transaction, replay_statements
 from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.raft.messages import Entry
@@ -39,7 +39,8 @@ from raftsql.sql.commands import (
 ABORTED: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_ABORT_ROLLBACK,
-    "an error has ended this transaction; nothing of it happened. ROLLBACK, then begin again",
+    "the transaction was aborted by an earlier error, and none of it was applied; run ROLLBACK and"
+    " start again",
     ended=True,
 )
 
@@ -61,9 +62,9 @@ class OpenTransaction:
         self._all_cheap = True
         self._clock_ms = writer.clock_ms
         self.aborted = False
-        """Whether an error has rolled it back, so that only `roll_back` is possible."""
+        """Whether an error has rolled the transaction back, so that only `roll_back` is valid."""
         self._command: Executed | None = None
-        """Its command, once `commit` has succeeded."""
+        """The transaction's command, once `commit` has succeeded."""
         if pipeline.is_open:
             with writer.guard:
                 self.restore()
@@ -71,7 +72,7 @@ class OpenTransaction:
 
     @property
     def is_cheap(self) -> bool:
-        """Whether its statements may be replayed in the event loop."""
+        """Whether the transaction's statements may be replayed in the event loop."""
         logged = self.logged
         is_small = len(logged) <= MAX_CHEAP_STATEMENTS and logged.size <= MAX_CHEAP_BYTES
         return self._all_cheap and is_small and not logged.chunk_count
@@ -139,18 +140,20 @@ class OpenTransaction:
         logged = LoggedStatement(work, Raw(body), self._clock_ms, seed, digest, failed)
         return self.logged.append(logged)
 
-    def changed_answer(
+    def find_changed_read(
         self,
-        answers: Answers,
+        read_set: ReadSet,
         entries: Sequence[Entry] | None,
         *,
         clock_ms: int,
         seed: int,
         check: Check,
-    ) -> Answer | None:
-        """Return the first read result that these entries may have changed, or None if all of the
-        results still hold. `entries` is None if there are too many to examine. A result counts as
-        changed if `check` interrupts its query."""
+    ) -> RecordedRead | None:
+        """Return the first read whose result these entries may have changed, or None.
+
+        `entries` is None if there are too many to examine. A read counts as changed if `check`
+        interrupts its query.
+        """
         writer = self._writer
         with writer.guard:
             self._pipeline.open()
@@ -158,7 +161,7 @@ class OpenTransaction:
             cache = writer.statements.compiler.cache
             written = None if entries is None else tables_written(entries, cache, self.settings)
             writer.interrupter.start(check)
-            changed = changed_answer(writer.statements, answers, written)
+            changed = find_changed_read(writer.statements, read_set, written)
             writer.interrupter.finish()
             if not writer.connection.in_transaction:  # A query has run out of memory.
                 self._pipeline.unwind()

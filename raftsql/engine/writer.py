@@ -1,5 +1,7 @@
-"""The writing connection. Rows, log position, membership and the answers of sessions commit
-together.
+"""The writer connection and the replicated state that is kept in memory.
+
+Rows, the log position, the membership and the results in sessions are committed in one SQLite
+transaction. A rollback also restores the state in memory.
 """
 
 from __future__ import annotations
@@ -13,26 +15,26 @@ import apsw
 from raftsql.engine import system_tables
 from raftsql.engine.changes import JOIN, Recorder, begin_history, watched
 from raftsql.engine.connection import open_writer
-from raftsql.engine.errors import DatabaseLocked, Interrupted, MachineStopped, stop_for
+from raftsql.engine.errors import DatabaseLocked, Interrupted, StateMachineStopped, fatal_error_for
 from raftsql.engine.interrupt import PROGRESS_STEPS, Interrupter
-from raftsql.engine.sessions import FRESH_BYTES_MAX, Sessions
+from raftsql.engine.sessions import MAX_UNSAVED_BYTES, Sessions
 from raftsql.engine.statements import Statements
 from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.messages import Entry, Position
-from raftsql.sql.access import Change, RemoveUser, changed
+from raftsql.sql.access import Change, RemoveUser, apply_change
 from raftsql.sql.commands import PRAGMA_SETTINGS, USER_SHIFT, Counters, Settings, encode
 
 UNSET: Final = -1
-"""No command has set the connection's settings yet."""
+"""The value of `Writer.settings` before the first command."""
 
 DEFER: Final = int(Settings.DEFER_FOREIGN_KEYS)
 
 WAL_HEADER_BYTES: Final = 24
-"""The header of each page in the WAL."""
+"""The size of the header before each page in the WAL."""
 
 
 class Guard:
-    """Surrounds all work on a writer. Any error that is not a result closes the writer."""
+    """A context manager for all work on a `Writer`. An unexpected exception closes the writer."""
 
     __slots__ = ("_writer",)
 
@@ -41,7 +43,7 @@ class Guard:
 
     def __enter__(self) -> None:
         if self._writer.is_stopped:
-            raise MachineStopped("the machine has stopped")
+            raise StateMachineStopped("the state machine has stopped")
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: object
@@ -49,9 +51,9 @@ class Guard:
         if error is None or isinstance(error, DatabaseLocked):
             return
         self._writer.close()
-        cause = error.__cause__ if isinstance(error, MachineStopped) else error
+        cause = error.__cause__ if isinstance(error, StateMachineStopped) else error
         if isinstance(cause, apsw.Error):
-            raise stop_for(self._writer.path, cause) from error
+            raise fatal_error_for(self._writer.path, cause) from error
 
 
 class Writer:
@@ -62,20 +64,20 @@ class Writer:
         self._vfs = vfs
         self.guard = Guard(self)
         self.is_stopped = False
-        """Whether it is closed, by its owner or by an error."""
+        """Whether the connection is closed, by `close` or after an error."""
         self.interrupter = Interrupter()
         self.wal_bytes = 0
-        """Bytes of the WAL that a checkpoint has not yet moved, as of the last commit."""
+        """The size of the WAL in bytes, as of the last commit."""
         self.wait_for_lock: Callable[[int], bool] = lambda tries: False
-        """Called with the number of failed attempts while another process holds the write lock.
-        Returns whether to try again."""
+        """The busy handler. It receives the number of failed attempts while another process has
+        locked the database, and returns whether to try again."""
         self._connect()
         self.applied, self.clock_ms = system_tables.position(self.connection)
-        self.membership = system_tables.fact(self.connection, system_tables.MEMBERSHIP) or b""
+        self.membership = system_tables.get_fact(self.connection, system_tables.MEMBERSHIP) or b""
         self.outvoted = system_tables.outvoted_leader(self.connection)
         self.sessions = Sessions(self.connection)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
-        """The replicated state in memory, as the last commit left it."""
+        """The in-memory replicated state as of the last commit."""
 
     def _connect(self) -> None:
         self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self._vfs)
@@ -86,14 +88,14 @@ class Writer:
         self.access = system_tables.access(self.connection)
         self.statements.compiler.set_access(self.access)
         self._control = self.connection.cursor()
-        # A restored file keeps the size that its pages have.
+        # A restored file keeps its original page size.
         self._wal_page_bytes = self.connection.pragma("page_size") + WAL_HEADER_BYTES
         self.connection.set_wal_hook(self._count_wal)
         self.settings = UNSET
-        """The current settings, which include the user's number."""
+        """The current settings, including the user ID."""
         self.watched = watched(self.connection)
         self.recorder: Recorder | None = None
-        """Records changes while the cluster is watched."""
+        """The change recorder, or None if no client is watching."""
         if self.watched.until_ms:
             self.recorder = Recorder(self.statements, self.pinned)
 
@@ -107,7 +109,7 @@ class Writer:
         return apsw.SQLITE_OK
 
     def reconnect(self) -> None:
-        """Replace the connection by a fresh one.
+        """Replace the connection with a new one.
 
         The old connection is closed last: without any connection, the next reader would have to
         recover the database and could find it locked.
@@ -147,16 +149,21 @@ class Writer:
         self.authorizer.internal, self.authorizer.savepoints = False, counters is not None
 
     def use_settings(self, settings: int) -> None:
-        """Switch to the settings and the user of a command. This works inside a transaction, unlike
-        PRAGMA foreign_keys, and it is safe there because no command leaves a violation behind."""
+        """Switch to the settings and the user of a command.
+
+        Unlike PRAGMA foreign_keys, this works inside a transaction. That is safe because no command
+        leaves an unresolved violation.
+        """
         statements = self.statements
         if self.settings == UNSET or (settings ^ self.settings) & PRAGMA_SETTINGS:
             keys = int(bool(settings & Settings.FOREIGN_KEYS))
             self.connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, keys)
             recursive = int(bool(settings & Settings.RECURSIVE_TRIGGERS))
-            statements.own(f"PRAGMA recursive_triggers = {recursive}", can_cache=False)
+            statements.execute_internal(f"PRAGMA recursive_triggers = {recursive}", can_cache=False)
             defers = bool(settings & DEFER)
-            statements.own(f"PRAGMA defer_foreign_keys = {int(defers)}", can_cache=False)
+            statements.execute_internal(
+                f"PRAGMA defer_foreign_keys = {int(defers)}", can_cache=False
+            )
             statements.foreign_keys.defers_all = defers
             statements.compiler.clear_cache()  # These settings change the bytecode.
         statements.foreign_keys.drops_may_cascade = bool(settings & Settings.EXPLICIT_FOREIGN_KEYS)
@@ -170,8 +177,8 @@ class Writer:
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
             or statements.state.has_savepoints  # The next command would see their names.
-            or self.sessions.fresh_bytes > FRESH_BYTES_MAX
-            or (recorder is not None and recorder.waiting_bytes > FRESH_BYTES_MAX)
+            or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES
+            or (recorder is not None and recorder.waiting_bytes > MAX_UNSAVED_BYTES)
         )
 
     def advance_clock(self, clock_ms: int) -> None:
@@ -181,37 +188,43 @@ class Writer:
     def set_membership(self, membership: bytes) -> None:
         """Store a membership in the open transaction."""
         self.membership = membership
-        self.statements.own(system_tables.KEEP_FACT, [system_tables.MEMBERSHIP, membership])
+        self.statements.execute_internal(
+            system_tables.SET_FACT, [system_tables.MEMBERSHIP, membership]
+        )
 
     def record_outvoted(self, leader: OutvotedLeader) -> None:
         """Store, in a transaction of its own, that a majority has found a leader's data corrupt."""
         with self.guard:
-            self.statements.own(system_tables.KEEP_FACT, [system_tables.OUTVOTED, encode(leader)])
+            self.statements.execute_internal(
+                system_tables.SET_FACT, [system_tables.OUTVOTED, encode(leader)]
+            )
         self.outvoted = leader
 
     def change_access(self, change: Change, by: int, index: int) -> None:
-        """Change users, grants or keys in the open transaction, or raise InvalidAccessChange. The
-        sessions of a removed user end.
+        """Change users or grants in the open transaction. Removing a user closes its sessions.
 
-        The old values are overwritten, because backups contain freed pages, and keys in them may
-        still be valid.
+        The old values are overwritten with zeros, because backups include free pages and the
+        secrets in them may still be valid.
+
+        Raises:
+            InvalidAccessChange: The change is not allowed.
         """
         before = self.access
-        self.access = changed(before, change, by=by, index=index)
+        self.access = apply_change(before, change, by=by, index=index)
         self.connection.pragma("secure_delete", True)
-        system_tables.keep_fact(self.connection, system_tables.ACCESS, encode(self.access))
+        system_tables.set_fact(self.connection, system_tables.ACCESS, encode(self.access))
         self.connection.pragma("secure_delete", False)
         if isinstance(change, RemoveUser):
             self.sessions.close_of(before.users[change.name].number)
         self.statements.compiler.set_access(self.access)
 
     def end_history(self, index: int, seed: int) -> None:
-        """Let no client go on from a position before this index: other entries may stand there."""
+        """Invalidate the change feed positions before `index`, whose entries may have been lost."""
         begin_history(self.connection, index, self.clock_ms, seed)
         self.watched, self.recorder = watched(self.connection), None
 
     def commit(self, last: Entry | Position) -> None:
-        """Commit the open transaction as the application of everything up to `last`."""
+        """Commit the open transaction, and record `last` as the applied position."""
         self.authorizer.internal = True
         if self.recorder is not None:
             self.recorder.save()
@@ -223,11 +236,10 @@ class Writer:
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         self.statements.state.end_transaction()
         if bool(self.watched.until_ms) != (self.recorder is not None):
-            self.reconnect()  # SQLite compiles statements differently for a hook.
+            self.reconnect()  # SQLite compiles statements differently with a preupdate hook.
 
     def _invalidate_readers(self) -> None:
-        """Make readers load the schema again: SQLite does not notify them of new statistics of
-        ANALYZE."""
+        """Make readers reload the schema. SQLite does not notify them of new ANALYZE statistics."""
         version = self.connection.pragma("schema_version")
         self.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
         try:
@@ -237,7 +249,7 @@ class Writer:
         self.authorizer.readers_are_stale = False
 
     def roll_back(self) -> None:
-        """Roll back the transaction, unless SQLite has done so, and the state in memory."""
+        """Roll back the transaction if it is still open, and restore the state in memory."""
         self.authorizer.internal = True
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")

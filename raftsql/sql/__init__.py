@@ -1,1 +1,1 @@
-"""The text of a statement: tokens, kind, verdict, and the commands of the log."""
+"""Statement classification and validation, permissions, and the format of logged commands."""

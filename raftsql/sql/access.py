@@ -1,9 +1,11 @@
-"""Users, their roles and grants.
+"""Users, roles and grants.
 
-All of this is replicated state and changes by commands in log order, so every node judges a command
-by the rights that its user has at that place in the log. `changed` computes one change. Roles are
-cumulative and hold for all tables; a grant holds for one. Changing the schema takes the role
-`write`. Views and triggers grant nothing: a user needs the rights to all tables that they touch.
+This is replicated state. It changes only through commands in the log (see `apply_change`), so every
+node checks a command against the permissions that its user had at that index.
+
+A role applies to all tables, and includes the roles below it. A grant applies to one table.
+Changing the schema requires the `write` role. Views and triggers confer no permissions: the user
+needs permission for every table that they access.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import msgspec
 
 
 class Role(IntEnum):
-    """A user's right to all tables, or to one table by a grant."""
+    """A permission level, for all tables (a role) or for one table (a grant)."""
 
     NONE = 0
     READ = 1
@@ -29,49 +31,51 @@ READS: Final = 1
 WRITES: Final = 2
 
 CHANGES_SCHEMA: Final = 3
-"""Kinds of use: CHANGES_SCHEMA changes the schema, and is of no table in particular."""
+"""The operations that need permission. CHANGES_SCHEMA does not apply to a specific table."""
 
 Use = tuple[int, str]
-"""A kind of use, and the table's name in small letters."""
+"""An operation and the lowercase name of its table."""
 
-NUMBER_MAX: Final = 4095
-"""Users have numbers, of which a command's header holds 12 bits."""
+MAX_USER_NUMBER: Final = 4095
+"""The highest user ID. A command's header has 12 bits for it."""
 
-NAME_MAX: Final = 64
-"""Characters of a user's name: it stands in logs and in lists."""
+MAX_NAME_LENGTH: Final = 64
+"""Maximum number of characters in a user name."""
 
-_OF_ALL_TABLES: Final = frozenset({"dbstat", "bytecode", "tables_used", "pragma_foreign_key_check"})
-"""They show pages or rowids of all tables, so a grant for some tables is not enough."""
+_CROSS_TABLE_SOURCES: Final = frozenset(
+    {"dbstat", "bytecode", "tables_used", "pragma_foreign_key_check"}
+)
+"""Tables that expose the pages or rowids of all tables. Reading them requires the `read` role."""
 
-CATALOGUES: Final = frozenset(
+CATALOG_TABLES: Final = frozenset(
     {"sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema"}
 )
-"""Every user may read the list of tables: drivers and tools ask."""
+"""The schema tables. Every user may read them, because drivers and tools depend on that."""
 
 ALL_TABLES: Final = ""
-"""Stands for the role where a table name is expected."""
+"""The key that represents all tables in `User.readable_since`."""
 
 _FOLD: Final = {letter: letter + 32 for letter in range(ord("A"), ord("Z") + 1)}
 
 
-def folded(name: str) -> str:
-    """Return a table's name as SQLite compares it: only ASCII letters have another case."""
+def fold_name(name: str) -> str:
+    """Return a name in lowercase, as SQLite compares names. Only ASCII letters are converted."""
     return name.translate(_FOLD)
 
 
 class User(msgspec.Struct, array_like=True, frozen=True):
-    """A user. `repr` shows neither the password nor its hash."""
+    """A user account. Its `repr` omits the password hash."""
 
     number: int
-    """Part of each command; reused only after all other numbers."""
+    """The user ID, which every command carries. IDs are reused only after they wrap around."""
     name: str
     secret: bytes
     """The hash of the password, encrypted with the cluster's secret."""
     since: int
-    """The log index at which the password was set; older tokens are invalid."""
+    """The log index at which the password was set. Older tokens are invalid."""
     role: Role = Role.NONE
     tables: dict[str, Role] = {}
-    """Grants, by the table's name in small letters."""
+    """The user's grants, keyed by lowercase table name."""
     readable_since: dict[str, int] = {}
     """The log index since which the user could read a table without interruption, for each granted
     table. A role that can read is listed under ALL_TABLES."""
@@ -80,7 +84,7 @@ class User(msgspec.Struct, array_like=True, frozen=True):
 
     def can_read_since(self, table: str) -> int | None:
         """Return the log index since which a table is readable, or None if it is not readable."""
-        return self.readable_since.get(folded(table), self.readable_since.get(ALL_TABLES))
+        return self.readable_since.get(fold_name(table), self.readable_since.get(ALL_TABLES))
 
     def __repr__(self) -> str:
         return f"<user {self.name}, role {self.role.name.lower()}>"
@@ -93,51 +97,52 @@ class Access(msgspec.Struct, array_like=True, frozen=True):
     last_number: int = 0
 
     @property
-    def on(self) -> bool:
-        """Whether clients have to log in, which holds as soon as there are users."""
+    def is_enabled(self) -> bool:
+        """Whether clients must authenticate, which is the case once a user exists."""
         return bool(self.users)
 
-    def numbered(self, number: int) -> User | None:
+    def user_by_number(self, number: int) -> User | None:
         return next((user for user in self.users.values() if user.number == number), None)
 
-    def rights(self, number: int) -> Rights | None:
-        """Return the rights of a user by number; None allows everything."""
+    def permissions(self, number: int) -> Permissions | None:
+        """Return the permissions of the user with this ID, or None if they are unrestricted."""
         if not self.users:
             return None
-        user = self.numbered(number)
+        user = self.user_by_number(number)
         if user is None:
-            return Rights("(removed)", Role.NONE, {})
-        return None if user.role >= Role.WRITE else Rights(user.name, user.role, user.tables)
+            return Permissions("(removed)", Role.NONE, {})
+        return None if user.role >= Role.WRITE else Permissions(user.name, user.role, user.tables)
 
 
-class Rights(NamedTuple):
-    """The rights of a user with a role below `write`."""
+class Permissions(NamedTuple):
+    """The permissions of a user whose role is below `write`."""
 
     name: str
     role: Role
     tables: dict[str, Role]
 
-    def problem(self, uses: Iterable[Use], known: Mapping[str, str]) -> str | None:
-        """Return the reason why a statement with these uses may not run, or None.
+    def denial_reason(self, uses: Iterable[Use], known: Mapping[str, str]) -> str | None:
+        """Return why a statement with these uses is denied, or None if it is allowed.
 
-        `known` maps every table and view to the table whose grant counts: for the tables beneath a
-        virtual one, that is the virtual one. Other names belong to the statement itself, or are
-        functions that return rows.
+        `known` maps each table and view to the table whose grants apply (`Schema.grant_tables`).
+        Any other name is a common table expression or a table-valued function.
         """
-        for need, table in sorted(uses):
-            if not self._allows(need, table, known):
-                return f"user {self.name} may not {_VERB[need]} {table or 'the schema'}"
+        for operation, table in sorted(uses):
+            if not self._allows(operation, table, known):
+                return f"user {self.name} may not {_VERB[operation]} {table or 'the schema'}"
         return None
 
-    def _allows(self, need: int, table: str, known: Mapping[str, str]) -> bool:
-        if need == CHANGES_SCHEMA:
+    def _allows(self, operation: int, table: str, known: Mapping[str, str]) -> bool:
+        if operation == CHANGES_SCHEMA:
             return False
-        if need == READS and (self.role >= Role.READ or table in CATALOGUES):
+        if operation == READS and (self.role >= Role.READ or table in CATALOG_TABLES):
             return True
-        governing = known.get(table)
-        if governing is None:
-            return need == READS and not (table.startswith("sqlite_") or table in _OF_ALL_TABLES)
-        return self.tables.get(governing, Role.NONE) >= need
+        grant_tables = known.get(table)
+        if grant_tables is None:
+            return operation == READS and not (
+                table.startswith("sqlite_") or table in _CROSS_TABLE_SOURCES
+            )
+        return self.tables.get(grant_tables, Role.NONE) >= operation
 
 
 _VERB: Final = {READS: "read", WRITES: "write to", CHANGES_SCHEMA: "change"}
@@ -156,7 +161,7 @@ class AddUser(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class SetSecret(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """A new password; every token and connection made with the old one ends."""
+    """Set a new password, which invalidates the tokens and connections that used the old one."""
 
     name: str
     secret: bytes
@@ -167,7 +172,7 @@ class RemoveUser(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class Grant(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """A role, or with `table` a right to that table alone."""
+    """Set a user's role or, if `table` is given, grant access to that table."""
 
     name: str
     role: Role
@@ -175,7 +180,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True, tag=4):
 
 
 class Revoke(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """Takes the role away, or with `table` the grant for that table."""
+    """Remove a user's role or, if `table` is given, the grant for that table."""
 
     name: str
     table: str = ""
@@ -189,17 +194,17 @@ decode_change = msgspec.msgpack.Decoder(Change).decode
 
 
 class InvalidAccessChange(Exception):
-    """The change is not possible; the message is for the user."""
+    """A change to users or grants is not allowed. The message is shown to the user."""
 
 
-def changed(access: Access, change: Change, *, by: int, index: int) -> Access:
-    """Return the state after a change that user number `by` requested."""
-    _check_may(access, change, by)
+def apply_change(access: Access, change: Change, *, by: int, index: int) -> Access:
+    """Return the state after a change that the user with ID `by` requested at log `index`."""
+    _check_requester(access, change, by)
     if isinstance(change, AddUser):
-        return _added(access, change, index)
+        return _add_user(access, change, index)
     user = access.users.get(change.name)
     if user is None:
-        raise InvalidAccessChange(f"there is no user {change.name}")
+        raise InvalidAccessChange(f"no such user: {change.name}")
     users = dict(access.users)
     match change:
         case RemoveUser():
@@ -212,17 +217,17 @@ def changed(access: Access, change: Change, *, by: int, index: int) -> Access:
             users[user.name] = msgspec.structs.replace(user, role=Role.NONE)
         case Grant(_, role, table):
             if role not in (Role.READ, Role.WRITE):
-                raise InvalidAccessChange("to a table there are two rights: read and write")
-            tables = {**user.tables, folded(table): role}
+                raise InvalidAccessChange("the permission on a table must be read or write")
+            tables = {**user.tables, fold_name(table): role}
             users[user.name] = msgspec.structs.replace(user, tables=tables)
         case Revoke(_, table):
-            tables = {t: r for t, r in user.tables.items() if t != folded(table)}
+            tables = {t: r for t, r in user.tables.items() if t != fold_name(table)}
             users[user.name] = msgspec.structs.replace(user, tables=tables)
     if isinstance(change, Grant | Revoke):
         users[user.name] = _track_readable(user, users[user.name], index)
-    if all(one.role != Role.ADMIN for one in users.values()):
+    if all(other.role != Role.ADMIN for other in users.values()):
         raise InvalidAccessChange(
-            "it would leave no admin who can manage users: make another admin first"
+            "cannot remove the last admin; give another user the admin role first"
         )
     return msgspec.structs.replace(access, users=users)
 
@@ -238,27 +243,30 @@ def _track_readable(before: User, after: User, index: int) -> User:
     return msgspec.structs.replace(after, readable_since=since, readable_changed_at=changed_at)
 
 
-def _check_may(access: Access, change: Change, by: int) -> None:
-    """Check the requesting user again, who may have been removed since the request."""
-    if not access.on:
+def _check_requester(access: Access, change: Change, by: int) -> None:
+    """Check that the requesting user is still allowed to make the change."""
+    if not access.is_enabled:
         return
-    asking = access.numbered(by)
-    own = isinstance(change, SetSecret) and asking is not None and asking.name == change.name
-    if asking is None or not (own or asking.role is Role.ADMIN):
+    requester = access.user_by_number(by)
+    is_own_password = (
+        isinstance(change, SetSecret) and requester is not None and requester.name == change.name
+    )
+    if requester is None or not (is_own_password or requester.role is Role.ADMIN):
         raise InvalidAccessChange("only an admin may change users")
 
 
-def _added(access: Access, change: AddUser, index: int) -> Access:
+def _add_user(access: Access, change: AddUser, index: int) -> Access:
     name = change.name
-    if not is_name(name):
+    if not is_valid_name(name):
         raise InvalidAccessChange(
-            f"a user's name has 1 to {NAME_MAX} letters, digits, and . _ - @ + between them"
+            f"invalid user name: {name[: MAX_NAME_LENGTH + 1]!r}; use 1 to {MAX_NAME_LENGTH} ASCII"
+            " letters, digits and . _ - @ +, with at least one letter or digit"
         )
     if name in access.users:
-        raise InvalidAccessChange(f"there is a user {name} already")
+        raise InvalidAccessChange(f"user {name} already exists")
     if not access.users and change.role is not Role.ADMIN:
         raise InvalidAccessChange(
-            "the first user has to be an admin, since only admins can add others"
+            "the first user must be an admin, because only admins can add other users"
         )
     number = _free_number(access)
     user = User(number, name, change.secret, index, change.role)
@@ -266,15 +274,15 @@ def _added(access: Access, change: AddUser, index: int) -> Access:
     return msgspec.structs.replace(access, users=users, last_number=number)
 
 
-def is_name(text: str) -> bool:
+def is_valid_name(text: str) -> bool:
     plain = "".join(letter for letter in text if letter not in "._-@+")
-    return bool(plain) and len(text) <= NAME_MAX and plain.isascii() and plain.isalnum()
+    return bool(plain) and len(text) <= MAX_NAME_LENGTH and plain.isascii() and plain.isalnum()
 
 
 def _free_number(access: Access) -> int:
     taken = {user.number for user in access.users.values()}
-    for step in range(1, NUMBER_MAX + 1):
-        number = (access.last_number + step - 1) % NUMBER_MAX + 1
+    for step in range(1, MAX_USER_NUMBER + 1):
+        number = (access.last_number + step - 1) % MAX_USER_NUMBER + 1
         if number not in taken:
             return number
-    raise InvalidAccessChange(f"there are {NUMBER_MAX} users already")
+    raise InvalidAccessChange(f"too many users (maximum {MAX_USER_NUMBER})")

@@ -14,16 +14,16 @@ import msgspec
 
 from raftsql.sql.classify import (
     Classification,
+    FixedSetting,
     Mode,
     SettingChange,
-    SettingHeld,
     StatementKind,
     StatementRejected,
-    Verdict,
+    ValidationResult,
     rejection_message,
 )
 from raftsql.sql.commands import (
-    STATEMENTS_MAX,
+    MAX_STATEMENTS,
     Many,
     Parameters,
     Statement,
@@ -36,52 +36,58 @@ from raftsql_common.tokens import Control
 
 
 class StatementInfo(NamedTuple):
-    """The decisions about a text before it runs."""
+    """The classification and validation result of a statement."""
 
     text: str
     kind: StatementKind
-    verdict: Verdict
+    validation: ValidationResult
     control: Control = Control.NONE
     """Set when the kind is TRANSACTION."""
-    setting: SettingChange | SettingHeld | None = None
+    setting: SettingChange | FixedSetting | None = None
     """Set when the kind is SETTING."""
     message: str = ""
-    """The refusal in words, when the kind is REFUSED."""
+    """The error message, if the kind is REJECTED."""
     uses_counters: bool = False
-    """Whether it may call changes(), total_changes() or last_insert_rowid()."""
+    """Whether the statement may call changes(), total_changes() or last_insert_rowid()."""
 
 
 _COUNTERS: Final = re.compile("changes|last_insert_rowid", re.IGNORECASE)
 
-TEXTS_MAX: Final = 4_096
-"""Texts in one generation of the cache."""
+MAX_CACHED_STATEMENTS: Final = 4_096
+"""Maximum number of statements in one generation of the cache."""
 
-CHARACTERS_MAX: Final = 8 * 1024 * 1024
-"""Characters of all texts in one generation."""
+MAX_CACHED_CHARACTERS: Final = 8 * 1024 * 1024
+"""Maximum total length of the statements in one generation of the cache."""
 
-KEPT_CHARACTERS_MAX: Final = 64 * 1024
-"""A longer text is not cached, since it is rarely sent twice."""
+MAX_CACHED_STATEMENT_LENGTH: Final = 64 * 1024
+"""Maximum length of a cached statement. Longer statements are rarely sent twice."""
 
-TEXT_CHARACTERS_MAX: Final = 4 << 20
-"""The longest statement. Five million characters take a second to check."""
+MAX_STATEMENT_CHARACTERS: Final = 4 << 20
+"""Maximum length of a statement. Validating one of this length takes about a second."""
 
 
 def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
-    verdict: Verdict
+    validation: ValidationResult
     try:
-        decided, verdict = validate(text, mode)
+        classification, validation = validate(text, mode)
         message = ""
     except StatementRejected as rejection:
-        decided, verdict = Classification(StatementKind.REFUSED), rejection.verdict
-        message = rejection_message(text, verdict)
+        classification, validation = Classification(StatementKind.REJECTED), rejection.validation
+        message = rejection_message(text, validation)
     uses_counters = _COUNTERS.search(text) is not None
     return StatementInfo(
-        text, decided.kind, verdict, decided.control, decided.setting, message, uses_counters
+        text,
+        classification.kind,
+        validation,
+        classification.control,
+        classification.setting,
+        message,
+        uses_counters,
     )
 
 
 class StatementCache:
-    """A bounded cache of the decisions, by text."""
+    """A two-generation cache of `StatementInfo`, keyed by SQL."""
 
     def __init__(self, mode: Mode = Mode.PINNED) -> None:
         self.mode = mode
@@ -90,92 +96,93 @@ class StatementCache:
         self._characters = 0
 
     def get(self, text: str) -> StatementInfo:
-        """Return the decisions about a text. Raises BadValue for one that is too long."""
+        """Classify and validate a statement. Raise InvalidValue if it is too long."""
         return self._young.get(text) or self._remember(text)
 
     def __len__(self) -> int:
         return len(self._young) + len(self._old)
 
     def _remember(self, text: str) -> StatementInfo:
-        check_length(len(text), TEXT_CHARACTERS_MAX, "statement")
-        found = self._old.get(text) or statement_info(text, self.mode)
-        if len(text) > KEPT_CHARACTERS_MAX:
-            return found
-        if len(self._young) >= TEXTS_MAX or self._characters > CHARACTERS_MAX:
+        check_length(len(text), MAX_STATEMENT_CHARACTERS, "statement")
+        result = self._old.get(text) or statement_info(text, self.mode)
+        if len(text) > MAX_CACHED_STATEMENT_LENGTH:
+            return result
+        if len(self._young) >= MAX_CACHED_STATEMENTS or self._characters > MAX_CACHED_CHARACTERS:
             self._old, self._young, self._characters = self._young, {}, 0
-        self._young[text] = found
+        self._young[text] = result
         self._characters += len(text)
-        return found
+        return result
 
 
 T = TypeVar("T")
 
-INTEGER_MIN: Final = -(1 << 63)
+MIN_INTEGER: Final = -(1 << 63)
 
-INTEGER_MAX: Final = (1 << 63) - 1
+MAX_INTEGER: Final = (1 << 63) - 1
 
-PARAMETERS_MAX: Final = 32_766
+MAX_PARAMETERS: Final = 32_766
 """SQLite's SQLITE_MAX_VARIABLE_NUMBER."""
 
-LENGTH_MAX: Final = 64 * 1024 * 1024
+MAX_LENGTH: Final = 64 * 1024 * 1024
 """SQLite's SQLITE_MAX_LENGTH, in bytes."""
 
 MAX_VALUES: Final = 1 << 20
 """Maximum number of msgpack values in a request body, including rows and parameter names. A chunk
 of `executemany` has at most this many bytes."""
 
-MAX_CONTAINERS: Final = 2 * STATEMENTS_MAX + 1
+MAX_CONTAINERS: Final = 2 * MAX_STATEMENTS + 1
 """Maximum number of arrays and maps in a request body. The longest script has this many."""
 
-_KINDS: Final = frozenset({int, str, bytes, float, bool, type(None)})
+_VALUE_TYPES: Final = frozenset({int, str, bytes, float, bool, type(None)})
 
-# msgspec checks these while it decodes, at no price. It can't decode a union of text and bytes,
-# so bytes, like everything out of range, fall through to the slower check with its better words.
-_Plain = Annotated[int, msgspec.Meta(ge=INTEGER_MIN, le=INTEGER_MAX)] | float | str | bool | None
+# msgspec checks these constraints while it decodes, at no extra cost. It cannot decode a union of
+# str and bytes, so blobs take the slower path. So do invalid values, which get a better error
+# there.
+_Plain = Annotated[int, msgspec.Meta(ge=MIN_INTEGER, le=MAX_INTEGER)] | float | str | bool | None
 
-_PlainList = Annotated[list[_Plain], msgspec.Meta(max_length=PARAMETERS_MAX)]
+_PlainList = Annotated[list[_Plain], msgspec.Meta(max_length=MAX_PARAMETERS)]
 
-_PlainMap = Annotated[dict[str, _Plain], msgspec.Meta(max_length=PARAMETERS_MAX)]
+_PlainMap = Annotated[dict[str, _Plain], msgspec.Meta(max_length=MAX_PARAMETERS)]
 
 
 class _PlainStatement(Statement, array_like=True, frozen=True):
-    """A statement whose parameters have been checked by being decoded."""
+    """A statement whose parameters are validated by the decoder."""
 
     parameters: _PlainList | _PlainMap | None = None
 
 
 class _PlainMany(Many, array_like=True, frozen=True):
-    """Rows of parameters that have been checked by being decoded."""
+    """A batch whose parameter rows are validated by the decoder."""
 
-    rows: Annotated[list[_PlainList | _PlainMap], msgspec.Meta(max_length=STATEMENTS_MAX)]
-
-
-class BadValue(Exception):
-    """A value or a body that can't enter the log; nothing happened."""
+    rows: Annotated[list[_PlainList | _PlainMap], msgspec.Meta(max_length=MAX_STATEMENTS)]
 
 
-def check_length(characters: int, most: int, what: str) -> None:
-    if characters > most:
-        raise BadValue(
-            f"the {what} has {characters} characters of SQL; at most {most} are taken: pass large "
-            "values as parameters"
+class InvalidValue(Exception):
+    """A request contains an invalid value or exceeds a limit. Nothing was executed."""
+
+
+def check_length(characters: int, maximum: int, subject: str) -> None:
+    if characters > maximum:
+        raise InvalidValue(
+            f"{subject} too long: {characters} characters of SQL (maximum {maximum}); pass large"
+            " values as parameters"
         )
 
 
-def check(parameters: Parameters, where: str = "") -> None:
-    """Raise BadValue for the first parameter that SQLite could not hold as it is."""
+def check(parameters: Parameters, prefix: str = "") -> None:
+    """Raise InvalidValue for the first parameter that SQLite cannot store."""
     if not parameters:
         return
-    if len(parameters) > PARAMETERS_MAX:
-        many = f"{len(parameters)} parameters; SQLite takes at most {PARAMETERS_MAX}"
-        raise BadValue(where + many)
+    if len(parameters) > MAX_PARAMETERS:
+        problem = f"too many parameters: {len(parameters)} (maximum {MAX_PARAMETERS})"
+        raise InvalidValue(prefix + problem)
     named: Iterable[tuple[int | str, Any]] = (
         parameters.items() if isinstance(parameters, dict) else enumerate(parameters, 1)
     )
     for name, value in named:
-        why = _fault(value)
-        if why:
-            raise BadValue(f"{where}parameter {name}: {why}")
+        reason = _value_problem(value)
+        if reason:
+            raise InvalidValue(f"{prefix}parameter {name}: {reason}")
 
 
 # Layouts of msgpack values by their first byte (https://github.com/msgpack/msgpack, spec.md).
@@ -208,7 +215,7 @@ _CONTAINER_HEADERS: Final = {
 
 
 def _check_value_count(body: bytes) -> None:
-    """Raise BadValue if decoding a body would create too many objects.
+    """Raise InvalidValue if decoding a body would create too many objects.
 
     A decoder holds the GIL, and can turn each byte into an object. A schema can't prevent that,
     because msgspec has no type that accepts both text and bytes but no arrays. This function reads
@@ -232,69 +239,78 @@ def _check_value_count(body: bytes) -> None:
             declared += length * values_per_entry
             containers += 1
             if declared > MAX_VALUES or containers > MAX_CONTAINERS:
-                raise BadValue(
+                raise InvalidValue(
                     f"too many values in one request (maximum {MAX_VALUES} values, in"
-                    f" {STATEMENTS_MAX} rows or statements); split it into several requests"
+                    f" {MAX_STATEMENTS} rows or statements); split it into several requests"
                 )
         else:
             return
 
 
-_UNREADABLE: Final = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
+_DECODE_ERRORS: Final = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 
 
-def _checking(
+def _validating_decoder(
     plain: Any,
     exact: Callable[[bytes], T],
     rows_of: Callable[[T], Iterable[tuple[str, Parameters]]],
 ) -> Callable[[bytes], T]:
-    """Return a function that decodes a body and checks its values, mostly by decoding `plain`."""
+    """Return a function that decodes and validates a body.
+
+    The function first tries the constrained type `plain`. If that fails, it decodes with `exact`
+    and checks each parameter from `rows_of`.
+    """
     decode: Callable[[bytes], T] = msgspec.msgpack.Decoder(plain).decode
 
     def checked(body: bytes) -> T:
         if len(body) <= MAX_VALUES:  # Every value takes at least one byte.
             try:
                 return decode(body)
-            except _UNREADABLE:
-                pass  # The slower way finds the fault.
+            except _DECODE_ERRORS:
+                pass  # The slower path accepts blobs, or reports the problem.
         _check_value_count(body)
         try:
-            found = exact(body)
-        except _UNREADABLE as error:
-            raise BadValue(f"the body can't be read: {error}") from error
-        for where, parameters in rows_of(found):
-            check(parameters, where)
-        return found
+            result = exact(body)
+        except _DECODE_ERRORS as error:
+            raise InvalidValue(f"malformed request body: {error}") from error
+        for prefix, parameters in rows_of(result):
+            check(parameters, prefix)
+        return result
 
     return checked
 
 
-check_statement: Final = _checking(
+check_statement: Final = _validating_decoder(
     _PlainStatement, decode_statement, lambda statement: [("", statement.parameters)]
 )
 
-check_many: Final = _checking(
-    _PlainMany, decode_many, lambda many: ((f"row {n}: ", row) for n, row in enumerate(many.rows))
+check_many: Final = _validating_decoder(
+    _PlainMany,
+    decode_many,
+    lambda many: ((f"row {n}: ", row) for n, row in enumerate(many.rows)),
 )
 
-check_script: Final = _checking(
-    Annotated[list[_PlainStatement], msgspec.Meta(max_length=STATEMENTS_MAX)],
+check_script: Final = _validating_decoder(
+    Annotated[list[_PlainStatement], msgspec.Meta(max_length=MAX_STATEMENTS)],
     decode_script,
     lambda script: [("", statement.parameters) for statement in script],
 )
 
 
-def _fault(value: Any) -> str:
-    """Return the fault of a value, or ""."""
+def _value_problem(value: Any) -> str:
+    """Return why a parameter is invalid, or "" if it is valid."""
     if type(value) is int:
-        fits = INTEGER_MIN <= value <= INTEGER_MAX
-        return "" if fits else f"{value} does not fit into SQLite's 64-bit integer"
-    if type(value) in _KINDS:
+        fits = MIN_INTEGER <= value <= MAX_INTEGER
+        return "" if fits else f"{value} is out of range for a 64-bit integer"
+    if type(value) in _VALUE_TYPES:
         return ""
-    return f"{_named(value)} is no value of SQL; pass an integer, float, text, bytes or NULL"
+    return (
+        f"{_describe_type(value)} is not a valid SQL value;"
+        " pass an integer, float, text, bytes or NULL"
+    )
 
 
-def _named(value: Any) -> str:
+def _describe_type(value: Any) -> str:
     if type(value) is msgspec.msgpack.Ext:
         return f"a msgpack extension (code {value.code})"
     kind = type(value).__name__

@@ -22,16 +22,16 @@ ADDED_FUNCTIONS: Final = {
     **dict.fromkeys(words("django_date_trunc django_datetime_extract"), 4),
     **dict.fromkeys(words("django_datetime_trunc django_time_trunc"), 4),
 }
-"""Functions that every node adds to SQLite's (`raftsql.engine.functions`), with the number of their
-arguments."""
+"""The scalar functions that raftsql adds (`raftsql.engine.functions`), and their argument
+counts."""
 
 ADDED_AGGREGATES: Final = words(
     "any_value bit_and bit_or bit_xor stddev_pop stddev_samp var_pop var_samp"
 )
-"""Aggregates that every node adds, each with one argument."""
+"""The aggregate functions that raftsql adds. Each takes one argument."""
 
 PLAIN_AGGREGATES: Final = words("any_value bit_and bit_or bit_xor")
-"""The aggregates that are no window functions: nothing can be taken away from their answers."""
+"""The added aggregates that cannot be window functions, because they have no inverse."""
 
 UNSTABLE_FUNCTIONS: Final = words(
     """
@@ -39,8 +39,8 @@ UNSTABLE_FUNCTIONS: Final = words(
     django_datetime_trunc django_time_trunc rand uuidv4
     """
 )
-"""Added functions that no index and no generated column may use: a release with new time zones
-would find other rows there than it computes."""
+"""Added functions that are not allowed in indexes or generated columns. Their results are random,
+or can change when a release updates the time zone data."""
 
 RANDOM_FUNCTIONS: Final = frozenset({"RAND", "RANDOM", "RANDOMBLOB", "UUIDV4"})
 
@@ -67,14 +67,14 @@ DETERMINISTIC_FUNCTIONS: Final = (
     | ADDED_AGGREGATES
     | (frozenset(ADDED_FUNCTIONS) - RANDOM_FUNCTIONS)
 )
-"""The same rows give the same answer. `changes()`, `total_changes()` and
-`last_insert_rowid()` are among them: their results travel with the command."""
+"""Functions whose results depend only on the data. The counter functions are included, because the
+log entry contains the client's counters."""
 
 COUNTER_FUNCTIONS: Final = words("changes last_insert_rowid total_changes")
-"""Their results depend on the client's earlier statements: see `raftsql.engine.counters`."""
+"""Functions that depend on the client's earlier statements. See `raftsql.engine.counters`."""
 
 CLOCK_WORDS: Final = frozenset({"CURRENT_DATE", "CURRENT_TIME", "CURRENT_TIMESTAMP"})
-"""Keywords that read the clock; they take no parentheses."""
+"""Keywords that read the clock. They take no parentheses."""
 
 CLOCK_FUNCTIONS: Final = {
     "DATE": 0,
@@ -85,20 +85,21 @@ CLOCK_FUNCTIONS: Final = {
     "STRFTIME": 1,
     "TIMEDIFF": 0,
 }
-"""Functions that read the clock when the argument at this place is missing or says 'now'."""
+"""Functions that can read the clock, and the index of their time argument. They read the clock if
+that argument is missing or is 'now'."""
 
 PINNED_FUNCTIONS: Final = CLOCK_WORDS | frozenset(CLOCK_FUNCTIONS) | RANDOM_FUNCTIONS
-"""They answer from the clock and the seed that travel with the command."""
+"""Functions whose results come from the clock and the seed in the log entry."""
 
 ALLOWED_FUNCTIONS: Final = DETERMINISTIC_FUNCTIONS | PINNED_FUNCTIONS
-"""SQLite's authorizer denies any other function in a command."""
+"""All functions that a write may call. SQLite's authorizer denies any other."""
 
 
 class Explanation(NamedTuple):
-    """Why something is rejected, and what to use instead. Both are parts of a sentence."""
+    """The reason for a rejection, and an alternative. Both are sentence fragments."""
 
-    why: str
-    instead: str
+    reason: str
+    alternative: str
 
 
 _BUILD: Final = Explanation(
@@ -125,7 +126,7 @@ LOCAL_FUNCTIONS: Final = {
         "remove the call, because the built-in tokenizers ignore the locale",
     ),
 }
-"""Allowed in queries, but not in writes."""
+"""Functions that are allowed in queries, but not in writes."""
 
 FORBIDDEN_FUNCTIONS: Final = {
     "LOAD_EXTENSION": Explanation(
@@ -137,12 +138,12 @@ FORBIDDEN_FUNCTIONS: Final = {
     "SQLITE_LOG": _DEBUGGING,
     "OPTIMIZE": Explanation(
         "it writes from inside a SELECT, which is not replicated",
-        "write INSERT INTO docs(docs) VALUES ('optimize')",
+        "use INSERT INTO docs(docs) VALUES ('optimize')",
     ),
 }
-"""Allowed in neither queries nor writes."""
+"""Functions that are allowed in neither queries nor writes."""
 
-REFUSED_FUNCTIONS: Final = frozenset(LOCAL_FUNCTIONS) | frozenset(FORBIDDEN_FUNCTIONS)
+REJECTED_FUNCTIONS: Final = frozenset(LOCAL_FUNCTIONS) | frozenset(FORBIDDEN_FUNCTIONS)
 
 ORDER_DEPENDENT_AGGREGATES: Final = words(
     """
@@ -150,14 +151,14 @@ ORDER_DEPENDENT_AGGREGATES: Final = words(
     jsonb_group_object first_value last_value nth_value lag lead row_number ntile
     """
 )
-"""Their answer depends on the order in which rows are met; strict mode wants that order said."""
+"""Functions whose results depend on row order. Strict mode requires an ORDER BY for them."""
 
 REPLICATED_MODULES: Final = words(
     """
     fts3 fts3tokenize fts4 fts4aux fts5 fts5vocab geopoly rtree rtree_i32
     """
 )
-"""Allowed in CREATE VIRTUAL TABLE: they keep their rows in ordinary tables of the database."""
+"""The modules allowed in CREATE VIRTUAL TABLE. They store their data in ordinary tables."""
 
 _PAGES: Final = Explanation(
     "it shows the page layout of the database file, which differs between nodes",
@@ -195,8 +196,8 @@ SCHEMA_PRAGMAS: Final = words(
     table_xinfo
     """
 )
-"""Reads of the schema and the rows, the same on every node; also as tables, pragma_table_info(…),
-inside a write."""
+"""PRAGMAs that read the schema or the data, with the same result on every node. A write may use
+them as table-valued functions, such as pragma_table_info()."""
 
 LOCAL_PRAGMAS: Final = words(
     """
@@ -204,96 +205,108 @@ LOCAL_PRAGMAS: Final = words(
     pragma_list quick_check
     """
 )
-"""Reads that describe the asked node; they may take an argument. Not inside a write."""
+"""PRAGMAs that describe the local node. They may take an argument, and are not allowed in
+writes."""
 
 SETTING_PRAGMAS: Final = {str(setting.name): setting for setting in PRAGMA_SETTINGS}
-"""The settings of a session."""
+"""PRAGMAs that control a setting of the client's connection."""
 
 WRITE_PRAGMAS: Final = frozenset({"APPLICATION_ID", "USER_VERSION"})
-"""With a value they change the database and go through the log, as any write."""
+"""PRAGMAs that change the database when they are given a value. They are replicated as writes."""
 
-_NODE: Final = "the node sets this itself, alike for every client"
+_NODE: Final = "the node manages this setting for all clients"
 
-_MEANING: Final = "it changes what the same statement does, on this node alone"
+_BEHAVIOR: Final = "it would change the behavior of statements on only one node"
 
-_FORMAT: Final = "it changes the file format, which the cluster chose when it was founded"
+_FORMAT: Final = "it changes the file format, which is fixed for the whole cluster"
 
-_FILE: Final = "it works on this node's own file, behind the log's back"
+_FILE: Final = "it modifies the database file of one node, bypassing the log"
 
-_COUNTED: Final = "SQLite counts this itself"
+_MAINTAINED: Final = "SQLite maintains this value itself"
 
-_LEAVE: Final = "leave it out, or ask without a value"
+_REMOVE: Final = "remove it, or run it without a value to read the setting"
 
-REFUSED_PRAGMAS: Final = {
+_READ_ONLY: Final = "run it without a value"
+
+_VACUUM: Final = "use VACUUM, which is replicated"
+
+_CHECKPOINT: Final = "let the node checkpoint automatically, or run `raftsql snapshot`"
+
+REJECTED_PRAGMAS: Final = {
     "CASE_SENSITIVE_LIKE": Explanation(
-        "it changes what LIKE means, on this node alone", "use GLOB, or LIKE on lower(…)"
+        "it would change the behavior of LIKE on only one node", "use GLOB, or LIKE with lower()"
     ),
-    "INCREMENTAL_VACUUM": Explanation(_FILE, "write VACUUM, which goes through the log"),
-    "SHRINK_MEMORY": Explanation(_NODE, "leave it out"),
-    "TEMP_STORE_DIRECTORY": Explanation(_NODE, "leave it out"),
-    "WAL_CHECKPOINT": Explanation(_FILE, "leave it to the node, or run `raftsql snapshot`"),
+    "INCREMENTAL_VACUUM": Explanation(_FILE, _VACUUM),
+    "SHRINK_MEMORY": Explanation(_NODE, "remove it"),
+    "TEMP_STORE_DIRECTORY": Explanation(_NODE, "remove it"),
+    "WAL_CHECKPOINT": Explanation(_FILE, _CHECKPOINT),
 }
-"""Refused with and without a value."""
+"""PRAGMAs that are rejected with or without a value."""
 
-HINTS: Final = {
+IGNORED_PRAGMAS: Final = {
     "OPTIMIZE": Explanation(
         "its effect depends on the earlier queries of one node",
-        "write ANALYZE, which goes through the log",
+        "use ANALYZE, which is replicated",
     ),
 }
-"""Accepted without effect: SQLite promises none, and programs send them before they close.
-Refused as a table, `pragma_optimize`, which SQLite would run."""
+"""PRAGMAs that are accepted but do nothing. Applications run them before closing a connection, and
+SQLite guarantees no effect. The table-valued form, `pragma_optimize`, is rejected because SQLite
+would run it."""
 
-REFUSED_TO_SET: Final = {
-    "ANALYSIS_LIMIT": Explanation(_NODE, "write ANALYZE, which goes through the log"),
+READ_ONLY_PRAGMAS: Final = {
+    "ANALYSIS_LIMIT": Explanation(_NODE, "use ANALYZE, which is replicated"),
     "AUTOMATIC_INDEX": Explanation(_NODE, "create the index that a query needs"),
-    "AUTO_VACUUM": Explanation(_FORMAT, "write VACUUM, which goes through the log"),
-    "BUSY_TIMEOUT": Explanation(_NODE, "give connect() a timeout: it bounds every wait"),
-    "CACHE_SIZE": Explanation(_NODE, _LEAVE),
-    "CACHE_SPILL": Explanation(_NODE, _LEAVE),
-    "CELL_SIZE_CHECK": Explanation(_NODE, _LEAVE),
-    "CHECKPOINT_FULLFSYNC": Explanation(_NODE, _LEAVE),
-    "COUNT_CHANGES": Explanation(_MEANING, "read the cursor's rowcount, or changes()"),
-    "DATA_VERSION": Explanation(_COUNTED, "ask without a value"),
-    "EMPTY_RESULT_CALLBACKS": Explanation(_MEANING, "read the cursor's description"),
-    "ENCODING": Explanation(_FORMAT, "leave it out: text is UTF-8"),
-    "FREELIST_COUNT": Explanation(_COUNTED, "ask without a value"),
-    "FULLFSYNC": Explanation(_NODE, _LEAVE),
-    "FULL_COLUMN_NAMES": Explanation(_MEANING, "name the columns with AS"),
-    "HARD_HEAP_LIMIT": Explanation(_NODE, _LEAVE),
-    "IGNORE_CHECK_CONSTRAINTS": Explanation(_MEANING, "write rows that pass, or drop the CHECK"),
-    "JOURNAL_MODE": Explanation(_NODE, "leave it out: every node has WAL, and the log before it"),
-    "JOURNAL_SIZE_LIMIT": Explanation(_NODE, _LEAVE),
-    "LEGACY_ALTER_TABLE": Explanation(_MEANING, "leave it out: ALTER TABLE renames in views too"),
-    "LOCKING_MODE": Explanation(_NODE, "write BEGIN IMMEDIATE to keep other writers out"),
-    "MAX_PAGE_COUNT": Explanation(_NODE, "watch raftsql_database_bytes, and the disk"),
-    "MMAP_SIZE": Explanation(_NODE, _LEAVE),
-    "PAGE_COUNT": Explanation(_COUNTED, "ask without a value"),
-    "PAGE_SIZE": Explanation(_FORMAT, _LEAVE),
-    "QUERY_ONLY": Explanation(_NODE, "connect as a user whose role is read"),
-    "READ_UNCOMMITTED": Explanation(_NODE, "read with consistency=stale, which never waits"),
-    "REVERSE_UNORDERED_SELECTS": Explanation(_MEANING, "add ORDER BY"),
+    "AUTO_VACUUM": Explanation(_FORMAT, _VACUUM),
+    "BUSY_TIMEOUT": Explanation(_NODE, "pass a timeout to connect()"),
+    "CACHE_SIZE": Explanation(_NODE, _REMOVE),
+    "CACHE_SPILL": Explanation(_NODE, _REMOVE),
+    "CELL_SIZE_CHECK": Explanation(_NODE, _REMOVE),
+    "CHECKPOINT_FULLFSYNC": Explanation(_NODE, _REMOVE),
+    "COUNT_CHANGES": Explanation(_BEHAVIOR, "read the cursor's rowcount, or changes()"),
+    "DATA_VERSION": Explanation(_MAINTAINED, _READ_ONLY),
+    "EMPTY_RESULT_CALLBACKS": Explanation(_BEHAVIOR, "read the cursor's description"),
+    "ENCODING": Explanation(_FORMAT, "remove it, because text is always UTF-8"),
+    "FREELIST_COUNT": Explanation(_MAINTAINED, _READ_ONLY),
+    "FULLFSYNC": Explanation(_NODE, _REMOVE),
+    "FULL_COLUMN_NAMES": Explanation(_BEHAVIOR, "name the columns with AS"),
+    "HARD_HEAP_LIMIT": Explanation(_NODE, _REMOVE),
+    "IGNORE_CHECK_CONSTRAINTS": Explanation(
+        _BEHAVIOR, "fix the rows, or drop the CHECK constraint"
+    ),
+    "JOURNAL_MODE": Explanation(_NODE, "remove it, because nodes always use WAL mode"),
+    "JOURNAL_SIZE_LIMIT": Explanation(_NODE, _REMOVE),
+    "LEGACY_ALTER_TABLE": Explanation(_BEHAVIOR, "remove it, and let ALTER TABLE update the views"),
+    "LOCKING_MODE": Explanation(_NODE, "use BEGIN IMMEDIATE to block other writes"),
+    "MAX_PAGE_COUNT": Explanation(
+        _NODE, "monitor raftsql_database_size_bytes and the free disk space"
+    ),
+    "MMAP_SIZE": Explanation(_NODE, _REMOVE),
+    "PAGE_COUNT": Explanation(_MAINTAINED, _READ_ONLY),
+    "PAGE_SIZE": Explanation(_FORMAT, _REMOVE),
+    "QUERY_ONLY": Explanation(_NODE, "connect as a user with the read role"),
+    "READ_UNCOMMITTED": Explanation(_NODE, "use consistency=stale for reads that never wait"),
+    "REVERSE_UNORDERED_SELECTS": Explanation(_BEHAVIOR, "add ORDER BY"),
     "SCHEMA_VERSION": Explanation(
-        "a wrong one corrupts what others prepared", "leave it to SQLite"
+        "a wrong value can corrupt the database", "let SQLite maintain it"
     ),
-    "SECURE_DELETE": Explanation(_NODE, "write VACUUM, and compact the log, to be rid of old rows"),
-    "SHORT_COLUMN_NAMES": Explanation(_MEANING, "name the columns with AS"),
-    "SOFT_HEAP_LIMIT": Explanation(_NODE, _LEAVE),
+    "SECURE_DELETE": Explanation(_NODE, "run VACUUM and compact the log to erase deleted rows"),
+    "SHORT_COLUMN_NAMES": Explanation(_BEHAVIOR, "name the columns with AS"),
+    "SOFT_HEAP_LIMIT": Explanation(_NODE, _REMOVE),
     "SYNCHRONOUS": Explanation(
-        _NODE, "leave it out: a write is on a majority's disks, or an error"
+        _NODE, "remove it, because every acknowledged write is durable on a majority of nodes"
     ),
-    "TEMP_STORE": Explanation(_NODE, _LEAVE),
-    "THREADS": Explanation(_NODE, _LEAVE),
-    "TRUSTED_SCHEMA": Explanation(_NODE, _LEAVE),
-    "WAL_AUTOCHECKPOINT": Explanation(_NODE, "leave it to the node, or run `raftsql snapshot`"),
+    "TEMP_STORE": Explanation(_NODE, _REMOVE),
+    "THREADS": Explanation(_NODE, _REMOVE),
+    "TRUSTED_SCHEMA": Explanation(_NODE, _REMOVE),
+    "WAL_AUTOCHECKPOINT": Explanation(_NODE, _CHECKPOINT),
     "WRITABLE_SCHEMA": Explanation(
-        "it opens the schema to writes that no check follows", "write ALTER TABLE, CREATE and DROP"
+        "it allows unchecked writes to the schema", "use CREATE, ALTER TABLE and DROP"
     ),
 }
-"""Reads that may not be given a value, and why."""
+"""PRAGMAs that can be read but not set, with the explanation for each."""
 
-GET_PRAGMAS: Final = WRITE_PRAGMAS | frozenset(REFUSED_TO_SET)
-"""Without a value they are reads."""
+GET_PRAGMAS: Final = WRITE_PRAGMAS | frozenset(READ_ONLY_PRAGMAS)
+"""PRAGMAs that are queries when they have no value."""
 
 
 INTERNAL_PREFIX: Final = "SQLITE_RAFTSQL_"
@@ -333,7 +346,7 @@ def table_rejection(name: str, *, in_write: bool) -> Explanation | None:
         pragma = name.removeprefix("PRAGMA_")
         if in_write and pragma in _NODE_PRAGMAS:
             return _NODE_STATE
-        return REFUSED_PRAGMAS.get(pragma) or HINTS.get(pragma)
+        return REJECTED_PRAGMAS.get(pragma) or IGNORED_PRAGMAS.get(pragma)
     if in_write and name.startswith(INTERNAL_PREFIX):
         return SYSTEM_TABLE
     return FORBIDDEN_MODULES.get(name) or (LOCAL_MODULES.get(name) if in_write else None)
@@ -346,65 +359,65 @@ def module_rejection(name: str) -> Explanation | None:
     return table_rejection(name, in_write=True) or _UNKNOWN_MODULE
 
 
-class Fulfilled(NamedTuple):
-    """A setting that every node already has."""
+class NoOpPragma(NamedTuple):
+    """The values to which a PRAGMA can be set without any effect."""
 
     values: str
-    """The accepted values; empty accepts any number."""
+    """The accepted values, separated by spaces. An empty string accepts any integer."""
     row: str | int | None = None
-    """The row that SQLite answers, if it answers one."""
+    """The value that the PRAGMA returns, or None if it returns no row."""
 
 
 _OFF: Final = "0 OFF NO FALSE"
 
 _ON: Final = "1 ON YES TRUE"
 
-FULFILLED_PRAGMAS: Final = {
-    "ANALYSIS_LIMIT": Fulfilled("", 0),
-    "AUTOMATIC_INDEX": Fulfilled(_ON),
-    "AUTO_VACUUM": Fulfilled("0 NONE"),
-    "CACHE_SIZE": Fulfilled(""),
-    "CELL_SIZE_CHECK": Fulfilled(f"{_ON} {_OFF}"),
-    "COUNT_CHANGES": Fulfilled(_OFF),
-    "EMPTY_RESULT_CALLBACKS": Fulfilled(_OFF),
-    "ENCODING": Fulfilled("UTF-8 UTF8"),
-    "FULL_COLUMN_NAMES": Fulfilled(_OFF),
-    "IGNORE_CHECK_CONSTRAINTS": Fulfilled(_OFF),
-    "JOURNAL_MODE": Fulfilled("WAL", "wal"),
-    "JOURNAL_SIZE_LIMIT": Fulfilled("", -1),
-    "LEGACY_ALTER_TABLE": Fulfilled(_OFF),
-    "LOCKING_MODE": Fulfilled("NORMAL", "normal"),
-    "MMAP_SIZE": Fulfilled("", 0),
-    "PAGE_SIZE": Fulfilled("4096"),
-    "READ_UNCOMMITTED": Fulfilled(f"{_ON} {_OFF}"),
-    "REVERSE_UNORDERED_SELECTS": Fulfilled(_OFF),
-    "SHORT_COLUMN_NAMES": Fulfilled(_ON),
-    "SYNCHRONOUS": Fulfilled("0 1 2 3 OFF NORMAL FULL EXTRA"),
-    "TEMP_STORE": Fulfilled("0 1 2 DEFAULT FILE MEMORY"),
-    "WAL_AUTOCHECKPOINT": Fulfilled("", 0),
+NO_OP_PRAGMAS: Final = {
+    "ANALYSIS_LIMIT": NoOpPragma("", 0),
+    "AUTOMATIC_INDEX": NoOpPragma(_ON),
+    "AUTO_VACUUM": NoOpPragma("0 NONE"),
+    "CACHE_SIZE": NoOpPragma(""),
+    "CELL_SIZE_CHECK": NoOpPragma(f"{_ON} {_OFF}"),
+    "COUNT_CHANGES": NoOpPragma(_OFF),
+    "EMPTY_RESULT_CALLBACKS": NoOpPragma(_OFF),
+    "ENCODING": NoOpPragma("UTF-8 UTF8"),
+    "FULL_COLUMN_NAMES": NoOpPragma(_OFF),
+    "IGNORE_CHECK_CONSTRAINTS": NoOpPragma(_OFF),
+    "JOURNAL_MODE": NoOpPragma("WAL", "wal"),
+    "JOURNAL_SIZE_LIMIT": NoOpPragma("", -1),
+    "LEGACY_ALTER_TABLE": NoOpPragma(_OFF),
+    "LOCKING_MODE": NoOpPragma("NORMAL", "normal"),
+    "MMAP_SIZE": NoOpPragma("", 0),
+    "PAGE_SIZE": NoOpPragma("4096"),
+    "READ_UNCOMMITTED": NoOpPragma(f"{_ON} {_OFF}"),
+    "REVERSE_UNORDERED_SELECTS": NoOpPragma(_OFF),
+    "SHORT_COLUMN_NAMES": NoOpPragma(_ON),
+    "SYNCHRONOUS": NoOpPragma("0 1 2 3 OFF NORMAL FULL EXTRA"),
+    "TEMP_STORE": NoOpPragma("0 1 2 DEFAULT FILE MEMORY"),
+    "WAL_AUTOCHECKPOINT": NoOpPragma("", 0),
 }
-"""Programs send these first, to ask for at least so much safety or memory. The answer is the value
-that holds, as in SQLite. Other values are refused."""
+"""PRAGMAs that applications commonly set after connecting. The listed values are accepted and
+ignored, because they match the node's behavior or only tune performance. Others are rejected."""
 
 
-def fulfilled(name: str, value: str) -> Fulfilled | None:
-    """Return the setting if the nodes already have the value that a PRAGMA asks for."""
-    found = FULFILLED_PRAGMAS.get(name)
-    if found is None:
+def no_op_pragma(name: str, value: str) -> NoOpPragma | None:
+    """Return the PRAGMA's entry in `NO_OP_PRAGMAS` if it accepts this value, or None."""
+    pragma = NO_OP_PRAGMAS.get(name)
+    if pragma is None:
         return None
-    if found.values:
-        return found if value.upper() in found.values.split() else None
-    return found if value.removeprefix("-").isdecimal() else None
+    if pragma.values:
+        return pragma if value.upper() in pragma.values.split() else None
+    return pragma if value.removeprefix("-").isdecimal() else None
 
 
 def boolean(value: str) -> bool | None:
-    """Return the meaning of a setting's value to SQLite; None if it is ambiguous."""
-    capitals = value.upper()
-    if capitals in _ON.split():
+    """Parse a PRAGMA value as a boolean, as SQLite does. Return None if it is ambiguous."""
+    uppercase = value.upper()
+    if uppercase in _ON.split():
         return True
-    if capitals in _OFF.split():
+    if uppercase in _OFF.split():
         return False
-    if not (capitals.isascii() and capitals.isdigit()):
+    if not (uppercase.isascii() and uppercase.isdigit()):
         return None
-    digits = capitals.lstrip("0")  # Python refuses to read thousands of them.
+    digits = uppercase.lstrip("0")  # int() rejects strings with thousands of digits.
     return 0 < len(digits) <= 10 and int(digits) < 1 << 31

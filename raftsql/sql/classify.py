@@ -18,50 +18,50 @@ import msgspec
 
 from raftsql.sql.allowlist import (
     GET_PRAGMAS,
-    HINTS,
+    IGNORED_PRAGMAS,
     INTERNAL_PREFIX,
     LOCAL_PRAGMAS,
-    REFUSED_PRAGMAS,
-    REFUSED_TO_SET,
+    READ_ONLY_PRAGMAS,
+    REJECTED_PRAGMAS,
     SCHEMA_PRAGMAS,
     SETTING_PRAGMAS,
     SYSTEM_TABLE,
     WRITE_PRAGMAS,
     Explanation,
     boolean,
-    fulfilled,
     module_rejection,
+    no_op_pragma,
 )
 from raftsql.sql.commands import TIMEOUT_PRAGMAS, Settings
 from raftsql_common.tokens import (
+    MAX_TOKENS,
     STRING,
-    TOKENS_MAX,
     Control,
     Token,
     TokenKind,
-    ascii_capitals,
-    control_of,
+    ascii_upper,
     is_name,
-    pragma_of,
+    iter_tokens,
+    parse_control,
+    parse_pragma,
     statements,
     tokenize,
-    tokens_of,
     verb_after_with,
     word,
 )
 
 
 class Mode(Enum):
-    """A cluster's treatment of statements that depend on clock, random numbers and order."""
+    """How a cluster treats writes that depend on the clock, random numbers or row order."""
 
     PINNED = "pinned"
-    """Each command contains clock and seed, so SQL keeps its meaning and replicas stay equal."""
+    """Such writes are allowed. Each log entry contains the time and a seed, so replicas agree."""
     STRICT = "strict"
-    """Such statements are refused, and so is a LIMIT without an ORDER BY."""
+    """Such writes are rejected, including those with a LIMIT but no ORDER BY."""
 
 
 class Call(NamedTuple):
-    """A place in a statement that reads the clock or a random number."""
+    """A function call or keyword that reads the clock or a random number."""
 
     name: str
     position: int
@@ -78,22 +78,22 @@ class Pinned(msgspec.Struct, frozen=True):
 
 
 class Rejected(msgspec.Struct, frozen=True):
-    """The statement is not allowed. The strings are parts of a sentence."""
+    """The statement is not allowed. The string fields are sentence fragments."""
 
-    what: str
-    """The statement's part, as the user wrote it or as SQL names it."""
+    subject: str
+    """The rejected part of the statement, such as a function or keyword."""
     position: int
-    """Offset in characters."""
+    """The offset of the rejected part, in characters."""
     length: int
-    why: str
-    instead: str
+    reason: str
+    alternative: str
 
 
-Verdict = Deterministic | Pinned | Rejected
+ValidationResult = Deterministic | Pinned | Rejected
 
 
 def line_and_column(text: str, position: int) -> tuple[int, int]:
-    """Return line and column of an offset, both counted from 1."""
+    """Return the one-based line and column of an offset."""
     line_start = text.rfind("\n", 0, position) + 1
     return text.count("\n", 0, position) + 1, position - line_start + 1
 
@@ -102,27 +102,27 @@ def rejection_message(text: str, rejected: Rejected) -> str:
     """Return the error message for a rejected statement."""
     line, column = line_and_column(text, rejected.position)
     return (
-        f"{rejected.what} is not allowed (line {line}, column {column}): {rejected.why}."
-        f" Instead, {rejected.instead}."
+        f"{rejected.subject} is not allowed (line {line}, column {column}): {rejected.reason}."
+        f" Instead, {rejected.alternative}."
     )
 
 
 UNKNOWN_STATEMENT: Final = "unknown statement type"
-"""The reason to reject a text that does not start like any SQLite statement."""
+"""The reason for rejecting SQL that does not start like any SQLite statement."""
 
 _ALTERNATIVES: Final = {
-    "COPY": "import a file at the prompt, by .import, and export by .once",
-    "DESC": "write PRAGMA table_info(name)",
-    "DESCRIBE": "write PRAGMA table_info(name)",
+    "COPY": "use the shell's .import and .once commands",
+    "DESC": "use PRAGMA table_info(name)",
+    "DESCRIBE": "use PRAGMA table_info(name)",
     "GRANT": "run `raftsql user grant`",
-    "LOCK": "write BEGIN IMMEDIATE, which blocks other writers",
-    "MERGE": "write INSERT … ON CONFLICT … DO UPDATE",
+    "LOCK": "use BEGIN IMMEDIATE, which blocks other writes",
+    "MERGE": "use INSERT … ON CONFLICT … DO UPDATE",
     "REVOKE": "run `raftsql user revoke`",
-    "SET": "write a PRAGMA, or give the connection an option",
-    "SHOW": "write SELECT name FROM sqlite_schema, or .tables at the prompt",
-    "START": "write BEGIN",
-    "TRUNCATE": "write DELETE FROM, without WHERE",
-    "USE": "leave it out: a cluster has one database",
+    "SET": "use a PRAGMA or a connection option",
+    "SHOW": "use SELECT name FROM sqlite_schema, or the shell's .tables command",
+    "START": "use BEGIN",
+    "TRUNCATE": "use DELETE FROM without a WHERE clause",
+    "USE": "remove it, because a cluster has only one database",
 }
 """Statements that other databases have, and their equivalents here."""
 
@@ -131,57 +131,56 @@ class StatementKind(Enum):
     """The kind of a statement, which decides where it runs."""
 
     READ = "read"
-    """SELECT, VALUES, EXPLAIN, a PRAGMA that only reads: a reader runs it."""
+    """SELECT, VALUES, EXPLAIN or a read-only PRAGMA. A reader runs it."""
     WRITE = "write"
-    """INSERT, REPLACE, UPDATE, DELETE, and PRAGMA user_version = …: through the log."""
+    """INSERT, REPLACE, UPDATE, DELETE or a PRAGMA such as user_version = N. It is replicated."""
     DDL = "ddl"
-    """CREATE, ALTER, DROP: through the log."""
+    """CREATE, ALTER or DROP. It is replicated."""
     TRANSACTION = "transaction"
-    """BEGIN, COMMIT, ROLLBACK, SAVEPOINT, RELEASE: the session's own."""
+    """BEGIN, COMMIT, ROLLBACK, SAVEPOINT or RELEASE."""
     SETTING = "setting"
-    """A PRAGMA that is a setting of the session, asked for or given a value; or one that gives a
-    setting the value that it has."""
+    """A PRAGMA that reads or changes a setting of the connection, or that has no effect."""
     MAINTENANCE = "maintenance"
-    """VACUUM, ANALYZE, REINDEX: through the log, never together with other statements."""
-    REFUSED = "refused"
+    """VACUUM, ANALYZE or REINDEX. It is replicated."""
+    REJECTED = "refused"
     EMPTY = "empty"
-    """Nothing but spaces and comments."""
+    """Only whitespace and comments."""
 
 
 class SettingChange(NamedTuple):
-    """A setting of the session: its new value, or None where it is only asked for."""
+    """A connection setting and its new value. The value is None if the PRAGMA only reads it."""
 
     setting: Settings
     value: bool | None
 
 
-class SettingHeld(NamedTuple):
-    """A setting that has the requested value on every node, and the row that its PRAGMA returns."""
+class FixedSetting(NamedTuple):
+    """A PRAGMA that has no effect on the node, and the value that it returns."""
 
     name: str
     row: str | int | None
 
 
 class Classification(NamedTuple):
-    """A statement's kind and, for some kinds, its meaning."""
+    """A statement's kind, with details for transaction control statements and settings."""
 
     kind: StatementKind
     control: Control = Control.NONE
-    setting: SettingChange | SettingHeld | None = None
+    setting: SettingChange | FixedSetting | None = None
 
 
 class StatementRejected(Exception):
-    """Raised for a statement that is not allowed. `verdict` contains the position and reason."""
+    """Raised for a statement that is not allowed. `validation` contains the position and reason."""
 
-    def __init__(self, verdict: Rejected) -> None:
-        super().__init__(verdict.what)
-        self.verdict = verdict
+    def __init__(self, validation: Rejected) -> None:
+        super().__init__(validation.subject)
+        self.validation = validation
 
 
-def reject(tokens: list[Token], index: int, what: str, reason: Explanation) -> NoReturn:
+def reject(tokens: list[Token], index: int, subject: str, reason: Explanation) -> NoReturn:
     """Reject a statement because of one of its tokens."""
     token = tokens[min(index, len(tokens) - 1)]
-    raise StatementRejected(Rejected(what, token.start, token.end - token.start, *reason))
+    raise StatementRejected(Rejected(subject, token.start, token.end - token.start, *reason))
 
 
 def classify(tokens: list[Token]) -> Classification:
@@ -210,21 +209,21 @@ def classify(tokens: list[Token]) -> Classification:
         case "VACUUM" | "ANALYZE" | "REINDEX" as first:
             into = next((index for index in (1, 2) if word(tokens, index) == "INTO"), 0)
             if first == "VACUUM" and into:
-                reject(tokens, into, "VACUUM INTO", _OWN_FILE)
+                reject(tokens, into, "VACUUM INTO", _LOCAL_FILE)
             return Classification(StatementKind.MAINTENANCE)
         case "ATTACH" | "DETACH" as first:
-            reject(tokens, 0, first, _SECOND_FILE)
+            reject(tokens, 0, first, _ATTACHED_DATABASE)
         case first:
-            shown = first if first.isascii() and 0 < len(first) <= 40 else "the statement"
-            usual = "begin with SELECT, INSERT, UPDATE, DELETE or CREATE"
+            label = first if first.isascii() and 0 < len(first) <= 40 else "the statement"
+            default = "start with SELECT, INSERT, UPDATE, DELETE or CREATE"
             reject(
-                tokens, 0, shown, Explanation(UNKNOWN_STATEMENT, _ALTERNATIVES.get(first, usual))
+                tokens, 0, label, Explanation(UNKNOWN_STATEMENT, _ALTERNATIVES.get(first, default))
             )
 
 
-_OWN_FILE: Final = Explanation("it writes a file on only one node", "run `raftsql backup FILE`")
+_LOCAL_FILE: Final = Explanation("it writes a file on only one node", "run `raftsql backup FILE`")
 
-_SECOND_FILE: Final = Explanation(
+_ATTACHED_DATABASE: Final = Explanation(
     "attached databases are not replicated", "create the tables in the main database"
 )
 
@@ -232,12 +231,12 @@ _SECOND_FILE: Final = Explanation(
 def _after_with(tokens: list[Token]) -> StatementKind:
     verb = verb_after_with(tokens)
     if not verb:
-        nothing = "no statement follows its common table expressions"
+        reason = "no statement follows its common table expressions"
         reject(
             tokens,
             0,
             "WITH",
-            Explanation(nothing, "end it with a SELECT, INSERT, UPDATE or DELETE"),
+            Explanation(reason, "end it with a SELECT, INSERT, UPDATE or DELETE"),
         )
     return StatementKind.READ if verb in ("SELECT", "VALUES") else StatementKind.WRITE
 
@@ -259,7 +258,7 @@ def _check_definition(tokens: list[Token]) -> None:
     if [word(tokens, index + n) for n in range(3)] == ["IF", "NOT", "EXISTS"]:
         index += 3
     qualified = index + 1 < len(tokens) and tokens[index + 1].key == "."
-    if qualified and ascii_capitals(tokens[index].key) == "TEMP":
+    if qualified and ascii_upper(tokens[index].key) == "TEMP":
         reject(tokens, index, "the temp schema", _TEMPORARY)
     if word(tokens, 1) == "VIRTUAL":
         _check_module(tokens)
@@ -270,37 +269,37 @@ def _check_module(tokens: list[Token]) -> None:
     index = next((i for i in range(4, len(tokens)) if word(tokens, i - 1) == "USING"), None)
     if index is None:
         return
-    module = ascii_capitals(tokens[index].key)
+    module = ascii_upper(tokens[index].key)
     if reason := module_rejection(module):
         reject(tokens, index, f"the module {module.lower()[:40]}", reason)
     for argument in range(index + 1, len(tokens)):
-        if INTERNAL_PREFIX in ascii_capitals(tokens[argument].key):
+        if INTERNAL_PREFIX in ascii_upper(tokens[argument].key):
             reject(tokens, argument, "this argument", SYSTEM_TABLE)
 
 
-def alters_at(tokens: list[Token]) -> int:
+def alter_action_index(tokens: list[Token]) -> int:
     """Return the index of the action in an ALTER TABLE, which follows `t` or `main.t`."""
     return 5 if len(tokens) > 5 and tokens[3].key == "." else 3
 
 
 def _check_alteration(tokens: list[Token]) -> None:
     """Check an ALTER TABLE. A new column TRUE would change the meaning of TRUE in an index."""
-    index = alters_at(tokens)
+    index = alter_action_index(tokens)
     verb = word(tokens, index)
     index += 1 + (word(tokens, index + 1) == "COLUMN")
-    if verb == "RENAME" and word(tokens, index) != "TO":  # What follows TO is a table's name.
+    if verb == "RENAME" and word(tokens, index) != "TO":  # RENAME TO renames the table.
         index += 2
     elif verb not in ("ADD", "DROP"):
         return
-    name = ascii_capitals(tokens[index].key) if is_name(tokens, index) else ""
+    name = ascii_upper(tokens[index].key) if is_name(tokens, index) else ""
     if name in ("TRUE", "FALSE"):
-        why = f"it would change the meaning of {name} in existing indexes, and corrupt them"
-        instead = "rename the column first" if verb == "DROP" else "choose another name"
-        reject(tokens, index, f"the column {name.lower()}", Explanation(why, instead))
+        reason = f"it would change the meaning of {name} in existing indexes, and corrupt them"
+        alternative = "rename the column first" if verb == "DROP" else "choose another name"
+        reject(tokens, index, f"the column {name.lower()}", Explanation(reason, alternative))
 
 
 def explained(tokens: list[Token]) -> list[Token]:
-    """Return the statement behind an EXPLAIN; any other as it is."""
+    """Return the tokens of a statement without its EXPLAIN or EXPLAIN QUERY PLAN prefix."""
     if word(tokens, 0) != "EXPLAIN":
         return tokens
     return tokens[3:] if (word(tokens, 1), word(tokens, 2)) == ("QUERY", "PLAN") else tokens[1:]
@@ -312,53 +311,53 @@ def _explain(tokens: list[Token]) -> Classification:
         reject(tokens, 0, "EXPLAIN", Explanation("no statement follows it", "add one to explain"))
     classify(rest)
     if word(rest, 0) == "PRAGMA":
-        why = "a PRAGMA may take effect even when it is only explained"
-        reject(rest, 0, "EXPLAIN PRAGMA", Explanation(why, "run it, or leave it out"))
+        reason = "a PRAGMA may take effect even when it is only explained"
+        reject(rest, 0, "EXPLAIN PRAGMA", Explanation(reason, "run the PRAGMA without EXPLAIN"))
     return Classification(StatementKind.READ)
 
 
 def _control(tokens: list[Token]) -> Control:
-    control, _ = control_of(tokens)
+    control, _ = parse_control(tokens)
     if control is Control.NONE:
-        reject(tokens, 1, word(tokens, 0), _NO_CONTROL)
+        reject(tokens, 1, word(tokens, 0), _INVALID_CONTROL)
     return control
 
 
-_NO_CONTROL: Final = Explanation(
+_INVALID_CONTROL: Final = Explanation(
     "it is not a valid transaction control statement",
-    "write BEGIN, COMMIT, ROLLBACK [TO name], SAVEPOINT name or RELEASE name",
+    "use BEGIN, COMMIT, ROLLBACK [TO name], SAVEPOINT name or RELEASE name",
 )
 
 
 def _pragma(tokens: list[Token]) -> Classification:
-    index, value = pragma_of(tokens)
+    index, value = parse_pragma(tokens)
     if not is_name(tokens, index):
-        reject(tokens, index, "PRAGMA", Explanation("no name follows it", "write PRAGMA name"))
-    name = ascii_capitals(tokens[index].key)
-    what = f"PRAGMA {name.lower()}"
+        reject(tokens, index, "PRAGMA", Explanation("no name follows it", "add a PRAGMA name"))
+    name = ascii_upper(tokens[index].key)
+    subject = f"PRAGMA {name.lower()}"
     if name in SCHEMA_PRAGMAS or name in LOCAL_PRAGMAS or (value is None and name in GET_PRAGMAS):
         return Classification(StatementKind.READ)
     if name in SETTING_PRAGMAS:
-        wanted = None if value is None else boolean(value)
-        if value is not None and wanted is None:
-            vague = Explanation("its value is not a boolean", "write ON or OFF")
-            reject(tokens, index + 2, what, vague)
-        change = SettingChange(SETTING_PRAGMAS[name], wanted)
+        enabled = None if value is None else boolean(value)
+        if value is not None and enabled is None:
+            invalid = Explanation("its value is not a boolean", "use ON or OFF")
+            reject(tokens, index + 2, subject, invalid)
+        change = SettingChange(SETTING_PRAGMAS[name], enabled)
         return Classification(StatementKind.SETTING, setting=change)
     if name in WRITE_PRAGMAS:
         return Classification(StatementKind.WRITE)
-    if name in HINTS or name.lower() in TIMEOUT_PRAGMAS:
-        return Classification(StatementKind.SETTING, setting=SettingHeld(name.lower(), None))
-    if name in REFUSED_PRAGMAS:
-        reject(tokens, index, what, REFUSED_PRAGMAS[name])
-    held = fulfilled(name, value or "")
-    if held is not None:
-        return Classification(StatementKind.SETTING, setting=SettingHeld(name.lower(), held.row))
-    if name in REFUSED_TO_SET:
-        reject(tokens, index, f"setting {what}", REFUSED_TO_SET[name])
-    shown = what if name.isascii() and len(name) <= 40 else "this PRAGMA"
-    unknown = Explanation("SQLite does not know it and would silently ignore it", "leave it out")
-    reject(tokens, index, shown, unknown)
+    if name in IGNORED_PRAGMAS or name.lower() in TIMEOUT_PRAGMAS:
+        return Classification(StatementKind.SETTING, setting=FixedSetting(name.lower(), None))
+    if name in REJECTED_PRAGMAS:
+        reject(tokens, index, subject, REJECTED_PRAGMAS[name])
+    no_op = no_op_pragma(name, value or "")
+    if no_op is not None:
+        return Classification(StatementKind.SETTING, setting=FixedSetting(name.lower(), no_op.row))
+    if name in READ_ONLY_PRAGMAS:
+        reject(tokens, index, f"setting {subject}", READ_ONLY_PRAGMAS[name])
+    label = subject if name.isascii() and len(name) <= 40 else "this PRAGMA"
+    unknown = Explanation("it is an unknown PRAGMA", "check the spelling, or remove it")
+    reject(tokens, index, label, unknown)
 
 
 # Shortcuts that do not tokenize the whole text.
@@ -371,8 +370,8 @@ _WORD: Final = re.compile(r"[A-Za-z]*")
 def leading_word(sql: str) -> str:
     """Return the first word of a statement in uppercase."""
     blank = _BLANK.match(sql)
-    found = _WORD.match(sql, blank.end() if blank else 0)
-    return found.group().upper() if found else ""
+    match = _WORD.match(sql, blank.end() if blank else 0)
+    return match.group().upper() if match else ""
 
 
 def is_blank(sql: str, start: int = 0) -> bool:
@@ -381,14 +380,14 @@ def is_blank(sql: str, start: int = 0) -> bool:
     return blank is not None and blank.end() == len(sql)
 
 
-# Checks of the text itself.
+# Lexical checks.
 
 UNRECOGNIZED_TOKEN: Final = "SQLite does not recognize this token"
 
 UNCLOSED_QUOTE: Final = "the quote is never closed"
 
 _TOO_MANY_TOKENS: Final = Explanation(
-    f"a statement can have at most {TOKENS_MAX} tokens",
+    f"a statement can have at most {MAX_TOKENS} tokens",
     "pass a long list as JSON and read it with json_each(?)",
 )
 
@@ -405,9 +404,9 @@ def single_statement(text: str) -> list[Token]:
         StatementRejected: The text is too long, contains an invalid token or several statements,
             or names a system table.
     """
-    tokens = list(islice(tokens_of(text), TOKENS_MAX + 1))
-    if len(tokens) > TOKENS_MAX:
-        reject(tokens, TOKENS_MAX, "the rest of the statement", _TOO_MANY_TOKENS)
+    tokens = list(islice(iter_tokens(text), MAX_TOKENS + 1))
+    if len(tokens) > MAX_TOKENS:
+        reject(tokens, MAX_TOKENS, "the rest of the statement", _TOO_MANY_TOKENS)
     _check_characters(text, tokens)
     groups = list(statements(tokens)) if ";" in text else [tokens]
     if len(groups) > 1:
@@ -423,15 +422,15 @@ def _check_characters(text: str, tokens: list[Token]) -> None:
     """Reject the first character or token that SQLite cannot read."""
     nul = text.find("\0")
     if nul >= 0:
-        why = "SQLite ignores everything after it"
+        reason = "SQLite ignores everything after it"
         raise StatementRejected(
-            Rejected("a NUL character", nul, 1, why, "pass the value as a parameter")
+            Rejected("a NUL character", nul, 1, reason, "pass the value as a parameter")
         )
     surrogate = None if text.isascii() else re.search("[\ud800-\udfff]", text)
     if surrogate is not None:
-        why = "it cannot be encoded as UTF-8"
+        reason = "it cannot be encoded as UTF-8"
         raise StatementRejected(
-            Rejected("a lone surrogate", surrogate.start(), 1, why, "use valid Unicode")
+            Rejected("a lone surrogate", surrogate.start(), 1, reason, "use valid Unicode")
         )
     for index, token in enumerate(tokens):
         if token.kind is TokenKind.ILLEGAL:
@@ -453,12 +452,12 @@ def _check_internal_names(tokens: list[Token]) -> None:
             continue
         is_string = tokens[index].kind is STRING and not is_query
         reason = _SYSTEM_TABLE_STRING if is_string else SYSTEM_TABLE
-        reject(tokens, index, ascii_capitals(tokens[index].key).lower(), reason)
+        reject(tokens, index, ascii_upper(tokens[index].key).lower(), reason)
 
 
 def _internal_names(tokens: list[Token]) -> Iterator[int]:
     for index, token in enumerate(tokens):
-        name = ascii_capitals(token.key)
+        name = ascii_upper(token.key)
         if name.startswith(INTERNAL_PREFIX) and (
             token.kind is not STRING or (name != INTERNAL_PREFIX and name.isidentifier())
         ):
@@ -470,4 +469,4 @@ def internal_tables(text: str) -> set[str]:
     if INTERNAL_PREFIX.lower() not in text.lower():
         return set()
     tokens = tokenize(text)
-    return {ascii_capitals(tokens[index].key) for index in _internal_names(tokens)}
+    return {ascii_upper(tokens[index].key) for index in _internal_names(tokens)}

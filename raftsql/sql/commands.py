@@ -16,19 +16,19 @@ from typing import Annotated, Final
 import msgspec
 
 from raftsql_common.frames import KEEP_CHILD_ROWS as KEEP_CHILD_ROWS
+from raftsql_common.frames import MAX_STATEMENTS as MAX_STATEMENTS
 from raftsql_common.frames import MAX_TRANSACTION_BYTES as MAX_TRANSACTION_BYTES
 from raftsql_common.frames import PRAGMA_SETTINGS as PRAGMA_SETTINGS
-from raftsql_common.frames import STATEMENTS_MAX as STATEMENTS_MAX
 from raftsql_common.frames import TIMEOUT_PRAGMAS as TIMEOUT_PRAGMAS
-from raftsql_common.frames import Answer as Answer
 from raftsql_common.frames import Column as Column
+from raftsql_common.frames import CommandResult as CommandResult
 from raftsql_common.frames import Consistency as Consistency
 from raftsql_common.frames import Done as Done
 from raftsql_common.frames import ErrorCode as ErrorCode
 from raftsql_common.frames import Failed as Failed
 from raftsql_common.frames import Many as Many
-from raftsql_common.frames import Opened as Opened
 from raftsql_common.frames import Parameters as Parameters
+from raftsql_common.frames import SessionOpened as SessionOpened
 from raftsql_common.frames import Settings as Settings
 from raftsql_common.frames import Statement as Statement
 from raftsql_common.frames import Timeouts as Timeouts
@@ -36,67 +36,69 @@ from raftsql_common.frames import Value as Value
 from raftsql_common.frames import Work as Work
 
 VERSION: Final = 1
-"""The first byte of every command. A node that reads another one stops."""
+"""The format version, which is the first byte of every command. An unknown version stops a node."""
 
 
 class CommandKind(IntEnum):
-    """The type of the body, which decides how it is applied."""
+    """The kind of a command, which determines the type of its body and how it is applied."""
 
     WRITE = 1
-    """An autocommit write or a transaction that the leader has executed: body is `WriteBody`."""
+    """A write or transaction that the leader has executed. The body is a `WriteBody`."""
     VACUUM = 2
-    """The only SQL that is logged before it is executed: body is `Statement`."""
+    """The only SQL that is logged before it is executed. The body is a `Statement`."""
     OPEN_SESSION = 3
-    """Registers a client: body is `OpenSession`. The answer is its number."""
+    """Opens a session and returns its ID. The body is an `OpenSession`."""
     EXPIRE_SESSIONS = 4
-    """Closes every expired session: body is the time since the last one, in ms of the leader's
-    steady clock."""
+    """Closes all expired sessions. The body is the time since the previous such command, in
+    milliseconds on the leader's monotonic clock."""
     VERIFY = 5
-    """Marks the index at which every node takes its checksum, with pauses if it says `GENTLY`."""
+    """Marks the index at which every node computes a checksum. The body is empty or `THROTTLED`."""
     RESTORE = 6
-    """Replaces the whole database by a file that every node has: body is `Restore`."""
+    """Replaces the database with a file that every node has. The body is a `Restore`."""
     QUERY_OUTCOME = 7
-    """Asks for the answer to `header.sequence` of `header.session`. If that write was not applied,
-    its answer is NEVER_HAPPENED from now on. No body."""
+    """Returns the result of the write with the header's session and sequence number. If that write
+    was not applied, its result permanently becomes NOT_APPLIED. There is no body."""
     ACCESS = 8
-    """Changes users or grants: body is a `Change` of `raftsql.sql.access`."""
+    """Changes users or grants. The body is a `raftsql.sql.access.Change`."""
     CLOSE_SESSION = 9
-    """Forgets the session of a program that ends: body is its number."""
+    """Closes the session of a client that is exiting. The body is the session ID."""
     SET_CLOCK = 10
-    """Sets the log's clock, also back: body is the time in ms."""
+    """Sets the log's clock, possibly backward. The body is the time in milliseconds."""
     WATCH = 11
-    """Records changes for clients from this entry on, or goes on recording them. No body."""
+    """Starts or extends the recording of changes for the change feed. There is no body."""
     RECOVERED = 12
-    """Says that a majority was lost: entries that clients have seen may be gone. No body."""
+    """Marks a recovery from lost quorum, which may have lost committed entries. There is no
+    body."""
     CHUNK = 13
     """A slice of the statements of a large write. See `raftsql.engine.chunks`."""
     CHUNKED_WRITE = 14
-    """A WRITE whose statements are in the preceding chunks: body is `ChunkedWrite`."""
+    """A WRITE whose statements are in the preceding chunks. The body is a `ChunkedWrite`."""
     DISCARD_CHUNKS = 15
-    """Follows the chunks of a write that was rolled back. No body."""
+    """Follows the chunks of a write that was rolled back. There is no body."""
 
 
-GENTLY: Final = b"gently"
-"""The body of a VERIFY that no operator waits for."""
+THROTTLED: Final = b"gently"
+"""The body of a background VERIFY, for which nodes pause between steps to limit the load."""
 
 _VISIBLE: Final = frozenset(
     {CommandKind.WRITE, CommandKind.CHUNKED_WRITE, CommandKind.VACUUM, CommandKind.RESTORE}
 )
-"""The kinds of commands whose changes statements can see."""
+"""The command kinds whose effects are visible to SQL statements."""
 
 HEADER: Final = struct.Struct("<BBHqQQQQ")
-"""version, kind, settings, clock in ms, seed, session, sequence, acknowledged.
+"""The header of a command: version, kind, settings, clock in ms, seed, session, sequence and
+acknowledged.
 
-Settings are those of the connection, and the number of its user above them (`of_user`).
-`acknowledged` is the highest sequence up to which the client has seen every answer: those are
-forgotten. Session 0 stands for "no session": applied as often as it is proposed.
+The settings field has the connection's settings in its low bits, and the user ID above them (see
+`of_user`). `acknowledged` is the sequence number up to which the client has received every result.
+Session 0 means no session, so the command is not deduplicated.
 """
 
 USER_SHIFT: Final = 4
-"""The first bit of the user's number in the settings of a command."""
+"""The bit offset of the user ID in a command's settings field."""
 
-SETTINGS_ALL: Final = (1 << USER_SHIFT) - 1
-"""The bits below it, which are the connection's settings."""
+SETTINGS_MASK: Final = (1 << USER_SHIFT) - 1
+"""The bits of the settings field that hold the connection's settings."""
 
 
 class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
@@ -108,14 +110,16 @@ class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
     clock_ms: int
     seed: int
     digest: int
-    """The digest of its result. A replica with a different result has diverged."""
+    """The digest of the result on the leader. A replica with a different result has diverged."""
     failed: bool = False
     """A failed statement is logged if it may have had an effect, as INSERT OR FAIL can."""
 
 
 class Counters(msgspec.Struct, array_like=True, frozen=True):
-    """The results of SQLite's functions of these names for a client's connection, before a command.
-    Only commands that may call them contain it."""
+    """The values of SQLite's counter functions for a client's connection, before a command.
+
+    A command contains them only if it may call those functions.
+    """
 
     last_insert_rowid: int = 0
     changes: int = 0
@@ -150,7 +154,7 @@ class ChunkedWrite(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """A statement for many rows of parameters within a transaction, and the bytes it came in."""
+    """An `executemany` request in a transaction, both decoded and in its original encoding."""
 
     many: Many
     body: bytes
@@ -161,15 +165,15 @@ class Batch(msgspec.Struct, frozen=True):
 
 
 class OpenSession(msgspec.Struct, array_like=True, frozen=True):
-    """Opens a session. The same `nonce` finds the same session again."""
+    """A request to open a session. Repeating it with the same `nonce` returns the same session."""
 
     nonce: bytes
     keep_ms: int
-    """The time of silence after which it expires, by the log's clock."""
+    """The idle time after which the session expires, in milliseconds."""
 
 
 class Restore(msgspec.Struct, array_like=True, frozen=True):
-    """Names the file that takes the database's place, by size and checksum."""
+    """The digest and size of the file that replaces the database."""
 
     digest: bytes
     size_bytes: int
@@ -182,7 +186,7 @@ decode_statement = msgspec.msgpack.Decoder(Statement).decode
 decode_many = msgspec.msgpack.Decoder(Many).decode
 
 decode_script = msgspec.msgpack.Decoder(
-    Annotated[list[Statement], msgspec.Meta(max_length=STATEMENTS_MAX)]
+    Annotated[list[Statement], msgspec.Meta(max_length=MAX_STATEMENTS)]
 ).decode
 
 decode_write = msgspec.msgpack.Decoder(WriteBody).decode
@@ -195,11 +199,11 @@ decode_restore = msgspec.msgpack.Decoder(Restore).decode
 
 decode_number = msgspec.msgpack.Decoder(int).decode
 
-decode_answer = msgspec.msgpack.Decoder(Answer).decode
+decode_result = msgspec.msgpack.Decoder(CommandResult).decode
 
 
 def of_user(settings: Settings, user: int) -> Settings:
-    """Return a connection's settings with its user's number, as commands contain them."""
+    """Combine a connection's settings with a user ID, for the header of a command."""
     return Settings(settings | user << USER_SHIFT) if user else settings
 
 
@@ -214,7 +218,7 @@ def encode_command(
     sequence: int = 0,
     acknowledged: int = 0,
 ) -> bytes:
-    """Return the payload of a log entry: the leader's decisions, then the body."""
+    """Return the payload of a log entry: the header followed by the body."""
     header = HEADER.pack(VERSION, kind, settings, clock_ms, seed, session, sequence, acknowledged)
     return header + body
 
@@ -231,7 +235,7 @@ class _Text(msgspec.Struct, array_like=True):
 
 
 class _Counted(msgspec.Struct, array_like=True):
-    """The text of a statement, and the rows of parameters that it ran for."""
+    """The SQL of a `Many` and its parameter rows, which are counted but not decoded."""
 
     sql: str
     rows: list[msgspec.Raw]
@@ -251,7 +255,7 @@ def texts_in(work: Work, body: bytes | memoryview | msgspec.Raw) -> list[tuple[s
     if work is Work.MANY:
         many = _decode_counted(body)
         return [(many.sql, len(many.rows))]
-    return [(each.sql, 1) for each in _decode_texts(body)]
+    return [(statement.sql, 1) for statement in _decode_texts(body)]
 
 
 def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
@@ -262,9 +266,9 @@ def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
     if kind == CommandKind.CHUNKED_WRITE:
         return decode_chunked_write(body).summary
     statements = decode_write(body).statements if kind == CommandKind.WRITE else ()
-    return [text for each in statements for text in texts_in(each.work, each.body)]
+    return [text for statement in statements for text in texts_in(statement.work, statement.body)]
 
 
 def changes_data(payload: bytes) -> bool:
-    """Return whether statements can see the changes of a command."""
+    """Return whether a command's effects are visible to SQL statements."""
     return payload[1] in _VISIBLE

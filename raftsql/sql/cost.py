@@ -20,7 +20,7 @@ from collections.abc import Set
 from itertools import dropwhile, pairwise, takewhile
 from typing import Final
 
-from raftsql_common.tokens import OPERATOR, WORD, Token, ascii_capitals, tokenize, words
+from raftsql_common.tokens import OPERATOR, WORD, Token, ascii_upper, tokenize, words
 
 MAX_CHEAP_CHARACTERS: Final = 8_192
 
@@ -62,7 +62,7 @@ _CLAUSES: Final = words("from where group having order limit")
 def has_cheap_text(sql: str, computed_tables: Set[str]) -> bool:
     """Return whether a query is provably cheap to prepare.
 
-    `computed_tables` has the names, in capitals, of views, virtual tables and tables with
+    `computed_tables` has the uppercase names of the views, virtual tables and tables with
     generated columns.
     """
     if len(sql) > MAX_CHEAP_CHARACTERS:
@@ -72,7 +72,7 @@ def has_cheap_text(sql: str, computed_tables: Set[str]) -> bool:
         return False
     columns, clauses = _split(tokens)
     syntax, clause_syntax = _syntax(tokens[1:]), _syntax(clauses)
-    names = {ascii_capitals(token.key) for token in tokens}  # Even a string can name a table.
+    names = {ascii_upper(token.key) for token in tokens}  # Even a string can name a table.
     return (
         _COMPLEX.isdisjoint(syntax)
         and names.isdisjoint(computed_tables)
@@ -102,7 +102,7 @@ def _possible_aliases(columns: list[Token]) -> set[str]:
     """Return each token that ends a result column, unless it is an operand. AS is optional."""
     ends = [index for index, token in enumerate(columns) if token[:2] == (OPERATOR, ",")]
     return {
-        ascii_capitals(columns[end - 1].key)
+        ascii_upper(columns[end - 1].key)
         for end in [*ends, len(columns)]
         if end > 2
         and columns[end - 1].kind is not OPERATOR
@@ -116,7 +116,7 @@ def _may_precede_alias(token: Token) -> bool:
 
 def _unqualified_names(clauses: list[Token]) -> set[str]:
     pairs = pairwise(clauses)
-    return {ascii_capitals(token.key) for before, token in pairs if before[:2] != (OPERATOR, ".")}
+    return {ascii_upper(token.key) for before, token in pairs if before[:2] != (OPERATOR, ".")}
 
 
 def _max_tables(clause_syntax: list[str]) -> int:

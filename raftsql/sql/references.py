@@ -22,9 +22,9 @@ from raftsql_common.tokens import (
     STRING,
     WORD,
     Token,
-    ascii_capitals,
-    closings,
+    ascii_upper,
     is_name,
+    matching_parentheses,
     tokenize,
     words,
 )
@@ -32,9 +32,9 @@ from raftsql_common.tokens import (
 _ENDS_FROM_CLAUSE: Final = words(
     "; WHERE GROUP HAVING ORDER LIMIT UNION INTERSECT EXCEPT SELECT SET RETURNING VALUES"
 )
-"""These keywords are reserved, so they are never names."""
+"""The keywords that end a FROM clause. They are reserved, so they are never names."""
 
-_NOTHING: Final = Token(SEMICOLON, ";", 0, 0)
+_END: Final = Token(SEMICOLON, ";", 0, 0)
 
 
 def _table_names(tokens: list[Token]) -> Iterator[int]:
@@ -72,7 +72,7 @@ def tables_read(text: str) -> set[str]:
     The result can also contain other names, such as those of schemas and common table expressions.
     """
     tokens = tokenize(text)
-    return {ascii_capitals(tokens[index].key) for index in _table_names(tokens)}
+    return {ascii_upper(tokens[index].key) for index in _table_names(tokens)}
 
 
 def joined_tables(text: str) -> set[str]:
@@ -86,59 +86,59 @@ def joined_tables(text: str) -> set[str]:
 
 
 FULL_TEXT_FUNCTIONS: Final = words("bm25 highlight snippet fts5_get_locale matchinfo offsets")
-"""Their first argument is the cursor ID that identifies the current search."""
+"""The full-text functions whose first argument is the cursor ID of the current search."""
 
 
-def exposes_cursor(text: str, own: Collection[str]) -> bool:
+def exposes_cursor(text: str, full_text_tables: Collection[str]) -> bool:
     """Return whether a statement may use the cursor ID of a full-text table as a value.
 
     A full-text table has a hidden column with the table's name. Its value is a cursor ID that
     counts the searches of this process, so it differs between nodes. The column may appear only
     before MATCH, as the first argument of a full-text function, and in an INSERT's column list. A
-    full-text function may not take any other first argument. `own` contains the uppercase names of
-    the tables whose hidden column is read.
+    full-text function may not take any other first argument. `full_text_tables` contains the
+    uppercase names of the tables whose hidden column is read.
     """
     tokens = tokenize(text)
-    ends = closings(tokens)
-    harmless = set(_table_names(tokens))
-    for place, token in enumerate(tokens):
+    ends = matching_parentheses(tokens)
+    allowed = set(_table_names(tokens))
+    for index, token in enumerate(tokens):
         if token.kind is WORD and token.key == "INTO":
-            harmless.update(_listed(tokens, ends, place + 1))
-        elif token.key in FULL_TEXT_FUNCTIONS and token.kind is not STRING and place + 1 in ends:
-            argument = _sole_name(tokens, place + 2)
-            if argument is None or tokens[argument].key not in own:
+            allowed.update(_insert_target(tokens, ends, index + 1))
+        elif token.key in FULL_TEXT_FUNCTIONS and token.kind is not STRING and index + 1 in ends:
+            argument = _sole_name(tokens, index + 2)
+            if argument is None or tokens[argument].key not in full_text_tables:
                 return True
-            harmless.add(argument)
+            allowed.add(argument)
     return any(
-        ascii_capitals(token.key) in own
-        and place not in harmless
-        and (token.kind in (WORD, QUOTED) or (token.kind is STRING and _is_dot(tokens[place - 1])))
-        and not _names_table(tokens, place)
-        for place, token in enumerate(tokens)
+        ascii_upper(token.key) in full_text_tables
+        and index not in allowed
+        and (token.kind in (WORD, QUOTED) or (token.kind is STRING and _is_dot(tokens[index - 1])))
+        and not _names_table(tokens, index)
+        for index, token in enumerate(tokens)
     )
 
 
-def _names_table(tokens: list[Token], place: int) -> bool:
-    """Return whether a name is a table's: in `UPDATE t`, `t.…`, or `t MATCH …`."""
-    before = [token.key for token in tokens[max(0, place - 3) : place]]
-    following = tokens[place + 1] if place + 1 < len(tokens) else _NOTHING
+def _names_table(tokens: list[Token], index: int) -> bool:
+    """Return whether a name refers to a table, as in `UPDATE t`, `t.column` or `t MATCH`."""
+    before = [token.key for token in tokens[max(0, index - 3) : index]]
+    following = tokens[index + 1] if index + 1 < len(tokens) else _END
     is_updated = before[-1:] == ["UPDATE"] or (before[:2] == ["UPDATE", "OR"] and len(before) == 3)
     return is_updated or _is_dot(following) or (following.kind, following.key) == (WORD, "MATCH")
 
 
-def _listed(tokens: list[Token], ends: dict[int, int], place: int) -> range:
-    """Return the table behind INTO, and its columns in parentheses."""
-    end = place + 1
+def _insert_target(tokens: list[Token], ends: dict[int, int], index: int) -> range:
+    """Return the token range of the table name after INTO and of its column list."""
+    end = index + 1
     if end < len(tokens) and _is_dot(tokens[end]):
         end += 2
     if end < len(tokens) and tokens[end].key == "AS":
         end += 2
-    return range(place, ends.get(end, end))
+    return range(index, ends.get(end, end))
 
 
-def _sole_name(tokens: list[Token], place: int) -> int | None:
-    """Return the place of the name that is all of an argument, perhaps behind its table's name."""
-    while place + 2 < len(tokens) and _is_dot(tokens[place + 1]):
-        place += 2
-    is_all = place + 1 < len(tokens) and tokens[place + 1].key in (",", ")")
-    return place if is_all and tokens[place].kind in (WORD, QUOTED) else None
+def _sole_name(tokens: list[Token], index: int) -> int | None:
+    """Return the index of the name if the argument is just a (possibly qualified) name."""
+    while index + 2 < len(tokens) and _is_dot(tokens[index + 1]):
+        index += 2
+    is_whole_argument = index + 1 < len(tokens) and tokens[index + 1].key in (",", ")")
+    return index if is_whole_argument and tokens[index].kind in (WORD, QUOTED) else None

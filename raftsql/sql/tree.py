@@ -35,7 +35,7 @@ from raftsql_common.tokens import (
     STRING,
     WORD,
     Token,
-    closings,
+    matching_parentheses,
     word,
 )
 
@@ -68,9 +68,9 @@ class FunctionCall(NamedTuple):
     arguments: tuple[int | None, ...]
     """The token of each argument that is a single literal or parameter, and None for others."""
     is_ordered: bool
-    """Whether its arguments or its OVER clause contain ORDER BY."""
+    """Whether the call's arguments or OVER clause contain ORDER BY."""
     window: int | None
-    """The named window that its OVER clause refers to."""
+    """The named window that the call's OVER clause refers to."""
 
 
 class Limit(NamedTuple):
@@ -138,7 +138,7 @@ def _parts(tokens: list[Token]) -> Iterable[Iterable[int]]:
 
 def _table_parts(tokens: list[Token]) -> Iterator[range]:
     """Yield the defaults, checks and generated columns of a table, or the query that fills it."""
-    ends, index = closings(tokens), 0
+    ends, index = matching_parentheses(tokens), 0
     while index < len(tokens):
         keyword, index = word(tokens, index), index + 1
         if keyword in ("DEFAULT", "CHECK", "AS") and index in ends:
@@ -199,7 +199,7 @@ def _parse(shape: str) -> Outline | None:
     from sqlglot import exp
 
     words = shape.split()
-    if max(accumulate((each == "(") - (each == ")") for each in words), default=0) > MAX_DEPTH:
+    if max(accumulate((item == "(") - (item == ")") for item in words), default=0) > MAX_DEPTH:
         return None
     try:
         trees = sqlglot.parse(shape, read="sqlite", max_nodes=MAX_NODES_PER_TOKEN * len(words))
@@ -247,8 +247,8 @@ def _add(outline: Outline, node: exp.Expr) -> None:
 
 def _index(node: exp.Expr | None) -> int | None:
     """Return the token index that a name or literal stands for."""
-    found = None if node is None else _PLACEHOLDER.fullmatch(node.name)
-    return int(found[1]) if found else None
+    match = None if node is None else _PLACEHOLDER.fullmatch(node.name)
+    return int(match[1]) if match else None
 
 
 def _literal(node: exp.Expr | None) -> int | None:

@@ -21,14 +21,14 @@ import re
 from itertools import zip_longest
 from typing import Final
 
-from raftsql.sql.access import CATALOGUES, folded
+from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import (
     CLOCK_FUNCTIONS,
     CLOCK_WORDS,
     ORDER_DEPENDENT_AGGREGATES,
     PAGE_NUMBERS,
     PINNED_FUNCTIONS,
-    REFUSED_FUNCTIONS,
+    REJECTED_FUNCTIONS,
     Explanation,
     function_rejection,
     table_rejection,
@@ -46,11 +46,11 @@ from raftsql.sql.classify import (
     single_statement,
 )
 from raftsql.sql.tree import FunctionCall, Outline, outline_of
-from raftsql_common.tokens import QUOTED, STRING, WORD, Token, TokenKind, ascii_capitals, word
+from raftsql_common.tokens import QUOTED, STRING, WORD, Token, TokenKind, ascii_upper, word
 
 _DETERMINISTIC: Final = Deterministic()
 
-_NOTABLE_FUNCTIONS: Final = PINNED_FUNCTIONS | REFUSED_FUNCTIONS
+_NOTABLE_FUNCTIONS: Final = PINNED_FUNCTIONS | REJECTED_FUNCTIONS
 
 _DATE_LITERAL: Final = re.compile(r"[-+0-9.]")
 """The start of a time value other than 'now' and 'subsec'."""
@@ -131,7 +131,7 @@ def _result(tokens: list[Token], pinned: list[int]) -> Deterministic | Pinned:
 
 
 def _call_name(token: Token) -> str:
-    return token.key if token.key in CLOCK_WORDS else f"{folded(token.key)[:40]}()"
+    return token.key if token.key in CLOCK_WORDS else f"{fold_name(token.key)[:40]}()"
 
 
 # The allowlist.
@@ -142,15 +142,15 @@ def _check_names(tokens: list[Token], outline: Outline, *, in_write: bool) -> No
         if reason := function_rejection(tokens[index].key, in_write=in_write):
             reject(tokens, index, _call_name(tokens[index]), reason)
     for index in sorted(outline.tables):
-        if reason := table_rejection(ascii_capitals(tokens[index].key), in_write=in_write):
-            reject(tokens, index, folded(tokens[index].key), reason)
+        if reason := table_rejection(ascii_upper(tokens[index].key), in_write=in_write):
+            reject(tokens, index, fold_name(tokens[index].key), reason)
 
 
 def _check_page_numbers(tokens: list[Token], outline: Outline) -> None:
     """Reject sqlite_schema.rootpage. Only the authorizer can tell whether `*` includes it."""
     for index in outline.columns:
         if tokens[index].key == "ROOTPAGE" and any(
-            folded(tokens[table].key) in CATALOGUES for table in outline.tables
+            fold_name(tokens[table].key) in CATALOG_TABLES for table in outline.tables
         ):
             reject(tokens, index, "rootpage", PAGE_NUMBERS)
 
@@ -198,8 +198,8 @@ def _is_ordered(tokens: list[Token], outline: Outline, call: FunctionCall) -> bo
         return call.is_ordered
     # Subqueries can define different windows with the same name.
     name = tokens[call.window].key
-    found = [ordered for index, ordered in outline.windows.items() if tokens[index].key == name]
-    return bool(found) and all(found)
+    orderings = [ordered for index, ordered in outline.windows.items() if tokens[index].key == name]
+    return bool(orderings) and all(orderings)
 
 
 # Statements that sqlglot cannot parse. The authorizer enforces the allowlist for them, but it knows
