@@ -5,7 +5,7 @@ COPY . .
 RUN python -m venv /opt/raftsql && /opt/raftsql/bin/pip install --no-cache-dir ".[all,objectstore]"
 
 FROM python:3.12-slim
-# The cluster's secret is in .raftsql, which may be a volume of its own that nodes share.
+# The cluster secret is stored in .raftsql. Mount a shared volume there to give it to all nodes.
 RUN useradd --system --uid 4001 --home-dir /var/lib/raftsql --create-home raftsql \
     && install -d -o raftsql -m 700 /var/lib/raftsql/.raftsql
 COPY --from=build /opt/raftsql /opt/raftsql
@@ -17,7 +17,7 @@ ENV PATH=/opt/raftsql/bin:$PATH \
 USER raftsql
 VOLUME /var/lib/raftsql
 EXPOSE 4001 4080
-# The node transfers leadership and ends by itself within ten seconds.
+# On SIGTERM, the node transfers leadership and exits within ten seconds.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s \
     CMD ["python", "-c", "import urllib.request as u; u.urlopen('http://127.0.0.1:4080/livez', timeout=2)"]

@@ -1,7 +1,9 @@
-# Three nodes on one machine, to try things on: docker compose -f deploy/docker-compose.yml up
+# A three-node cluster on one machine, for development:
 #
-# What listens on 0.0.0.0 needs TLS and users, or RAFTSQL_INSECURE where the network is trusted, as
-# this one is: only the ports below are reachable from outside, and only from this machine.
+#   docker compose -f deploy/docker-compose.yml up
+#
+# A node that listens on 0.0.0.0 requires TLS and users unless RAFTSQL_INSECURE is set. That is
+# acceptable here, because the ports below are published only on the host's loopback address.
 x-node: &node
   image: raftsql
   build:
@@ -42,5 +44,5 @@ volumes:
   n1: {}
   n2: {}
   n3: {}
-  # The first node writes the secret that all of them show each other.
+  # The cluster secret, with which nodes authenticate each other. The first node creates it.
   secret: {}

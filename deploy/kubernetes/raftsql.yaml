@@ -1,10 +1,11 @@
-# Three nodes, after the secret that they show each other:
+# A three-node cluster. First create the secret with which the nodes authenticate each other:
 #
 #   kubectl create secret generic raftsql-cluster --from-literal=secret=$(openssl rand -hex 32)
 #   kubectl apply -f deploy/kubernetes/raftsql.yaml
 #
-# Two services: `raftsql` connects clients to ready nodes; `raftsql-nodes` gives each node a
-# name of its own by which the others find it, ready or not, since they must meet to become ready.
+# The service `raftsql` routes clients to ready nodes. The headless service `raftsql-nodes` gives
+# each node a stable name. It includes nodes that are not ready, because the nodes must find each
+# other before they can become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -44,7 +45,7 @@ metadata:
 spec:
   serviceName: raftsql-nodes
   replicas: 3
-  # Together: the first one waits for the others before it is ready.
+  # Start all pods together, because no node becomes ready until the cluster is bootstrapped.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: raftsql}
@@ -55,7 +56,7 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "4080"
     spec:
-      # Or variables named after the service would look like settings.
+      # Service links would add RAFTSQL_* variables that look like settings.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       securityContext:
@@ -87,11 +88,12 @@ spec:
             - {name: RAFTSQL_DATA_DIR, value: /var/lib/raftsql/data}
             - {name: RAFTSQL_SECRET_FILE, value: /etc/raftsql/cluster/secret}
             - {name: RAFTSQL_LOG_FORMAT, value: json}
-            # Kubernetes kills the whole container at its memory limit. Leave room for the running
-            # workers, one more share for partly read results, the idle workers and the node.
-            - {name: RAFTSQL_READ_WORKERS_MAX, value: "4"}
-            - {name: RAFTSQL_READ_MEMORY_BYTES_MAX, value: "536870912"}
-            # A network policy, or TLS and users, should stand in its place.
+            # Kubernetes kills the whole container at its memory limit. The limit must cover the
+            # running read workers, one more worker's memory for partly read results, the idle
+            # workers, and the node itself.
+            - {name: RAFTSQL_MAX_READ_WORKERS, value: "4"}
+            - {name: RAFTSQL_MAX_READ_MEMORY_BYTES, value: "536870912"}
+            # In production, add a network policy, or replace this setting with TLS and users.
             - {name: RAFTSQL_INSECURE, value: "true"}
           ports:
             - {name: sql, containerPort: 4001}
@@ -113,8 +115,9 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # A stopping node transfers leadership by itself too; this does it earlier.
-                # Where there are users, the URL of an admin is mounted: see docs/operations/deployment.md.
+                # Transfer leadership early. The node would also do so when it receives SIGTERM.
+                # If the cluster has users, store an admin's URL in the secret `raftsql-operator`.
+                # See docs/operations/deployment.md.
                 command:
                   - sh
                   - -c

@@ -1,4 +1,4 @@
-# Rules for Prometheus; docs/operations/monitoring.md says what to do about each.
+# Prometheus alerting rules. docs/operations/monitoring.md explains how to respond to each alert.
 groups:
   - name: raftsql
     rules:
@@ -6,67 +6,67 @@ groups:
         expr: up{job="raftsql"} == 0 or raftsql_up == 0
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} does not answer, or has stopped"}
+        annotations: {summary: "{{ $labels.instance }} is unreachable, has failed, or has not joined a cluster"}
       - alert: RaftsqlNoLeader
         expr: max by (job) (raftsql_raft_is_leader) == 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "the cluster has no leader: writes fail"}
+        annotations: {summary: "The cluster has no leader and cannot accept writes"}
       - alert: RaftsqlNotReady
         expr: raftsql_ready == 0
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} is up but not ready; see its /readyz"}
-      - alert: RaftsqlRepairs
+        annotations: {summary: "{{ $labels.instance }} is running but not ready. See its /readyz for the reason"}
+      - alert: RaftsqlNodeRepaired
         expr: increase(raftsql_repairs_total[1h]) > 0
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} has repaired its database; its log says why"}
-      - alert: RaftsqlRepairAwaitsMajority
-        expr: raftsql_repair_awaits_majority == 1
+        annotations: {summary: "{{ $labels.instance }} started a database repair in the last hour. See its log for the reason"}
+      - alert: RaftsqlRepairWaitingForMajority
+        expr: raftsql_repair_waiting_for_majority == 1
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} has diverged, and no majority of voters agrees on the data"}
-      - alert: RaftsqlLeaderChangesOften
+      - alert: RaftsqlFrequentLeaderChanges
         expr: increase(raftsql_raft_leader_changes_total[15m]) > 4
         labels: {severity: warning}
-        annotations: {summary: "the leader changes often"}
-      - alert: RaftsqlMemberLags
+        annotations: {summary: "The leader changed more than 4 times in 15 minutes"}
+      - alert: RaftsqlMemberLagging
         expr: raftsql_raft_peer_lag_entries > 10000
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "member {{ $labels.peer }} does not keep up"}
-      - alert: RaftsqlMemberSilent
-        expr: raftsql_raft_peer_heard_seconds > 10
+        annotations: {summary: "Node {{ $labels.peer }} is more than 10,000 entries behind the leader"}
+      - alert: RaftsqlMemberUnresponsive
+        expr: raftsql_raft_peer_last_contact_seconds > 10
         labels: {severity: warning}
-        annotations: {summary: "member {{ $labels.peer }} does not answer the leader"}
+        annotations: {summary: "Node {{ $labels.peer }} has not responded to the leader for 10 seconds"}
       - alert: RaftsqlSlowDisk
-        expr: histogram_quantile(0.99, rate(raftsql_journal_sync_seconds_bucket[5m])) > 0.1
+        expr: histogram_quantile(0.99, rate(raftsql_journal_sync_duration_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "the journal's disk on {{ $labels.instance }} is slow"}
-      - alert: RaftsqlArchiveOld
+        annotations: {summary: "The p99 journal sync time on {{ $labels.instance }} exceeds 100 ms"}
+      - alert: RaftsqlArchiveStale
         expr: raftsql_archive_age_seconds > 600
         labels: {severity: warning}
-        annotations: {summary: "the archive lacks the writes of the last ten minutes; raftsql status says why"}
-      - alert: RaftsqlArchiveFails
+        annotations: {summary: "The archive is more than 10 minutes out of date. Run raftsql status for the reason"}
+      - alert: RaftsqlArchiveFailing
         expr: raftsql_archive_failed == 1
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "the archive does not get the log or a copy; raftsql status says why"}
-      - alert: RaftsqlCertificateEnds
-        expr: raftsql_certificate_expires_time_seconds - time() < 14 * 86400
+        annotations: {summary: "Uploads to the archive are failing. Run raftsql status for the reason"}
+      - alert: RaftsqlCertificateExpiring
+        expr: raftsql_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
-        annotations: {summary: "the certificate that {{ $labels.instance }} shows to {{ $labels.side }} expires within two weeks"}
-      - alert: RaftsqlNodesDiffer
+        annotations: {summary: "The certificate that {{ $labels.instance }} presents to {{ $labels.side }} expires within 14 days"}
+      - alert: RaftsqlReplicasDiverged
         expr: raftsql_verify_equal == 0
         labels: {severity: critical}
-        annotations: {summary: "raftsql verify found nodes with different rows"}
-      - alert: RaftsqlClockOff
-        expr: abs(raftsql_clock_off_seconds) > 10
+        annotations: {summary: "The last verification found nodes with different data"}
+      - alert: RaftsqlClockSkew
+        expr: abs(raftsql_clock_offset_seconds) > 10
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "the clock of {{ $labels.instance }} differs from the other nodes'"}
-      - alert: RaftsqlTimeStandsStill
+        annotations: {summary: "The clock of {{ $labels.instance }} differs from the other nodes' clocks by more than 10 seconds"}
+      - alert: RaftsqlLogClockAhead
         expr: raftsql_log_clock_ahead_seconds > 60
         labels: {severity: warning}
-        annotations: {summary: "CURRENT_TIMESTAMP stands still: a clock was ahead"}
+        annotations: {summary: "The log's clock is more than 60 seconds ahead, so CURRENT_TIMESTAMP is not advancing"}

@@ -1,4 +1,4 @@
-"""The commands of the program `raftsql`, and how they declare their arguments."""
+"""The subcommands of `raftsql`, and helpers for declaring their arguments."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ if TYPE_CHECKING:
     from argparse import ArgumentParser
 
 Flags: TypeAlias = dict[str, dict[str, Any]]
-"""Arguments by name, each with the options of `add_argument`."""
+"""Command-line arguments by name, with the keyword arguments for `add_argument`."""
 
 
-def switch(name: str, meaning: str) -> Flags:
-    return {name: {"action": "store_true", "help": meaning}}
+def switch(name: str, description: str) -> Flags:
+    """Declare a flag that takes no value."""
+    return {name: {"action": "store_true", "help": description}}
 
 
 def add_arguments(parser: ArgumentParser, flags: Flags) -> None:
@@ -22,8 +23,7 @@ def add_arguments(parser: ArgumentParser, flags: Flags) -> None:
 
 URL: Final[Flags] = {
     "--url": {
-        "help": "the cluster, or one node as host:port "
-        "(default: $RAFTSQL_URL or raftsql://127.0.0.1:4001/)"
+        "help": "Cluster URL or HOST:PORT (default: $RAFTSQL_URL, or raftsql://127.0.0.1:4001/)"
     }
 }
-JSON: Final = switch("--json", "print JSON, for scripts")
+JSON: Final = switch("--json", "Print the result as JSON")

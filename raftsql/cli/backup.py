@@ -1,8 +1,9 @@
-"""`raftsql backup`, `restore`, `verify`, `history` and `branch`.
+"""The commands `backup`, `restore`, `verify`, `history` and `branch`.
 
-A backup is written in its target's folder, and takes the target's name once it is complete, checked
-and durable. Compression and conversion to SQL happen here, so they cost no node anything. This
-program also reads an archive and applies its entries by itself: the nodes may all be gone.
+A backup is written to a temporary file in the target directory, checked, synced, and then renamed.
+Compression and conversion to SQL run in this process, so they put no load on the nodes. This
+process also reads the archive and replays its entries itself, because point-in-time recovery must
+work even if every node is lost.
 """
 
 from __future__ import annotations
@@ -23,106 +24,109 @@ from typing import IO, Any, Final
 import apsw
 
 from raftsql.cli import JSON, URL, add_arguments, switch
-from raftsql.cli.cluster import reported
+from raftsql.cli.cluster import report_errors
 from raftsql.engine.authorizer import INTERNAL_PREFIX
 from raftsql.engine.backup import checksum_of, dump, remove_internals
-from raftsql.engine.restore import describe_damage, header_problem
+from raftsql.engine.restore import describe_corruption, header_problem
 from raftsql.engine.snapshot import FILE_HEADER_BYTES, open_immutable
 from raftsql.net.metrics import shortened
 from raftsql.replica.stores import found_branch
 from raftsql.server import backup_files as files
 from raftsql.server.archive import (
-    FOREVER,
+    END_OF_TIME_MS,
     Archive,
     ArchiveError,
-    Base,
+    BaseBackup,
     LoggedWrite,
-    Piece,
     PointInTime,
+    Segment,
     archive_files,
     format_time,
     newest_writes,
 )
-from raftsql.server.status import on_one_line
+from raftsql.server.status import printable_line
 from raftsql.storage.datadir import check_folder, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
-from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.backup import check_closed, check_name, check_target, receive, send
+from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.output import CommandError, Progress, reason
 from raftsql_shell.reports import differences
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
-    flags, do = _COMMANDS[name]
+    """Parse the arguments of the command `name`, run it, and return its exit code."""
+    add_flags, command = _COMMANDS[name]
     add_arguments(parser, URL | JSON)
-    flags(parser)
+    add_flags(parser)
     options = parser.parse_args(arguments)
-    # When the command is stopped or loses its terminal, it removes its unfinished files.
-    for each in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(each) is not signal.SIG_IGN:  # `nohup` ignores the signal.
-            signal.signal(each, signal.default_int_handler)
-    return reported(name, lambda: _explained(do, options))
+    # Treat these signals like Ctrl-C, so that the command removes its temporary files.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:  # `nohup` ignores the signal.
+            signal.signal(number, signal.default_int_handler)
+    return report_errors(name, lambda: _run_command(command, options))
 
 
-def _explained(
-    do: Callable[[AdminClient, argparse.Namespace], int], options: argparse.Namespace
+def _run_command(
+    command: Callable[[AdminClient, argparse.Namespace], int], options: argparse.Namespace
 ) -> int:
-    """Run a command; errors of files, stores and archives become a CommandError."""
+    """Run a command, converting file, object store and archive errors to CommandError."""
     try:
-        return do(AdminClient(parse(options.url)), options)
+        return command(AdminClient(parse_and_prompt(options.url)), options)
     except (files.BackupFileError, ArchiveError, apsw.Error) as error:
         raise CommandError(str(error)) from error
     except BrokenPipeError:
-        raise  # The reader of standard output is gone, which is no error.
+        raise  # Standard output was closed. `main` exits without a message.
     except OSError as error:
         raise CommandError(reason(error)) from error
     except files.decompression_errors() as error:
-        raise CommandError(f"the compressed file is cut short or damaged: {error}") from error
+        raise CommandError(f"the compressed file is truncated or corrupted: {error}") from error
 
 
 def _backup_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "file", help="where to put it; - is standard output, s3://… an object store"
+        "file", help="Output file, object store URL (s3://...), or - for standard output"
     )
-    about = "copy what node N has, without asking the leader"
-    parser.add_argument("--node", type=int, metavar="N", help=about)
+    parser.add_argument(
+        "--node", type=int, metavar="N",
+        help="Back up node N's local data, which works without a quorum but may be stale",
+    )  # fmt: skip
     add_arguments(
         parser,
-        switch("--sql", "write SQL text, not a SQLite file")
-        | switch("--unchecked", "don't check the copy")
-        | switch("--force", "replace FILE if it is there"),
+        switch("--sql", "Write an SQL dump instead of a SQLite file")
+        | switch("--unchecked", "Skip the integrity check of the backup")
+        | switch("--force", "Overwrite the output file if it exists"),
     )
-    packs = parser.add_mutually_exclusive_group()
-    for method in files.METHODS:
-        packs.add_argument(
-            f"--{method}", dest="pack", action="store_const", const=method, default="",
-            help=f"compress with {method}",
+    compression = parser.add_mutually_exclusive_group()
+    for method in files.COMPRESSION_METHODS:
+        compression.add_argument(
+            f"--{method}", dest="compression", action="store_const", const=method, default="",
+            help=f"Compress the backup with {method}",
         )  # fmt: skip
 
 
 def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
-    folder, store = Path(gettempdir()), None
+    directory, store = Path(gettempdir()), None
     if "://" in options.file:
-        store = _at_url(options.file, force=options.force)
+        store = _uploader(options.file, force=options.force)
     elif options.file != "-":
-        target = Path(options.file).resolve()  # The file behind a link is replaced, not the link.
+        target = Path(options.file).resolve()  # Replace the target of a symlink, not the link.
         check_target(target, force=options.force)
-        folder, store = target.parent, lambda path: files.publish(path, target)
+        directory, store = target.parent, lambda path: files.publish(path, target)
     node = "" if options.node is None else admin.address_of(options.node)
     started = time.monotonic()
-    with files.unfinished(folder) as copy:
+    with files.temporary_file(directory) as copy:
         with copy.open("wb") as file:
             received = receive(admin.backup(node), file)
         if not options.unchecked:
-            _check(copy, received.node_id)
+            _check_integrity(copy, received.node_id)
         if store is None:
             _convert(copy, sys.stdout.buffer, options)
             sys.stdout.buffer.flush()
             return 0
-        if options.sql or options.pack:
-            with files.unfinished(folder) as converted:
+        if options.sql or options.compression:
+            with files.temporary_file(directory) as converted:
                 with converted.open("wb") as out:
                     _convert(copy, out, options)
                 store(converted)
@@ -131,71 +135,80 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     seconds = time.monotonic() - started
     index, size, digest = received.index, received.size_bytes, received.digest.hex()
     if options.json:
-        found = {"file": options.file, "index": index, "size_bytes": size, "digest": digest}
-        print(json.dumps(found | {"seconds": round(seconds, 3)}))
+        result = {"file": options.file, "index": index, "size_bytes": size, "digest": digest}
+        print(json.dumps(result | {"seconds": round(seconds, 3)}))
     else:
-        amount = _amount(size, seconds)
-        print(f"{options.file}: everything up to entry {index}, {amount}, SHA-256 {digest}")
+        amount = _size_and_time(size, seconds)
+        print(f"{options.file}: backed up through entry {index}, {amount}, SHA-256 {digest}")
     return 0
 
 
-def _amount(size_bytes: int, seconds: float) -> str:
+def _size_and_time(size_bytes: int, seconds: float) -> str:
     return f"{size_bytes / (1 << 20):.1f} MiB in {seconds:.1f} s"
 
 
-def _at_url(url: str, *, force: bool) -> Callable[[Path], None]:
-    """Return the function that stores a file at a URL. The store is asked now, so that an unusable
-    one is reported before the copy is made."""
+def _uploader(url: str, *, force: bool) -> Callable[[Path], None]:
+    """Return a function that uploads a file to a URL.
+
+    The destination is listed immediately, so that an unusable one fails before the backup starts.
+    """
     destination, name = files.split_url(url)
-    if name in [each.name for each in destination.stored()] and not force:
-        raise CommandError(f"{url} exists; --force replaces it")
-    if isinstance(destination, files.Folder):
+    if name in [file.name for file in destination.list_files()] and not force:
+        raise CommandError(f"{url} already exists; use --force to overwrite it")
+    if isinstance(destination, files.Directory):
         check_name(destination.path / name)
     return lambda path: destination.put(path, name)
 
 
-def _check(path: Path, node_id: int) -> None:
-    if finding := files.find_damage(path):
+def _check_integrity(path: Path, node_id: int) -> None:
+    if corruption := files.find_file_corruption(path):
         raise CommandError(
-            f"the database of node {node_id} is damaged, and so is its copy: {finding}. "
-            "Take the backup from another node with --node, and see `raftsql verify`"
+            f"the database of node {node_id} is corrupted, so no backup was saved: {corruption}. "
+            "Use --node to back up another node, and run `raftsql verify`"
         )
 
 
 def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
-    with files.compressed(options.pack, out) if options.pack else nullcontext(out) as packed:
+    """Write the backup to `out`, as SQL or compressed if the options ask for it."""
+    method = options.compression
+    with files.compressed(method, out) if method else nullcontext(out) as output:
         if not options.sql:
             with copy.open("rb") as source:
-                shutil.copyfileobj(source, packed, files.PART_BYTES)
+                shutil.copyfileobj(source, output, files.PART_BYTES)
             return
         with closing(open_immutable(copy)) as connection:
             connection.execute("BEGIN")
             for statement in dump(connection):
-                packed.write(statement.encode())
+                output.write(statement.encode())
 
 
 def _restore_flags(parser: argparse.ArgumentParser) -> None:
-    meaning = "a SQLite file or a backup, compressed or not; s3://… too"
-    parser.add_argument("file", nargs="?", help=meaning)
-    _moment_flags(parser, required=False)
-    changed = "the file is a backup that another program has written to since"
-    add_arguments(parser, switch("--yes", "don't ask") | switch("--changed", changed))
+    parser.add_argument(
+        "file", nargs="?",
+        help="SQLite file or backup to restore, as a path or object store URL. May be compressed",
+    )  # fmt: skip
+    _point_in_time_flags(parser, required=False)
+    add_arguments(
+        parser,
+        switch("--yes", "Do not ask for confirmation")
+        | switch("--changed", "Ignore the page checksums of a backup that another tool has edited"),
+    )
 
 
 def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
-    has_moment = options.at is not None or options.entry is not None
-    if has_moment is (options.file is not None):
-        raise CommandError("name a file, or a moment with --at or --entry")
-    if has_moment:
-        archive, moment = _moment(admin, options)
-        name = f"that of {moment}"
+    has_point = options.at is not None or options.entry is not None
+    if has_point is (options.file is not None):
+        raise CommandError("specify either a file, or a point in time with --at or --entry")
+    if has_point:
+        archive, point = _point_in_time(admin, options)
+        name = f"the archived state at {point}"
         if not options.yes:
             _confirm(name)
-        with _backup_of(archive, moment, Path(gettempdir())) as path:
+        with _rebuilt_backup(archive, point, Path(gettempdir())) as path:
             return _restore_file(admin, path, name, options)
     with _local_path(options.file) as path:
         check_closed(path)
-        _check_head(path, options.file)
+        _check_header(path, options.file)
         if not options.yes:
             _confirm(options.file)
         return _restore_file(admin, path, options.file, options)
@@ -203,15 +216,17 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
 
 @contextmanager
 def _local_path(file: str) -> Iterator[Path]:
-    """Yield the path of a file, or of its download from an object store."""
+    """Yield a local path for `file`, downloading it first if it is in an object store."""
     if "://" not in file:
         yield Path(file)
         return
     destination, name = files.split_url(file)
-    if isinstance(destination, files.Folder):  # Not copied: a copy would lack the file's WAL.
+    if isinstance(
+        destination, files.Directory
+    ):  # Read it in place, because a copy would lack its WAL.
         yield destination.path / name
         return
-    with files.unfinished(Path(gettempdir())) as fetched:
+    with files.temporary_file(Path(gettempdir())) as fetched:
         destination.get(name, fetched)
         yield fetched
 
@@ -222,45 +237,45 @@ def _restore_file(admin: AdminClient, path: Path, name: str, options: argparse.N
         files.without_checksums(path) if options.changed else nullcontext(path) as source,
         files.open_decompressed(source) as (file, size),
     ):
-        done = send(admin, file, size or 0)
-    if done.problems:
-        print(f"raftsql restore: {name} is refused; nothing was changed:", file=sys.stderr)
-        for problem in done.problems:
+        response = send(admin, file, size or 0)
+    if response.problems:
+        print(f"raftsql restore: cannot restore {name}; nothing was changed:", file=sys.stderr)
+        for problem in response.problems:
             print(f"  {problem}", file=sys.stderr)
         return 1
-    seconds, size = time.monotonic() - started, done.received_bytes
+    seconds, size = time.monotonic() - started, response.received_bytes
     if options.json:
-        found = {"file": name, "index": done.index, "size_bytes": size}
-        print(json.dumps(found | {"absent": [*done.absent], "seconds": round(seconds, 3)}))
+        result = {"file": name, "index": response.index, "size_bytes": size}
+        result |= {"unreachable": [*response.unreachable], "seconds": round(seconds, 3)}
+        print(json.dumps(result))
         return 0
-    print(f"the database is {name} as of entry {done.index}: {_amount(size, seconds)}")
-    for node in done.absent:
-        print(f"node {node} could not be reached, and follows when it is back")
+    print(f"restored {name} as entry {response.index}: {_size_and_time(size, seconds)}")
+    for node in response.unreachable:
+        print(f"node {node} is unreachable and will catch up when it returns")
     return 0
 
 
-def _check_head(path: Path, name: str) -> None:
-    """Refuse a file that is no database. A node checks that too, but only after the whole
-    transfer."""
+def _check_header(path: Path, name: str) -> None:
+    """Reject a file that is not a SQLite database. A node would notice only after the upload."""
     with files.open_decompressed(path) as (file, size):
         start = file.read(FILE_HEADER_BYTES)
     if problem := header_problem(start, size):
         raise CommandError(
-            f"{name} is refused, and nothing was sent: {problem}{_advice(start, name)}"
+            f"cannot restore {name}; nothing was sent: {problem}{_format_hint(start, name)}"
         )
 
 
-def _advice(start: bytes, name: str) -> str:
-    """Return a guess at the file's format, with the next step."""
-    for magic, what in _OTHERS.items():
+def _format_hint(start: bytes, name: str) -> str:
+    """Guess the format of a file from its first bytes, and return a hint for restoring it."""
+    for magic, description in _ARCHIVE_FORMATS.items():
         if start.startswith(magic):
-            return f". It looks like {what}: unpack it first"
+            return f". It looks like {description}: unpack it first"
     if start.lstrip().upper().startswith(_SQL_WORDS):
-        return f". It looks like SQL: restore the database that `sqlite3 new.db < {name}` makes"
+        return f". It looks like an SQL dump: run `sqlite3 new.db < {name}` and restore new.db"
     return ""
 
 
-_OTHERS: Final = {
+_ARCHIVE_FORMATS: Final = {
     b"PK\x03\x04": "a zip archive",
     b"\xfd7zXZ\x00": "an xz archive",
     b"BZh": "a bzip2 archive",
@@ -272,19 +287,20 @@ _SQL_WORDS: Final = (b"PRAGMA ", b"BEGIN", b"CREATE ", b"INSERT ", b"--", b"/*")
 
 def _confirm(name: str) -> None:
     if not sys.stdin.isatty():
-        raise CommandError("this replaces the whole database; without a terminal it needs --yes")
-    print(f"Replace the whole database of the cluster by {name}? [y/N] ", end="", file=sys.stderr)
+        raise CommandError("restore replaces the whole database; pass --yes to confirm")
+    print(f"Replace the cluster's whole database with {name}? [y/N] ", end="", file=sys.stderr)
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CommandError("nothing was done")
+        raise CommandError("canceled; nothing was changed")
 
 
 DIFFERENT: Final = 1
+"""The exit code of `verify` if the data differs."""
 
 INCOMPLETE: Final = 3
-"""The exit code of all commands if a node could not be asked."""
+"""The exit code of `verify` if a node provided no checksum, as for any unreachable node."""
 
-SECONDS_MAX: Final = 1_000_000
+MAX_TIMEOUT_SECONDS: Final = 1_000_000
 
 
 def _seconds(text: str) -> float:
@@ -292,9 +308,9 @@ def _seconds(text: str) -> float:
         seconds = float(text)
     except ValueError:
         seconds = -1.0
-    if not 0 <= seconds <= SECONDS_MAX:
+    if not 0 <= seconds <= MAX_TIMEOUT_SECONDS:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is no time to wait; write seconds, {SECONDS_MAX} at most"
+            f"invalid timeout: {text!r}; expected 0 to {MAX_TIMEOUT_SECONDS} seconds"
         )
     return seconds
 
@@ -302,11 +318,11 @@ def _seconds(text: str) -> float:
 def _verify_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--file", type=Path, metavar="FILE",
-        help="compare this backup with what the cluster holds, too",
+        help="Also compare this backup file with the cluster's data",
     )  # fmt: skip
     parser.add_argument(
         "--timeout", type=_seconds, default=600.0, metavar="SECONDS",
-        help="how long to wait for the slowest node (default: 600)",
+        help="Maximum time in seconds to wait for the slowest node (default: 600)",
     )  # fmt: skip
 
 
@@ -315,7 +331,7 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
         check_closed(options.file)
     try:
         report = admin.verify(options.timeout)
-    except CommandError as error:  # The exit code 1 says that nodes differ.
+    except CommandError as error:  # Exit code 1 is reserved for data that differs.
         raise Unreachable(str(error)) from error
     if options.file is not None:
         report["file"] = _compare_file(options.file, report)
@@ -329,17 +345,17 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
 
 
 def _compare_file(path: Path, report: dict[str, Any]) -> dict[str, Any]:
-    """Compare the rows of a backup with those of most nodes."""
+    """Compare the tables of a backup with the reference checksums in a verification report."""
     with files.decompressed_path(path) as plain:
         try:
-            found = checksum_of(plain)
+            checksum = checksum_of(plain)
         except apsw.Error as error:
-            raise CommandError(f"{plain}: {describe_damage(error)}") from error
-    there = {n: each for n, each in report["tables"].items() if not n.startswith(INTERNAL_PREFIX)}
-    here = {n: {"rows": t.rows, "digest": t.digest.hex()} for n, t in found.tables.items()}
-    names = sorted(there.keys() | here.keys())
-    differing = [name for name in names if there.get(name) != here.get(name)]
-    schema_differs = found.schema.hex() != report["schema"]
+            raise CommandError(f"{plain}: {describe_corruption(error)}") from error
+    in_cluster = {n: t for n, t in report["tables"].items() if not n.startswith(INTERNAL_PREFIX)}
+    in_file = {n: {"rows": t.rows, "digest": t.digest.hex()} for n, t in checksum.tables.items()}
+    names = sorted(in_cluster.keys() | in_file.keys())
+    differing = [name for name in names if in_cluster.get(name) != in_file.get(name)]
+    schema_differs = checksum.schema.hex() != report["schema"]
     equal = not differing and not schema_differs
     return {
         "path": str(path), "equal": equal, "schema_differs": schema_differs, "tables": differing,
@@ -347,179 +363,191 @@ def _compare_file(path: Path, report: dict[str, Any]) -> dict[str, Any]:
 
 
 def _print_verify(report: dict[str, Any]) -> None:
-    print(f"at entry {report['index']}:")
+    print(f"checksums at entry {report['index']}:")
     for node in report["nodes"]:
-        checksum = node["sum"] or f"not known: {node['problem']}"
+        checksum = node["checksum"] or f"unknown: {node['problem']}"
         print(f"  node {node['node_id']:<4} {node['address']:24} {checksum}")
     for difference in differences(report):
         print(f"  {difference}")
-    if found := report.get("file"):
-        if found["equal"]:
-            print(f"  {found['path']} holds the same")
-        elif found["schema_differs"]:
-            print(f"  {found['path']} has another schema")
-        for name in found["tables"]:
-            print(f"  table {name} differs in {found['path']}")
-    for node in report["damaged"]:
-        print(f"  node {node} is DAMAGED and stops: replace it")
+    if file := report.get("file"):
+        if file["equal"]:
+            print(f"  {file['path']} matches the cluster")
+        elif file["schema_differs"]:
+            print(f"  {file['path']} has a different schema")
+        for name in file["tables"]:
+            print(f"  table {name} differs in {file['path']}")
+    for node in report["corrupted"]:
+        print(f"  node {node} is CORRUPTED and is shutting down; replace it")
     if report["differences"]:
         print(
-            "the nodes DIFFER; those that differ from the majority repair themselves now"
+            "the nodes DIFFER; those that disagree with the majority are repairing themselves"
             if report["majority"]
-            else "the nodes DIFFER, and no majority says which of them is right"
+            else "the nodes DIFFER, and no majority agrees on a checksum"
         )
     elif not report["complete"]:
-        print("those that answered are equal; the others could not be asked")
+        print("the nodes that responded are equal, but some nodes could not be checked")
     else:
         print("all nodes are equal")
 
 
 # Archives.
 
-STATEMENT_MAX: Final = 100
-"""Characters of a statement in a list; --json has all."""
+MAX_HISTORY_CHARACTERS: Final = 100
+"""Maximum number of characters that `history` prints of a statement, except with --json."""
 
 
-def _moment_flags(parser: argparse.ArgumentParser, *, required: bool) -> None:
-    """Add the flags that name a moment of an archive."""
-    moment = parser.add_mutually_exclusive_group(required=required)
-    moment.add_argument(
+def _point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> None:
+    """Add the flags that select a point in time in an archive."""
+    point = parser.add_mutually_exclusive_group(required=required)
+    point.add_argument(
         "--at", type=_time, metavar="TIME",
-        help="the last moment up to this time, such as '2026-05-01 09:30:00', in UTC, or now",
+        help="Point in time to restore: 'now', or a UTC time such as '2026-05-01 09:30:00'",
     )  # fmt: skip
-    moment.add_argument("--entry", type=int, metavar="N", help="the moment after this entry")
+    point.add_argument(
+        "--entry", type=int, metavar="N", help="Restore the state immediately after log entry N"
+    )
     _archive_flags(parser)
 
 
 def _archive_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--from", dest="source", metavar="ARCHIVE",
-        help="its folder, or s3://… (default: where the cluster's leader sends it)",
+        help="Directory or object store URL of the archive (default: the leader's archive_to)",
     )  # fmt: skip
-    parser.add_argument("--cluster", metavar="ID", help="whose, where it holds several clusters")
+    parser.add_argument(
+        "--cluster", metavar="ID", help="Cluster to use, if the archive contains more than one"
+    )
 
 
 def _time(text: str) -> int:
-    """Read a time, and return it in ms."""
+    """Parse a time argument, and return it in milliseconds since the Unix epoch."""
     if text == "now":
         return time.time_ns() // 1_000_000
     try:
         at = datetime.fromisoformat(text)
     except ValueError:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is no time; write it like '2026-05-01 09:30:00', in UTC"
+            f"invalid time: {text!r}; expected a UTC time such as '2026-05-01 09:30:00'"
         ) from None
     at = at if at.tzinfo else at.replace(tzinfo=UTC)
     now = datetime.now(UTC)
     if at > now + timedelta(minutes=1):  # A node's clock may be ahead.
         raise argparse.ArgumentTypeError(
-            f"{text!r} has yet to come: times are in UTC, where it is {now:%Y-%m-%d %H:%M:%S}"
+            f"{text!r} is in the future; times are in UTC, and it is now {now:%Y-%m-%d %H:%M:%S}"
         )
     return round(at.timestamp() * 1000)
 
 
 def _archive(admin: AdminClient, options: argparse.Namespace) -> Archive:
-    """Return the archive that the flags name, or else the cluster's own."""
+    """Return the archive that --from names, or else the cluster's configured archive."""
     source, cluster = options.source, options.cluster
     if source is None:
         leader = admin.leader()
         if not leader.get("archive"):
             raise CommandError(
-                "the cluster has no archive (the setting archive_to); name another with --from"
+                "the cluster has no archive; set archive_to, or specify an archive with --from"
             )
-        source, cluster = leader["archive"]["to"], cluster or leader["cluster"]
+        source, cluster = leader["archive"]["destination"], cluster or leader["cluster"]
     destination = files.destination(source)
-    found: dict[str, list[Base | Piece]] = {}
-    for file in archive_files(destination.stored()):
-        found.setdefault(file.cluster, []).append(file)
-    if cluster is None and len(found) == 1:
-        (cluster,) = found
-    if cluster in found:
-        return Archive(destination, found[cluster])
-    if not found:
-        raise CommandError(f"there is no archive at {source}")
-    listing = "".join(f"\n  {each}  {_extent(files)}" for each, files in sorted(found.items()))
-    why = f"nothing of cluster {cluster}" if cluster else "several clusters"
-    raise CommandError(f"{source} has {why}; name one of these with --cluster:{listing}")
+    by_cluster: dict[str, list[BaseBackup | Segment]] = {}
+    for file in archive_files(destination.list_files()):
+        by_cluster.setdefault(file.cluster, []).append(file)
+    if cluster is None and len(by_cluster) == 1:
+        (cluster,) = by_cluster
+    if cluster in by_cluster:
+        return Archive(destination, by_cluster[cluster])
+    if not by_cluster:
+        raise CommandError(f"no archive found at {source}")
+    listing = "".join(f"\n  {name}  {_time_range(by_cluster[name])}" for name in sorted(by_cluster))
+    contents = f"no files for cluster {cluster}" if cluster else "several clusters"
+    raise CommandError(f"{source} contains {contents}; choose one with --cluster:{listing}")
 
 
-def _extent(files: list[Base | Piece]) -> str:
+def _time_range(files: list[BaseBackup | Segment]) -> str:
     clocks = [file.clock_ms for file in files]
     return f"{format_time(min(clocks))} to {format_time(max(clocks))}"
 
 
-def _moment(admin: AdminClient, options: argparse.Namespace) -> tuple[Archive, PointInTime]:
+def _point_in_time(admin: AdminClient, options: argparse.Namespace) -> tuple[Archive, PointInTime]:
     archive, entry = _archive(admin, options), options.entry
-    return archive, archive.of_time(options.at) if entry is None else archive.of_entry(entry)
+    return archive, archive.point_at_time(
+        options.at
+    ) if entry is None else archive.point_after_entry(entry)
 
 
 @contextmanager
-def _backup_of(archive: Archive, moment: PointInTime, folder: Path) -> Iterator[Path]:
-    """Yield a backup of a moment, which is made in `folder`."""
-    with TemporaryDirectory(prefix=files.UNFINISHED, dir=folder) as scratch:
+def _rebuilt_backup(archive: Archive, point: PointInTime, directory: Path) -> Iterator[Path]:
+    """Rebuild a point in time as a temporary backup file in `directory`, and yield its path."""
+    with TemporaryDirectory(prefix=files.TEMPORARY_PREFIX, dir=directory) as scratch:
         path = Path(scratch) / "database.db"
         with Progress() as progress:
-            archive.build(moment, path, progress.show)
+            archive.build(point, path, progress.show)
         remove_internals(path)
         yield path
 
 
 def _branch_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("folder", type=Path, help="the new data directory")
-    _moment_flags(parser, required=True)
+    parser.add_argument("directory", type=Path, help="Data directory to create for the new node")
+    _point_in_time_flags(parser, required=True)
 
 
 def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
-    folder: Path = options.folder
-    parent = folder.absolute().parent
+    directory: Path = options.directory
+    parent = directory.absolute().parent
     try:
-        check_folder(folder)
-        if folder.exists():
-            check_free(folder, Files())
+        check_folder(directory)
+        if directory.exists():
+            check_free(directory, Files())
     except DataDirError as error:
         raise CommandError(str(error)) from error
     if not parent.is_dir():
-        raise CommandError(f"{parent} is no folder: make it first")
-    archive, moment = _moment(admin, options)
-    # The parent of a folder that is there, as of a volume, may be on another disk, or not ours.
-    scratch = Path(gettempdir()) if folder.exists() else parent
-    with _backup_of(archive, moment, scratch) as path:
-        found_branch(folder, path, Files())
+        raise CommandError(f"parent directory does not exist: {parent}")
+    archive, point = _point_in_time(admin, options)
+    # An existing directory may be a mount point, whose parent is read-only or on another disk.
+    scratch = Path(gettempdir()) if directory.exists() else parent
+    with _rebuilt_backup(archive, point, scratch) as path:
+        found_branch(directory, path, Files())
     if options.json:
-        found = {"entry": moment.entry, "time": format_time(moment.clock_ms)}
-        print(json.dumps({"folder": str(folder), **found}))
+        result = {"entry": point.entry, "time": format_time(point.clock_ms)}
+        print(json.dumps({"directory": str(directory), **result}))
     else:
-        print(f"{folder} is a cluster of one node, as of {moment}. Start it:")
-        print(f"  raftsql serve --data-dir {folder} --listen 127.0.0.1:5001")
+        print(f"created a single-node cluster in {directory} as of {point}. To start it, run:")
+        print(f"  raftsql serve --data-dir {directory} --listen 127.0.0.1:5001")
     return 0
 
 
 def _history_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("table", nargs="?", help="only writes that name this table")
-    parser.add_argument("--last", type=int, default=20, metavar="N", help="lines (default: 20)")
     parser.add_argument(
-        "--until", type=_time, metavar="TIME", help="only what was written up to this time, in UTC"
+        "table", nargs="?", help="List only statements that mention this table (default: all)"
     )
+    parser.add_argument(
+        "--last", type=int, default=20, metavar="N",
+        help="Maximum number of statements to list (default: 20)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--until", type=_time, metavar="TIME",
+        help="List only writes up to this UTC time (default: all)",
+    )  # fmt: skip
     _archive_flags(parser)
 
 
 def _history(admin: AdminClient, options: argparse.Namespace) -> int:
     archive = _archive(admin, options)
-    moments, found = archive.extent(), list[LoggedWrite]()
-    table, until_ms = options.table or "", options.until or FOREVER
+    available, writes = archive.describe_range(), list[LoggedWrite]()
+    table, until_ms = options.table or "", options.until or END_OF_TIME_MS
     with Progress() as progress:
         for since_ms, so_far in newest_writes(archive, table, last=options.last, until_ms=until_ms):
-            progress.show(f"reading what was written before {format_time(since_ms)}")
-            found = so_far[::-1]
+            progress.show(f"reading writes before {format_time(since_ms)}")
+            writes = so_far[::-1]
     if options.json:
-        print(json.dumps([each._asdict() | {"time": format_time(each.clock_ms)} for each in found]))
+        print(json.dumps([w._asdict() | {"time": format_time(w.clock_ms)} for w in writes]))
         return 0
-    print(moments)
-    print(f"{'entry':>10}  {'time (UTC)':23}  {'user':10}  {'times':>6}  statement")
-    for each in found:
-        text = on_one_line(shortened(each.text, STATEMENT_MAX))
-        at = format_time(each.clock_ms).removesuffix(" UTC")
-        print(f"{each.entry:>10}  {at}  {each.user:10}  {each.times:>6}  {text}")
+    print(available)
+    print(f"{'entry':>10}  {'time (UTC)':23}  {'user':10}  {'count':>6}  statement")
+    for write in writes:
+        text = printable_line(shortened(write.text, MAX_HISTORY_CHARACTERS))
+        at = format_time(write.clock_ms).removesuffix(" UTC")
+        print(f"{write.entry:>10}  {at}  {write.user:10}  {write.executions:>6}  {text}")
     return 0
 
 

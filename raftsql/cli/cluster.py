@@ -1,8 +1,8 @@
-"""`raftsql status`, `members`, `add`, `remove`, `transfer`, `unlock`, `clock`, `snapshot`, `watch`
-and `user`.
+"""The commands that inspect and administer a running cluster.
 
-Passwords are read from the terminal or from standard input, never from the command line, which
-other programs on the machine can see.
+These are `status`, `members`, `promote`, `demote`, `remove`, `transfer`, `unlock`, `clock`,
+`snapshot`, `watch` and `user`. New passwords are read from the terminal or from standard input,
+because other processes on the machine can see the command line.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from typing import Any, Final, TypeAlias
 
 import raftsql
 from raftsql.cli import JSON, URL, Flags, add_arguments, switch
-from raftsql.server.settings import whole
-from raftsql_driver.conninfo import parse
+from raftsql.server.settings import integer
 from raftsql_driver.errors import Error, InterfaceError, ProgrammingError, Unavailable
 from raftsql_shell.admin import AdminClient, Unreachable
+from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.output import CommandError
 from raftsql_shell.reports import describe_holder, member_role
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
@@ -28,31 +28,32 @@ STATUS_SECONDS: Final = 4.0
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    """Parse the arguments of the command `name`, run it, and return its exit code."""
     if name == "user":
         return _run_user(parser, arguments)
     if name == "watch":
         add_arguments(parser, URL | _WATCH)
         options = parser.parse_args(arguments)
-        return reported(name, lambda: _watch(options))
-    flags, ask = COMMANDS[name]
+        return report_errors(name, lambda: _watch(options))
+    flags, command = COMMANDS[name]
     add_arguments(parser, URL | JSON | flags)
     options = parser.parse_args(arguments)
 
-    def answer() -> int:
-        found, text = ask(AdminClient(parse(options.url)), options)
-        print(json.dumps(found, indent=2) if options.json else text)
+    def run_and_print() -> int:
+        value, text = command(AdminClient(parse_and_prompt(options.url)), options)
+        print(json.dumps(value, indent=2) if options.json else text)
         return 0
 
-    return reported(name, answer)
+    return report_errors(name, run_and_print)
 
 
-def reported(name: str, run: Callable[[], int]) -> int:
-    """Run a command, report its error and return the exit code."""
+def report_errors(name: str, run: Callable[[], int]) -> int:
+    """Run a command and return its exit code. If the command fails, print the error."""
     try:
         return run()
     except (Unreachable, Unavailable) as error:
         code, problem = UNREACHABLE, str(error)
-    except (ProgrammingError, InterfaceError) as error:  # Of the URL, or of a file that it names.
+    except (ProgrammingError, InterfaceError) as error:  # An invalid URL or certificate file.
         code, problem = USAGE, str(error)
     except (CommandError, Error) as error:
         code, problem = FAILED, str(error)
@@ -61,14 +62,21 @@ def reported(name: str, run: Callable[[], int]) -> int:
 
 
 _WATCH: Final[Flags] = {
-    "table": {"nargs": "*", "help": "default: all that the user may read"},
-    "--column": {"action": "append", "help": "only this one; may be repeated"},
-    "--since": {"metavar": "POSITION", "help": "go on after this line's position"},
+    "table": {"nargs": "*", "help": "Tables to watch (default: all that the user may read)"},
+    "--column": {
+        "action": "append",
+        "help": "Column to include. May be repeated (default: all columns)",
+    },
+    "--since": {
+        "metavar": "POSITION",
+        "help": "Resume after this position, taken from an earlier line (default: start now)",
+    },
 }
 
 
 def _watch(options: argparse.Namespace) -> int:
-    with raftsql.connect(options.url, autocommit=True) as connection:
+    password = parse_and_prompt(options.url).password or None
+    with raftsql.connect(options.url, password=password, autocommit=True) as connection:
         watched = connection.watch(*options.table, since=options.since, columns=options.column)
         for changes in watched:
             if changes:
@@ -78,94 +86,121 @@ def _watch(options: argparse.Namespace) -> int:
 
 def _number(text: str) -> int:
     try:
-        return int(whole().read(text))
+        return int(integer().read(text))
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-Answer: TypeAlias = tuple[Any, str]
-"""An answer as a JSON value, and as text."""
+Output: TypeAlias = tuple[Any, str]
+"""The result of a command, as a JSON value and as text."""
 
 
-def _status(admin: AdminClient, options: argparse.Namespace) -> Answer:
-    found = admin.call("Status", seconds=STATUS_SECONDS)
-    shown = {name: each for name, each in found.items() if name not in ("members", "removed")}
-    lines = [f"{name:22}{_shown(value)}" for name, value in shown.items()]
-    return found, "\n".join([*lines, _members(found)[1]])
+def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
+    status = admin.call("Status", seconds=STATUS_SECONDS)
+    fields = {name: value for name, value in status.items() if name not in ("members", "removed")}
+    lines = [f"{name:26}{_format(value)}" for name, value in fields.items()]
+    return status, "\n".join([*lines, _members(status)[1]])
 
 
-def _shown(value: Any) -> str:
-    """Return a value as text. Nested lists, such as histograms, are only printed by --json."""
+def _format(value: Any) -> str:
+    """Format a status value as text. Nested lists, such as histograms, appear only with --json."""
     if value is None:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, dict):
-        kept = {name: each for name, each in value.items() if not isinstance(each, list | dict)}
-        return ", ".join(f"{name.replace('_', ' ')} {_shown(each)}" for name, each in kept.items())
+        scalars = {name: item for name, item in value.items() if not isinstance(item, list | dict)}
+        return ", ".join(f"{k.replace('_', ' ')} {_format(v)}" for k, v in scalars.items())
     return str(value)
 
 
-def _members(reply: dict[str, Any]) -> Answer:
-    members = reply["members"]
-    lines = [f"{'node':>6}  {'address':24}{'role':10}{'match':>12}  {'version':10}heard"]
+def _members(response: dict[str, Any]) -> Output:
+    members = response["members"]
+    lines = [f"{'node':>6}  {'address':24}{'role':10}{'match':>12}  {'version':10}last contact"]
     for member in members:
-        role = member_role(member)
-        heard = "-" if member["heard_ms_ago"] is None else f"{member['heard_ms_ago']} ms ago"
+        role, match_index = member_role(member), _format(member["match_index"])
+        contact_ms = member["last_contact_ms"]
+        contact = "-" if contact_ms is None else f"{contact_ms} ms ago"
         lines.append(
-            f"{member['node_id']:>6}  {member['address']:24}{role:10}{_shown(member['match']):>12}"
-            f"  {member.get('version') or '-':10}{heard}"
+            f"{member['node_id']:>6}  {member['address']:24}{role:10}{match_index:>12}"
+            f"  {member.get('version') or '-':10}{contact}"
         )
     return members, "\n".join(lines)
 
 
-def _transfer(admin: AdminClient, options: argparse.Namespace) -> Answer:
-    if options.away and (found := admin.call("Status", seconds=STATUS_SECONDS))["role"] != "leader":
-        leader = found["leader"]
+def _transfer(admin: AdminClient, options: argparse.Namespace) -> Output:
+    status = admin.call("Status", seconds=STATUS_SECONDS) if options.away else None
+    if status is not None and status["role"] != "leader":
+        leader = status["leader"]
     else:
         leader = admin.call("Transfer", node=options.node)["leader"]
-    return {"leader": leader}, f"node {leader} leads" if leader else "no leader is known"
+    return {"leader": leader}, f"node {leader} is the leader" if leader else "no leader is known"
 
 
-def _unlock(admin: AdminClient, options: argparse.Namespace) -> Answer:
-    held = admin.call("Unlock", transaction=options.transaction)["rolled_back"]
-    if options.transaction and not held:
-        raise CommandError(f"transaction {options.transaction} does not have the writer")
-    text = f"rolled back: {describe_holder(held)}" if held else "no transaction has the writer"
-    return {"rolled_back": held}, text
+def _unlock(admin: AdminClient, options: argparse.Namespace) -> Output:
+    holder = admin.call("Unlock", transaction=options.transaction)["rolled_back"]
+    if options.transaction and not holder:
+        raise CommandError(f"transaction {options.transaction} does not hold the write lock")
+    if not holder:
+        return {"rolled_back": None}, "no transaction holds the write lock"
+    return {"rolled_back": holder}, f"rolled back: {describe_holder(holder)}"
 
 
-def _clock(admin: AdminClient, options: argparse.Namespace) -> Answer:
-    reply = admin.call("Clock", set=options.set)
-    ahead_s = (reply["log_ms"] - reply["now_ms"]) / 1000
-    ahead = "not ahead" if ahead_s < 1 else f"{ahead_s:.0f} s ahead"
-    return reply, f"the log's clock is {ahead} of the nodes'"
+def _clock(admin: AdminClient, options: argparse.Namespace) -> Output:
+    response = admin.call("Clock", set=options.set)
+    ahead_seconds = (response["log_ms"] - response["now_ms"]) / 1000
+    ahead = "not ahead" if ahead_seconds < 1 else f"{ahead_seconds:.0f} s ahead"
+    return response, f"the log's clock is {ahead} of the nodes' clocks"
 
 
-def _snapshot(admin: AdminClient, options: argparse.Namespace) -> Answer:
-    dropped = admin.snapshot()["dropped_upto"]
-    return {"dropped_upto": dropped}, f"the log begins after entry {dropped}"
+def _snapshot(admin: AdminClient, options: argparse.Namespace) -> Output:
+    index = admin.snapshot()["compacted_index"]
+    return {"compacted_index": index}, f"the log is compacted up to entry {index}"
 
 
-_NODE: Final[Flags] = {"node": {"type": _number, "help": "the node's number"}}
-_OPTIONAL: Final = {"type": _number, "nargs": "?", "default": 0}
-_BY_NUMBER: Final = "only this one, by its number in the leader's status; default: any"
+def _promote(admin: AdminClient, options: argparse.Namespace) -> Output:
+    return _members(admin.call("SetMemberRole", node=options.node, learner=False))
 
-COMMANDS: Final[dict[str, tuple[Flags, Callable[[AdminClient, argparse.Namespace], Answer]]]] = {
+
+def _demote(admin: AdminClient, options: argparse.Namespace) -> Output:
+    return _members(admin.call("SetMemberRole", node=options.node, learner=True))
+
+
+def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
+    return _members(admin.call("RemoveMember", node=options.node))
+
+
+def _number_argument(name: str, description: str, *, optional: bool = False) -> Flags:
+    """Declare a positional argument for a positive integer. If it is omitted, its value is 0."""
+    default = {"nargs": "?", "default": 0} if optional else {}
+    return {name: {"type": _number, "help": description, **default}}
+
+
+COMMANDS: Final[dict[str, tuple[Flags, Callable[[AdminClient, argparse.Namespace], Output]]]] = {
     "status": ({}, _status),
     "members": ({}, lambda admin, _: _members(admin.leader())),
-    "add": (
-        _NODE | switch("--learner", "take its vote away instead"),
-        lambda admin, o: _members(admin.call("AddMember", node=o.node, learner=o.learner)),
-    ),
-    "remove": (_NODE, lambda admin, o: _members(admin.call("RemoveMember", node=o.node))),
+    "promote": (_number_argument("node", "ID of the learner to promote"), _promote),
+    "demote": (_number_argument("node", "ID of the voter to demote"), _demote),
+    "remove": (_number_argument("node", "ID of the node to remove"), _remove),
     "transfer": (
-        {"node": {**_OPTIONAL, "help": "default: the most up-to-date voter"}}
-        | switch("--away", "only if the asked node leads; for a node that stops"),
+        _number_argument(
+            "node", "ID of the new leader (default: an up-to-date voter)", optional=True
+        )
+        | switch("--away", "Do nothing unless the node in --url is the leader"),
         _transfer,
     ),
-    "unlock": ({"transaction": {**_OPTIONAL, "help": _BY_NUMBER}}, _unlock),
-    "clock": (switch("--set", "set it to what most of the nodes' clocks show"), _clock),
+    "unlock": (
+        _number_argument(
+            "transaction",
+            "Number of the transaction, from the leader's status (default: the current holder)",
+            optional=True,
+        ),
+        _unlock,
+    ),
+    "clock": (
+        switch("--set", "Reset the log's clock to the majority of the nodes' clocks"),
+        _clock,
+    ),
     "snapshot": ({}, _snapshot),
 }
 
@@ -173,77 +208,96 @@ _USER_USAGE: Final = """\
 raftsql user add NAME [--role read|write|admin]
        raftsql user passwd NAME
        raftsql user remove NAME
-       raftsql user grant NAME RIGHT [--on TABLE]
+       raftsql user grant NAME PERMISSION [--on TABLE]
        raftsql user revoke NAME [--on TABLE]
        raftsql user list"""
 
-_RIGHTS: Final = ("read", "write", "admin")
-_NAME: Final[Flags] = {"name": {"help": "the user's name"}}
-_ON: Final[Flags] = {"--on": {"default": "", "metavar": "TABLE", "help": "that table alone"}}
+_ROLES: Final = ("read", "write", "admin")
+_NAME: Final[Flags] = {"name": {"help": "Name of the user"}}
+_ROLE: Final[Flags] = {
+    "--role": {
+        "choices": _ROLES,
+        "default": "none",
+        "help": "Role of the user (default: no permissions)",
+    }
+}
+_ON: Final[Flags] = {
+    "--on": {
+        "default": "",
+        "metavar": "TABLE",
+        "help": "Table that the permission applies to (default: the whole database)",
+    }
+}
 
 _USER: Final[dict[str, tuple[str, Flags, Callable[[argparse.Namespace], dict[str, Any]]]]] = {
     "add": (
-        "add a user",
-        _NAME | {"--role": {"choices": _RIGHTS, "default": "none"}},
+        "Add a user",
+        _NAME | _ROLE,
         lambda o: {"add": {"password": _read_password(o.name), "role": f"ROLE_{o.role.upper()}"}},
     ),
     "passwd": (
-        "give a user another password",
+        "Change a user's password",
         _NAME,
         lambda o: {"password": _read_password(o.name)},
     ),
-    "remove": ("remove a user", _NAME, lambda _: {"remove": True}),
+    "remove": ("Remove a user", _NAME, lambda _: {"remove": True}),
     "grant": (
-        "give a role, or a right to one table",
-        _NAME | {"right": {"choices": _RIGHTS}} | _ON,
-        lambda o: {"grant": {"right": f"ROLE_{o.right.upper()}", "table": o.on}},
+        "Grant a role, or a permission on one table",
+        _NAME | {"permission": {"choices": _ROLES, "help": "Permission to grant"}} | _ON,
+        lambda o: {"grant": {"role": f"ROLE_{o.permission.upper()}", "table": o.on}},
     ),
     "revoke": (
-        "take the role, or the right to one table",
+        "Revoke a user's role, or a permission on one table",
         _NAME | _ON,
         lambda o: {"revoke": {"table": o.on}},
     ),
-    "list": ("list the users", JSON, lambda _: {}),
+    "list": ("List users and their permissions", JSON, lambda _: {}),
 }
-"""The subcommands of `user`: help, arguments, and the fields of the change."""
+"""The subcommands of `user`: description, arguments, and a function that builds the request."""
 
 
 def _run_user(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     parser.usage = _USER_USAGE
-    whats = parser.add_subparsers(dest="what", required=True, metavar="WHAT", prog="raftsql user")
-    for what, (meaning, flags, _) in _USER.items():
-        add_arguments(whats.add_parser(what, help=meaning, description=meaning), URL | flags)
+    add_arguments(parser, URL)
+    actions = parser.add_subparsers(
+        dest="action", required=True, metavar="COMMAND", prog="raftsql user"
+    )
+    # Without SUPPRESS, a subcommand's default would overwrite a --url that comes before it.
+    url = {"--url": URL["--url"] | {"default": argparse.SUPPRESS}}
+    for action, (text, flags, _) in _USER.items():
+        add_arguments(actions.add_parser(action, help=text, description=text), url | flags)
     options = parser.parse_args(arguments)
 
     def change() -> int:
-        admin = AdminClient(parse(options.url))
-        if options.what != "list":
-            admin.call("Change", user=options.name, **_USER[options.what][2](options))
+        admin = AdminClient(parse_and_prompt(options.url))
+        if options.action != "list":
+            admin.call("Change", user=options.name, **_USER[options.action][2](options))
             return 0
         users = admin.call("List")["users"]
         if options.json:
             print(json.dumps(users))
             return 0
         for user in users:
-            rights = [f"{right} {table}" for table, right in sorted(user["tables"].items())]
-            print(f"{user['user']:20}{user['role']:8}{', '.join(rights)}".rstrip())
+            grants = [f"{role} {table}" for table, role in sorted(user["tables"].items())]
+            print(f"{user['user']:20}{user['role']:8}{', '.join(grants)}".rstrip())
         return 0
 
     try:
-        return reported("user", change)
+        return report_errors("user", change)
     except UnicodeError:
-        print("raftsql user: names and passwords have to be UTF-8", file=sys.stderr)
+        print("raftsql user: user names and passwords must be valid UTF-8", file=sys.stderr)
         return USAGE
 
 
 def _read_password(name: str) -> str:
+    """Read a new password from standard input, or prompt for it twice on a terminal."""
     if not sys.stdin.isatty():
         return sys.stdin.readline().rstrip("\r\n")
     try:
-        first = getpass.getpass(f"new password for {name}: ")
-        again = getpass.getpass("again: ")
+        password = getpass.getpass(f"New password for {name}: ")
+        confirmation = getpass.getpass("Confirm password: ")
     except EOFError:
-        raise CommandError("no password was given: nothing was changed") from None
-    if again != first:
-        raise CommandError("the two are not the same: nothing was changed")
-    return first
+        raise CommandError("no password entered; nothing was changed") from None
+    if confirmation != password:
+        raise CommandError("passwords do not match; nothing was changed")
+    return password

@@ -1,7 +1,7 @@
-"""The program `raftsql`: finds the command and runs it.
+"""The entry point of the `raftsql` command.
 
-Without a command it is the shell. Each command's module is imported when it is called, so that
-`raftsql -c 'SELECT 1'` starts quickly.
+If the first argument names a subcommand, that subcommand runs. Otherwise the SQL shell starts. The
+module of a subcommand is imported on demand, so that `raftsql -c 'SELECT 1'` starts quickly.
 """
 
 from __future__ import annotations
@@ -16,37 +16,39 @@ from contextlib import suppress
 from typing import Final
 
 INTERRUPTED: Final = 130
-"""The exit code that shells use for a program that Ctrl-C has ended."""
+"""The conventional exit code of a process that was interrupted by Ctrl-C."""
 
 COMMANDS = {
-    "serve": "run a node",
-    "up": "run a local cluster of several nodes",
-    "status": "show the state of a node",
-    "members": "list the members of the cluster",
-    "add": "make a member a voter or a learner",
-    "remove": "remove a node from the cluster, for good",
-    "transfer": "transfer leadership to another node",
-    "unlock": "roll back the transaction that has the writer",
-    "clock": "compare the log's clock with the nodes', and set it",
-    "snapshot": "make the database durable and drop the log that it replaces",
-    "backup": "copy the database to a file, while it is in use",
-    "restore": "replace the whole database by a file or an earlier moment, on all nodes or none",
-    "history": "list what was written, with the moments that the archive has",
-    "branch": "make a cluster of one node that holds a moment of the archive",
-    "verify": "compare the rows of all nodes",
-    "watch": "print the changes of tables as JSON lines, one for each transaction",
-    "user": "manage users: add, passwd, remove, grant, revoke, list",
-    "version": "show the release, and the fingerprint of its SQL",
-    "recover": "after a lost quorum: give a surviving node a new membership",
+    "serve": "Run a node",
+    "up": "Run a local cluster for development",
+    "status": "Show the status of a node",
+    "members": "List the members of the cluster",
+    "promote": "Promote a learner to a voter",
+    "demote": "Demote a voter to a learner",
+    "remove": "Permanently remove a node from the cluster",
+    "transfer": "Transfer leadership to another node",
+    "unlock": "Roll back the transaction that holds the write lock",
+    "clock": "Compare the log's clock with the nodes' clocks, or reset it",
+    "snapshot": "Checkpoint a node's database and compact its Raft log",
+    "backup": "Back up the database to a file while the cluster is running",
+    "restore": "Replace the database with a file or an earlier point in time",
+    "history": "List recent writes in the archive, to find a point in time",
+    "branch": "Restore a point in time into a new single-node cluster",
+    "verify": "Check that all nodes have identical data",
+    "watch": "Stream committed changes as JSON, one line per transaction",
+    "user": "Manage users and permissions",
+    "version": "Show the version and the SQL fingerprint",
+    "recover": "Rebuild the cluster from one surviving node after losing quorum",
 }
+"""The subcommands and their descriptions, in the order in which `--help` lists them."""
 
 
 _SERVER_COMMANDS: Final = frozenset(
     {"serve", "up", "backup", "restore", "history", "branch", "verify", "version", "recover"}
 )
-"""Commands that need `raftsql[server]`; all others need `raftsql[shell]`."""
+"""The commands that need `raftsql[server]`. All others need only `raftsql[shell]`."""
 
-_PROMPT: Final = frozenset({"prompt_toolkit", "pygments"})
+_PROMPT_PACKAGES: Final = frozenset({"prompt_toolkit", "pygments"})
 
 _GRPC_ENVIRONMENT: Final = {
     # grpcio logs failed handshakes to standard error. The commands report them more clearly.
@@ -60,8 +62,11 @@ _GRPC_ENVIRONMENT: Final = {
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the program without a traceback for an interrupt, a closed pipe or a full disk."""
-    arguments = list(sys.argv[1:] if argv is None else argv)
+    """Run the command line and return the exit code.
+
+    An interrupt, a closed pipe, a full disk and a missing extra are handled without a traceback.
+    """
+    arguments = _command_first(list(sys.argv[1:] if argv is None else argv))
     command = arguments[0] if arguments and arguments[0] in COMMANDS else ""
     open_missing_streams()
     for name, value in _GRPC_ENVIRONMENT.items():
@@ -75,17 +80,30 @@ def main(argv: Sequence[str] | None = None) -> int:
     except OSError as error:
         if error.errno != errno.ENOSPC:
             raise
-        problem = f"can't write: {error.strerror}"
+        problem = f"cannot write output: {error.strerror}"
     except ModuleNotFoundError as error:
         module = (error.name or "raftsql").partition(".")[0]
         if module.startswith("raftsql"):
             raise
-        part = "server" if command in _SERVER_COMMANDS and module not in _PROMPT else "shell"
-        problem = f"the package {module} is not installed: pip install 'raftsql[{part}]'"
+        extra = (
+            "server" if command in _SERVER_COMMANDS and module not in _PROMPT_PACKAGES else "shell"
+        )
+        problem = f"the package {module} is not installed: pip install 'raftsql[{extra}]'"
     finally:
         discard_unwritten_output()
     print(f"raftsql{command and ' '}{command}: {problem}", file=sys.stderr)
     return 1
+
+
+def _command_first(arguments: list[str]) -> list[str]:
+    """Rewrite `--url URL COMMAND ...` as `COMMAND --url URL ...`."""
+    match arguments:
+        case ["--url", url, command, *rest] if command in COMMANDS:
+            return [command, "--url", url, *rest]
+        case [option, command, *rest] if option.startswith("--url=") and command in COMMANDS:
+            return [command, option, *rest]
+        case _:
+            return arguments
 
 
 def open_missing_streams() -> None:
@@ -96,7 +114,7 @@ def open_missing_streams() -> None:
 
 
 def discard_unwritten_output() -> None:
-    """Keep Python's own flush at exit from reporting an error that was handled before."""
+    """Discard output that cannot be written, so that Python does not report it again at exit."""
     try:
         sys.stdout.flush()
     except OSError:
@@ -115,18 +133,18 @@ def _main(arguments: list[str]) -> int:
         sys.stdout.flush()
         return code
     if arguments and arguments[0].isidentifier():
-        import difflib  # Imported only for a probable mistake: the argument may also be a URL.
+        import difflib  # Imported only for a probable typo. The argument may also be a host name.
 
-        for meant in difflib.get_close_matches(arguments[0], COMMANDS, n=1, cutoff=0.7):
+        for suggestion in difflib.get_close_matches(arguments[0], COMMANDS, n=1, cutoff=0.7):
             print(
-                f"raftsql: there is no command {arguments[0]!r}; did you mean {meant}? "
-                f"(A host of that name is raftsql://{arguments[0]}/)",
+                f"raftsql: unknown command {arguments[0]!r}; did you mean {suggestion}? "
+                f"(To connect to a host with that name, use raftsql://{arguments[0]}/)",
                 file=sys.stderr,
             )
             return 2
     from raftsql_shell.program import main as shell
 
-    return shell(arguments)
+    return shell(arguments, COMMANDS)
 
 
 def _print_version() -> None:
@@ -160,19 +178,19 @@ def _command(arguments: list[str]) -> int:
 
 
 def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
-    gc.disable()  # Imports leave nothing to collect; `serve.run` enables it again.
+    gc.disable()  # Imports create no garbage. `serve.run` enables the collector again.
     from raftsql.server import settings
 
     settings.add_flags(parser)
-    given = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     try:
-        decided = settings.decide(given, os.environ)
-    except settings.BadSettings as error:
+        configuration = settings.resolve(options, os.environ)
+    except settings.SettingsError as error:
         print(f"raftsql serve: {error}", file=sys.stderr)
         return 2
-    if given.print_config:
-        print(settings.printed(decided))
+    if options.print_config:
+        print(settings.format_configuration(configuration))
         return 0
     from raftsql.server import serve
 
-    return serve.run(decided, lambda: settings.decide(given, os.environ))
+    return serve.run(configuration, lambda: settings.resolve(options, os.environ))

@@ -1,9 +1,9 @@
-"""`raftsql recover`: makes a surviving node usable after a majority of voters is lost for good.
+"""`raftsql recover`: rebuild a cluster from one survivor after losing a majority of the voters.
 
-It works offline on one data directory and rewrites its membership, so that the named nodes are a
-majority again. Writes that only lost nodes had acknowledged are gone, and two nodes recovered
-separately become two clusters. So the operator names the members, and the command says what may be
-lost.
+The command works offline on one data directory. It appends a membership in which the survivor is
+the only voter, so that the survivor can elect itself. This is unsafe in two ways. Writes that were
+stored only on the lost nodes disappear, and two nodes that are recovered separately become two
+clusters. The command therefore explains what may be lost, and changes nothing without --yes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from secrets import randbelow, randbits
 from typing import Final
 
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.headers import header_of, kind_of
 from raftsql.raft.membership import Member, Membership, decode
 from raftsql.raft.messages import Entry, EntryKind, HardState
@@ -30,54 +30,60 @@ from raftsql.storage.files import Files
 from raftsql_shell.output import CommandError
 
 TERMS_AHEAD: Final = 1_000_000
-"""The distance from the last term of the log to its new one. If lost members return, they elect a
-leader in the next term, and its entries must never be taken for entries of this log. Up to as much
-again is drawn, so that an archive can tell this log from that of another survivor."""
+"""Minimum number of terms that recovery skips.
+
+If the lost members return, they elect a leader in the next term, and that leader's entries must
+never be mistaken for entries of the recovered log. A random number of up to this many terms is
+added, so that an archive can distinguish the logs of two recovered survivors.
+"""
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
-    """Report what may be lost, and with --yes change the membership; return the exit code."""
+    """Print the recovery plan, carry it out if --yes is given, and return the exit code."""
     parser.add_argument(
-        "--data-dir", type=Path, required=True, metavar="DIR", help="of the surviving node"
-    )
-    parser.add_argument(
-        "--members", required=True, metavar="N=HOST:PORT,...",
-        help="the new voters by number; the node of --data-dir must be among them",
+        "--data-dir", type=Path, required=True, metavar="DIR",
+        help="Data directory of the surviving node, which must be stopped",
     )  # fmt: skip
     parser.add_argument(
-        "--yes", action="store_true", help="do it; without this it only says what it would do"
+        "--members", required=True, metavar="N=HOST:PORT,...",
+        help="New membership: the ID and address of the surviving node",
+    )  # fmt: skip
+    parser.add_argument(
+        "--yes", action="store_true", help="Apply the change (default: only print the plan)"
     )
     options = parser.parse_args(arguments)
     try:
-        wanted = _members(options.members)
+        wanted = _parse_members(options.members)
         with closing(DataDir.open(options.data_dir, Files())) as datadir:
             stores = open_stores(datadir, Files())
             try:
-                return _recover(stores, wanted, sure=options.yes)
+                return _recover(stores, wanted, confirmed=options.yes)
             finally:
                 stores.readers.close()
                 stores.machine.close()
                 stores.journal.close()
-    except (CommandError, StorageError, MachineStopped, OSError) as error:
+    except (CommandError, StorageError, StateMachineStopped, OSError) as error:
         print(f"raftsql recover: {error}", file=sys.stderr)
         return 1
 
 
-def _members(text: str) -> dict[int, str]:
+def _parse_members(text: str) -> dict[int, str]:
     wanted: dict[int, str] = {}
     for part in text.split(","):
-        number, equals, place = part.strip().partition("=")
+        number, equals, location = part.strip().partition("=")
         try:
             if not equals or int(number) <= 0:
                 raise ValueError
-            wanted[int(number)] = address(place)
+            wanted[int(number)] = address(location)
         except ValueError:
-            raise CommandError(f"--members: {part.strip()!r} is not N=HOST:PORT") from None
+            raise CommandError(
+                f"invalid --members entry: {part.strip()!r}; expected N=HOST:PORT"
+            ) from None
     return wanted
 
 
 def _unapplied(stores: Stores) -> Iterator[Entry]:
-    """Yield the entries of the log that are not in the database."""
+    """Yield the log entries that have not been applied to the database."""
     index = stores.machine.applied.index + 1
     while index <= stores.journal.last.index:
         for entry in stores.journal.read(index, stores.journal.last.index, 4 << 20):
@@ -88,85 +94,87 @@ def _unapplied(stores: Stores) -> Iterator[Entry]:
 def newest_membership(stores: Stores) -> Membership:
     """Return the last membership in this node's log, committed or not."""
     membership = stores.machine.membership
-    found = decode(membership) if membership else Membership()
+    newest = decode(membership) if membership else Membership()
     for entry in _unapplied(stores):
         if entry.kind is EntryKind.MEMBERSHIP:
-            found = decode(entry.payload)
-    return found
+            newest = decode(entry.payload)
+    return newest
 
 
-def _restores(stores: Stores) -> Iterator[str]:
-    """Yield warnings about unfinished restores, whose files may exist only here."""
+def _restore_warnings(stores: Stores) -> Iterator[str]:
+    """Yield a warning for each unapplied restore, including the path of its file if missing."""
     for entry in _unapplied(stores):
         if entry.kind is not EntryKind.COMMAND or kind_of(entry.payload) is not CommandKind.RESTORE:
             continue
         wanted = wanted_by(entry)
         if wanted is None:
             continue
-        yield f"  entry {entry.index} replaces the whole database by a file"
-        place = missing(stores.datadir, wanted)
-        if place is not None:
-            yield f"  that is not here, and until it is, nothing more is done: put it at {place}"
+        yield f"  entry {entry.index} restores the whole database from a file"
+        location = missing(stores.datadir, wanted)
+        if location is not None:
+            yield f"  that file is missing, and the node cannot continue until it is at {location}"
 
 
-def _recover(stores: Stores, wanted: dict[int, str], *, sure: bool) -> int:
+def _recover(stores: Stores, wanted: dict[int, str], *, confirmed: bool) -> int:
     me, journal = stores.datadir.identity.node, stores.journal
-    known = newest_membership(stores)
+    current = newest_membership(stores)
     if me not in wanted:
-        raise CommandError(f"this is the data directory of node {me}: name it in --members")
-    unknown = [node for node in wanted if node not in known.members]
+        raise CommandError(f"this data directory belongs to node {me}; include it in --members")
+    unknown = [node for node in wanted if node not in current.members]
     if unknown:
         raise CommandError(
-            f"node {unknown[0]} is no member of this cluster: recover with survivors only, and "
-            "let new nodes join afterwards"
+            f"node {unknown[0]} is not a member of this cluster; recover with a surviving member, "
+            "and add new nodes afterward"
         )
-    dropped = [node for node in known.voters if node not in wanted]
+    dropped = [node for node in current.voters if node not in wanted]
     unapplied = journal.last.index - stores.machine.applied.index
     print(f"node {me}: the log ends at entry {journal.last.index} of term {journal.last.term}")
-    print(f"  members now      {_names(known)}")
-    print(f"  members then     {', '.join(f'{n}={a}' for n, a in sorted(wanted.items()))}")
-    print(f"  never to return  {', '.join(map(str, dropped)) or 'none'}")
-    print(f"  not known to be committed, and kept: at most {unapplied} entries")
-    for line in _restores(stores):
+    print(f"  current members  {_format_members(current)}")
+    print(f"  new members      {', '.join(f'{n}={a}' for n, a in sorted(wanted.items()))}")
+    print(f"  removed voters   {', '.join(map(str, dropped)) or 'none'}")
+    print(f"  kept entries that may be uncommitted: at most {unapplied}")
+    for line in _restore_warnings(stores):
         print(line)
-    print("  lost: whatever was acknowledged by the dropped nodes and is not in this log. Of all")
-    print("  survivors, recover the one whose log ends in the highest term; of several such, the")
-    print("  one whose log ends at the highest entry. Empty the others' directories.")
-    if 2 * sum(node in wanted for node in known.voters) > len(known.voters):
+    print("  Acknowledged writes that are not in this log will be lost. If several nodes survived,")
+    print("  recover the one whose log ends in the highest term, and then at the highest entry.")
+    print("  Empty the data directories of the other survivors.")
+    if 2 * sum(node in wanted for node in current.voters) > len(current.voters):
         raise CommandError(
-            "the members named are a majority already: start them, and remove the others with "
-            "`raftsql remove`"
+            "these members are already a majority, so recovery is not needed; start them, and "
+            "remove the others with `raftsql remove`"
         )
     if len(wanted) > 1:
         raise CommandError(
-            "recover one node alone (--members with this node only); then let the others join it "
-            "with empty data directories. Two logs can't be trusted to agree"
+            "only one node can be recovered, because the logs of two nodes may disagree; list only "
+            "this node in --members, and let the others join with empty data directories"
         )
-    if not sure:
-        print("nothing was changed; run it again with --yes to do this")
+    if not confirmed:
+        print("nothing was changed; run the command again with --yes to apply this plan")
         return 0
-    _rewrite(stores, known, wanted)
-    print(f"done. Start node {me} as before; it leads alone until others join")
+    _rewrite(stores, current, wanted)
+    print(f"recovered. Start node {me} as usual; it is the only voter until other nodes join")
     return 0
 
 
-def _rewrite(stores: Stores, known: Membership, wanted: dict[int, str]) -> None:
-    """Append the new membership in a new term: this node's log becomes the cluster's log."""
+def _rewrite(stores: Stores, current: Membership, wanted: dict[int, str]) -> None:
+    """Append the new membership in a new term, which makes this node's log authoritative."""
     journal = stores.journal
-    members = {node: Member(place, known.members[node].identity) for node, place in wanted.items()}
-    gone = tuple({*known.removed, *(node for node in known.members if node not in wanted)})
+    members = {
+        node: Member(location, current.members[node].identity) for node, location in wanted.items()
+    }
+    removed = tuple({*current.removed, *(node for node in current.members if node not in wanted)})
     term = max(journal.state.term, journal.last.term) + TERMS_AHEAD + randbelow(TERMS_AHEAD)
     entry = Entry(
-        term, journal.last.index + 1, EntryKind.MEMBERSHIP, Membership(members, gone).encode()
+        term, journal.last.index + 1, EntryKind.MEMBERSHIP, Membership(members, removed).encode()
     )
-    commands = (each.payload for each in _unapplied(stores) if each.kind is EntryKind.COMMAND)
-    clock_ms = max([stores.machine.clock_ms, *(header_of(each).clock_ms for each in commands)])
+    commands = (item.payload for item in _unapplied(stores) if item.kind is EntryKind.COMMAND)
+    clock_ms = max([stores.machine.clock_ms, *(header_of(item).clock_ms for item in commands)])
     body = encode_command(CommandKind.RECOVERED, encode(None), clock_ms=clock_ms, seed=randbits(64))
-    second = Entry(term, entry.index + 1, EntryKind.COMMAND, body)
-    journal.save(HardState(term, 0), [entry, second])
+    marker = Entry(term, entry.index + 1, EntryKind.COMMAND, body)
+    journal.save(HardState(term, 0), [entry, marker])
 
 
-def _names(membership: Membership) -> str:
+def _format_members(membership: Membership) -> str:
     return ", ".join(
         f"{node}={member.address}{'' if member.voter else ' (learner)'}"
         for node, member in sorted(membership.members.items())

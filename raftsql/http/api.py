@@ -1,7 +1,8 @@
-"""SQL over HTTP: its routes, their authentication and their description.
+"""SQL over HTTP: routing, authentication and the OpenAPI description.
 
-Like the console it is a client inside the node. A statement passes the same checks, rights and
-limits as those of other clients; passwords are checked by the same code, with the same audit log.
+Like the console, this API is a driver client that runs inside the node. Its statements therefore go
+through the same validation, permission checks and limits as those of any other client. Logins use
+the same authenticator and the same audit log.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 import raftsql
 from raftsql.http import pipeline, query
-from raftsql.http.errors import ErrorAnswer, HttpError, as_http_error, error_of
+from raftsql.http.errors import ErrorResponse, HttpError, as_http_error, error_body
 from raftsql.http.exchange import Exchange
 from raftsql.http.messages import (
     JsonResponse,
     check_host,
+    client_address,
     is_cross_site,
-    peer_of,
 )
 from raftsql.net.loopback import LoopbackClusters
 from raftsql.net.throttle import Throttle
@@ -36,48 +37,51 @@ from raftsql_driver.errors import Error
 
 log = logging.getLogger("raftsql.http")
 
-SHARE: Final = 0.5
-"""The share of the event loop for large answers."""
+ENCODING_SHARE: Final = 0.5
+"""Maximum fraction of the event loop's time that is spent encoding large results."""
 SWEEP_SECONDS: Final = 1.0
 
 
 class Endpoint(NamedTuple):
-    """A function that answers requests with a body of a certain type."""
+    """An endpoint: its handler, the types of its request and responses, and its description."""
 
     serve: Callable[[Exchange, Any], Awaitable[ASGIApp]]
     body: Any
-    answers: tuple[Any, ...]
-    about: str
+    responses: tuple[Any, ...]
+    summary: str
     method: str = "POST"
     parameters: tuple[str, ...] = ()
-    """The parameters in the URL, if there is no body."""
+    """The names of the query parameters, for an endpoint without a request body."""
 
 
 PIPELINE: Final = Endpoint(
     pipeline.pipeline,
     pipeline.PipelineBody,
-    (pipeline.PipelineAnswer,),
-    "the clients of libSQL and Turso",
+    (pipeline.PipelineResponse,),
+    "Run statements with the Hrana protocol of libSQL and Turso",
 )
 ENDPOINTS: Final = {
     "/query": Endpoint(
         query.query,
         query.Query | list[query.Query],
         (query.QueryResult, query.QueryResults),
-        "a statement, or a list of them as one transaction",
+        "Run one statement, or a list of statements as one transaction",
     ),
     "/watch": Endpoint(
         query.watch,
         None,
         (dict[str, Any],),
-        "?table=NAME: its changes, as server-sent events",
+        "Stream the changes to ?table=NAME as server-sent events",
         method="GET",
         parameters=query.PARAMETERS,
     ),
     "/v2/pipeline": PIPELINE,
     "/v3/pipeline": PIPELINE,
     "/v3/cursor": Endpoint(
-        pipeline.cursor, pipeline.CursorBody, (dict[str, Any],), "the same, for large results"
+        pipeline.cursor,
+        pipeline.CursorBody,
+        (dict[str, Any],),
+        "Stream large results with the Hrana protocol",
     ),
 }
 
@@ -85,35 +89,35 @@ ENDPOINTS: Final = {
 class Api:
     """SQL over HTTP on one node, from `start` to `close`."""
 
-    def __init__(self, host: NodeServer) -> None:
+    def __init__(self, server: NodeServer) -> None:
         self.held_bytes = 0
-        """The memory of all requests and answers."""
+        """The memory that all request bodies and results currently use."""
         self.held_results = 0
-        """Large results that are being sent."""
-        self.throttle = Throttle(SHARE)
+        """The number of large results that are being streamed."""
+        self.throttle = Throttle(ENCODING_SHARE)
         self.running: set[Exchange] = set()
         self.ended = asyncio.Event()
         self.streams = pipeline.Streams(self)
-        self.keys = host.idempotency_keys
-        self._host = host
-        self.clusters = LoopbackClusters(host.clients, "http")
+        self.keys = server.idempotency_keys
+        self._server = server
+        self.clusters = LoopbackClusters(server.clients, "http")
         self._tasks: list[asyncio.Task[None]] = []
-        self.endpoints = {path: partial(self._serve, each) for path, each in ENDPOINTS.items()}
-        """The ASGI applications, by their path."""
+        self.endpoints = {path: partial(self._serve, item) for path, item in ENDPOINTS.items()}
+        """The ASGI application for each endpoint path."""
 
     @property
     def node_id(self) -> int:
-        return self._host.bootstrap.me.node
+        return self._server.bootstrap.me.node
 
     def routes(self) -> list[Route]:
-        found = [Route("/openapi.json", self._openapi)]
-        return [*found, *(Route(path, self._index) for path in ("/", "/v2", "/v3"))]
+        index = [Route(path, self._index) for path in ("/", "/v2", "/v3")]
+        return [Route("/openapi.json", self._openapi), *index]
 
     async def _index(self, _: Request) -> Response:
-        """List the endpoints. Clients ask for /v3 to learn whether it is spoken."""
-        lines = [f"{each.method:4} {path:13} {each.about}" for path, each in ENDPOINTS.items()]
+        """List the endpoints. libSQL clients request /v2 or /v3 to detect the protocol version."""
+        lines = [f"{item.method:4} {path:13} {item.summary}" for path, item in ENDPOINTS.items()]
         pages = ["GET  /openapi.json, /metrics, /livez, /readyz"]
-        if self._host.settings.console:
+        if self._server.settings.console:
             pages.append("GET  /console/")
         text = "\n".join([f"raftsql {raftsql.__version__}", *lines, *pages])
         return PlainTextResponse(text + "\n")
@@ -126,38 +130,40 @@ class Api:
         self.running.add(exchange)
         try:
             try:
-                answer = await self._answer(exchange, endpoint)
+                response = await self._respond(exchange, endpoint)
             except asyncio.CancelledError:
-                answer = _error_response(exchange.abort_reason(), scope["path"])
+                response = _error_response(exchange.abort_reason(), scope["path"])
             except Exception as error:
-                answer = _error_response(error, scope["path"])
+                response = _error_response(error, scope["path"])
             finally:
                 self.running.discard(exchange)
                 exchange.finish()
-            await answer(scope, receive, send)
+            await response(scope, receive, send)
         finally:
             exchange.release()
 
-    async def _answer(self, exchange: Exchange, endpoint: Endpoint) -> ASGIApp:
+    async def _respond(self, exchange: Exchange, endpoint: Endpoint) -> ASGIApp:
         """Authenticate the caller before the body is read, and run the request."""
         scope, headers = exchange.scope, exchange.headers
         if scope["method"] != endpoint.method:
             return PlainTextResponse("Method Not Allowed", 405, {"allow": endpoint.method})
-        if is_cross_site(scope, headers):  # A cluster without users would run it.
-            raise HttpError(403, "forbidden", "requests of web pages of other sites are refused")
-        check_host(self._host, headers)
+        if is_cross_site(scope, headers):  # On a cluster without users, nothing else would stop it.
+            raise HttpError(403, "forbidden", "cross-site requests are not allowed")
+        check_host(self._server, headers)
         credentials = _credentials(headers.get(b"authorization", b"").decode("latin-1"))
-        exchange.caller = await self._host.authenticator.identify(credentials, peer_of(scope))
-        self._host.authenticator.user_of(exchange.caller)
+        exchange.caller = await self._server.authenticator.identify(
+            credentials, client_address(scope)
+        )
+        self._server.authenticator.user_of(exchange.caller)
         return await endpoint.serve(exchange, await exchange.body(endpoint.body))
 
     def start(self) -> None:
         self._tasks = [asyncio.create_task(self._sweep()), asyncio.create_task(self._supervise())]
-        settings = self._host.settings
-        log.info("SQL is served on http%s://%s", "s" if settings.tls_cert else "", settings.http)
+        settings = self._server.settings
+        log.info("serving SQL on http%s://%s", "s" if settings.tls_cert else "", settings.http)
 
     async def _supervise(self) -> None:
-        """Abort requests whose clients have left, or are too slow."""
+        """Periodically abort requests whose clients have disconnected or are too slow."""
         while True:
             await asyncio.sleep(SWEEP_SECONDS)
             for exchange in self.running:
@@ -170,10 +176,10 @@ class Api:
                 await self.streams.sweep()
                 await self.clusters.keep(self.clusters.valid_callers)
             except Exception:
-                log.exception("abandoned streams could not be closed")
+                log.exception("cannot close idle streams")
 
     async def close(self) -> None:
-        """End running answers and open transactions."""
+        """Stop streaming responses, and roll back open transactions."""
         self.ended.set()
         for task in self._tasks:
             task.cancel()
@@ -182,17 +188,17 @@ class Api:
 
 
 def _error_response(error: Exception, path: str) -> ASGIApp:
-    """Return the answer to a request that failed as a whole."""
+    """Return the response to a request that failed as a whole."""
     problem = as_http_error(error)
-    found = error_of(error if isinstance(error, Error) else problem)
+    body = error_body(error if isinstance(error, Error) else problem)
     if path != "/query":
-        found.error = found.message
+        body.error = body.message
     headers = []
     if problem.status == 401:
-        found.code = "UNAUTHORIZED"
-        # For Basic a browser would keep the password.
+        body.code = "UNAUTHORIZED"
+        # Do not offer Basic, because a browser would then cache the password.
         headers.append((b"www-authenticate", b"Bearer"))
-    return JsonResponse(found, problem.status, headers)
+    return JsonResponse(body, problem.status, headers)
 
 
 def _credentials(header: str) -> str:
@@ -205,15 +211,15 @@ def _credentials(header: str) -> str:
             return base64.b64decode(credentials, validate=True).decode()
         except ValueError:
             pass
-    raise HttpError(401, "login", "expected Authorization: Bearer TOKEN, or Basic")
+    raise HttpError(401, "login", "invalid Authorization header: expected Bearer or Basic")
 
 
-# The description of the endpoints in OpenAPI's format, made of the types that they use.
+# The OpenAPI description, generated from the request and response types of the endpoints.
 
 
 def description() -> dict[str, Any]:
-    types = [kind for each in ENDPOINTS.values() for kind in (each.body, *each.answers)]
-    types.append(ErrorAnswer)
+    types = [kind for item in ENDPOINTS.values() for kind in (item.body, *item.responses)]
+    types.append(ErrorResponse)
     reference = "#/components/schemas/{name}"
     schemas, components = msgspec.json.schema_components(types, ref_template=reference)
     schema_of = dict(zip(types, schemas, strict=True))
@@ -222,8 +228,8 @@ def description() -> dict[str, Any]:
         "openapi": "3.1.0",
         "info": {"title": "raftsql", "version": raftsql.__version__},
         "paths": {
-            path: {each.method.lower(): _operation(each, schema_of)}
-            for path, each in ENDPOINTS.items()
+            path: {item.method.lower(): _operation(item, schema_of)}
+            for path, item in ENDPOINTS.items()
         },
         "components": {"schemas": components, "securitySchemes": schemes},
         "security": [{"basic": []}, {"bearer": []}, {}],
@@ -234,17 +240,17 @@ def _operation(endpoint: Endpoint, schema_of: Mapping[Any, Any]) -> dict[str, An
     def content(schema: Any) -> dict[str, Any]:
         return {"content": {"application/json": {"schema": schema}}}
 
-    def response(about: str, *kinds: Any) -> dict[str, Any]:
-        return {"description": about, **content({"anyOf": [schema_of[kind] for kind in kinds]})}
+    def response(summary: str, *kinds: Any) -> dict[str, Any]:
+        return {"description": summary, **content({"anyOf": [schema_of[kind] for kind in kinds]})}
 
-    operation: dict[str, Any] = {"summary": endpoint.about}
+    operation: dict[str, Any] = {"summary": endpoint.summary}
     if endpoint.body is not None:
         operation["requestBody"] = {"required": True, **content(schema_of[endpoint.body])}
     else:
         text = {"in": "query", "schema": {"type": "string"}}
         operation["parameters"] = [{"name": name, **text} for name in endpoint.parameters]
     operation["responses"] = {
-        "200": response("done", *endpoint.answers),
-        "default": response("the request failed as a whole", ErrorAnswer),
+        "200": response("Success", *endpoint.responses),
+        "default": response("The request failed as a whole", ErrorResponse),
     }
     return operation

@@ -1,7 +1,7 @@
-"""Errors as HTTP clients see them: a status, a kind to act on, and a message to show.
+"""Errors as HTTP clients see them: a status, a machine-readable kind and a message.
 
-Nothing else is sent: no traceback, no path, no password. The kind follows from the class of the
-driver's error, or from the status of a refused call.
+The kind is derived from the class of a driver error, or from the gRPC status of a rejected call.
+Responses never contain tracebacks, file paths or passwords.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
-from raftsql.net.auth import CallRefused
+from raftsql.net.auth import CallRejected
 from raftsql_driver import errors
 from raftsql_driver.constants import NAMES
 
@@ -22,11 +22,12 @@ log = logging.getLogger("raftsql.http")
 
 
 class HttpError(Exception):
-    """A request was refused or has failed. `hint` says what to do, if the message does not."""
+    """A request was rejected or has failed. `hint` suggests a next step, if the message has
+    none."""
 
     start: int | None = None
     end: int | None = None
-    """The part of the SQL text that the error is about, if it is known."""
+    """The range of the SQL text that caused the error, if it is known."""
 
     def __init__(self, status: int, kind: str, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -35,9 +36,9 @@ class HttpError(Exception):
         self.hint = hint
 
     def as_json(self) -> dict[str, Any]:
-        """Return the problem in the form of the console's page."""
-        place = {"start": self.start, "end": self.end}
-        return {"kind": self.kind, "message": str(self), "hint": self.hint, **place}
+        """Return the error in the JSON format that the console expects."""
+        span = {"start": self.start, "end": self.end}
+        return {"kind": self.kind, "message": str(self), "hint": self.hint, **span}
 
 
 def bad_request(message: str) -> HttpError:
@@ -49,7 +50,7 @@ def busy(message: str) -> HttpError:
 
 
 ERROR_KINDS: Final[tuple[tuple[type[errors.Error], int, str, str, str], ...]] = (
-    (errors.AnswerLost, 500, "unknown", "ANSWER_LOST", ""),
+    (errors.ResultLost, 500, "unknown", "RESULT_LOST", ""),
     (errors.OutcomeUnknown, 500, "unknown", "OUTCOME_UNKNOWN", ""),
     (errors.TransactionLost, 409, "transaction_lost", "SQLITE_ABORT", "SQLITE_ABORT_ROLLBACK"),
     (errors.TransactionTimeout, 409, "transaction_lost", "SQLITE_ABORT", "SQLITE_ABORT_ROLLBACK"),
@@ -67,15 +68,15 @@ ERROR_KINDS: Final[tuple[tuple[type[errors.Error], int, str, str, str], ...]] = 
     (errors.OperationalError, 400, "sql", "SQLITE_ERROR", ""),
     (errors.Error, 500, "database", "SQLITE_ERROR", ""),
 )
-"""By the class of the driver's error, the first that matches: status and kind, and for SQL over
-HTTP the code and extended code of errors that are not SQLite's own."""
+"""The translation of driver errors. The first matching class applies. The columns are the class,
+the HTTP status, the kind, and the code and extended code to use if SQLite did not provide any."""
 HINTS: Final = {
-    "unknown": "Look at the data before you run it again.",
-    "transaction_lost": "Nothing of the transaction happened: begin it again.",
-    "serialization": "Nothing of the transaction happened: run all of it again.",
-    "timeout": "Nothing was changed. Give it more time, or ask for less.",
-    "unavailable": "Nothing was changed. Try again when there is a leader.",
-    "too_stale": "Allow more staleness, or choose another consistency.",
+    "unknown": "Check the data before you run the statement again.",
+    "transaction_lost": "The transaction was rolled back. Run it again from the start.",
+    "serialization": "The transaction was rolled back. Run it again from the start.",
+    "timeout": "Nothing was changed. Increase the timeout, or do less work in one statement.",
+    "unavailable": "Nothing was changed. Try again when the cluster has a leader.",
+    "too_stale": "Allow more staleness, or choose a different consistency level.",
 }
 STATUSES: Final = {
     grpc.StatusCode.INVALID_ARGUMENT: (400, "bad_request"),
@@ -86,47 +87,47 @@ STATUSES: Final = {
     grpc.StatusCode.DEADLINE_EXCEEDED: (504, "timeout"),
     grpc.StatusCode.FAILED_PRECONDITION: (409, "conflict"),
 }
-"""The status and kind of a refused call, by its gRPC status."""
+"""The HTTP status and the kind for each gRPC status of a rejected call."""
 
 
 def as_http_error(error: Exception) -> HttpError:
-    """Return the problem for any error. An unexpected one is logged, and its text is not sent."""
+    """Convert any error to an HttpError. An unexpected error is logged, and its text is hidden."""
     match error:
         case HttpError():
             return error
-        case CallRefused():
+        case CallRejected():
             status, kind = STATUSES.get(error.status, (500, "failed"))
             return HttpError(status, kind, str(error))
         case errors.Error():
-            _, status, kind, *_ = next(each for each in ERROR_KINDS if isinstance(error, each[0]))
+            _, status, kind, *_ = next(row for row in ERROR_KINDS if isinstance(error, row[0]))
             return HttpError(status, kind, str(error), HINTS.get(kind, ""))
         case HTTPException():
             return HttpError(error.status_code, "not_found", error.detail)
         case ClientDisconnect():
-            return HttpError(400, "gone", "the client went away")
+            return HttpError(400, "gone", "the client disconnected")
         case _:
             log.error("a request failed: %s", type(error).__name__, exc_info=error)
             return HttpError(500, "failed", "the request failed; see the node's log")
 
 
-class ErrorAnswer(msgspec.Struct, omit_defaults=True):
-    """An error, as the protocol has it. `hint` says what to do, if the message does not."""
+class ErrorResponse(msgspec.Struct, omit_defaults=True):
+    """The JSON body of an error. `hint` suggests a next step, if the message has none."""
 
     message: str
     code: str
     extended_code: str = ""
     hint: str = ""
     error: str = ""
-    """The message again, where a request of the protocol fails as a whole."""
+    """A copy of `message`, which Hrana clients expect if a whole request fails."""
 
 
-def error_of(error: errors.Error | HttpError) -> ErrorAnswer:
-    """Return an error in the form of SQL over HTTP, with SQLite's code or the protocol's."""
+def error_body(error: errors.Error | HttpError) -> ErrorResponse:
+    """Return the JSON body for an error, with SQLite's error code if there is one."""
     if isinstance(error, HttpError):
         code, extended = error.kind.upper(), ""
     elif number := getattr(error, "sqlite_errorcode", 0):
         code, extended = NAMES.get(number & 0xFF, "SQLITE_ERROR"), NAMES.get(number, "")
     else:
-        *_, code, extended = next(each for each in ERROR_KINDS if isinstance(error, each[0]))
+        *_, code, extended = next(row for row in ERROR_KINDS if isinstance(error, row[0]))
     hint = as_http_error(error).hint
-    return ErrorAnswer(str(error), code, extended if extended != code else "", hint)
+    return ErrorResponse(str(error), code, extended if extended != code else "", hint)

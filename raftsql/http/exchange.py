@@ -1,7 +1,7 @@
-"""One request of SQL over HTTP, from its body to its answer.
+"""The state of one SQL request over HTTP, from reading its body to encoding its result.
 
-Answers are encoded in small parts, so that a large one never delays the node's event loop. The
-bodies and answers of all requests share one bound of memory.
+Results are encoded in small chunks, so that a large result never blocks the node's event loop. The
+bodies and results of all requests count toward one shared memory limit.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ from raftsql_driver.statements import StatementTraits
 if TYPE_CHECKING:
     from raftsql.http.api import Api
 
-BODY_BYTES_MAX: Final = 8 << 20
-ANSWER_BYTES_MAX: Final = 16 << 20
-"""The rows of one statement. More of them are read with /v3/cursor."""
-MEMORY_BYTES_MAX: Final = 128 << 20
-"""Bodies and answers of all requests."""
-STATEMENTS_MAX: Final = 20_000
-"""In one body."""
+MAX_BODY_BYTES: Final = 8 << 20
+MAX_RESULT_BYTES: Final = 16 << 20
+"""Maximum size of one statement's encoded rows. Larger results must be read with /v3/cursor."""
+MAX_MEMORY_BYTES: Final = 128 << 20
+"""Maximum memory for the bodies and results of all requests together."""
+MAX_STATEMENTS: Final = 20_000
+"""Maximum number of statements in one request."""
 CHUNK_CELLS: Final = 4096
-"""Cells that are encoded at once, which takes a millisecond or two."""
+"""The number of values that are encoded in one chunk, which takes a millisecond or two."""
 
 
 class Exchange:
@@ -58,16 +58,16 @@ class Exchange:
         self._has_body = False
         self._held = 0
         self._encoding_seconds = 0.0
-        """The time that the last rows took, if they were many."""
+        """The time that the previous chunk took to encode, or 0 if it was the last one."""
         self._task = asyncio.current_task()
         self._disconnect: asyncio.Task[None] | None = None
-        """Waits for the end of the connection, if the request takes long."""
+        """The task that waits for the client to disconnect. Only slow requests have one."""
         self._reason: Exception | None = None
 
     def hold(self, size: int) -> None:
-        """Count memory for this request, until `release`."""
-        if self.api.held_bytes + size > MEMORY_BYTES_MAX:
-            raise HttpError(503, "busy", "the node has too many large requests: try again")
+        """Reserve `size` bytes of the shared memory limit until `release` is called."""
+        if self.api.held_bytes + size > MAX_MEMORY_BYTES:
+            raise HttpError(503, "busy", "too many large requests are in flight; try again later")
         self._held += size
         self.api.held_bytes += size
 
@@ -76,19 +76,19 @@ class Exchange:
         self._held = 0
 
     async def body(self, kind: Any) -> Any:
-        """Return the content of the request, decoded as this type."""
+        """Read the request body, and decode it as the type `kind`."""
         announced = self.headers.get(b"content-length", b"")
-        if announced.isdigit() and int(announced[:20]) > BODY_BYTES_MAX:
-            raise too_large(BODY_BYTES_MAX)
-        content = await read_body(self._receive, BODY_BYTES_MAX, self.hold)
+        if announced.isdigit() and int(announced[:20]) > MAX_BODY_BYTES:
+            raise too_large(MAX_BODY_BYTES)
+        content = await read_body(self._receive, MAX_BODY_BYTES, self.hold)
         self._has_body = True
         return None if kind is None else decode_body(content, kind)
 
-    # A timer and a task for each request would cost as much as a read. So one task supervises all
-    # that take long.
+    # A timer and a task for every request would cost as much as a read. Instead, one periodic task
+    # calls `supervise` on the requests that are still running.
 
     def supervise(self) -> None:
-        """Abort the request if its body is late; from now on, also if its client leaves."""
+        """Abort the request if its body is overdue. After the body, watch for a disconnect."""
         if self._has_body and self._disconnect is None:
             self._disconnect = asyncio.create_task(disconnected(self._receive))
             self._disconnect.add_done_callback(self._on_disconnect)
@@ -105,19 +105,19 @@ class Exchange:
             self._task.cancel()
 
     def abort_reason(self) -> Exception:
-        """Return why the task was cancelled: by `supervise`, or else because the node stops."""
+        """Return the error for a canceled request: the supervisor's reason, or else shutdown."""
         if self._task is not None:
             self._task.uncancel()
         if self._reason is not None:
             return self._reason
         if not self.may_write:
-            return HttpError(503, "busy", "the node stops: ask another one")
+            return HttpError(503, "busy", "the node is shutting down; try another node")
         return errors.OutcomeUnknown(
-            "the node stops before the request is done; what it writes may happen or not"
+            "the node is shutting down; the request's writes may or may not have been applied"
         )
 
     def finish(self) -> None:
-        """Stop supervising: the answer is known."""
+        """Stop supervising the request, because its response is ready."""
         self._task = None
         if self._disconnect is not None:
             self._disconnect.cancel()
@@ -134,24 +134,24 @@ class Exchange:
         return await connection.execute(sql, parameters, consistency=consistency)
 
     async def rows(self, cursor: AsyncCursor, encode: Callable[[list[Any]], bytes]) -> Any:
-        """Return all rows as the text of a JSON array; `encode` does it for some of them."""
+        """Return all rows as an encoded JSON array. `encode` turns one chunk into an array."""
         parts: list[bytes] = []
         size = 0
         while part := (await self.part(cursor, encode))[1:-1]:
             size += len(part)
-            if cursor.rowcount < 0:  # A write has happened by now, and must not be refused.
-                if size > ANSWER_BYTES_MAX:
+            if cursor.rowcount < 0:  # Limit only reads. A write is already applied by now.
+                if size > MAX_RESULT_BYTES:
                     raise HttpError(
-                        413, "answer_too_large",
-                        f"the rows take more than {ANSWER_BYTES_MAX} bytes: ask for fewer with "
-                        "LIMIT, or read them with /v3/cursor",
+                        413, "result_too_large",
+                        f"the result exceeds {MAX_RESULT_BYTES} bytes; add a LIMIT, or stream it "
+                        "with /v3/cursor",
                     )  # fmt: skip
                 self.hold(len(part))
             parts.append(part)
         return msgspec.Raw(b"[" + b",".join(parts) + b"]")
 
     async def part(self, cursor: AsyncCursor, encode: Callable[[list[Any]], bytes]) -> bytes:
-        """Return the next rows, encoded, or nothing after the last. Many rows are throttled."""
+        """Encode the next chunk of rows, or return b"" at the end. Large results are throttled."""
         columns = cursor._columns
         if not columns:
             return b""
@@ -166,25 +166,25 @@ class Exchange:
 
 
 def effects(traits: StatementTraits, cursor: AsyncCursor) -> tuple[int, int | None]:
-    """Return the rows that a statement has changed, or -1, and the rowid if it has inserted one."""
+    """Return the number of changed rows (-1 for a read), and the inserted rowid or None."""
     changes = cursor.rowcount
     return changes, cursor.lastrowid if traits.inserts and changes > 0 else None
 
 
-async def traits_of_one(connection: LoopbackConnection, sql: str) -> StatementTraits:
-    """Return the traits of a text that has to be one statement."""
+async def single_statement_traits(connection: LoopbackConnection, sql: str) -> StatementTraits:
+    """Classify `sql`. Raises HttpError unless it contains exactly one statement."""
     try:
         traits = await connection.traits(sql)
-    except errors.WrongValue:
+    except errors.InvalidValue:
         raise
     except errors.ProgrammingError:
-        message = "the text has several statements: send them one by one"
+        message = "the SQL contains several statements; send them separately"
         raise HttpError(400, "sql_many_statements", message) from None
     if not traits.keyword:
-        raise HttpError(400, "sql_parse_error", "there is no statement in the text")
+        raise HttpError(400, "sql_parse_error", "the SQL contains no statement")
     return traits
 
 
 def check_count(count: int) -> None:
-    if count > STATEMENTS_MAX:
-        raise bad_request(f"more than {STATEMENTS_MAX} statements: send several requests")
+    if count > MAX_STATEMENTS:
+        raise bad_request(f"too many statements (maximum {MAX_STATEMENTS}); send several requests")

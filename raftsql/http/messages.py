@@ -1,7 +1,8 @@
-"""Requests and responses, for SQL over HTTP and the console alike.
+"""HTTP requests and responses, shared by SQL over HTTP and the console.
 
-A request's origin and host are checked, and its body is bounded. A response leaves as fast as the
-client reads it. A streamed one ends when the client leaves, and so does the work for it.
+For requests, this module checks the origin and the host and limits the size of the body. Responses
+are sent with backpressure, only as fast as the client reads them. If the client of a streamed
+response disconnects, the work that produces the response is canceled.
 """
 
 from __future__ import annotations
@@ -28,63 +29,63 @@ Headers = Mapping[bytes, bytes]
 Parameters = list[Any] | dict[str, Any] | None
 
 BODY_SECONDS: Final = 30.0
-"""The time for a request's body. Connections are limited, and a login has no user yet."""
-PIECE_BYTES: Final = 64 << 10
-"""A response leaves in pieces, each after the one before it was read."""
+"""Maximum time to receive a request body, so that slow clients cannot use up all connections."""
+RESPONSE_CHUNK_BYTES: Final = 64 << 10
+"""The chunk size for responses. The next chunk waits until the client has read the previous one."""
 GRACE_SECONDS: Final = 0.5
-"""The time that a streamed response has left after its session has ended or the node stops."""
+"""The time that a streamed response has to finish after its session ends or the node stops."""
 MAX_JSON_VALUES: Final = 500_000
 """Maximum number of values in a request body. Decoding them blocks the event loop."""
 
 # Requests.
 
 
-def peer_of(scope: Scope) -> str:
-    """Return the client's address as gRPC writes it."""
+def client_address(scope: Scope) -> str:
+    """Return the client's address in gRPC's peer format, such as ipv4:127.0.0.1:50000."""
     if scope.get("client") is None:
         return "unknown"
-    host, port = scope["client"]
-    return f"ipv6:[{host}]:{port}" if ":" in host else f"ipv4:{host}:{port}"
+    server, port = scope["client"]
+    return f"ipv6:[{server}]:{port}" if ":" in server else f"ipv4:{server}:{port}"
 
 
 def is_cross_site(scope: Scope, headers: Headers) -> bool:
-    """Whether another site made the browser send a request, which may change or download data."""
-    origin, host = headers.get(b"origin"), headers.get(b"host", b"")
+    """Return whether a browser sent this request on behalf of a page from another origin."""
+    origin, server = headers.get(b"origin"), headers.get(b"host", b"")
     return headers.get(b"sec-fetch-site", b"none") not in (b"same-origin", b"none") or (
-        # A proxy in front of a plain port may use TLS.
+        # Also accept https, because a proxy in front of this port may terminate TLS.
         origin is not None
-        and origin not in (scope["scheme"].encode() + b"://" + host, b"https://" + host)
+        and origin not in (scope["scheme"].encode() + b"://" + server, b"https://" + server)
     )
 
 
-def check_host(host: NodeServer, headers: Headers) -> None:
-    """Without users, refuse other host names than this node's.
+def check_host(server: NodeServer, headers: Headers) -> None:
+    """If logins are not required, reject a Host header that does not name this node.
 
-    A site could point a name of its own at this address (DNS rebinding), and the browser would take
-    its page for ours.
+    This prevents DNS rebinding, in which another site points its own name at this address so that
+    the browser treats both as one origin.
     """
-    if host.authenticator.is_required:
+    if server.authenticator.is_required:
         return
-    if not _is_own_name(headers.get(b"host", b""), host.settings.http, host.settings.advertise):
-        message = "while the cluster has no users, the node is named by its address"
+    if not _is_own_name(headers.get(b"host", b""), server.settings.http, server.settings.advertise):
+        message = "invalid Host header: until the cluster has users, use the node's own address"
         raise HttpError(403, "host", message)
 
 
 @lru_cache(maxsize=100)
 def _is_own_name(header: bytes, *addresses: str) -> bool:
-    given = header.decode("latin-1").lower()
-    name = given[1:].partition("]")[0] if given.startswith("[") else given.partition(":")[0]
+    raw = header.decode("latin-1").lower()
+    name = raw[1:].partition("]")[0] if raw.startswith("[") else raw.partition(":")[0]
     try:
         ipaddress.ip_address(name)
     except ValueError:
-        return name in ("localhost", *(each.rpartition(":")[0].lower() for each in addresses))
+        return name in ("localhost", *(address.rpartition(":")[0].lower() for address in addresses))
     return True
 
 
 async def read_body(
     receive: Receive, bytes_max: int, reserve: Callable[[int], None] | None = None
 ) -> bytearray:
-    """Return a request's body. `reserve` is called with the size of each part, and may refuse."""
+    """Read a request body. `reserve` is called with each chunk's size, and may raise to reject."""
     content, has_more = bytearray(), True
     while has_more:
         part = await receive()
@@ -100,12 +101,14 @@ async def read_body(
 
 
 _decoder: Final = cache(msgspec.json.Decoder)
-"""Building one takes fifty times as long as decoding a small body."""
+"""A cache of JSON decoders by type. Building one costs 50 times as much as a small decode."""
 
 
 def _has_too_many_values(content: bytes | bytearray) -> bool:
-    """Count the values of a JSON document without decoding it. Each value but the outermost follows
-    a comma or an opening bracket that is not in a string."""
+    """Return whether a JSON document has more than MAX_JSON_VALUES values, without decoding it.
+
+    Every value except the outermost follows a comma or an opening bracket outside of a string.
+    """
     if len(content) <= MAX_JSON_VALUES:
         return False
     unescaped = bytes(content).replace(b"\\\\", b"").replace(b'\\"', b"")
@@ -122,40 +125,39 @@ def decode_body(content: bytes | bytearray, kind: Any) -> Any:
     try:
         return _decoder(kind).decode(content)
     except RecursionError:
-        raise bad_request("the request is nested too deeply") from None
+        raise bad_request("the request body is nested too deeply") from None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise bad_request(f"the request can't be understood: {str(error)[:300]}") from None
+        raise bad_request(f"invalid request body: {str(error)[:300]}") from None
 
 
-def too_large(most: int) -> HttpError:
-    return HttpError(
-        413, "too_large", f"the request is longer than the {most} bytes that are taken"
-    )
+def too_large(max_bytes: int) -> HttpError:
+    return HttpError(413, "too_large", f"the request body exceeds the limit of {max_bytes} bytes")
 
 
 def too_slow() -> HttpError:
-    return HttpError(408, "too_slow", f"the request did not arrive within {BODY_SECONDS:g} s")
+    return HttpError(408, "too_slow", f"the request body did not arrive within {BODY_SECONDS:g} s")
 
 
 _PLAIN: Final = frozenset({NoneType, int, float, str})
 
 
-def parameters(given: Parameters) -> Parameters:
-    """Return a statement's parameters in JSON as values for the driver.
+def parameters(raw: Parameters) -> Parameters:
+    """Convert the JSON parameters of a statement to values for the driver.
 
-    A value that JSON or JavaScript can't hold is a text in an object that names its type.
+    A value that JSON or JavaScript cannot represent is sent as a string in an object that names its
+    type, such as {"blob": "AQI="} or {"int": "9007199254740993"}.
     """
-    if isinstance(given, dict):
-        return {key: _value(value) for key, value in given.items()}
-    if given is None or _PLAIN.issuperset(map(type, given)):
-        return given
-    return [_value(value) for value in given]
+    if isinstance(raw, dict):
+        return {key: _value(value) for key, value in raw.items()}
+    if raw is None or _PLAIN.issuperset(map(type, raw)):
+        return raw
+    return [_value(value) for value in raw]
 
 
-def _value(given: Any) -> Any:
-    match given:
+def _value(raw: Any) -> Any:
+    match raw:
         case None | int() | float() | str():
-            return int(given) if isinstance(given, bool) else given
+            return int(raw) if isinstance(raw, bool) else raw
         case {"int": str() as text}:
             return _number(int, text)
         case {"real": str() as text}:
@@ -165,7 +167,7 @@ def _value(given: Any) -> Any:
         case {"blob": str() as text}:
             return decode_blob(text)
         case _:
-            raise bad_request("a parameter is a number, a text, a blob or null")
+            raise bad_request("invalid parameter: expected a number, a string, a blob or null")
 
 
 def _number(kind: type[int] | type[float], text: str) -> int | float:
@@ -174,14 +176,14 @@ def _number(kind: type[int] | type[float], text: str) -> int | float:
             raise ValueError
         return kind(text)
     except ValueError:
-        raise bad_request(f"{text[:40]!r} is no number") from None
+        raise bad_request(f"invalid number: {text[:40]!r}") from None
 
 
 def decode_blob(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except ValueError:
-        raise bad_request("a blob is sent as base64") from None
+        raise bad_request("invalid blob: expected base64") from None
 
 
 # Responses.
@@ -207,20 +209,23 @@ class JsonResponse(Response):
         body, size = self.body, len(self.body)
         headers = self.raw_headers
         await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
-        for sent in range(0, size, PIECE_BYTES):
-            piece, more = body[sent : sent + PIECE_BYTES], sent + PIECE_BYTES < size
-            await send({"type": "http.response.body", "body": piece, "more_body": more})
+        for sent in range(0, size, RESPONSE_CHUNK_BYTES):
+            chunk, more = (
+                body[sent : sent + RESPONSE_CHUNK_BYTES],
+                sent + RESPONSE_CHUNK_BYTES < size,
+            )
+            await send({"type": "http.response.body", "body": chunk, "more_body": more})
 
 
 class ResponseAborted(Exception):
-    """The response ends early, which the client notices; nothing is wrong with the node."""
+    """Raised to cut a streamed response short. The client sees it as incomplete."""
 
 
 class StreamedResponse(Response):
-    """A response whose content comes from a generator, until shortly after `until` is set.
+    """A response that streams the output of a generator. It stops shortly after `until` is set.
 
-    At the end the generator is closed and `done` is called, even if the client was gone before the
-    generator started.
+    Afterward, the generator is closed and `done` is called, even if the client disconnected before
+    the generator started.
     """
 
     def __init__(
@@ -248,25 +253,25 @@ class StreamedResponse(Response):
 
     async def _send(self, send: Send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-        async with aclosing(self._content) as pieces:
-            async for content in pieces:
-                for sent in range(0, len(content), PIECE_BYTES):
-                    piece = content[sent : sent + PIECE_BYTES]
-                    await send({"type": "http.response.body", "body": piece, "more_body": True})
+        async with aclosing(self._content) as chunks:
+            async for content in chunks:
+                for sent in range(0, len(content), RESPONSE_CHUNK_BYTES):
+                    chunk = content[sent : sent + RESPONSE_CHUNK_BYTES]
+                    await send({"type": "http.response.body", "body": chunk, "more_body": True})
         await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
 async def while_connected(
     receive: Receive, work: Coroutine[Any, Any, T], until: asyncio.Event | None = None
 ) -> T:
-    """Do work for a client; raise ClientDisconnect if it leaves, or soon after `until` is set."""
+    """Await `work`. Raise ClientDisconnect on a disconnect, or shortly after `until` is set."""
 
-    async def ended(event: asyncio.Event) -> None:
+    async def after_grace(event: asyncio.Event) -> None:
         await event.wait()
         await asyncio.sleep(GRACE_SECONDS)
 
-    ends = [disconnected(receive), *([ended(until)] if until is not None else ())]
-    tasks = [working := asyncio.ensure_future(work), *map(asyncio.ensure_future, ends)]
+    stops = [disconnected(receive), *([after_grace(until)] if until is not None else ())]
+    tasks = [working := asyncio.ensure_future(work), *map(asyncio.ensure_future, stops)]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if not working.done():

@@ -1,8 +1,9 @@
-"""Hrana, the protocol of libSQL and Turso: `/v2/pipeline`, `/v3/pipeline`, `/v3/cursor`.
+"""Hrana, the HTTP protocol of libSQL and Turso: `/v2/pipeline`, `/v3/pipeline` and `/v3/cursor`.
 
-A client's requests run in order on one connection, its *stream*. While a stream has something to
-lose (a transaction, stored texts, settings) the answer names it by a *baton* of its own, with which
-the client goes on. A request is checked as a whole before anything of it runs.
+A client's requests run in order on one connection, which Hrana calls a *stream*. If a stream has
+state (a transaction, stored SQL or settings), the node keeps it open and returns a single-use token
+called a *baton*. The client sends the baton with its next request to continue the stream. A request
+is validated as a whole before any part of it runs.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, assert_never
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.http.errors import HttpError, bad_request, busy, error_of
-from raftsql.http.exchange import Exchange, check_count, effects, traits_of_one
+from raftsql.http.errors import HttpError, bad_request, busy, error_body
+from raftsql.http.exchange import Exchange, check_count, effects, single_statement_traits
 from raftsql.http.messages import JsonResponse, StreamedResponse, decode_blob, json_line
 from raftsql.net.auth import Caller
 from raftsql.net.loopback import LoopbackConnection, release
@@ -28,33 +29,34 @@ from raftsql_common.frames import Column
 from raftsql_common.tokens import OPERATOR, WORD, tokenize
 from raftsql_driver import statements
 from raftsql_driver.connection_async import AsyncCursor
-from raftsql_driver.conversion import INTEGER_MAX, INTEGER_MIN
+from raftsql_driver.conversion import MAX_INTEGER, MIN_INTEGER
 from raftsql_driver.errors import Error
 from raftsql_driver.statements import StatementTraits, numbered_parameters
 
 if TYPE_CHECKING:
     from raftsql.http.api import Api
 
-STREAMS_MAX: Final = 1_000
-"""A node's streams that wait for their client's next request."""
-STREAMS_OF_ONE_MAX: Final = 500
-"""The streams of one user, so that no user can take them all."""
+MAX_STREAMS: Final = 1_000
+"""Maximum number of streams that a node keeps open between requests."""
+MAX_STREAMS_PER_USER: Final = 500
+"""Maximum number of open streams per user, so that one user cannot take them all."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
-"""A stream with an open transaction is closed after so long without a request. The leader ends a
-transaction that has written sooner, because others wait for it."""
+"""The idle timeout of a stream with state, such as an open transaction. The leader aborts a
+transaction sooner if it holds the write lock and other writers are waiting."""
 IDLE_SECONDS: Final = 10.0
-"""The same for any other stream."""
+"""The idle timeout of a stream without state."""
 STATELESS: Final = "stateless"
-"""The baton of all streams that have nothing to lose. No connection is kept for it, and any node
-takes it. Without a baton Go's client takes its connection for broken."""
-CONDITION_DEPTH_MAX: Final = 32
-STORED_MAX: Final = 1_000
-STORED_BYTES_MAX: Final = 512 << 10
-"""Texts stored by one stream."""
-HELD_MAX: Final = 16
-"""Large results that are sent while they are read. The node keeps 64 for all of its clients."""
+"""The baton of a stream without state. No connection is kept for it, and every node accepts it.
+It exists because the Go client treats a response without a baton as a broken connection."""
+MAX_CONDITION_DEPTH: Final = 32
+MAX_STORED_STATEMENTS: Final = 1_000
+MAX_STORED_SQL_BYTES: Final = 512 << 10
+"""Maximum total length of the SQL that one stream may store."""
+MAX_STREAMED_RESULTS: Final = 16
+"""Maximum number of large results that are streamed concurrently. Each uses one of the 64 cursors
+that a node allows for all of its clients."""
 
-# The messages of a client. A field that is not known is ignored.
+# Request messages. Unknown fields are ignored.
 
 
 class Null(msgspec.Struct, tag="null"):
@@ -64,12 +66,12 @@ class Null(msgspec.Struct, tag="null"):
 
 class Integer(msgspec.Struct, tag="integer"):
     value: Annotated[str, msgspec.Meta(pattern=r"^-?[0-9]{1,19}$")]
-    """As text, since JavaScript has no integers of 64 bits."""
+    """The integer in decimal. It is a string because JavaScript numbers cannot hold 64 bits."""
 
     def plain(self) -> int:
         number = int(self.value)
-        if not INTEGER_MIN <= number <= INTEGER_MAX:
-            raise bad_request(f"{number} does not fit into 64 bits")
+        if not MIN_INTEGER <= number <= MAX_INTEGER:
+            raise bad_request(f"integer out of the 64-bit range: {number}")
         return number
 
 
@@ -110,24 +112,24 @@ class Stmt(msgspec.Struct):
     want_rows: bool | None = None
 
     def check(self) -> None:
-        """Refuse an invalid statement, before anything runs."""
+        """Raise HttpError if the statement is malformed."""
         _check_sql(self)
         if self.args and self.named_args:
-            raise bad_request("a statement has either args or named_args")
-        for given in (*(self.args or ()), *(one.value for one in self.named_args or ())):
-            if type(given) in (Integer, Blob):
-                given.plain()
+            raise bad_request("a statement cannot have both args and named_args")
+        for source in (*(self.args or ()), *(item.value for item in self.named_args or ())):
+            if type(source) in (Integer, Blob):
+                source.plain()
 
     def parameters(self, sql: str) -> list[Any]:
         """Return the values in the order of SQLite's parameter numbers."""
         if not self.named_args:
-            return [given.plain() for given in self.args or ()]
-        values = {_bare(one.name): one.value.plain() for one in self.named_args}
+            return [source.plain() for source in self.args or ()]
+        values = {_bare(item.name): item.value.plain() for item in self.named_args}
         names = numbered_parameters(sql)
         for name in names:
             if _bare(name) not in values:
-                which = f"the parameter {name}" if name else "a parameter without a name"
-                raise HttpError(400, "sql_input_error", f"there is no value for {which}")
+                label = f"parameter {name}" if name else "an unnamed parameter"
+                raise HttpError(400, "sql_input_error", f"missing value for {label}")
         return [values[_bare(name)] for name in names]
 
 
@@ -152,7 +154,7 @@ class Or(msgspec.Struct, tag="or"):
 
 
 class IsAutocommit(msgspec.Struct, tag="is_autocommit"):
-    """No transaction is open."""
+    """The condition that no transaction is open."""
 
 
 Condition = Ok | Failed | Not | And | Or | IsAutocommit
@@ -164,14 +166,14 @@ class Step(msgspec.Struct):
 
 
 class Steps(msgspec.Struct):
-    """A batch: statements, each with a condition on those before it."""
+    """A batch of statements, each of which may be conditional on the outcome of earlier ones."""
 
     steps: list[Step]
 
     def check(self) -> None:
         for number, step in enumerate(self.steps):
             step.stmt.check()
-            _check_condition(step.condition, number, CONDITION_DEPTH_MAX)
+            _check_condition(step.condition, number, MAX_CONDITION_DEPTH)
 
 
 class Execute(msgspec.Struct, tag="execute"):
@@ -202,11 +204,11 @@ class CloseSql(msgspec.Struct, tag="close_sql"):
 
 
 class GetAutocommit(msgspec.Struct, tag="get_autocommit"):
-    """Asks whether no transaction is open."""
+    """A request to report whether the stream is outside of a transaction."""
 
 
 class Close(msgspec.Struct, tag="close"):
-    """Ends the stream."""
+    """A request to close the stream."""
 
 
 Request = Execute | Batch | Script | Describe | StoreSql | CloseSql | GetAutocommit | Close
@@ -217,7 +219,7 @@ class PipelineBody(msgspec.Struct):
     baton: str | None = None
 
     def check(self) -> None:
-        """Refuse a body with an invalid part."""
+        """Raise HttpError if any request in the pipeline is malformed."""
         count = len(self.requests)
         for number, request in enumerate(self.requests, 1):
             match request:
@@ -232,7 +234,7 @@ class PipelineBody(msgspec.Struct):
                 case StoreSql():
                     count += request.sql.count(";")
                 case Close() if number < len(self.requests):
-                    raise bad_request("close is the last request of a pipeline")
+                    raise bad_request("close must be the last request of a pipeline")
         check_count(count)
 
 
@@ -245,8 +247,8 @@ class CursorBody(msgspec.Struct):
         check_count(len(self.batch.steps))
 
 
-def _check_sql(given: Stmt | Script | Describe) -> None:
-    if (given.sql is None) == (given.sql_id is None):
+def _check_sql(source: Stmt | Script | Describe) -> None:
+    if (source.sql is None) == (source.sql_id is None):
         raise bad_request("expected either sql or sql_id")
 
 
@@ -256,12 +258,12 @@ def _check_condition(condition: Condition | None, step: int, depth: int) -> None
     match condition:
         case Ok() | Failed():
             if not 0 <= condition.step < step:
-                raise bad_request("a condition is about an earlier step")
+                raise bad_request("a condition must refer to an earlier step")
         case Not():
             _check_condition(condition.cond, step, depth - 1)
         case And() | Or():
-            for one in condition.conds:
-                _check_condition(one, step, depth - 1)
+            for item in condition.conds:
+                _check_condition(item, step, depth - 1)
         case IsAutocommit() | None:
             pass
         case _:
@@ -277,49 +279,54 @@ def _bare(name: str) -> str:
 
 
 class Stream:
-    """The connection of one client, and the texts that it has stored."""
+    """A Hrana stream: one client's connection and its stored SQL."""
 
     def __init__(self, connection: LoopbackConnection, caller: Caller | None) -> None:
         self.connection = connection
         self.caller = caller
         self.texts: dict[int, str] = {}
-        self.touched = monotonic()
+        self.last_used = monotonic()
         self.is_busy = False
-        """Its cursor is still being read."""
+        """Whether a cursor response is still being sent on this stream."""
 
     @property
     def has_state(self) -> bool:
-        """Whether the client would notice that another connection took the place of this one."""
+        """Whether the stream has state that would be lost if its connection were closed."""
         connection = self.connection
         has_settings = connection._settings != 1 or connection._timeouts is not None
         return connection.in_transaction or bool(self.texts) or has_settings
 
-    def text(self, given: Stmt | Script | Describe) -> str:
-        """Return the SQL of a request, which may be stored here."""
-        if given.sql is not None:
-            return given.sql
-        assert given.sql_id is not None, "the request was checked"
-        if given.sql_id not in self.texts:
-            raise HttpError(400, "sql_not_found", f"there is no stored text {given.sql_id}")
-        return self.texts[given.sql_id]
+    def text(self, source: Stmt | Script | Describe) -> str:
+        """Return the SQL of a request, looking it up if the request refers to stored SQL."""
+        if source.sql is not None:
+            return source.sql
+        assert source.sql_id is not None, "validation requires either sql or sql_id"
+        if source.sql_id not in self.texts:
+            raise HttpError(400, "sql_not_found", f"unknown sql_id: {source.sql_id}")
+        return self.texts[source.sql_id]
 
     def store(self, request: StoreSql) -> None:
         others = sum(len(text) for number, text in self.texts.items() if number != request.sql_id)
-        if others + len(request.sql) > STORED_BYTES_MAX or len(self.texts) >= STORED_MAX:
-            raise HttpError(400, "sql_store_full", "too many texts are stored: close some of them")
+        if (
+            others + len(request.sql) > MAX_STORED_SQL_BYTES
+            or len(self.texts) >= MAX_STORED_STATEMENTS
+        ):
+            raise HttpError(
+                400, "sql_store_full", "too much SQL is stored; free some with close_sql"
+            )
         self.texts[request.sql_id] = request.sql
 
     async def start(
         self, exchange: Exchange, statement: Stmt
     ) -> tuple[StatementTraits, AsyncCursor]:
-        """Run a statement. Its rows wait in the cursor."""
+        """Execute a statement, and return its traits and a cursor for its rows."""
         sql = self.text(statement)
-        traits = await traits_of_one(self.connection, sql)
+        traits = await single_statement_traits(self.connection, sql)
         values = await self.connection.scan(sql, statement.parameters)
         return traits, await exchange.execute(self.connection, sql, values)
 
-    def meets(self, condition: Condition | None, succeeded: Sequence[bool]) -> bool:
-        """Whether a condition is true after these steps."""
+    def evaluate(self, condition: Condition | None, succeeded: Sequence[bool]) -> bool:
+        """Evaluate a condition, given the success of each earlier step."""
         match condition:
             case None:
                 return True
@@ -328,18 +335,18 @@ class Stream:
             case Failed():
                 return not succeeded[condition.step]
             case Not():
-                return not self.meets(condition.cond, succeeded)
+                return not self.evaluate(condition.cond, succeeded)
             case And():
-                return all(self.meets(one, succeeded) for one in condition.conds)
+                return all(self.evaluate(item, succeeded) for item in condition.conds)
             case Or():
-                return any(self.meets(one, succeeded) for one in condition.conds)
+                return any(self.evaluate(item, succeeded) for item in condition.conds)
             case IsAutocommit():
                 return not self.connection.in_transaction
             case _:
                 assert_never(condition)
 
 
-def counters_in(baton: str) -> tuple[int, int, int]:
+def baton_counters(baton: str) -> tuple[int, int, int]:
     """Return the last rowid, changes and total changes that a stateless baton carries."""
     counters = baton.split(".")[1:]
     if not counters:
@@ -349,36 +356,36 @@ def counters_in(baton: str) -> tuple[int, int, int]:
         if max(abs(rowid), changes, total) >= 1 << 63 or min(changes, total) < 0:
             raise ValueError
     except ValueError:
-        raise bad_request("the baton is none of this cluster") from None
+        raise bad_request("invalid baton") from None
     return rowid, changes, total
 
 
-def stateless(rowid: int, changes: int, total: int) -> str:
-    """Return the baton of a stream that has nothing to keep but its connection's counters."""
+def stateless_baton(rowid: int, changes: int, total: int) -> str:
+    """Return the baton of a stream without state, which encodes the connection's counters."""
     return f"{STATELESS}.{rowid}.{changes}.{total}" if total else STATELESS
 
 
 class Streams:
-    """The streams that wait for their client's next request, by their batons."""
+    """The streams that are open between requests, keyed by baton."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
         self._waiting: dict[str, Stream] = {}
-        self._expired: deque[str] = deque(maxlen=STREAMS_MAX)
-        """Batons whose streams were closed unused: nothing was committed with them."""
+        self._expired: deque[str] = deque(maxlen=MAX_STREAMS)
+        """Recent batons that expired unused. Nothing was committed with these batons."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def take(self, baton: str | None, caller: Caller | None) -> Stream:
-        """Return the stream of a baton, which is used up by that, or a new stream."""
+        """Consume a baton and return its stream, or open a new stream if there is no state."""
         if baton is None or baton.startswith(STATELESS):
-            if len(self._waiting) >= STREAMS_MAX or (
+            if len(self._waiting) >= MAX_STREAMS or (
                 sum(stream.caller == caller for stream in self._waiting.values())
-                >= STREAMS_OF_ONE_MAX
+                >= MAX_STREAMS_PER_USER
             ):
-                raise busy("too many streams are open: close some of them")
-            counters = counters_in(baton or STATELESS)
+                raise busy("too many streams are open; close some of them")
+            counters = baton_counters(baton or STATELESS)
             connection = self._api.clusters[caller].connection()
             connection._last_rowid, connection._changes, connection._total_changes = counters
             return Stream(connection, caller)
@@ -387,28 +394,28 @@ class Streams:
             message = "the stream has expired, and its transaction was rolled back"
             raise HttpError(404, "stream_expired", message)
         if stream is None or stream.caller != caller:
-            raise HttpError(404, "stream_not_found", self._why_unknown(baton))
+            raise HttpError(404, "stream_not_found", self._unknown_baton_message(baton))
         if stream.is_busy:
-            raise HttpError(409, "stream_busy", "the cursor of this stream has not been read yet")
+            raise HttpError(409, "stream_busy", "the stream's cursor has not been fully read yet")
         del self._waiting[baton]
         return stream
 
-    def _why_unknown(self, baton: str) -> str:
+    def _unknown_baton_message(self, baton: str) -> str:
         node, dot, _ = baton.partition(".")
         if dot and node.isdecimal() and node != str(self._api.node_id):
             return (
-                f"the stream is on node {node[:10]}, and this is node {self._api.node_id}: send "
+                f"the stream is on node {node[:10]}, but this is node {self._api.node_id}; send "
                 "all requests of a transaction to the same node"
             )
         return (
-            "the stream was closed, or went on with a newer baton: a COMMIT that was sent with this"
-            " one may have happened"
+            "the stream was closed, or this baton was already used. If an earlier request with this"
+            " baton contained a COMMIT, the transaction may have been committed"
         )
 
     def keep(self, stream: Stream) -> str:
         """Keep a stream for its client's next request, and return its new baton."""
         baton = f"{self._api.node_id}.{secrets.token_urlsafe(24)}"
-        stream.touched = monotonic()
+        stream.last_used = monotonic()
         self._waiting[baton] = stream
         return baton
 
@@ -420,7 +427,7 @@ class Streams:
     async def sweep(self) -> None:
         for baton, stream in list(self._waiting.items()):
             idle = TRANSACTION_IDLE_SECONDS if stream.has_state else IDLE_SECONDS
-            if not stream.is_busy and monotonic() - stream.touched > idle:
+            if not stream.is_busy and monotonic() - stream.last_used > idle:
                 self._expired.append(baton)
                 await self.drop(baton)
 
@@ -431,8 +438,8 @@ class Streams:
 # Pipelines.
 
 
-class PipelineAnswer(msgspec.Struct):
-    """The results are those of the protocol's description, one for each request."""
+class PipelineResponse(msgspec.Struct):
+    """The response to a pipeline, with one Hrana result for each request."""
 
     baton: str | None
     base_url: str | None
@@ -440,7 +447,7 @@ class PipelineAnswer(msgspec.Struct):
 
 
 async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
-    """Run the requests of a client in order, each with a result or an error of its own."""
+    """Run the requests of a pipeline in order. Each one succeeds or fails independently."""
     body.check()
     streams = exchange.api.streams
     stream = streams.take(body.baton, exchange.caller)
@@ -455,9 +462,11 @@ async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
         baton = streams.keep(stream)
     else:
         if not is_closed:
-            baton = stateless(connection._last_rowid, connection._changes, connection.total_changes)
+            baton = stateless_baton(
+                connection._last_rowid, connection._changes, connection.total_changes
+            )
         await connection.close()
-    return JsonResponse(PipelineAnswer(baton, None, results))
+    return JsonResponse(PipelineResponse(baton, None, results))
 
 
 async def _run(exchange: Exchange, stream: Stream, requests: list[Request]) -> list[Any]:
@@ -468,7 +477,7 @@ async def _run(exchange: Exchange, stream: Stream, requests: list[Request]) -> l
             response = {"type": kind} | await _handle(exchange, stream, request)
             result: dict[str, Any] = {"type": "ok", "response": response}
         except (Error, HttpError) as error:
-            result = {"type": "error", "error": error_of(error)}
+            result = {"type": "error", "error": error_body(error)}
         results.append(result)
     return results
 
@@ -516,11 +525,11 @@ async def _batch(exchange: Exchange, stream: Stream, steps: list[Step]) -> dict[
     succeeded: list[bool] = []
     for step in steps:
         result = failure = None
-        if stream.meets(step.condition, succeeded):
+        if stream.evaluate(step.condition, succeeded):
             try:
                 result = await _execute(exchange, stream, step.stmt)
             except (Error, HttpError) as error:
-                failure = error_of(error)
+                failure = error_body(error)
         results.append(result)
         failures.append(failure)
         succeeded.append(result is not None)
@@ -528,7 +537,7 @@ async def _batch(exchange: Exchange, stream: Stream, steps: list[Step]) -> dict[
 
 
 def value_json(value: Any) -> dict[str, Any]:
-    """Return a value as the protocol has it. JSON gets null for an infinite number."""
+    """Convert a value to its Hrana representation. An infinite float is encoded as null."""
     kind = type(value)
     if kind is int:
         return {"type": "integer", "value": str(value)}
@@ -546,7 +555,7 @@ def rows_json(rows: list[Any]) -> bytes:
 
 
 def _columns(columns: list[Column] | None) -> list[dict[str, Any]]:
-    return [{"name": each.name, "decltype": each.declared} for each in columns or ()]
+    return [{"name": column.name, "decltype": column.declared} for column in columns or ()]
 
 
 def _result(
@@ -563,9 +572,9 @@ def _effects(changes: int, rowid: int | None) -> dict[str, Any]:
 
 
 async def _describe(stream: Stream, sql: str) -> dict[str, Any]:
-    """Return a statement's parameters and columns; it does not run."""
+    """Return the parameters and result columns of a statement without executing it."""
     scan = stream.connection.scan
-    traits = await traits_of_one(stream.connection, sql)
+    traits = await single_statement_traits(stream.connection, sql)
     names = await scan(sql, numbered_parameters)
     columns: list[dict[str, Any]] = []
     if traits.is_plain:
@@ -590,17 +599,17 @@ async def _describe(stream: Stream, sql: str) -> dict[str, Any]:
 
 
 def _returning_query(sql: str) -> str:
-    """Return a query with the columns that a write returns, or "" if it returns none."""
+    """Return a query with the same columns as a write's RETURNING clause, or "" if it has none."""
     tokens = tokenize(sql)
     depth, table, returning = 0, "", 0
-    for place, token in enumerate(tokens):
+    for position, token in enumerate(tokens):
         if token.kind is OPERATOR:
             depth += (token.key == "(") - (token.key == ")")
         elif token.kind is WORD and not depth:
             if token.key == "RETURNING":
                 returning = token.end
             elif token.key in ("INTO", "FROM", "UPDATE") and not table:
-                name = tokens[place + 1 : place + 6]
+                name = tokens[position + 1 : position + 6]
                 if token.key == "UPDATE" and name and name[0].key == "OR":
                     name = name[2:]
                 is_qualified = len(name) > 2 and name[1].key == "."
@@ -613,15 +622,15 @@ def _returning_query(sql: str) -> str:
 
 
 async def cursor(exchange: Exchange, body: CursorBody) -> ASGIApp:
-    """Run a batch, and send its rows while they are read."""
+    """Run a batch, and stream its rows as they are read."""
     body.check()
     api = exchange.api
     stream = api.streams.take(body.baton, exchange.caller)
     stream.is_busy = True
-    baton = api.streams.keep(stream)  # The protocol has it before the statements run.
+    baton = api.streams.keep(stream)  # Hrana sends the baton before any statement runs.
 
     async def drop_unfinished() -> None:
-        if stream.is_busy:  # The client did not stay to the end.
+        if stream.is_busy:  # The client disconnected before the end.
             await api.streams.drop(baton)
 
     lines = _lines(exchange, stream, body.batch.steps, baton)
@@ -635,17 +644,17 @@ async def _lines(
     succeeded: list[bool] = []
     for number, step in enumerate(steps):
         has_succeeded = False
-        if stream.meets(step.condition, succeeded):
+        if stream.evaluate(step.condition, succeeded):
             try:
                 async with aclosing(_step(exchange, stream, step.stmt, number)) as lines:
                     async for line in lines:
                         yield line
                 has_succeeded = True
             except (Error, HttpError) as error:
-                failure = error_of(error)
+                failure = error_body(error)
                 yield json_line({"type": "step_error", "step": number, "error": failure})
         succeeded.append(has_succeeded)
-    stream.touched, stream.is_busy = monotonic(), False
+    stream.last_used, stream.is_busy = monotonic(), False
     yield json_line({"type": "replication_index", "replication_index": None})
 
 
@@ -654,9 +663,9 @@ async def _step(
 ) -> AsyncGenerator[bytes, None]:
     traits, rows = await stream.start(exchange, statement)
     api, holds = exchange.api, rows._has_more_pages
-    if holds and api.held_results >= HELD_MAX:
+    if holds and api.held_results >= MAX_STREAMED_RESULTS:
         await release(rows)
-        raise busy("too many large results are being read: try again")
+        raise busy("too many large results are being streamed; try again later")
     api.held_results += holds
     try:
         yield json_line({"type": "step_begin", "step": number, "cols": _columns(rows._columns)})

@@ -1,8 +1,8 @@
-"""`POST /query` and `GET /watch`: SQL as plain JSON, for curl and small programs.
+"""`POST /query` and `GET /watch`: SQL as plain JSON, for curl and small applications.
 
-With an `Idempotency-Key`, a write happens once however often the request is sent, to any node: the
-key names a session of the cluster, and the request is its first and only write. A retry gets the
-first answer.
+With an `Idempotency-Key` header, a write is applied exactly once, however often and to whichever
+node the request is sent. The key identifies a cluster session, and the request is the only write of
+that session. A retry receives the original result.
 """
 
 from __future__ import annotations
@@ -17,28 +17,34 @@ from urllib.parse import parse_qs
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.http.errors import HttpError, bad_request, error_of
-from raftsql.http.exchange import CHUNK_CELLS, Exchange, check_count, effects, traits_of_one
+from raftsql.http.errors import HttpError, bad_request, error_body
+from raftsql.http.exchange import (
+    CHUNK_CELLS,
+    Exchange,
+    check_count,
+    effects,
+    single_statement_traits,
+)
 from raftsql.http.messages import JsonResponse, StreamedResponse, parameters
 from raftsql.net.loopback import LoopbackConnection, encode_script, execute_encoded
 from raftsql_common.frames import Statement
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, AsyncWatch
-from raftsql_driver.errors import AnswerLost, Error, OutcomeUnknown
+from raftsql_driver.errors import Error, OutcomeUnknown, ResultLost
 from raftsql_driver.statements import Control, StatementTraits
 from raftsql_driver.watch import Changes
 
 
 class Query(msgspec.Struct):
-    """One statement."""
+    """One statement and its parameters."""
 
     sql: str
     params: list[Any] | dict[str, Any] | None = None
-    level: Literal["linearizable", "quorum", "stale"] | None = None
-    """The consistency of a read; see docs/concepts/consistency.md."""
+    consistency: Literal["linearizable", "quorum", "stale"] | None = None
+    """The consistency level of a read. See docs/concepts/consistency.md."""
 
 
 class QueryResult(msgspec.Struct, omit_defaults=True):
-    """The rows that a statement has read, and its changes."""
+    """The result of one statement: its rows, and the number of rows that it changed."""
 
     columns: list[str] | None = None
     rows: list[list[Any]] | None = None
@@ -56,7 +62,7 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
     """Run one statement, or a list of them as one transaction."""
     queries = body if isinstance(body, list) else [body]
     check_count(len(queries))
-    if sum(len(each.params or ()) for each in queries) > CHUNK_CELLS:
+    if sum(len(statement.params or ()) for statement in queries) > CHUNK_CELLS:
         await asyncio.to_thread(_convert_parameters, queries)
     else:
         _convert_parameters(queries)
@@ -68,20 +74,22 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
         cluster = exchange.api.keys.new_cluster(clusters, caller, key)
     connection = cluster.connection()
     try:
-        traits = [await _validate(connection, each, has_key=key is not None) for each in queries]
+        traits = [
+            await _validate(connection, statement, has_key=key is not None) for statement in queries
+        ]
         if isinstance(body, Query):
-            cursor = await exchange.execute(connection, body.sql, body.params, body.level)
+            cursor = await exchange.execute(connection, body.sql, body.params, body.consistency)
             return JsonResponse(await _result(exchange, traits[0], cursor))
-        if any(each.level is not None for each in body):
-            raise bad_request("level is for a single read, not for a transaction")
+        if any(statement.consistency is not None for statement in body):
+            raise bad_request("consistency applies only to a single statement, not to a list")
         exchange.may_write = True
         if key is None:
             return JsonResponse(await _transaction(exchange, connection, body, traits))
         return JsonResponse(await _script(connection, body))
     except OutcomeUnknown as error:
-        if key is None or isinstance(error, AnswerLost):
+        if key is None or isinstance(error, ResultLost):
             raise
-        hint = "Send it again with the same key: it happens once."
+        hint = "Retry with the same Idempotency-Key. The write is applied at most once."
         raise HttpError(500, "outcome_unknown", str(error), hint=hint) from error
     finally:
         await connection.close()
@@ -90,20 +98,20 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
 
 
 def _convert_parameters(queries: list[Query]) -> None:
-    for each in queries:
-        each.params = parameters(each.params)
+    for statement in queries:
+        statement.params = parameters(statement.params)
 
 
 async def _validate(
     connection: LoopbackConnection, query: Query, *, has_key: bool
 ) -> StatementTraits:
     """Return the traits of a statement. Raises HttpError if it can't run in this request."""
-    traits = await traits_of_one(connection, query.sql)
+    traits = await single_statement_traits(connection, query.sql)
     if has_key and traits.control is Control.SETTING:
-        raise bad_request("a PRAGMA has no effect in a request with a key")
+        raise bad_request("a PRAGMA setting cannot be used with an Idempotency-Key")
     if traits.control not in (Control.NONE, Control.SETTING):
         raise bad_request(
-            "a transaction does not outlive its request: send its statements as a list, or use "
+            "a transaction cannot span requests to /query; send its statements as a list, or use "
             "/v3/pipeline"
         )
     return traits
@@ -115,19 +123,21 @@ async def _transaction(
     queries: list[Query],
     traits: list[StatementTraits],
 ) -> QueryResults:
-    """Run the statements as one transaction, again after a failover: then nothing has happened."""
+    """Run the statements as one transaction, retrying it if a failover rolls it back."""
 
     async def work(connection: AsyncConnection) -> list[QueryResult]:
         async with connection.pipeline():
-            cursors = [await connection.execute(each.sql, each.params) for each in queries]
-        return [await _result(exchange, *one) for one in zip(traits, cursors, strict=True)]
+            cursors = [
+                await connection.execute(statement.sql, statement.params) for statement in queries
+            ]
+        return [await _result(exchange, *pair) for pair in zip(traits, cursors, strict=True)]
 
     return QueryResults(await connection.run_transaction(work))
 
 
 async def _script(connection: AsyncConnection, queries: list[Query]) -> QueryResult:
-    """Run the statements as one write. It has one answer."""
-    script = encode_script([Statement(each.sql, each.params) for each in queries])
+    """Run the statements as a single atomic write, and return the total number of changes."""
+    script = encode_script([Statement(statement.sql, statement.params) for statement in queries])
     await execute_encoded(connection, script)
     return QueryResult(changes=connection.total_changes)
 
@@ -145,7 +155,7 @@ async def _result(exchange: Exchange, traits: StatementTraits, cursor: AsyncCurs
 
 
 def rows_json(rows: list[Any]) -> bytes:
-    """Return rows as JSON. Integers keep all their digits."""
+    """Encode rows as a JSON array. Integers keep their full 64-bit precision."""
     if bytes in set(map(type, chain.from_iterable(rows))):
         rows = [[_value_json(value) for value in row] for row in rows]
     return msgspec.json.encode(rows)
@@ -155,27 +165,29 @@ def _value_json(value: Any) -> Any:
     return {"blob": base64.b64encode(value).decode()} if type(value) is bytes else value
 
 
-# `GET /watch?table=person`: changes as server-sent events, whose ids are positions.
+# `GET /watch?table=person` streams changes as server-sent events. Each event's ID is its position.
 #
-# A browser's EventSource connects again by itself, to any node behind the address, and goes on
-# after the last id that it has seen.
+# A browser's EventSource reconnects automatically, possibly to another node behind a load balancer,
+# and resumes after the last ID that it received.
 
 PARAMETERS: Final = ("table", "column", "since")
 
-QUIET_SECONDS: Final = 15.0
-"""After so long a comment is sent, so that proxies keep the connection open."""
+KEEPALIVE_SECONDS: Final = 15.0
+"""The idle time after which a comment is sent, so that proxies keep the connection open."""
 
 
 async def watch(exchange: Exchange, _: None) -> ASGIApp:
-    """Send the changes of tables from now on, or after `since` or the last event's id."""
-    given = parse_qs(exchange.scope["query_string"].decode("latin-1"), keep_blank_values=True)
-    if unknown := given.keys() - set(PARAMETERS):
-        raise bad_request(f"{min(unknown)}: expected {', '.join(PARAMETERS)}")
+    """Stream changes to tables, starting after Last-Event-ID or `since`, or else from now."""
+    arguments = parse_qs(exchange.scope["query_string"].decode("latin-1"), keep_blank_values=True)
+    if unknown := arguments.keys() - set(PARAMETERS):
+        raise bad_request(f"unknown parameter: {min(unknown)}; expected {', '.join(PARAMETERS)}")
     last = exchange.headers.get(b"last-event-id", b"").decode("latin-1")
-    since = last or given.get("since", [None])[0]
+    since = last or arguments.get("since", [None])[0]
     connection = exchange.api.clusters[exchange.caller].connection()
-    changes = connection.watch(*given.get("table", ()), since=since, columns=given.get("column"))
-    if since is None:  # An error about the tables then has a status of its own.
+    changes = connection.watch(
+        *arguments.get("table", ()), since=since, columns=arguments.get("column")
+    )
+    if since is None:  # Start now, so that an invalid table is reported with an HTTP error status.
         try:
             await changes.begin()
         except BaseException:
@@ -193,7 +205,7 @@ async def _events(watch: AsyncWatch) -> AsyncGenerator[bytes, None]:
     try:
         while True:
             waiting = waiting or asyncio.ensure_future(anext(watch))
-            await asyncio.wait({waiting}, timeout=QUIET_SECONDS)
+            await asyncio.wait({waiting}, timeout=KEEPALIVE_SECONDS)
             if not waiting.done():
                 yield b":\n\n"
                 continue
@@ -201,7 +213,7 @@ async def _events(watch: AsyncWatch) -> AsyncGenerator[bytes, None]:
             data = b"data: %s\n" % changes.json() if changes else b""
             yield b"id: %s\n%s\n" % (changes.position.encode(), data)
     except Error as error:
-        yield b"event: problem\ndata: %s\n\n" % msgspec.json.encode(error_of(error))
+        yield b"event: problem\ndata: %s\n\n" % msgspec.json.encode(error_body(error))
     finally:
         if waiting is not None:
             waiting.cancel()

@@ -1,1 +1,1 @@
-"""The process of a node: settings, bootstrap, assembly, metrics and the archive."""
+"""The node process: settings, bootstrap, component wiring, status, metrics and archiving."""

@@ -1,15 +1,20 @@
-"""Point-in-time recovery: the files of an archive, the databases made of them, and its history.
+"""The archive format, and point-in-time recovery from an archive.
 
-    raftsql-CLUSTER-ENTRY-TERM-TIME.base                a copy of the database after an entry
-    raftsql-CLUSTER-FIRST-LAST-TERM-TERM-TIME.log       a piece of the log: its committed entries
+An archive is a flat directory, or a path in an object store, with two kinds of files:
 
-The database of any moment is the newest copy before it, with the entries since applied as on a
-node. Raft's log matching links the pieces: a name has the term before the first entry and that of
-the last one, and a piece follows another one exactly if index and term agree. `-restored` marks a
-piece whose last entry replaced the whole database by a file, so that a new copy is needed. The time
-is the lowest clock in a piece, and the highest in a copy.
+    raftsql-CLUSTER-INDEX-TERM-TIME.base            a base backup: the database after one entry
+    raftsql-CLUSTER-FIRST-LAST-TERM-TERM-TIME.log   a log segment: a range of committed entries
 
-A file that is missing, damaged or of another history is reported, never skipped.
+To rebuild a point in time, take the newest base backup before that point and replay the later
+entries with the same state machine that a node uses.
+
+Segments are linked by Raft's log matching property. The name of a segment contains the term of the
+entry before its first entry, and the term of its last entry. One segment follows another if and
+only if both index and term match. The suffix `-restored` marks a segment whose last entry restored
+the database from a file. That file is not archived, so later points need a new base backup. TIME is
+the earliest timestamp in a segment, or the latest timestamp in a base backup.
+
+A file that is missing, corrupted or from a different history is reported, never skipped.
 """
 
 from __future__ import annotations
@@ -30,7 +35,7 @@ import msgspec
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.fingerprint import fingerprint
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.restore import header_problem
@@ -38,16 +43,21 @@ from raftsql.engine.snapshot import FILE_HEADER_BYTES
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.cluster_clock import TOLERANCE_MS
 from raftsql.replica.stores import keep_utc
-from raftsql.server.backup_files import Destination, Stored, find_damage, unfinished
+from raftsql.server.backup_files import (
+    Destination,
+    StoredFile,
+    find_file_corruption,
+    temporary_file,
+)
 from raftsql.sql.commands import USER_SHIFT, CommandKind, texts_of
 from raftsql.storage.segment import KINDS
-from raftsql_common.tokens import QUOTED, WORD, ascii_capitals, tokenize
+from raftsql_common.tokens import QUOTED, WORD, ascii_upper, tokenize
 
 _TIME: Final = r"(\d{8}T\d{6}\.\d{3})Z"
 
 _BASE_NAME: Final = re.compile(rf"raftsql-([0-9a-f]{{16}})-(\d{{20}})-(\d+)-{_TIME}\.base")
 
-_PIECE_NAME: Final = re.compile(
+_SEGMENT_NAME: Final = re.compile(
     rf"raftsql-([0-9a-f]{{16}})-(\d{{20}})-(\d{{20}})-(\d+)-(\d+)-{_TIME}(-restored)?\.log"
 )
 
@@ -56,42 +66,46 @@ _MAGIC: Final = b"raftsql log 1\n"
 _DIGEST_BYTES: Final = 32
 
 COMPRESSION: Final = 1
-"""zlib's quickest: its slower levels save a tenth, for three times the processor's time."""
+"""zlib's fastest level. The slower levels save about 10% and take three times the CPU time."""
 
 RESTORE: Final = int(CommandKind.RESTORE)
 
-WAL_BYTES_MAX: Final = 512 << 20
-"""While entries are applied again, the WAL starts over when it holds so much. A page that changes
-often is then written to the file once."""
+MAX_REPLAY_WAL_BYTES: Final = 512 << 20
+"""The WAL size at which replay runs a checkpoint. With a large WAL, a frequently changed page is
+written to the database file only once."""
 
-CHANGED_PAGES: Final = 1 << 16
-"""Kept in memory until a commit: with SQLite's 2 MB a page is written for nearly every change. A
-larger cache would also sort in memory, and what is sorted has a bound."""
+CACHE_SPILL_PAGES: Final = 1 << 16
+"""Number of dirty pages that replay keeps in memory before spilling to the WAL.
 
-BEHIND_MS: Final = 2 * TOLERANCE_MS
-"""The time by which a leader's clock may be behind its predecessor's."""
+With SQLite's default of 2 MB, nearly every change would write a page. Raising `cache_size` instead
+would also make SQLite sort in memory, where the size of a sort is limited.
+"""
 
-FOREVER: Final = 1 << 47
-"""A time after all others, in ms."""
+MAX_CLOCK_REGRESSION_MS: Final = 2 * TOLERANCE_MS
+"""Maximum time by which a leader's clock may be behind the previous leader's clock."""
 
-_REPLACED: Final = "entry {} replaced the whole database by a file, which the archive does not have"
+END_OF_TIME_MS: Final = 1 << 47
+"""A timestamp in milliseconds that is later than any real one."""
 
-_RESTORE_TEXT: Final = "(the whole database was replaced by a file)"
+_REPLACED: Final = "entry {} restored the database from a file that is not in the archive"
+
+_RESTORE_TEXT: Final = "(the database was restored from a file)"
 
 _PARAMETER: Final = re.compile(r"[?:@$]")
-"""Programs send such texts, thousands of times. Others are typed, and each may be the mistake."""
+"""Matches statements with parameters. Applications repeat those thousands of times, so the history
+merges consecutive ones. Other statements were probably typed by hand, and are listed separately."""
 
 
 class ArchiveError(Exception):
-    """The archive lacks what was asked for, or a file of it is damaged; the message says which."""
+    """The archive does not contain the requested point in time, or a file in it is corrupted."""
 
 
-class _BadBase(ArchiveError):
-    """A copy of the database is damaged or does not fit the log; an older one may serve."""
+class _UnusableBaseBackup(ArchiveError):
+    """A base backup is corrupted or does not match the log. An older one may still be usable."""
 
 
-class Base(NamedTuple):
-    """A copy of the database, with the tables of the cluster."""
+class BaseBackup(NamedTuple):
+    """A base backup in the archive: a copy of the database, including the system tables."""
 
     cluster: str
     last: int
@@ -105,7 +119,9 @@ class Base(NamedTuple):
         return Position(self.last, self.term)
 
 
-class Piece(NamedTuple):
+class Segment(NamedTuple):
+    """A log segment in the archive, as described by its file name."""
+
     cluster: str
     first: int
     last: int
@@ -125,16 +141,18 @@ class Piece(NamedTuple):
         return Position(self.last, self.term)
 
 
-class Content(msgspec.Struct, array_like=True, frozen=True):
+class SegmentContent(msgspec.Struct, array_like=True, frozen=True):
+    """The decoded contents of a log segment."""
+
     cluster: str
     fingerprint: str
-    """The fingerprint of the node that had applied the entries."""
+    """The SQL fingerprint of the node that applied the entries."""
     before: Position
     terms: list[int]
     kinds: bytes
     payloads: list[bytes]
     users: dict[int, str]
-    """The users' names, by the numbers that commands carry."""
+    """User names, keyed by the user numbers in the commands."""
 
     def entries(self) -> list[Entry]:
         indexes = range(self.before.index + 1, self.last.index + 1)
@@ -147,18 +165,18 @@ class Content(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PointInTime(NamedTuple):
-    """A moment that the archive has: after this entry, at this time by the log's clock."""
+    """A restorable state: the database after `entry`, at `clock_ms` on the log's clock."""
 
     entry: int
     clock_ms: int
-    piece: Piece | None
-    """The piece with the entry; None: a copy is of this moment."""
+    segment: Segment | None
+    """The segment that contains the entry, or None if a base backup has exactly this state."""
 
     def __str__(self) -> str:
         return f"entry {self.entry} ({format_time(self.clock_ms)})"
 
 
-# Names and contents.
+# File names and contents.
 
 
 def format_time(clock_ms: int) -> str:
@@ -180,8 +198,8 @@ def base_name(cluster: str, end: Position, clock_ms: int) -> str:
     return f"raftsql-{cluster}-{end.index:020d}-{end.term}-{_stamp(clock_ms)}.base"
 
 
-def piece_name(content: Content, clock_ms: int) -> str:
-    """Return the name of a piece. `clock_ms` counts where no command in it has a clock."""
+def segment_file_name(content: SegmentContent, clock_ms: int) -> str:
+    """Return the file name of a segment. `clock_ms` is its time if it contains no commands."""
     before, last = content.before, content.last
     commands = [p for k, p in zip(content.kinds, content.payloads, strict=True) if k == COMMAND]
     stamp = _stamp(min([header_of(payload).clock_ms for payload in commands], default=clock_ms))
@@ -197,331 +215,350 @@ def clock_of(entry: Entry) -> int | None:
 
 
 def find_restore(entries: Sequence[Entry]) -> int | None:
-    """Return the offset of the first entry that replaced the whole database by a file."""
+    """Return the offset of the first entry that restores the database from a file, if any."""
     for offset, entry in enumerate(entries):
         if entry.kind is EntryKind.COMMAND and entry.payload[1] == RESTORE:
             return offset
     return None
 
 
-def encode_piece(content: Content) -> bytes:
+def encode_archive_segment(content: SegmentContent) -> bytes:
     body = zlib.compress(msgspec.msgpack.encode(content), COMPRESSION)
     return _MAGIC + hashlib.sha256(body).digest() + body
 
 
-def decode_piece(data: bytes, piece: Piece) -> Content:
-    """Return the content of a piece, checked against its checksum and its name."""
+def decode_archive_segment(data: bytes, segment: Segment) -> SegmentContent:
+    """Decode a segment, and validate it against its checksum and its file name."""
     start = len(_MAGIC) + _DIGEST_BYTES
     if not data.startswith(_MAGIC):
-        raise ArchiveError(f"{piece.name} is no piece of a log")
+        raise ArchiveError(f"{segment.name} is not a log segment")
     if hashlib.sha256(data[start:]).digest() != data[len(_MAGIC) : start]:
-        raise ArchiveError(f"{piece.name} is damaged: it does not match its checksum")
+        raise ArchiveError(f"{segment.name} is corrupted: checksum mismatch")
     content = _decode(zlib.decompress(data[start:]))
-    if (content.cluster, content.before, content.last) != (piece.cluster, piece.before, piece.end):
+    if (content.cluster, content.before, content.last) != (
+        segment.cluster,
+        segment.before,
+        segment.end,
+    ):
         raise ArchiveError(
-            f"{piece.name} was renamed: it has the entries {content.before.index + 1} to"
+            f"{segment.name} was renamed: it contains entries {content.before.index + 1} to"
             f" {content.last.index} of cluster {content.cluster}"
         )
     return content
 
 
-_decode: Final = msgspec.msgpack.Decoder(Content).decode
+_decode: Final = msgspec.msgpack.Decoder(SegmentContent).decode
 
 
-def archive_files(files: Iterable[Stored]) -> Iterator[Base | Piece]:
-    """Yield the files whose names are those of an archive, of all clusters."""
+def archive_files(files: Iterable[StoredFile]) -> Iterator[BaseBackup | Segment]:
+    """Yield the base backups and segments of all clusters, ignoring files with other names."""
     for file in files:
-        if match := _PIECE_NAME.fullmatch(file.name):
+        if match := _SEGMENT_NAME.fullmatch(file.name):
             cluster, first, last, before, term, stamp, restored = match.groups()
             numbers = int(first), int(last), int(before), int(term), _parse_stamp(stamp)
-            yield Piece(cluster, *numbers, restored is not None, file.name, file.size_bytes)
+            yield Segment(cluster, *numbers, restored is not None, file.name, file.size_bytes)
         elif match := _BASE_NAME.fullmatch(file.name):
             cluster, last, term, stamp = match.groups()
             clock_ms = _parse_stamp(stamp)
-            yield Base(cluster, int(last), int(term), clock_ms, file.name, file.size_bytes)
+            yield BaseBackup(cluster, int(last), int(term), clock_ms, file.name, file.size_bytes)
 
 
-# Moments.
+# Points in time.
 
 
 class Archive:
     """The archive of one cluster at a destination."""
 
-    def __init__(self, destination: Destination, files: Iterable[Base | Piece]) -> None:
+    def __init__(self, destination: Destination, files: Iterable[BaseBackup | Segment]) -> None:
         self._destination = destination
-        found = list(files)
-        # By term first: `raftsql recover` may have taken the log back to before the newest entry.
+        files = list(files)
+        # Sort by term first, because `raftsql recover` may have moved the log to a lower index.
         self.bases = sorted(
-            (file for file in found if isinstance(file, Base)),
+            (file for file in files if isinstance(file, BaseBackup)),
             key=lambda base: (base.term, base.last),
         )
-        self.pieces = sorted(
-            (file for file in found if isinstance(file, Piece)),
-            key=lambda piece: (piece.term, piece.last, -piece.first),
+        self.segments = sorted(
+            (file for file in files if isinstance(file, Segment)),
+            key=lambda segment: (segment.term, segment.last, -segment.first),
         )
-        self._by_end: dict[Position, list[Piece]] = {}
-        for piece in self.pieces:
-            self._by_end.setdefault(piece.end, []).append(piece)
+        self._by_end: dict[Position, list[Segment]] = {}
+        for segment in self.segments:
+            self._by_end.setdefault(segment.end, []).append(segment)
 
-    def chain(self, piece: Piece) -> list[Piece]:
-        """Return the pieces that lead to this one without a gap or a restore, and this one."""
-        found = [piece]
-        while links := [p for p in self._by_end.get(found[-1].before, ()) if not p.is_restored]:
-            found.append(links[0])
-        return found[::-1]
+    def chain(self, segment: Segment) -> list[Segment]:
+        """Return the longest run of segments that ends with `segment` and has no gap or restore."""
+        chain = [segment]
+        while links := [s for s in self._by_end.get(chain[-1].before, ()) if not s.is_restored]:
+            chain.append(links[0])
+        return chain[::-1]
 
-    def read(self, piece: Piece) -> Content:
-        """Return the content of a piece. Raises ArchiveError."""
-        with unfinished(Path(tempfile.gettempdir())) as file:
+    def read(self, segment: Segment) -> SegmentContent:
+        """Download and decode a segment. Raises ArchiveError."""
+        with temporary_file(Path(tempfile.gettempdir())) as file:
             try:
-                self._destination.get(piece.name, file)
+                self._destination.get(segment.name, file)
             except FileNotFoundError:
-                raise ArchiveError(f"{piece.name} is gone") from None
-            return decode_piece(file.read_bytes(), piece)
+                raise ArchiveError(f"{segment.name} is missing") from None
+            return decode_archive_segment(file.read_bytes(), segment)
 
-    def of_entry(self, entry: int) -> PointInTime:
-        """Return the moment after an entry. Raises ArchiveError."""
-        holding = [piece for piece in self.pieces if piece.first <= entry <= piece.last]
-        if holding:
-            # After `raftsql recover` there may be two of a number: that of the later term counts.
-            piece = max(holding, key=lambda piece: piece.term)
-            return self._moment(piece, self.read(piece).entries()[: entry - piece.first + 1])
+    def point_after_entry(self, entry: int) -> PointInTime:
+        """Return the point in time immediately after an entry. Raises ArchiveError."""
+        containing = [
+            segment for segment in self.segments if segment.first <= entry <= segment.last
+        ]
+        if containing:
+            # After `raftsql recover`, two entries may share an index. The later term wins.
+            segment = max(containing, key=lambda segment: segment.term)
+            return self._point_after(
+                segment, self.read(segment).entries()[: entry - segment.first + 1]
+            )
         for base in reversed(self.bases):
             if base.last == entry:
                 return PointInTime(entry, base.clock_ms, None)
         raise ArchiveError(self._missing(entry))
 
-    def of_time(self, at_ms: int) -> PointInTime:
-        """Return the last moment up to a time. Raises ArchiveError."""
-        copied = [base for base in self.bases if base.clock_ms <= at_ms]
-        found, term = PointInTime(0, 0, None), 0
-        if begun := self._begun(at_ms):
-            piece, entries = begun
-            found, term = self._moment(piece, entries), entries[-1].term
-        if copied and (copied[-1].term, copied[-1].last) > (term, found.entry):
-            found, term = PointInTime(copied[-1].last, copied[-1].clock_ms, None), copied[-1].term
-        if not found.entry:
+    def point_at_time(self, at_ms: int) -> PointInTime:
+        """Return the latest restorable point that is not after `at_ms`. Raises ArchiveError."""
+        bases = [base for base in self.bases if base.clock_ms <= at_ms]
+        result, term = PointInTime(0, 0, None), 0
+        if earlier := self._entries_until(at_ms):
+            segment, entries = earlier
+            result, term = self._point_after(segment, entries), entries[-1].term
+        if bases and (bases[-1].term, bases[-1].last) > (term, result.entry):
+            result, term = PointInTime(bases[-1].last, bases[-1].clock_ms, None), bases[-1].term
+        if not result.entry:
             raise ArchiveError(f"{self._begins()}, which is later than {format_time(at_ms)}")
-        following = found.entry + 1
-        later = [p.first for p in self.pieces if p.last >= following and p.term >= term]
+        following = result.entry + 1
+        later = [p.first for p in self.segments if p.last >= following and p.term >= term]
         later += [b.last for b in self.bases if b.last >= following and b.term >= term]
         if later and min(later) > following:
             raise ArchiveError(
                 f"{self._missing(following)}, so the state at {format_time(at_ms)} is unknown."
-                f" The last moment before is --entry {found.entry}"
+                f" The last restorable point before it is --entry {result.entry}"
             )
-        return found
+        return result
 
-    def _begun(self, at_ms: int) -> tuple[Piece, list[Entry]] | None:
-        """Return the entries up to a time in the last piece that has some.
+    def _entries_until(self, at_ms: int) -> tuple[Segment, list[Entry]] | None:
+        """Return the last segment with entries up to `at_ms`, along with those entries.
 
-        A new leader's clock may be behind its predecessor's. The predecessor's entries after the
-        time are left out, with all that follow.
+        A new leader's clock may be behind the previous leader's, so timestamps can go backward. The
+        result stops at the first entry after `at_ms`, even if later entries have earlier times.
         """
-        begun = [piece for piece in self.pieces if piece.clock_ms <= at_ms]
-        if not begun:
+        earlier = [segment for segment in self.segments if segment.clock_ms <= at_ms]
+        if not earlier:
             return None
-        found, entries = begun[-1], self.read(begun[-1]).entries()
+        result, entries = earlier[-1], self.read(earlier[-1]).entries()
         while len(entries) > 1 and not (clock_of(entries[-1]) or at_ms + 1) <= at_ms:
             entries.pop()
-        term, latest_ms = entries[-1].term, at_ms + BEHIND_MS
-        for piece in reversed(self.chain(found)):
-            if piece.term_before != term or not entries:  # Within a term clocks only go on.
-                here = entries if piece is found else self.read(piece).entries()
-                clocks = [clock_of(entry) or 0 for entry in here]
+        term, latest_ms = entries[-1].term, at_ms + MAX_CLOCK_REGRESSION_MS
+        for segment in reversed(self.chain(result)):
+            if (
+                segment.term_before != term or not entries
+            ):  # Time never goes backward within a term.
+                candidates = entries if segment is result else self.read(segment).entries()
+                clocks = [clock_of(entry) or 0 for entry in candidates]
                 late = (at for at, clock_ms in enumerate(clocks) if at_ms < clock_ms <= latest_ms)
                 cut = next(late, None)
                 if cut is not None or not entries:
-                    found, entries = piece, here[:cut]
-            if entries and piece.clock_ms + BEHIND_MS < at_ms:
+                    result, entries = segment, candidates[:cut]
+            if entries and segment.clock_ms + MAX_CLOCK_REGRESSION_MS < at_ms:
                 break
-        return (found, entries) if entries else None
+        return (result, entries) if entries else None
 
-    def _moment(self, piece: Piece, entries: list[Entry]) -> PointInTime:
+    def _point_after(self, segment: Segment, entries: list[Entry]) -> PointInTime:
         clocks = [clock for entry in entries if (clock := clock_of(entry)) is not None]
-        return PointInTime(entries[-1].index, max(clocks, default=piece.clock_ms), piece)
+        return PointInTime(entries[-1].index, max(clocks, default=segment.clock_ms), segment)
 
-    def extent(self) -> str:
-        """Describe the first and the last moment. Raises ArchiveError if there is none."""
+    def describe_range(self) -> str:
+        """Describe the range of restorable points. Raises ArchiveError if there are none."""
         if not self.bases:
-            raise ArchiveError("the archive has no copy of the database yet: try again in a minute")
+            raise ArchiveError("the archive has no base backup yet; try again in a minute")
         first = self.bases[0]
-        begins = f"moments from entry {first.last} ({format_time(first.clock_ms)})"
+        begins = f"restorable from entry {first.last} ({format_time(first.clock_ms)})"
         try:
-            return f"{begins} to {self.of_time(FOREVER)}"
+            return f"{begins} to {self.point_at_time(END_OF_TIME_MS)}"
         except ArchiveError as error:
-            return f"{begins} on, but {error}"
+            return f"{begins} onward, but {error}"
 
     def _begins(self) -> str:
         if not self.bases:
-            return "the archive has no copy of the database yet"
+            return "the archive has no base backup yet"
         first = self.bases[0]
-        return f"the archive begins with entry {first.last} of {format_time(first.clock_ms)}"
+        return f"the archive begins with entry {first.last} at {format_time(first.clock_ms)}"
 
     def _missing(self, entry: int) -> str:
-        """Say which entries are missing around one."""
-        ends = [p.last for p in self.pieces] + [base.last for base in self.bases]
+        """Describe the gap in the archive that contains `entry`."""
+        ends = [p.last for p in self.segments] + [base.last for base in self.bases]
         before = max((last for last in ends if last < entry), default=0)
-        starts = [p.first for p in self.pieces] + [base.last for base in self.bases]
+        starts = [p.first for p in self.segments] + [base.last for base in self.bases]
         after = min((first for first in starts if first > entry), default=0)
         if not after:
             return f"the archive ends with entry {before}"
         if not before:
             return self._begins()
-        return f"the entries {before + 1} to {after - 1} are missing in the archive"
+        return f"entries {before + 1} to {after - 1} are missing from the archive"
 
     def build(
-        self, moment: PointInTime, path: Path, progress: Callable[[str], None] = lambda _: None
+        self, point: PointInTime, path: Path, progress: Callable[[str], None] = lambda _: None
     ) -> None:
-        """Make the file at `path` the database of a moment, with the cluster's own tables. Raises
-        ArchiveError."""
-        pieces = [] if moment.piece is None else self.chain(moment.piece)
-        start = pieces[0].first - 1 if pieces else moment.entry
-        terms = {piece.last: piece.term for piece in pieces}
+        """Rebuild the database of a point in time at `path`, including the system tables.
+
+        Raises ArchiveError.
+        """
+        segments = [] if point.segment is None else self.chain(point.segment)
+        start = segments[0].first - 1 if segments else point.entry
+        terms = {segment.last: segment.term for segment in segments}
         bases = [
             base
             for base in self.bases
-            if start <= base.last <= moment.entry and terms.get(base.last, base.term) == base.term
+            if start <= base.last <= point.entry and terms.get(base.last, base.term) == base.term
         ]
         if not bases:
-            raise ArchiveError(self._without_base(moment, pieces))
+            raise ArchiveError(self._explain_missing_base(point, segments))
         problems = []
-        # An older copy is as good as a damaged one, and takes longer.
+        # If a base backup is corrupted, fall back to an older one and replay more entries.
         for base in reversed(bases):
             try:
-                since = [piece for piece in pieces if piece.last > base.last]
-                self._build(base, since, moment.entry, path, progress)
+                since = [segment for segment in segments if segment.last > base.last]
+                self._build(base, since, point.entry, path, progress)
                 return
-            except _BadBase as error:
+            except _UnusableBaseBackup as error:
                 problems.append(str(error))
-        raise ArchiveError(f"{moment} can't be had: {'; '.join(problems)}")
+        raise ArchiveError(f"cannot restore {point}: {'; '.join(problems)}")
 
-    def _without_base(self, moment: PointInTime, pieces: list[Piece]) -> str:
-        """Say why no copy leads to a moment, and from when on one does."""
-        first = pieces[0]
+    def _explain_missing_base(self, point: PointInTime, segments: list[Segment]) -> str:
+        """Explain why no base backup leads to `point`, and name the next restorable point."""
+        first = segments[0]
         if self._by_end.get(first.before):
-            why = _REPLACED.format(first.first - 1)
+            reason = _REPLACED.format(first.first - 1)
         elif any(base.last < first.first for base in self.bases):
-            why = self._missing(first.first - 1)
+            reason = self._missing(first.first - 1)
         else:
-            why = "the archive has no copy of the database before it"
-        later = [base for base in self.bases if base.last > moment.entry]
-        then = f". Moments can be had again from entry {later[0].last} on" if later else ""
-        return f"{moment} can't be had: {why}{then}"
+            reason = "the archive has no base backup before it"
+        later = [base for base in self.bases if base.last > point.entry]
+        hint = f". The next restorable point is entry {later[0].last}" if later else ""
+        return f"cannot restore {point}: {reason}{hint}"
 
     def _build(
         self,
-        base: Base,
-        pieces: list[Piece],
+        base: BaseBackup,
+        segments: list[Segment],
         last: int,
         path: Path,
         progress: Callable[[str], None],
     ) -> None:
-        progress(f"fetching the copy of entry {base.last}")
-        for left in path.parent.glob(f"{path.name}*"):  # Of an attempt that failed.
-            left.unlink()
+        progress(f"fetching the base backup at entry {base.last}")
+        for leftover in path.parent.glob(f"{path.name}*"):  # Files from a failed attempt.
+            leftover.unlink()
         try:
             self._destination.get(base.name, path)
         except FileNotFoundError:
-            raise _BadBase(f"{base.name} is gone") from None
+            raise _UnusableBaseBackup(f"{base.name} is missing") from None
         with path.open("rb") as file:
             problem = header_problem(file.read(FILE_HEADER_BYTES), path.stat().st_size)
-        if problem := problem or find_damage(path):
-            raise _BadBase(f"{base.name} is damaged: {problem}")
+        if problem := problem or find_file_corruption(path):
+            raise _UnusableBaseBackup(f"{base.name} is corrupted: {problem}")
         keep_utc()
         try:
             with closing(StateMachine.open(path)) as machine:
-                machine.statements.own(f"PRAGMA cache_spill = {CHANGED_PAGES}")
+                machine.statements.execute_internal(f"PRAGMA cache_spill = {CACHE_SPILL_PAGES}")
                 if machine.applied != base.end:
-                    raise _BadBase(
-                        f"{base.name} was renamed: it is of entry {machine.applied.index}"
+                    raise _UnusableBaseBackup(
+                        f"{base.name} was renamed: it is a backup at entry {machine.applied.index}"
                     )
-                for piece in pieces:
-                    progress(f"applying entry {piece.first} of {last}")
-                    self._apply(machine, piece, last)
-        except MachineStopped as error:
-            raise ArchiveError(
-                f"the entries after {base.last} can't be applied again: {error}"
-            ) from error
-        # This moves the rest of the WAL into the file.
+                for segment in segments:
+                    progress(f"applying entry {segment.first} of {last}")
+                    self._apply(machine, segment, last)
+        except StateMachineStopped as error:
+            raise ArchiveError(f"cannot replay the entries after {base.last}: {error}") from error
+        # Leaving WAL mode checkpoints the rest of the WAL into the database file.
         with closing(apsw.Connection(str(path))) as connection:
             connection.execute("PRAGMA journal_mode = DELETE")
 
-    def _apply(self, machine: StateMachine, piece: Piece, last: int) -> None:
-        content, applied = self.read(piece), machine.received
+    def _apply(self, machine: StateMachine, segment: Segment, last: int) -> None:
+        content, applied = self.read(segment), machine.received
         terms = [content.before.term, *content.terms]
         if terms[applied.index - content.before.index] != applied.term:
-            raise _BadBase(f"{piece.name} follows another entry {applied.index} than the copy's")
+            raise _UnusableBaseBackup(
+                f"{segment.name} and the base backup disagree on entry {applied.index}"
+            )
         entries = [entry for entry in content.entries() if applied.index < entry.index <= last]
         if entries and content.fingerprint != fingerprint():
             raise ArchiveError(
-                f"the entries of {piece.name} were applied by {content.fingerprint}, and this"
-                f" program is {fingerprint()}, which may come to other rows. Install that release,"
-                f" or take the moment before them: --entry {applied.index}"
+                f"the entries in {segment.name} were applied by {content.fingerprint}, but this"
+                f" installation is {fingerprint()}, which may give different results. Install that"
+                f" release, or restore the point before these entries with --entry {applied.index}"
             )
         while entries:
             entries = entries[len(machine.apply(entries)) :]
             if find_restore(entries[:1]) is not None:
                 raise ArchiveError(
-                    f"{_REPLACED.format(last)} yet: try again in a minute, or take --entry"
-                    f" {last - 1} for the moment before it"
+                    f"{_REPLACED.format(last)} yet; try again in a minute, or restore the point"
+                    f" before it with --entry {last - 1}"
                 )
-        if machine.wal_bytes > WAL_BYTES_MAX:
+        if machine.wal_bytes > MAX_REPLAY_WAL_BYTES:
             with closing(open_connection(machine.path, ConnectionKind.SERVICE)) as connection:
                 connection.execute("PRAGMA synchronous = OFF")
                 connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
             machine.wal_bytes = 0
 
 
-# The history of writes. The moment before a mistake is the entry before it.
+# The history of writes, which helps an operator to find the entry before a mistake.
 
 
 class LoggedWrite(NamedTuple):
-    """A statement, or a run of equal ones from `entry` to `last`."""
+    """A logged statement, or a run of identical statements from `entry` to `last`."""
 
     entry: int
     last: int
     clock_ms: int
     user: str
-    times: int
+    executions: int
     text: str
 
 
 def newest_writes(
-    archive: Archive, table: str, *, last: int, until_ms: int = FOREVER
+    archive: Archive, table: str, *, last: int, until_ms: int = END_OF_TIME_MS
 ) -> Iterator[tuple[int, list[LoggedWrite]]]:
-    """Read the newest writes that name a table, or all, from as few pieces as have `last` of them.
-    After each piece, yield its time and what was found so far, newest first."""
-    found: list[LoggedWrite] = []
-    table, following = ascii_capitals(table), 0
-    for piece in reversed(archive.pieces):
-        if len(found) > last:
+    """Find the `last` newest writes that mention `table`, or any table if it is empty.
+
+    Segments are read from newest to oldest, and only as many as necessary. After each segment,
+    yield its time and the writes found so far, newest first.
+    """
+    result: list[LoggedWrite] = []
+    table, following = ascii_upper(table), 0
+    for segment in reversed(archive.segments):
+        if len(result) > last:
             break
-        if piece.clock_ms > until_ms or (following and piece.first >= following):
+        if segment.clock_ms > until_ms or (following and segment.first >= following):
             continue
-        if following and piece.last < following - 1:
-            why = f"(the entries {piece.last + 1} to {following - 1} are missing)"
-            found.append(LoggedWrite(piece.last + 1, following - 1, piece.clock_ms, "", 0, why))
-        for each in _written(archive, piece, table):
-            if each.clock_ms > until_ms or (following and each.entry >= following):
+        if following and segment.last < following - 1:
+            note = f"(entries {segment.last + 1} to {following - 1} are missing)"
+            result.append(
+                LoggedWrite(segment.last + 1, following - 1, segment.clock_ms, "", 0, note)
+            )
+        for write in _segment_writes(archive, segment, table):
+            if write.clock_ms > until_ms or (following and write.entry >= following):
                 continue
-            alike = found and (found[-1].user, found[-1].text) == (each.user, each.text)
-            if alike and _PARAMETER.search(each.text):
-                later = found.pop()
-                each = each._replace(last=later.last, times=each.times + later.times)
-            found.append(each)
-            if len(found) > last:  # The one before has all of its times.
+            is_repeat = result and (result[-1].user, result[-1].text) == (write.user, write.text)
+            if is_repeat and _PARAMETER.search(write.text):
+                later = result.pop()
+                write = write._replace(
+                    last=later.last, executions=write.executions + later.executions
+                )
+            result.append(write)
+            if len(result) > last:  # One extra write shows that the previous run is fully counted.
                 break
-        following = piece.first
-        yield piece.clock_ms, found[:last]
+        following = segment.first
+        yield segment.clock_ms, result[:last]
 
 
-def _written(archive: Archive, piece: Piece, table: str) -> Iterator[LoggedWrite]:
-    """Yield the statements of a piece that name a table, or all, newest first."""
+def _segment_writes(archive: Archive, segment: Segment, table: str) -> Iterator[LoggedWrite]:
+    """Yield the statements in a segment that mention `table` (all, if empty), newest first."""
     try:
-        content = archive.read(piece)
+        content = archive.read(segment)
     except ArchiveError as error:
-        yield LoggedWrite(piece.first, piece.last, piece.clock_ms, "", 0, f"({error})")
+        yield LoggedWrite(segment.first, segment.last, segment.clock_ms, "", 0, f"({error})")
         return
     for entry in reversed(content.entries()):
         if entry.kind is not EntryKind.COMMAND:
@@ -532,13 +569,13 @@ def _written(archive: Archive, piece: Piece, table: str) -> Iterator[LoggedWrite
         is_restore = header.kind == CommandKind.RESTORE
         texts = texts_of(header.kind, memoryview(entry.payload)[HEADER_BYTES:])
         for text, count in [(_RESTORE_TEXT, 1)] if is_restore else reversed(texts):
-            if not table or text is _RESTORE_TEXT or _is_named(table, text):
+            if not table or text is _RESTORE_TEXT or _mentions(table, text):
                 yield LoggedWrite(entry.index, entry.index, header.clock_ms, user, count, text)
 
 
-def _is_named(table: str, text: str) -> bool:
-    # Most texts need no tokens. A quote within a quoted name is written twice.
-    if table not in ascii_capitals(text) and '"' not in table and "`" not in table:
+def _mentions(table: str, text: str) -> bool:
+    # Skip tokenizing if the name does not occur. That test fails for quotes, which SQL doubles.
+    if table not in ascii_upper(text) and '"' not in table and "`" not in table:
         return False
     return table in _names(text)
 

@@ -1,10 +1,12 @@
-"""Sends the committed log to an archive, with a copy of the whole database now and then.
+"""Continuous archiving: upload the committed log, and periodically a base backup.
 
-The leader does it, in the background. The names at the destination are the only state: a new leader
-continues after the last piece that its own log agrees with. Entries that the archive lacks stay in
-the leader's log for as long as compaction can wait. Once they are gone, a new copy begins a new
-chain of pieces. Each file gets its name when it is complete, so a leader that dies on the way
-leaves nothing half done, and at worst its successor sends the same entries again.
+The leader archives in the background. The file names at the destination are the only state, so a
+new leader lists them and resumes after the last segment that matches its own log. Log compaction
+keeps unarchived entries for as long as it can. If they are compacted anyway, a new base backup
+starts a new chain of segments.
+
+A file gets its final name only when it is complete. If a leader crashes during an upload, the worst
+outcome is that its successor uploads the same entries again.
 """
 
 from __future__ import annotations
@@ -27,22 +29,22 @@ from raftsql.engine.chunks import is_chunk
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.fingerprint import fingerprint
 from raftsql.engine.snapshot import open_immutable
-from raftsql.net.backup_service import Backups, NoBackup
+from raftsql.net.backup_service import BackupError, Backups
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.background_jobs import JobCancelled
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.server.archive import (
     Archive,
     ArchiveError,
-    Content,
-    Piece,
+    Segment,
+    SegmentContent,
     archive_files,
     base_name,
-    encode_piece,
+    encode_archive_segment,
     find_restore,
-    piece_name,
+    segment_file_name,
 )
-from raftsql.server.backup_files import Destination, find_damage
+from raftsql.server.backup_files import Destination, find_file_corruption
 from raftsql.sql.commands import changes_data
 from raftsql.storage.errors import EntriesCompacted, StorageError
 
@@ -50,31 +52,31 @@ log = logging.getLogger("raftsql.server")
 
 T = TypeVar("T")
 
-PIECE_BYTES: Final = 8 << 20
-"""The payloads in a piece, before compression; a single larger entry is a piece of its own."""
+SEGMENT_BYTES: Final = 8 << 20
+"""Maximum uncompressed payload size of a segment. A larger entry is stored alone in a segment."""
 
 IDLE_ENTRIES: Final = 10_000
-"""So many entries that change no rows are sent at last."""
+"""Entries that change no data are uploaded only once this many have accumulated."""
 
 RETRY_SECONDS: Final = 10.0
-"""The pause after a failure."""
+"""Minimum delay before retrying after a failure."""
 
 BACKOFF_FACTOR: Final = 9.0
-"""The pause after a failed copy is so many times as long as the try: each try reads and writes the
-whole database, and a full destination may stay full."""
+"""The delay after a failed base backup, as a multiple of the time that the attempt took. Each
+attempt copies the whole database, and a full destination is likely to stay full."""
 
-BACKOFF_SECONDS_MAX: Final = 3_600.0
+MAX_BACKOFF_SECONDS: Final = 3_600.0
 
 BASE_SECONDS: Final = 86_400.0
-"""A copy is taken at least so often, if there were writes."""
+"""Maximum time between base backups, if there were any writes."""
 
 BASE_BYTES: Final = 64 << 20
-"""A copy is also taken when the compressed log since the last one exceeds both this and a quarter
-of the copy: applying so much again takes a minute or two."""
+"""A base backup is also taken when the segments since the last one exceed both this size and a
+quarter of the last one's size. Replaying this much compressed log takes a minute or two."""
 
 
 class Archiver:
-    """The archiving of one node, which works while it leads."""
+    """The archiving task of a node. It is active only while the node is the leader."""
 
     def __init__(
         self,
@@ -92,79 +94,83 @@ class Archiver:
         self._keep_seconds = keep_seconds
         self._cluster = f"{replica_loop.config.cluster:016x}"
         self._term = 0
-        """The term of the leadership in which the destination was listed."""
+        """The term in which this leader listed the destination, or 0 if it has not."""
         self._end = Position(0, 0)
         """The last entry in the archive."""
         self._start = 0
-        """The copy must hold this entry: the chain of pieces begins after it."""
+        """The entry after which the current chain starts. A base backup must include it."""
         self._base = 0
-        """The last entry of the newest copy; 0: there is none."""
+        """The last entry in the newest base backup, or 0 if there is none."""
         self._base_at = 0.0
         self._base_bytes = 0
         self._since_bytes = 0
-        """The size of the pieces after the newest copy."""
+        """The total size of the segments after the newest base backup."""
         self._complete_index = 0
-        """The last entry in the archive when it last had all writes."""
+        """The last archived entry as of `_complete_at`."""
         self._complete_at = time.time()
-        """The time of that, or the time at which this node became the leader."""
+        """The time when the archive was last up to date, or when this node became the leader."""
         self._failures: dict[str, str] = {}
 
     async def run(self) -> None:
-        """Archive while this node leads, until cancelled."""
+        """Archive whenever this node is the leader, until the task is canceled."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._repeat("log", self._send_log, factor=0))
-                tasks.create_task(self._repeat("copy", self._send_base, factor=BACKOFF_FACTOR))
+                tasks.create_task(
+                    self._repeat("base backup", self._send_base, factor=BACKOFF_FACTOR)
+                )
         finally:
             self._replica_loop.log_compaction.archived = None
 
     async def _repeat(
-        self, what: str, step: Callable[[], Awaitable[None]], *, factor: float
+        self, kind: str, step: Callable[[], Awaitable[None]], *, factor: float
     ) -> None:
         while True:
-            pause, began = self._every_seconds, time.monotonic()
+            delay, started = self._every_seconds, time.monotonic()
             try:
                 if self._replica_loop.replica.leads:
                     await step()
                 else:
                     self._term, self._complete_index, self._complete_at = 0, 0, time.time()
                     self._replica_loop.log_compaction.archived = None
-                self._failures.pop(what, None)
-            except (NoBackup, JobCancelled, StorageError, apsw.Error, OSError) as error:
-                if self._failures.get(what) != str(error):
-                    log.warning("the archive does not get the %s: %s", what, error)
-                self._failures[what] = str(error)
-                backoff = min(factor * (time.monotonic() - began), BACKOFF_SECONDS_MAX)
-                pause = max(pause, RETRY_SECONDS, backoff)
-            await asyncio.sleep(pause)
+                self._failures.pop(kind, None)
+            except (BackupError, JobCancelled, StorageError, apsw.Error, OSError) as error:
+                if self._failures.get(kind) != str(error):
+                    log.warning("cannot archive the %s: %s", kind, error)
+                self._failures[kind] = str(error)
+                backoff = min(factor * (time.monotonic() - started), MAX_BACKOFF_SECONDS)
+                delay = max(delay, RETRY_SECONDS, backoff)
+            await asyncio.sleep(delay)
 
-    # The log.
+    # Log segments.
 
     async def _send_log(self) -> None:
         if self._term != self._replica_loop.replica.leads_term:
             await self._resume()
-        began, is_full = time.time(), True
+        started, is_full = time.time(), True
         while is_full:
             try:
-                is_full = await run_in_daemon(self._send_piece)
+                is_full = await run_in_daemon(self._send_segment)
             except EntriesCompacted:
                 log.warning(
-                    "the archive lacks entries after %d: a new copy follows", self._end.index
+                    "entries after %d were compacted before they were archived; starting over with"
+                    " a new base backup",
+                    self._end.index,
                 )
                 self._start_chain()
             self._replica_loop.log_compaction.archived = self._end.index
         if self._base >= self._start:
-            self._complete_index, self._complete_at = self._end.index, began
+            self._complete_index, self._complete_at = self._end.index, started
 
     async def _resume(self) -> None:
-        """Find the end of the archive and its newest copy, from the names at the destination."""
+        """Find the end of the archive and its newest base backup by listing the destination."""
         term, node = self._replica_loop.replica.leads_term, self._replica_loop.node
-        # The log waits for a destination that does not answer, on each leader.
+        # Hold back compaction first, so that no entries are lost if the destination is slow.
         self._replica_loop.log_compaction.archived = node.log.base.index
         archive = await self.list_archive()
-        known = [piece for piece in archive.pieces if node.log.holds(piece.end)]
+        known = [segment for segment in archive.segments if node.log.holds(segment.end)]
         bases = [base for base in archive.bases if node.log.holds(base.end)]
-        chain: list[Piece] = []
+        chain: list[Segment] = []
         if known:
             chain = archive.chain(known[-1])
             self._end = known[-1].end
@@ -174,50 +180,52 @@ class Archiver:
         else:
             self._start_chain()
         log_terms = {base: node.log.term(base.last) or base.term for base in archive.bases}
-        copied = [
+        usable = [
             base
             for base in archive.bases
             if self._start <= base.last <= node.log.last.index and log_terms[base] == base.term
         ]
-        self._base = copied[-1].last if copied else 0
-        self._base_at = copied[-1].clock_ms / 1000 if copied else 0.0
-        self._base_bytes = copied[-1].size_bytes if copied else 0
-        self._since_bytes = sum(p.size_bytes for p in archive.pieces if p.first > self._base)
-        since = [piece for piece in chain if piece.last > self._base]
+        self._base = usable[-1].last if usable else 0
+        self._base_at = usable[-1].clock_ms / 1000 if usable else 0.0
+        self._base_bytes = usable[-1].size_bytes if usable else 0
+        self._since_bytes = sum(p.size_bytes for p in archive.segments if p.first > self._base)
+        since = [segment for segment in chain if segment.last > self._base]
         if since and not await run_in_daemon(_is_of_this_release, archive, since[0]):
-            self._start = self._end.index  # No release can apply the entries of both.
+            self._start = self._end.index  # A chain must not mix entries from two releases.
         self._term = term
 
     async def list_archive(self) -> Archive:
-        files = archive_files(await run_in_daemon(self._destination.stored))
+        files = archive_files(await run_in_daemon(self._destination.list_files))
         return Archive(self._destination, [f for f in files if f.cluster == self._cluster])
 
     def _start_chain(self) -> None:
-        """Begin a new chain with the next entry: a copy of the database replaces those before."""
+        """Start a new chain at the next entry. A base backup will cover the earlier entries."""
         log = self._replica_loop.node.log
         self._end = log.position(log.applied)
         self._start = self._end.index
 
-    def _send_piece(self) -> bool:
-        """Send the next piece, in a thread; return whether there may be more at once."""
+    def _send_segment(self) -> bool:
+        """Upload the next segment, and return whether more entries are ready. Runs in a thread."""
         replica_loop, end = self._replica_loop, self._end
         with (
             replica_loop.installer.jobs.run(),
-            closing(open_connection(replica_loop.stores.database, ConnectionKind.SERVICE)) as own,
+            closing(
+                open_connection(replica_loop.stores.database, ConnectionKind.SERVICE)
+            ) as reader,
         ):
-            applied, clock_ms = system_tables.position(own)
-            users = system_tables.access(own).users.values()
+            applied, clock_ms = system_tables.position(reader)
+            users = system_tables.access(reader).users.values()
         if applied.index <= end.index:
             return False
-        entries = replica_loop.stores.journal.read(end.index + 1, applied.index, PIECE_BYTES)
+        entries = replica_loop.stores.journal.read(end.index + 1, applied.index, SEGMENT_BYTES)
         is_full = entries[-1].index < applied.index
         restore = find_restore(entries)
         entries = entries if restore is None else entries[: restore + 1]
-        has_writes = any(map(_changes, entries))
-        # A copy that is ahead of the pieces would look like a gap before it.
+        has_writes = any(map(_changes_data, entries))
+        # If a base backup is ahead of the segments, upload anyway. Otherwise there would be a gap.
         if len(entries) < IDLE_ENTRIES and not has_writes and self._base <= end.index:
             return False
-        content = Content(
+        content = SegmentContent(
             cluster=self._cluster,
             fingerprint=fingerprint(),
             before=end,
@@ -226,12 +234,12 @@ class Archiver:
             payloads=[entry.payload for entry in entries],
             users={user.number: user.name for user in users},
         )
-        folder = replica_loop.stores.datadir.folder
-        # After a crash, the file is removed with the unfinished backups.
-        with NamedTemporaryFile(dir=folder, prefix="backup-", suffix=".copy") as file:
-            size = file.write(encode_piece(content))
+        directory = replica_loop.stores.datadir.folder
+        # This name pattern makes the node delete the file on restart, like an unfinished backup.
+        with NamedTemporaryFile(dir=directory, prefix="backup-", suffix=".copy") as file:
+            size = file.write(encode_archive_segment(content))
             file.flush()
-            self._destination.put(Path(file.name), piece_name(content, clock_ms))
+            self._destination.put(Path(file.name), segment_file_name(content, clock_ms))
         self._end = content.last
         if has_writes:
             self._since_bytes += size
@@ -239,16 +247,16 @@ class Archiver:
             self._start = self._end.index
         return is_full or self._end.index < applied.index
 
-    # Copies of the database.
+    # Base backups.
 
     async def _send_base(self) -> None:
-        """Send a copy of the database if one is due, and delete expired files."""
+        """Upload a base backup if one is due, and then delete expired files."""
         if not self._is_base_due():
             return
         started_bytes = self._since_bytes
         async with self._backups.temporary_copy() as (path, last):
-            if finding := await run_in_daemon(find_damage, path):
-                raise NoBackup(f"this node's database is damaged: {finding}")
+            if corruption := await run_in_daemon(find_file_corruption, path):
+                raise BackupError(f"this node's database is corrupted: {corruption}")
             with closing(open_immutable(path)) as connection:
                 end, clock_ms = system_tables.position(connection)
             size = path.stat().st_size
@@ -256,12 +264,12 @@ class Archiver:
             await run_in_daemon(self._destination.put, path, name)
         self._base, self._base_at, self._base_bytes = last, time.time(), size
         self._since_bytes -= started_bytes
-        log.info("the archive has a copy of the database up to entry %d", last)
+        log.info("archived a base backup at entry %d", last)
         await self._delete_expired()
 
     def _is_base_due(self) -> bool:
         if not self._term:
-            return False  # The destination was not listed yet.
+            return False  # The destination has not been listed yet.
         if self._base < max(self._start, self._replica_loop.repair.differed_at) or not self._base:
             return True
         if self._since_bytes > max(BASE_BYTES, self._base_bytes // 4):
@@ -269,9 +277,12 @@ class Archiver:
         return self._since_bytes > 0 and time.time() - self._base_at > BASE_SECONDS
 
     async def _delete_expired(self) -> None:
-        """Delete the files that no kept moment needs. Copies go first: pieces without one are
-        of no use, while a copy without its pieces would look like a gap."""
-        # The cluster's time: a wrong clock of this machine must not delete anything.
+        """Delete the files that no point in the retention period needs.
+
+        Base backups are deleted first. If deletion is interrupted, leftover segments are harmless,
+        but a base backup without its segments would look like a gap.
+        """
+        # Use the cluster's time, so that a wrong clock on this machine cannot delete anything.
         horizon_ms = self._replica_loop.clock.now_ms() - self._keep_seconds * 1000
         archive = await self.list_archive()
         old = [base for base in archive.bases if base.clock_ms <= horizon_ms]
@@ -279,25 +290,28 @@ class Archiver:
             return
         for base in old[:-1]:
             await run_in_daemon(self._destination.delete, base.name)
-        for piece in archive.pieces:
-            if piece.last <= old[-1].last and piece.clock_ms <= horizon_ms:
-                await run_in_daemon(self._destination.delete, piece.name)
+        for segment in archive.segments:
+            if segment.last <= old[-1].last and segment.clock_ms <= horizon_ms:
+                await run_in_daemon(self._destination.delete, segment.name)
 
     def status(self) -> dict[str, Any]:
         return {
-            "to": str(self._destination),
+            "destination": str(self._destination),
             "index": self._complete_index or None,
-            "copy_index": self._base or None,
+            "base_index": self._base or None,
             "age_seconds": round(time.time() - self._complete_at),
             "failure": "; ".join(self._failures.values()) or None,
         }
 
 
 async def run_in_daemon(job: Callable[..., T], *arguments: object) -> T:
-    """Run a job in a daemon thread, for which a stopping node does not wait: the file may be large,
-    or the store may not answer."""
+    """Run a blocking job in a daemon thread.
+
+    A stopping node does not wait for the thread, because an upload may be large and an object store
+    may be unresponsive.
+    """
     done: Future[T] = Future()
-    done.set_running_or_notify_cancel()  # The job goes on if its caller is cancelled.
+    done.set_running_or_notify_cancel()  # The job continues even if its caller is canceled.
 
     def run() -> None:
         try:
@@ -309,12 +323,12 @@ async def run_in_daemon(job: Callable[..., T], *arguments: object) -> T:
     return await asyncio.wrap_future(done)
 
 
-def _is_of_this_release(archive: Archive, piece: Piece) -> bool:
+def _is_of_this_release(archive: Archive, segment: Segment) -> bool:
     try:
-        return archive.read(piece).fingerprint == fingerprint()
+        return archive.read(segment).fingerprint == fingerprint()
     except ArchiveError:
         return False
 
 
-def _changes(entry: Entry) -> bool:
+def _changes_data(entry: Entry) -> bool:
     return is_chunk(entry) or (entry.kind is EntryKind.COMMAND and changes_data(entry.payload))

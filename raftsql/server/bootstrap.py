@@ -1,8 +1,8 @@
-"""The first start of a node: with an empty data directory it founds a cluster or joins one.
+"""The first start of a node, in which it bootstraps a new cluster or joins an existing one.
 
-Of several nodes that start together, the one with the lowest number founds the cluster once it has
-seen all of them, and the others join. A crash may come at any step: the note `beginning` keeps the
-node's identity until its journal exists.
+If several nodes start together with --bootstrap-expect, the one with the lowest node ID bootstraps
+the cluster once it has seen all the others, and the others join. The process may crash at any step,
+so a marker file preserves the node's identity until its journal exists.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 import raftsql
-from raftsql.net.dialer import Dialer, SecretRefused
+from raftsql.net.dialer import Dialer, SecretRejected
 from raftsql.net.handshake import NodeInfo, introduce, join
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import NodeId
@@ -28,55 +28,55 @@ from raftsql_proto import peers_pb2 as wire
 
 log = logging.getLogger("raftsql.server")
 
-ASK_SECONDS = 0.1
-"""The pause between two attempts to find a cluster."""
+POLL_SECONDS = 0.1
+"""The delay between attempts to find a cluster."""
 
 JOIN_SECONDS = 15.0
 
-NUMBERLESS = 1 << 62
-"""The rank of nodes without a number in the order of founders."""
+UNASSIGNED_RANK = 1 << 62
+"""The sort key of a node without an ID, which ranks it last when choosing who bootstraps."""
 
 
-class CannotJoin(Exception):
-    """The cluster refuses this node. The message says what to do."""
+class JoinError(Exception):
+    """This node cannot join the cluster. The message suggests a fix."""
 
 
 class Bootstrap:
-    """Makes the node a member of a cluster: `data_dir` first, then `finish`."""
+    """The procedure that makes a node a member of a cluster. Call `data_dir`, then `finish`."""
 
     def __init__(
         self, settings: ServeSettings, files: Files, fingerprint: str, dialer: Dialer
     ) -> None:
         self._settings = settings
         self._files = files
-        self.waits_for = "starting"
-        self._note = settings.data_dir / "beginning"
+        self.waiting_for = "startup to finish"
+        self._marker = settings.data_dir / "bootstrap"
         self.me = NodeInfo(
             cluster=0,
             node=settings.node_id or 0,
-            identity=self._read_note().get("identity") or secrets.token_hex(16),
+            identity=self._read_marker().get("identity") or secrets.token_hex(16),
             fingerprint=fingerprint,
             address=settings.advertise,
             version=raftsql.__version__,
-            max_lease_ms=settings.lease_ms - settings.drift_ms,
+            max_lease_ms=settings.lease_ms - settings.max_drift_ms,
             dialer=dialer,
         )
 
     @property
     def expects(self) -> int:
-        """The number of nodes that it waits for to form a cluster; 0 if it belongs to one."""
+        """The number of nodes needed to bootstrap, or 0 if this node already has a cluster."""
         if is_data_dir(self._settings.data_dir, self._files):
             return 0
         return self._settings.bootstrap_expect or 0
 
     def _wait_for(self, text: str) -> None:
-        """Log the reason for a wait, once."""
-        if self.waits_for != text:
-            self.waits_for = text
-            log.info("this node %s", text)
+        """Record what the node is waiting for, and log it if it has changed."""
+        if self.waiting_for != text:
+            self.waiting_for = text
+            log.info("waiting for %s", text)
 
     async def data_dir(self) -> DataDir:
-        """Return the data directory, after founding or joining a cluster if it is new."""
+        """Open the data directory. If it is new, first bootstrap or join a cluster."""
         settings = self._settings
         if is_data_dir(settings.data_dir, self._files):
             datadir = DataDir.open(settings.data_dir, self._files, node=settings.node_id)
@@ -86,69 +86,73 @@ class Bootstrap:
                 node=datadir.identity.node,
                 identity=datadir.identity.unique,
             )
-            await self._check_is_no_copy(datadir)
+            await self._check_not_copied(datadir)
             return datadir
-        self._make_folder()
+        self._create_directory()
         check_free(settings.data_dir, self._files)
-        if not settings.join_others and self.expects <= 1:
-            return self._found()
-        return await self._join_or_found(settings.join_others)
+        if not settings.other_join_addresses and self.expects <= 1:
+            return self._bootstrap()
+        return await self._join_or_bootstrap(settings.other_join_addresses)
 
     def finish(self, stores: Stores) -> None:
-        """Write the first membership if this node founds the cluster, and remove the note."""
-        note, me = self._read_note(), self.me
-        if note.get("founds") and stores.journal.last.index == 0:
-            founder = Member(me.address, me.identity, priority=self._settings.priority)
-            found_cluster(stores, Membership({me.node: founder}))
-        if note:
-            self._files.unlink(self._note)
+        """Write the first membership if this node bootstrapped, and remove the marker file."""
+        marker, me = self._read_marker(), self.me
+        if marker.get("bootstraps") and stores.journal.last.index == 0:
+            first = Member(me.address, me.identity, priority=self._settings.priority)
+            found_cluster(stores, Membership({me.node: first}))
+        if marker:
+            self._files.unlink(self._marker)
 
-    async def _check_is_no_copy(self, datadir: DataDir) -> None:
-        """Refuse a directory whose node runs at its last address. Two nodes with one identity would
-        take each other's place, and a recovered copy would make the others follow it."""
-        before = datadir.noted_address()
-        if before == self.me.address:
+    async def _check_not_copied(self, datadir: DataDir) -> None:
+        """Reject a copied data directory whose original node still runs at its recorded address.
+
+        Two nodes with one identity would keep displacing each other, and a recovered copy would
+        make the other members follow it.
+        """
+        recorded_address = datadir.noted_address()
+        if recorded_address == self.me.address:
             return
-        found = None
-        if before:
-            with suppress(SecretRefused):
-                found = await introduce(before, self.me)
-        # This node itself may answer there, with the address that it is given now.
-        if found is not None and (found.identity, found.address) == (self.me.identity, before):
+        reachable = None
+        if recorded_address:
+            with suppress(SecretRejected):
+                reachable = await introduce(recorded_address, self.me)
+        # This node itself may respond at the old address, but then it reports its new address.
+        original = (self.me.identity, recorded_address)
+        if reachable is not None and (reachable.identity, reachable.address) == original:
             datadir.close()
-            raise CannotJoin(
-                f"{datadir.folder} is a copy: its node runs at {before}. Stop that one first, or"
-                " let this one join with an empty directory. To look at old data, use"
-                " `raftsql branch`, or restore a backup into a cluster of its own"
+            raise JoinError(
+                f"{datadir.folder} is a copy of the data directory of the node running at"
+                f" {recorded_address}. Stop that node first, or join with an empty directory. To"
+                " inspect old data, use `raftsql branch`, or restore a backup into a new cluster"
             )
         datadir.note_address(self.me.address)
 
-    def _make_folder(self) -> None:
-        folder = self._settings.data_dir
+    def _create_directory(self) -> None:
+        directory = self._settings.data_dir
         try:
-            self._files.make_folder(folder)
+            self._files.make_folder(directory)
         except OSError as error:
             raise DataDirError(
-                f"the data directory {folder} can't be made: {error.strerror}."
-                " Name another with --data-dir, or let this user write there"
+                f"cannot create the data directory {directory}: {error.strerror}."
+                " Choose another directory with --data-dir, or give this user write permission"
             ) from error
 
-    def _found(self) -> DataDir:
-        self._write_note(founds=True)
+    def _bootstrap(self) -> DataDir:
+        self._write_marker(bootstraps=True)
         return self._create_data_dir(secrets.randbits(63) | 1, self._settings.node_id or 1)
 
-    def _read_note(self) -> dict[str, Any]:
-        """Return the values of an unfinished bootstrap's note, or none."""
+    def _read_marker(self) -> dict[str, Any]:
+        """Return the contents of the marker file, or an empty dict if there is none."""
         try:
-            return read_note(self._files, self._note) if self._files.exists(self._note) else {}
+            return read_note(self._files, self._marker) if self._files.exists(self._marker) else {}
         except NoteDamaged as error:
-            raise DataDirError(f"{error}. Empty {self._note.parent}, and start again") from error
+            raise DataDirError(f"{error}. Empty {self._marker.parent} and start again") from error
 
-    def _write_note(self, *, founds: bool) -> None:
-        """Note this node's identity durably, and whether it founds a cluster or joins one."""
-        values = {"identity": self.me.identity, "founds": founds}
-        if self._read_note() != values:
-            write_note(self._files, self._note, values)
+    def _write_marker(self, *, bootstraps: bool) -> None:
+        """Durably record this node's identity, and whether it is bootstrapping or joining."""
+        values = {"identity": self.me.identity, "bootstraps": bootstraps}
+        if self._read_marker() != values:
+            write_note(self._files, self._marker, values)
 
     def _create_data_dir(self, cluster: int, node: NodeId) -> DataDir:
         self.me = replace(self.me, cluster=cluster, node=node)
@@ -157,66 +161,65 @@ class Bootstrap:
         datadir.note_address(self.me.address)
         return datadir
 
-    async def _join_or_found(self, others: list[str]) -> DataDir:
-        """Ask the others until one of them is in a cluster and accepts this node, or this node may
-        found one."""
-        self._wait_for(f"waits for an answer from {', '.join(others)}")
+    async def _join_or_bootstrap(self, others: list[str]) -> DataDir:
+        """Poll the other nodes until a cluster accepts this node, or this node may bootstrap."""
+        self._wait_for(f"a response from {', '.join(others)}")
         while True:
             try:
-                met = await asyncio.gather(*(introduce(address, self.me) for address in others))
-            except SecretRefused as refusal:
-                raise CannotJoin(str(refusal)) from refusal
-            found = [one for one in met if one is not None]
-            for one in found:
-                if one.cluster:
-                    node = await self._ask_to_join(one)
+                peers = await asyncio.gather(*(introduce(address, self.me) for address in others))
+            except SecretRejected as error:
+                raise JoinError(str(error)) from error
+            reachable = [peer for peer in peers if peer is not None]
+            for peer in reachable:
+                if peer.cluster:
+                    node = await self._ask_to_join(peer)
                     if node:
-                        return self._create_data_dir(one.cluster, node)
-            if self.expects and self._may_found(found):
-                return self._found()
-            await asyncio.sleep(ASK_SECONDS)
+                        return self._create_data_dir(peer.cluster, node)
+            if self.expects and self._may_bootstrap(reachable):
+                return self._bootstrap()
+            await asyncio.sleep(POLL_SECONDS)
 
-    def _may_found(self, met: list[wire.Introduction]) -> bool:
-        """Return whether this node may found the cluster: all named nodes answer, enough of them
-        wait, and this one is the first.
+    def _may_bootstrap(self, peers: list[wire.Introduction]) -> bool:
+        """Return whether this node should bootstrap the cluster.
 
-        All named nodes are needed even if fewer are expected: of five nodes, three could found a
-        cluster without knowledge of the one that three others have founded.
+        It should if every node in --join responds, enough nodes are waiting to bootstrap, and this
+        node ranks first. Every node in --join is needed even if --bootstrap-expect is lower.
+        Otherwise a group of nodes could bootstrap a second cluster without knowing of the first.
         """
-        if any(one.cluster for one in met):
+        if any(peer.cluster for peer in peers):
             return False  # The cluster exists, and will soon accept this node.
-        settings, me, answers = self._settings, self.me, len(met)
-        # A host may have several names: a node with this identity is this node itself.
-        met = [one for one in met if one.identity != me.identity]
-        is_named = settings.advertise in settings.join or len(met) < answers
-        waiting = [one for one in met if one.expects == self.expects]
-        here = len({one.identity for one in waiting}) + 1
-        if here < self.expects:
-            self._wait_for(f"waits for {self.expects} nodes to form a cluster; {here} are here")
+        settings, me, responses = self._settings, self.me, len(peers)
+        # A host may have several names, so this node may have contacted itself.
+        peers = [peer for peer in peers if peer.identity != me.identity]
+        is_named = settings.advertise in settings.join or len(peers) < responses
+        waiting = [peer for peer in peers if peer.expects == self.expects]
+        present = len({peer.identity for peer in waiting}) + 1
+        if present < self.expects:
+            self._wait_for(f"{self.expects} nodes to form a cluster ({present} found)")
             return False
         named = len({*settings.join}) + (not is_named)
         if not is_named and named > self.expects:
-            return False  # The others don't search for this node.
-        if len({one.identity for one in met}) + 1 < named:
-            self._wait_for(f"waits for all {named} nodes that --join names, to form one cluster")
+            return False  # This node is not in --join, so the others do not know about it.
+        if len({peer.identity for peer in peers}) + 1 < named:
+            self._wait_for(f"all {named} nodes in --join to form a cluster")
             return False
-        numbers = [one.node for one in waiting if one.node]
-        if me.node and me.node in numbers:
-            raise CannotJoin(f"two nodes are started with --node-id {me.node}")
-        mine = (me.node or NUMBERLESS, me.identity)
-        return all(mine < (one.node or NUMBERLESS, one.identity) for one in waiting)
+        node_ids = [peer.node for peer in waiting if peer.node]
+        if me.node and me.node in node_ids:
+            raise JoinError(f"two nodes were started with --node-id {me.node}")
+        rank = (me.node or UNASSIGNED_RANK, me.identity)
+        return all(rank < (peer.node or UNASSIGNED_RANK, peer.identity) for peer in waiting)
 
     async def _ask_to_join(self, member: wire.Introduction) -> NodeId:
-        """Ask the leader to add this node; return its number, or 0 if it has to ask again."""
-        self._write_note(founds=False)
-        answer = await join(
+        """Ask the leader to add this node. Return its ID, or 0 if the request must be retried."""
+        self._write_marker(bootstraps=False)
+        response = await join(
             member.leader or member.address, self.me, seconds=JOIN_SECONDS,
             learner=self._settings.learner, priority=self._settings.priority,
         )  # fmt: skip
-        if answer is not None and answer.accepted:
-            return answer.node
-        if answer is not None and not answer.leader:
-            if not answer.retry:
-                raise CannotJoin(answer.reason)
-            self._wait_for(f"is asked to wait: {answer.reason}")
+        if response is not None and response.accepted:
+            return response.node
+        if response is not None and not response.leader:
+            if not response.retry:
+                raise JoinError(response.reason)
+            self._wait_for(f"the cluster to accept this node: {response.reason}")
         return 0

@@ -1,7 +1,8 @@
-"""A node's metrics for Prometheus, read when they are asked for.
+"""Prometheus metrics of a node.
 
-METRICS lists each with its help. Most are fields of the node's status; a metric without a value,
-such as the age of a backup where there is none, is absent.
+METRICS declares every metric with its help text. The values are collected on each scrape, mostly
+from the node's status. A metric that has no value is omitted. For example, a node without an
+archive does not report the age of the archive.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from msgspec import structs
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -35,7 +35,7 @@ HISTOGRAM: Final = HistogramMetricFamily
 
 
 class Spec(NamedTuple):
-    """A metric: its name without the prefix, its kind, its help and its labels."""
+    """The definition of a metric. `name` omits the prefix `raftsql_`."""
 
     name: str
     kind: Callable[..., Any]
@@ -44,103 +44,133 @@ class Spec(NamedTuple):
 
 
 METRICS: Final = (
-    Spec("up", GAUGE, "1 while the node belongs to a cluster and has not failed"),
-    Spec("ready", GAUGE, "1 while /readyz says that the node is ready"),
-    Spec("start_time_seconds", GAUGE, "when the node's process began to serve, as Unix time"),
-    Spec("raft_term", GAUGE, "the term that the node is in"),
-    Spec("raft_role", GAUGE, "1 for the role that the node has now, 0 for the others", ("role",)),
-    Spec("raft_is_leader", GAUGE, "1 on the node that leads"),
-    Spec("raft_leader", GAUGE, "the number of the leader; 0: none is known"),
-    Spec("raft_lease_valid", GAUGE, "1 while the leader may answer reads from its lease"),
-    Spec("raft_members", GAUGE, "members of the cluster", ("kind",)),
-    Spec("raft_first_index", GAUGE, "the first entry in the log"),
-    Spec("raft_last_index", GAUGE, "the log's last entry"),
-    Spec("raft_stored_index", GAUGE, "the last entry that is durable on this node"),
-    Spec("raft_commit_index", GAUGE, "the last entry known to be stored by a majority"),
-    Spec("raft_applied_index", GAUGE, "the last entry in the database"),
-    Spec("raft_peer_lag_entries", GAUGE, "on the leader: entries that a member lacks", ("peer",)),
+    Spec("up", GAUGE, "1 if the node belongs to a cluster and has not failed"),
+    Spec("ready", GAUGE, "1 if /readyz reports that the node is ready"),
+    Spec("start_time_seconds", GAUGE, "Start time of the node, in seconds since the Unix epoch"),
+    Spec("raft_term", GAUGE, "Current Raft term"),
+    Spec("raft_role", GAUGE, "1 for the node's current role, 0 for the other roles", ("role",)),
+    Spec("raft_is_leader", GAUGE, "1 if the node is the leader"),
+    Spec("raft_leader_id", GAUGE, "Node ID of the leader, or 0 if no leader is known"),
+    Spec("raft_lease_valid", GAUGE, "1 if the node holds a valid leader lease"),
+    Spec("raft_members", GAUGE, "Number of voters and learners in the cluster", ("kind",)),
+    Spec("raft_first_index", GAUGE, "Index of the first entry in the Raft log"),
+    Spec("raft_last_index", GAUGE, "Index of the last entry in the Raft log"),
+    Spec("raft_stored_index", GAUGE, "Index of the last entry that is durable on this node"),
+    Spec("raft_commit_index", GAUGE, "Index of the last entry that is known to be committed"),
+    Spec("raft_applied_index", GAUGE, "Index of the last entry that was applied to the database"),
     Spec(
-        "raft_peer_heard_seconds",
+        "raft_peer_lag_entries",
         GAUGE,
-        "on the leader: time since a member's last message",
+        "Number of entries by which a member is behind the leader (leader only)",
         ("peer",),
     ),
-    Spec("raft_elections_total", COUNTER, "times that this node campaigned"),
-    Spec("raft_leader_changes_total", COUNTER, "times that this node learnt of a new leader"),
-    Spec("raft_commit_seconds", HISTOGRAM, "on the leader: a batch, until a majority has it"),
-    Spec("journal_sync_seconds", HISTOGRAM, "one sync of the journal"),
-    Spec("journal_save_seconds", HISTOGRAM, "one batch written to the journal and synced"),
-    Spec("journal_bytes", GAUGE, "size of the journal's files"),
-    Spec("database_apply_seconds", HISTOGRAM, "one batch of entries applied to the database"),
-    Spec("database_bytes", GAUGE, "size of the database's file"),
-    Spec("database_wal_bytes", GAUGE, "size of SQLite's WAL"),
-    Spec("compactions_total", COUNTER, "times that the log was shortened"),
-    Spec("snapshots_taken_total", COUNTER, "snapshots taken for other nodes"),
-    Spec("snapshots_shipped_total", COUNTER, "snapshots that reached another node"),
-    Spec("snapshots_failed_total", COUNTER, "snapshots that failed to reach another node"),
-    Spec("snapshots_installed_total", COUNTER, "snapshots that this node installed"),
-    Spec("snapshots_shipping", GAUGE, "snapshots that are being sent"),
-    Spec("repairing", GAUGE, "1 while the node repairs its database, and answers nothing"),
-    Spec("repairs_total", COUNTER, "times that the node has begun to repair its database"),
     Spec(
-        "repair_awaits_majority",
+        "raft_peer_last_contact_seconds",
         GAUGE,
-        "1 while the node has diverged and no majority of voters agrees on a checksum",
+        "Time since the last message from a member (leader only)",
+        ("peer",),
     ),
-    Spec("clock_off_seconds", GAUGE, "how far this machine's clock is ahead of the other nodes'"),
+    Spec("raft_elections_total", COUNTER, "Number of elections that this node has started"),
+    Spec("raft_leader_changes_total", COUNTER, "Number of leader changes that this node has seen"),
+    Spec("raft_log_compactions_total", COUNTER, "Number of Raft log compactions"),
+    Spec(
+        "raft_commit_duration_seconds",
+        HISTOGRAM,
+        "Time from proposing a batch of entries until a majority has stored it (leader only)",
+    ),
+    Spec("journal_sync_duration_seconds", HISTOGRAM, "Time to sync the journal to disk"),
+    Spec(
+        "journal_save_duration_seconds", HISTOGRAM, "Time to write and sync a batch to the journal"
+    ),
+    Spec("journal_size_bytes", GAUGE, "Total size of the journal files, which store the Raft log"),
+    Spec(
+        "database_apply_duration_seconds",
+        HISTOGRAM,
+        "Time to apply a batch of entries to the database",
+    ),
+    Spec("database_size_bytes", GAUGE, "Size of the database file"),
+    Spec("database_wal_size_bytes", GAUGE, "Size of SQLite's write-ahead log"),
+    Spec("snapshots_created_total", COUNTER, "Number of snapshots created for other nodes"),
+    Spec("snapshots_sent_total", COUNTER, "Number of snapshots delivered to other nodes"),
+    Spec("snapshots_failed_total", COUNTER, "Number of snapshots that could not be delivered"),
+    Spec("snapshots_installed_total", COUNTER, "Number of snapshots installed on this node"),
+    Spec("snapshots_in_flight", GAUGE, "Number of snapshots that are being sent"),
+    Spec("repairing", GAUGE, "1 if the node has stopped serving requests to repair its database"),
+    Spec("repairs_total", COUNTER, "Number of database repairs that the node has started"),
+    Spec(
+        "repair_waiting_for_majority",
+        GAUGE,
+        "1 if the node has diverged and no majority of voters agrees on a checksum",
+    ),
+    Spec(
+        "clock_offset_seconds",
+        GAUGE,
+        "Offset of this node's clock from the other nodes' clocks (positive if it is ahead)",
+    ),
     Spec(
         "log_clock_ahead_seconds",
         GAUGE,
-        "how long CURRENT_TIMESTAMP will stand still, since a clock was ahead",
+        "Time by which the log's clock is ahead. CURRENT_TIMESTAMP does not advance until it is 0",
     ),
-    Spec("statement_seconds", HISTOGRAM, "from a request to its answer", ("kind", "outcome")),
-    Spec("statements_rejected_total", COUNTER, "statements refused by their text"),
-    Spec("statements_slow_total", COUNTER, "statements over slow_statement_ms"),
-    Spec("writes_waiting", GAUGE, "writes without an answer yet"),
-    Spec("reads_waiting", GAUGE, "reads that wait until they may run"),
-    Spec("read_workers", GAUGE, "worker processes for reads, busy or idle"),
-    Spec("read_workers_lost_total", COUNTER, "workers that hung, ran out of memory or crashed"),
-    Spec("transactions_open", GAUGE, "open interactive transactions"),
-    Spec("transactions_waiting", GAUGE, "open transactions that wait for the writer"),
+    Spec(
+        "statement_duration_seconds",
+        HISTOGRAM,
+        "Time from receiving a request to sending its response",
+        ("kind", "outcome"),
+    ),
+    Spec("statements_rejected_total", COUNTER, "Number of statements rejected by SQL validation"),
+    Spec("statements_slow_total", COUNTER, "Number of statements that exceeded slow_statement_ms"),
+    Spec("pending_writes", GAUGE, "Number of writes that have no result yet"),
+    Spec("pending_reads", GAUGE, "Number of reads that are waiting to run"),
+    Spec("read_workers", GAUGE, "Number of read worker processes, busy or idle"),
+    Spec(
+        "read_worker_failures_total",
+        COUNTER,
+        "Number of read workers that hung, ran out of memory or crashed",
+    ),
+    Spec("transactions_open", GAUGE, "Number of open interactive transactions"),
+    Spec("transactions_waiting", GAUGE, "Number of transactions waiting for the write lock"),
     Spec(
         "transactions_timed_out_total",
         COUNTER,
-        "transactions rolled back because others waited for the writer",
+        "Number of transactions rolled back for blocking other writers too long",
     ),
-    Spec("writer_held_seconds", GAUGE, "how long one transaction has had the writer; 0: none has"),
-    Spec("clients_connected", GAUGE, "client processes with a stream to this node"),
-    Spec("sessions", GAUGE, "clients whose answers are kept for a retry, in the whole cluster"),
-    Spec("archive_age_seconds", GAUGE, "on the leader: age of the newest moment in the archive"),
-    Spec("archive_failed", GAUGE, "on the leader: 1 if the archive did not get the log or a copy"),
     Spec(
-        "certificate_expires_time_seconds",
+        "write_lock_held_seconds",
         GAUGE,
-        "expiry of the certificate for this side, as Unix time",
+        "Time for which the current transaction has held the write lock, or 0 if the lock is free",
+    ),
+    Spec("clients_connected", GAUGE, "Number of client processes connected to this node"),
+    Spec("sessions", GAUGE, "Number of client sessions kept in the cluster to deduplicate retries"),
+    Spec("archive_age_seconds", GAUGE, "Time since the archive was last up to date (leader only)"),
+    Spec("archive_failed", GAUGE, "1 if the last upload to the archive failed (leader only)"),
+    Spec(
+        "certificate_expiry_timestamp_seconds",
+        GAUGE,
+        "Expiry of the certificate presented to clients or peers, in seconds since the Unix epoch",
         ("side",),
     ),
-    Spec("verify_equal", GAUGE, "0 when the last `verify` that this node led found a difference"),
+    Spec("verify_equal", GAUGE, "0 if the last verification led by this node found a difference"),
 )
-"""The metrics of a node, apart from those of its process; each name begins with `raftsql_`."""
+"""All metrics of a node, except for the standard process metrics."""
 
 
-def render(host: NodeServer) -> str:
-    """Return the metrics of a node, and those that Prometheus' library has of the process."""
-    return (generate_latest(_NodeCollector(host)) + generate_latest()).decode()
+def render(server: NodeServer) -> str:
+    """Return the node's metrics and the standard process metrics in Prometheus's text format."""
+    return (generate_latest(_NodeCollector(server)) + generate_latest()).decode()
 
 
 class _NodeCollector(Collector):
-    def __init__(self, host: NodeServer) -> None:
-        self._host = host
+    def __init__(self, server: NodeServer) -> None:
+        self._server = server
 
     def collect(self) -> Iterator[Metric]:
-        host, status = self._host, describe(self._host)
+        server, status = self._server, describe(self._server)
         build = {"version": status.version, "fingerprint": status.fingerprint}
-        yield InfoMetricFamily("raftsql_build", "what runs here", value=build)
-        # A metric that is named as a field of the status, or of the node's metrics, has its value.
-        values = structs.asdict(status) | _of_node(host, status)
-        values |= _of_requests(host.clients.request_metrics)
-        if host.replica_loop is not None:
-            values |= vars(host.replica_loop.node_metrics) | _of_replica(host.replica_loop, status)
+        yield InfoMetricFamily("raftsql_build", "Release and SQL fingerprint", value=build)
+        values = _node_values(server, status) | _request_values(server.clients.request_metrics)
+        if server.replica_loop is not None:
+            values |= _replica_values(server.replica_loop, status)
         for spec in METRICS:
             value = values.get(spec.name.removesuffix("_total"))
             samples = value if isinstance(value, dict) else {(): value}
@@ -149,9 +179,9 @@ class _NodeCollector(Collector):
 
 
 def table() -> str:
-    """Return the metrics as a Markdown table for docs/operations/monitoring.md."""
+    """Return the metrics as a Markdown table for docs/reference/metrics.md."""
     kinds: dict[Any, str] = {COUNTER: "counter", GAUGE: "gauge", HISTOGRAM: "histogram"}
-    rows = ["| metric | kind | what it is |", "|---|---|---|"]
+    rows = ["| Metric | Type | Description |", "|---|---|---|"]
     for spec in METRICS:
         labels = f" by {' and '.join(f'`{label}`' for label in spec.labels)}" if spec.labels else ""
         rows.append(f"| `raftsql_{spec.name}` | {kinds[spec.kind]}{labels} | {spec.help} |")
@@ -159,7 +189,7 @@ def table() -> str:
 
 
 def _family(spec: Spec, samples: dict[Any, Any]) -> Metric:
-    """Make a metric of its values by label, or by a tuple of labels."""
+    """Build a metric family from samples that are keyed by one label value or a tuple of them."""
     name = "raftsql_" + spec.name.removesuffix("_total")
     family: Any = spec.kind(name, spec.help, labels=spec.labels)
     for label, value in samples.items():
@@ -169,66 +199,86 @@ def _family(spec: Spec, samples: dict[Any, Any]) -> Metric:
             family.add_metric(labels, [*buckets, ("+Inf", value.count)], value.total_us / 1e6)
         else:
             family.add_metric(labels, float(value))
-    assert isinstance(family, Metric), "the kinds of METRICS are Prometheus' own"
+    assert isinstance(family, Metric), "every kind in METRICS must be a Prometheus metric family"
     return family
 
 
-def _of_node(host: NodeServer, status: NodeStatus) -> dict[str, Any]:
-    leads = status.leader == status.node_id
-    archive = status.archive if leads else None
+def _node_values(server: NodeServer, status: NodeStatus) -> dict[str, Any]:
+    is_leader = status.leader == status.node_id
+    archive = status.archive if is_leader else None
     return {
         "up": status.node_id is not None and status.alive,
-        "start_time_seconds": host.started_at,
-        "clients_connected": len(host.clients.streams),
-        "snapshots_shipping": host.file_transfer and host.file_transfer.snapshots_sending,
+        "ready": status.ready,
+        "start_time_seconds": server.started_at,
+        "raft_log_compactions": status.compactions,
+        "journal_size_bytes": status.journal_bytes,
+        "database_size_bytes": status.database_bytes,
+        "pending_writes": status.pending_writes,
+        "pending_reads": status.pending_reads,
+        "transactions_open": status.transactions_open,
+        "transactions_waiting": status.transactions_waiting,
+        "sessions": status.sessions,
+        "clients_connected": len(server.clients.streams),
+        "snapshots_in_flight": server.file_transfer and server.file_transfer.snapshots_sending,
         "archive_age_seconds": archive and archive["age_seconds"],
         "archive_failed": archive and bool(archive["failure"]),
-        "certificate_expires_time_seconds": {
+        "certificate_expiry_timestamp_seconds": {
             side: end.timestamp() for side, end in status.certificates_valid_until.items()
         },
-        "verify_equal": status.verified and status.verified["equal"],
+        "verify_equal": status.last_verify and status.last_verify["equal"],
     }
 
 
-def _of_replica(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, Any]:
-    node_metrics, held = replica_loop.node_metrics, status.writer_held_by
+def _replica_values(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, Any]:
+    node_metrics, holder = replica_loop.node_metrics, status.write_lock_holder
     last = status.last_index
     voters = sum(member.voter for member in status.members)
-    peers = [m for m in status.members if m.match is not None and m.node_id != status.node_id]
+    peers = [m for m in status.members if m.match_index is not None and m.node_id != status.node_id]
     return {
-        **{f"raft_{name}": value for name, value in structs.asdict(status).items()},
+        "raft_term": status.term,
+        "raft_first_index": status.first_index,
+        "raft_last_index": status.last_index,
+        "raft_stored_index": status.stored_index,
+        "raft_commit_index": status.commit_index,
+        "raft_applied_index": status.applied_index,
         "raft_role": {role: role == status.role for role in RoleName},
         "raft_is_leader": status.role == RoleName.LEADER,
-        "raft_leader": status.leader or 0,
-        "raft_lease_valid": status.lease,
+        "raft_leader_id": status.leader or 0,
+        "raft_lease_valid": status.lease_valid,
         "raft_members": {"voter": voters, "learner": len(status.members) - voters},
-        "raft_peer_lag_entries": {m.node_id: max(0, last - (m.match or 0)) for m in peers},
-        "raft_peer_heard_seconds": {m.node_id: (m.heard_ms_ago or 0) / 1000 for m in peers},
+        "raft_peer_lag_entries": {m.node_id: max(0, last - (m.match_index or 0)) for m in peers},
+        "raft_peer_last_contact_seconds": {
+            m.node_id: (m.last_contact_ms or 0) / 1000 for m in peers
+        },
         "read_workers": replica_loop.read_executor.pool.workers,
-        "read_workers_lost": replica_loop.read_executor.pool.kills,
+        "read_worker_failures": replica_loop.read_executor.pool.kills,
         "raft_elections": node_metrics.elections,
         "raft_leader_changes": node_metrics.leader_changes,
-        "raft_commit_seconds": node_metrics.commit,
-        "journal_sync_seconds": node_metrics.sync,
-        "journal_save_seconds": node_metrics.save,
-        "database_apply_seconds": node_metrics.apply,
-        "database_wal_bytes": status.wal_bytes,
+        "raft_commit_duration_seconds": node_metrics.commit,
+        "journal_sync_duration_seconds": node_metrics.sync,
+        "journal_save_duration_seconds": node_metrics.save,
+        "database_apply_duration_seconds": node_metrics.apply,
+        "database_wal_size_bytes": status.wal_bytes,
+        "snapshots_created": node_metrics.snapshots_taken,
+        "snapshots_sent": node_metrics.snapshots_shipped,
+        "snapshots_failed": node_metrics.snapshots_failed,
+        "snapshots_installed": node_metrics.snapshots_installed,
         "repairing": replica_loop.repair.fault is not None,
         "repairs": replica_loop.repair.count,
-        "clock_off_seconds": replica_loop.clock.off_ms / 1000,
+        "clock_offset_seconds": replica_loop.clock.off_ms / 1000,
         "log_clock_ahead_seconds": max(
             0, (replica_loop.machine.clock_ms - replica_loop.clock.now_ms()) / 1000
         ),
-        "repair_awaits_majority": replica_loop.repair.awaits_majority,
+        "repair_waiting_for_majority": replica_loop.repair.awaits_majority,
         "transactions_timed_out": replica_loop.replica.scheduler.timed_out,
-        "writer_held_seconds": held.held_seconds if held else 0,
+        "write_lock_held_seconds": holder.held_seconds if holder else 0,
     }
 
 
-def _of_requests(request_metrics: RequestMetrics) -> dict[str, Any]:
+def _request_values(request_metrics: RequestMetrics) -> dict[str, Any]:
     request_metrics.settle()
     return {
-        "statement_seconds": {
+        "statement_duration_seconds": {
             (kind.name.lower(), outcome.name.lower()): request_metrics.cells[kind][outcome]
             for kind in Kind
             for outcome in Outcome

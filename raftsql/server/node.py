@@ -1,8 +1,9 @@
-"""One node: `NodeServer` assembles storage, replica, network and pages, and starts and stops them.
+"""`NodeServer`, which assembles a node's storage, replica and network services.
 
-One port serves nodes and clients. With TLS there are two: nodes must present certificates, while
-clients may use passwords instead (decision 0130). Behind the listener, nodes and clients have
-separate gRPC servers, so that clients can neither reach nor delay the `Peers` service.
+Without TLS, one port serves both nodes and clients. With TLS there are two ports, because nodes
+must present certificates, while clients may use passwords instead (decision 0130). Behind the
+listener, nodes and clients have separate gRPC servers, so that clients can neither reach nor delay
+the `Peers` service.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ from raftsql.net.dialer import Dialer
 from raftsql.net.file_transfer import FileTransfer
 from raftsql.net.grpc_server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
 from raftsql.net.idempotency import IdempotencyKeys
-from raftsql.net.leader_proxy import NotProposed, catch_up
+from raftsql.net.leader_proxy import ProposalFailed, catch_up
 from raftsql.net.listener import Connection, Listener, PortKind
 from raftsql.net.peer_service import PeerService
 from raftsql.net.secret import ClusterSecret
-from raftsql.net.tls import HTTP2, BadCertificates, Certificates
+from raftsql.net.tls import HTTP2, CertificateFileError, Certificates
 from raftsql.net.users_service import UsersService
 from raftsql.raft import membership
 from raftsql.raft.config import Config
@@ -46,7 +47,7 @@ from raftsql.replica.timeouts import TimeoutPolicy
 from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.peers import Peers
-from raftsql.server.settings import ServeSettings, demands_users, is_loopback
+from raftsql.server.settings import ServeSettings, is_loopback, requires_login
 from raftsql.server.status import describe
 from raftsql.sql.classify import Mode
 from raftsql.storage.datadir import DataDir
@@ -65,27 +66,29 @@ SERVICES: Final = ("raftsql.v1.Database", "raftsql.v1.Admin", "raftsql.v1.Users"
 """The gRPC services for clients."""
 
 VERIFY_POLL_SECONDS = 1.0
-"""The interval at which a node checks whether a comparison of the rows is due."""
+"""The interval at which a node checks whether a periodic verification is due."""
 
-VERIFY_AGAIN_SECONDS = 5
-"""The pause before the first comparison after a difference; it doubles for each further one."""
+VERIFY_RETRY_SECONDS = 5
+"""The delay before verifying again after a divergence. It doubles with each further attempt."""
 
-VERIFY_DOUBLINGS_MAX = 10
+MAX_VERIFY_DOUBLINGS = 10
 
-VERIFY_SECONDS_MAX = 86_400.0
-"""The time that the nodes may take for one comparison: they work on it with a tenth of a core."""
+VERIFY_TIMEOUT_SECONDS = 86_400.0
+"""The timeout of a periodic verification. It is long because nodes use only a tenth of a core."""
 
 CATCH_UP_SECONDS = 1.0
-"""The time that a login with a wrong password waits for the newest users."""
+"""Maximum time that a failed login waits for this node to apply recent changes to users."""
 
 USERS_POLL_SECONDS = 10.0
 """The interval at which a node without certificates checks whether the cluster has users."""
 
-_archive_settings: Final = attrgetter("archive_to", "archive_every_seconds", "archive_keep_days")
+_archive_settings: Final = attrgetter(
+    "archive_to", "archive_interval_seconds", "archive_retention_days"
+)
 
 
 class NodeServer:
-    """One node of a cluster, which can be asked for its identity before `start`."""
+    """One node of a cluster. It can respond to status and bootstrap requests before `start`."""
 
     def __init__(self, settings: ServeSettings, bootstrap: Bootstrap, tls: Tls) -> None:
         self.settings = settings
@@ -95,7 +98,7 @@ class NodeServer:
         self.file_transfer: FileTransfer | None = None
         self.audit = Audit(settings.audit_log)
         self.authenticator = Authenticator(
-            self.audit, self.tls.dialer.secret, always_required=demands_users(settings)
+            self.audit, self.tls.dialer.secret, always_required=requires_login(settings)
         )
         self.admin = AdminService(lambda: describe(self), self.authenticator)
         self.admin.metrics = self.metrics
@@ -121,9 +124,12 @@ class NodeServer:
         """Open the node's ports. Raises OSError."""
         for_clients = GrpcServer(self.authenticator, CLIENT_OPTIONS)
         for_nodes = GrpcServer(self.authenticator, NODE_OPTIONS)
-        for each in (for_clients, for_nodes):  # Nodes forward administrative calls to the leader.
-            add_AdminServicer_to_server(self.admin, each.server)
-            add_UsersServicer_to_server(self.users, each.server)
+        for grpc_server in (
+            for_clients,
+            for_nodes,
+        ):  # Nodes forward administrative calls to the leader.
+            add_AdminServicer_to_server(self.admin, grpc_server.server)
+            add_UsersServicer_to_server(self.users, grpc_server.server)
         add_PeersServicer_to_server(self.peer_service, for_nodes.server)
         for_clients.server.add_generic_rpc_handlers([self.database.handler()])
         health_pb2_grpc.add_HealthServicer_to_server(health_service, for_clients.server)
@@ -141,18 +147,21 @@ class NodeServer:
             listener.bind(address, PortKind.CLIENTS, self.tls.clients.server_context)
             listener.bind(dialer.peer_address(address), PortKind.NODES, dialer.tls.server_context)
             log.info("peers are served on %s", dialer.peer_address(address))
-        for each in (for_clients, for_nodes):
-            await each.start()
-            self._grpc_servers.append(each)
+        for grpc_server in (for_clients, for_nodes):
+            await grpc_server.start()
+            self._grpc_servers.append(grpc_server)
         listener.start()
 
     async def stop_listening(self, grace_seconds: float) -> None:
         """Close the ports, and give running gRPC calls a grace period to finish."""
         if self._listener is not None:
             self._listener.close()
-        await asyncio.gather(*(each.stop(grace_seconds) for each in self._grpc_servers))
+        await asyncio.gather(
+            *(grpc_server.stop(grace_seconds) for grpc_server in self._grpc_servers)
+        )
 
     def start(self, datadir: DataDir, files: Files) -> ReplicaLoop:
+        """Open the stores, start the replica, and attach it to the network services."""
         _restrict(datadir.folder)
         stores = open_stores(datadir, files)
         self.bootstrap.finish(stores)
@@ -160,10 +169,10 @@ class NodeServer:
         config = Config(
             node=me.node,
             cluster=me.cluster,
-            heartbeat_ms=settings.heartbeat_ms,
-            election_ms=settings.election_ms,
+            heartbeat_interval_ms=settings.heartbeat_interval_ms,
+            election_timeout_ms=settings.election_timeout_ms,
             lease_ms=settings.lease_ms,
-            drift_ms=settings.drift_ms,
+            max_drift_ms=settings.max_drift_ms,
         )
         replica_loop = self.replica_loop = ReplicaLoop(config, stores, self.peers)
         self._configure(replica_loop)
@@ -172,7 +181,7 @@ class NodeServer:
             me,
             replica_loop,
             restore_bytes_per_second=settings.restore_bytes_per_second,
-            ship_bytes_per_second=settings.ship_bytes_per_second,
+            snapshot_bytes_per_second=settings.snapshot_bytes_per_second,
         )
         self.peers.start(replica_loop, self.file_transfer)
         self.admin.attach(replica_loop, self.file_transfer, Mode(settings.mode))
@@ -187,52 +196,55 @@ class NodeServer:
         self.users.attach(replica_loop, me.dialer)
         replica_loop.start()
         self._restart_archiver(replica_loop)
-        self._spawn(self._compare_rows(replica_loop))
+        self._spawn(self._verify_periodically(replica_loop))
         if me.dialer.certificates is None and not is_loopback(settings.listen):
             self._spawn(self._warn_of_plain_text())
         return replica_loop
 
     async def _warn_of_plain_text(self) -> None:
-        """Log a warning once the cluster has users."""
-        while not self.authenticator.access().on:  # noqa: ASYNC110
+        """Wait until the cluster has users, and then warn that traffic is not encrypted."""
+        while not self.authenticator.access().is_enabled:  # noqa: ASYNC110
             await asyncio.sleep(USERS_POLL_SECONDS)
         log.warning(
-            "this cluster has users, and its nodes have no certificates: clients' rows and tokens"
-            " travel in the clear, and a program that listens on the network of %s can pose as a"
-            " user. Give the nodes certificates (docs/operations/security.md), or close that network"
-            " to other programs", self.settings.listen,
+            "this cluster has users but does not use TLS, so data and tokens are sent unencrypted."
+            " Anyone who can observe the network of %s can impersonate a user. Enable TLS"
+            " (docs/operations/security.md), or restrict access to that network",
+            self.settings.listen,
         )  # fmt: skip
 
-    async def _compare_rows(self, replica_loop: ReplicaLoop) -> None:
-        """Compare the rows of all nodes now and then, while this node leads. The time counts from
-        the last comparison in the log, so that a new leader neither repeats nor misses one. Nodes
-        that differ from a majority repair themselves; after that all are compared again, until a
-        comparison finds them equal."""
-        equal_at = tries = 0
+    async def _verify_periodically(self, replica_loop: ReplicaLoop) -> None:
+        """Periodically compare the checksums of all nodes, while this node is the leader.
+
+        The interval counts from the last verification in the log, so a new leader neither repeats
+        nor misses one. Nodes that differ from the majority repair themselves. After a divergence,
+        verification is repeated with backoff until all nodes are equal.
+        """
+        equal_at = attempts = 0
         while True:
             await asyncio.sleep(VERIFY_POLL_SECONDS)
-            due = every = self.settings.verify_every_seconds
+            due = interval = self.settings.verify_interval_seconds
             if replica_loop.repair.differed_at > equal_at:
-                again = VERIFY_AGAIN_SECONDS * 2 ** min(tries, VERIFY_DOUBLINGS_MAX)
-                due = min(again, every) if every else again
-            passed = time.monotonic() - replica_loop.installer.checksums.newest_at
-            if not (replica_loop.replica.leads and 0 < due < passed):
+                backoff = VERIFY_RETRY_SECONDS * 2 ** min(attempts, MAX_VERIFY_DOUBLINGS)
+                due = min(backoff, interval) if interval else backoff
+            elapsed = time.monotonic() - replica_loop.installer.checksums.newest_at
+            if not (replica_loop.replica.leads and 0 < due < elapsed):
                 continue
-            tries += 1
+            attempts += 1
             try:
-                report = await self.admin.verify(VERIFY_SECONDS_MAX, gently=True)
-            except NotProposed as error:
-                log.info("the nodes were not compared: %s", error)
+                report = await self.admin.verify(VERIFY_TIMEOUT_SECONDS, gently=True)
+            except ProposalFailed as error:
+                log.info("periodic verification did not run: %s", error)
                 continue
             if report["equal"] and report["complete"]:
-                equal_at, tries = report["index"], 0
+                equal_at, attempts = report["index"], 0
 
     def reconfigure(self, settings: ServeSettings) -> None:
+        """Apply the reloadable settings to the running node."""
         before, self.settings = self.settings, settings
         try:
             self.audit.reopen(settings.audit_log)
         except OSError as error:
-            log.error("the audit log stays where it is: %s", error)
+            log.error("cannot open the new audit log, so the old one stays in use: %s", error)
         self.clients.request_metrics.set_slow_ms(settings.slow_statement_ms)
         self.peer_service.allow_fingerprint = settings.allow_fingerprint
         if self.replica_loop is None:
@@ -244,7 +256,7 @@ class NodeServer:
     def _configure(self, replica_loop: ReplicaLoop) -> None:
         settings = self.settings
         replica_loop.log_compaction.bounds = LogBounds(
-            settings.log_entries_max, settings.log_tail_entries, settings.log_bytes_max
+            settings.max_log_entries, settings.log_tail_entries, settings.max_log_bytes
         )
         timeouts = Timeouts(
             settings.statement_timeout_ms,
@@ -253,18 +265,18 @@ class NodeServer:
         )
         replica_loop.timeout_policy = TimeoutPolicy(timeouts, settings.max_timeout_ms)
         pool = replica_loop.read_executor.pool
-        pool.max_running = settings.read_workers_max
-        pool.max_memory_bytes = settings.read_memory_bytes_max
-        replica_loop.disk_space.free_bytes_min = settings.free_bytes_min
+        pool.max_running = settings.max_read_workers
+        pool.max_memory_bytes = settings.max_read_memory_bytes
+        replica_loop.disk_space.min_free_bytes = settings.min_free_bytes
 
     def metrics(self) -> str:
-        """Return the metrics in Prometheus' text format; its library is only imported now."""
+        """Return the metrics in Prometheus's text format. The library is imported on first use."""
         from raftsql.server.metrics import render
 
         return render(self)
 
     def exit_context(self) -> ExitContext:
-        settings, join = self.settings, self.settings.join_others
+        settings, join = self.settings, self.settings.other_join_addresses
         others, is_numbered = self.peers.other_addresses() or join, settings.node_id is not None
         return ExitContext(
             settings.data_dir, self.bootstrap.me.node, others, bool(join), is_numbered
@@ -281,17 +293,17 @@ class NodeServer:
         settings, backups = self.settings, self.admin.backups
         if not settings.archive_to:
             return
-        # Imported here, because most nodes have no archive and start faster without them.
+        # Imported here because most nodes have no archive, and these modules slow down startup.
         from raftsql.server.archiver import Archiver
         from raftsql.server.backup_files import destination
 
-        assert backups is not None, "a running node gives backups"
+        assert backups is not None, "the admin service is attached before archiving starts"
         self.archiver = Archiver(
             replica_loop,
             backups,
             destination(settings.archive_to),
-            every_seconds=settings.archive_every_seconds,
-            keep_seconds=settings.archive_keep_days * 86_400,
+            every_seconds=settings.archive_interval_seconds,
+            keep_seconds=settings.archive_retention_days * 86_400,
         )
         self._archiving = self._spawn(self.archiver.run())
 
@@ -299,34 +311,33 @@ class NodeServer:
         """Start a task that `close` cancels."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._task_ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("background work has ended by an error of raftsql", exc_info=error)
+            log.error("a background task failed with an internal error", exc_info=error)
 
-    # The end.
+    # Shutdown.
 
     async def transfer_leadership(self) -> None:
         """Transfer leadership before this node stops, so that clients are not interrupted."""
         replica_loop = self.replica_loop
         if replica_loop is None:
             return
-        # Clients may take seconds to leave. Meanwhile, this node's priority must not make it the
-        # leader.
+        # Draining clients may take seconds. This node's priority must not win leadership back.
         replica_loop.node.is_leaving = True
         if replica_loop.replica.leads and replica_loop.failure is None:
             await self.peers.hand_over()
 
     async def drain_clients(self, seconds: float) -> None:
-        """Let clients finish open work for so many seconds, and send them to other nodes."""
+        """Give clients up to `seconds` to finish their work, and redirect them to other nodes."""
         await self.clients.drain_clients(seconds)
         self.peer_service.close_streams()
 
     async def close(self) -> None:
-        """Stop everything in an order that keeps the next start short."""
+        """Shut down all components, in an order that keeps the next startup fast."""
         for task in self._tasks:
             task.cancel()
         await self.database.close()
@@ -343,7 +354,7 @@ class NodeServer:
 
 
 async def _catch_up(replica_loop: ReplicaLoop) -> None:
-    with suppress(NotProposed):
+    with suppress(ProposalFailed):
         await catch_up(replica_loop, CATCH_UP_SECONDS)
 
 
@@ -359,37 +370,40 @@ def _has_joined(node: NodeId, applied_membership: bytes) -> bool:
     return node in applied.members or node in applied.removed
 
 
-def _restrict(folder: Path) -> None:
-    """Deny other users of this machine access to the data and the keys of tokens."""
+def _restrict(directory: Path) -> None:
+    """Make the data directory private, because it contains the data and the token signing keys."""
     try:
-        folder.chmod(0o700)
+        directory.chmod(0o700)
     except OSError as error:
         log.warning(
-            "other users may read %s, and its permissions can't be changed: %s", folder, error
+            "cannot restrict the permissions of %s, so other users may read it: %s",
+            directory,
+            error,
         )
 
 
 class Tls(msgspec.Struct, frozen=True):
-    """The certificates of a node, for its connections to nodes and from clients."""
+    """A node's TLS configuration for peer connections and for client connections."""
 
     dialer: Dialer
     clients: Certificates | None = None
-    """None if clients connect without TLS."""
+    """The certificates for client connections, or None if clients connect without TLS."""
 
     def refresh(self) -> None:
-        """Read the files now, so that the log reports the result of a rotation at once."""
+        """Reload the certificate files now, so that the result of a rotation is logged promptly."""
         for certificates in (self.clients, self.dialer.certificates):
             if certificates is not None:
                 certificates.refresh()
 
     def valid_until(self) -> dict[str, datetime]:
-        shown = {"clients": self.clients, "peers": self.dialer.certificates}
-        ends = {side: each.valid_until for side, each in shown.items() if each is not None}
-        return {side: end for side, end in ends.items() if end is not None}
+        """Return the expiration times of the certificates presented to clients and to peers."""
+        sides = {"clients": self.clients, "peers": self.dialer.certificates}
+        expiries = {side: files.valid_until for side, files in sides.items() if files is not None}
+        return {side: expiry for side, expiry in expiries.items() if expiry is not None}
 
 
-def tls_of(settings: ServeSettings, secret: ClusterSecret) -> Tls:
-    """Read the certificates that the settings name. Raises BadCertificates."""
+def load_tls(settings: ServeSettings, secret: ClusterSecret) -> Tls:
+    """Load the certificates that the settings name. Raises CertificateFileError."""
     if not settings.tls_cert:
         return Tls(Dialer(secret))
     clients = client_certificates(settings)
@@ -401,9 +415,9 @@ def tls_of(settings: ServeSettings, secret: ClusterSecret) -> Tls:
     )
     client_ca = settings.tls_client_ca
     if client_ca and Path(client_ca).read_bytes() == authority.read_bytes():
-        raise BadCertificates(
-            "clients and peers have the same CA, so any client's certificate would open the port "
-            "of the peers: give the nodes certificates of a CA of their own, with --tls-peer-ca"
+        raise CertificateFileError(
+            "clients and peers use the same CA, so any client certificate could connect to the "
+            "peer port. Issue node certificates from a separate CA, and set --tls-peer-ca"
         )
     return Tls(Dialer(secret, peers, settings.peer_port_offset), clients)
 

@@ -1,8 +1,9 @@
-"""A node's relations with the other members: links to them, their addresses, and joins.
+"""A node's connections to the other members: links, addresses and join requests.
 
-`Peers` is the transport of the replica's loop, and handles the events of the peer service and of
-the links. A link leads to the address in the log, unless the peer itself has reported another one:
-after all nodes have moved, none could be elected to change the log.
+`Peers` is the transport of the replica loop, and handles events from the peer service and the
+links. A link normally connects to the member's address in the log. If the member has reported a
+different address, the link uses that one. Otherwise, if all nodes moved at the same time, no leader
+could be elected to update the addresses in the log.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import msgspec
 
 from raftsql.net.admin_service import best_successor, change_membership
 from raftsql.net.client_service import ClientService
-from raftsql.net.dialer import SecretRefused
+from raftsql.net.dialer import SecretRejected
 from raftsql.net.file_transfer import FileTransfer
 from raftsql.net.handshake import introduce, join
 from raftsql.net.leader_proxy import transfer_leadership, wait_until_no_quorum
@@ -38,24 +39,27 @@ T = TypeVar("T")
 TRANSFER_SECONDS = 2.0
 
 REPORT_SECONDS = 1.0
-"""The pause before the node reports its new address or priority again."""
+"""The delay before a node retries reporting its new address or priority."""
 
 CLOCKS_SECONDS = 10.0
-"""The interval at which a node asks the others for their clocks."""
+"""The interval at which a node compares its clock with the other voters' clocks."""
 
 
 class ServerObserver(Protocol):
-    """Is notified of changes of a node. Its methods return at once."""
+    """A listener for changes in a node's state. Its methods must not block."""
 
     def role_changed(self, change: RoleChange) -> None:
-        """The node has another role, term or leader."""
+        """Handle a change of the node's role, term or leader."""
 
     def membership_changed(self, texts: list[str]) -> None:
-        """Members were added, removed or changed, as these sentences say."""
+        """Handle a membership change. `texts` describes each added, removed or changed member."""
 
 
 class Peers:
-    """Before `start` it only answers `membership`, `introduce` and `join`."""
+    """The other members, as this node sees them.
+
+    Before `start`, only `membership`, `introduce` and `join` may be used to serve requests.
+    """
 
     def __init__(
         self,
@@ -64,7 +68,7 @@ class Peers:
         clients: ClientService,
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
     ) -> None:
-        """`spawn` starts a task that ends with the node."""
+        """Create the transport. `spawn` starts a task that is canceled when the node stops."""
         self._settings = settings
         self._bootstrap = bootstrap
         self._clients = clients
@@ -76,13 +80,13 @@ class Peers:
         self._unlisted: dict[NodeId, Member] = {}
         """Peers that this node's log does not contain yet."""
         self._moved: dict[NodeId, tuple[str, Member]] = {}
-        """Peers that report another address than the log: the log's address, and the reported one.
+        """Peers that have moved, each with its address in the log and its reported address.
 
-        A connection there shows whether it is true, since both sides name their directories.
+        A reported address is verified on connecting, when both sides exchange their identities.
         """
         self._logged = Membership()
         self._reporting: asyncio.Task[None] | None = None
-        """Reports this node's new address or priority to the cluster."""
+        """The task that reports this node's new address or priority to the cluster."""
 
     def start(self, replica_loop: ReplicaLoop, files: FileTransfer) -> None:
         self.files = files
@@ -105,20 +109,20 @@ class Peers:
         return [member.address for node, member in members.items() if node != self._me.node]
 
     async def _compare_clocks(self) -> None:
-        """Ask the other voters for their clocks now and then."""
+        """Periodically request the current time from the other voters."""
         while True:
             await asyncio.sleep(CLOCKS_SECONDS)
             membership = self._node.membership
             others = [node for node in membership.voters if node != self._me.node]
-            asked = (introduce(membership.members[node].address, self._me) for node in others)
-            found = await asyncio.gather(*map(_unless_refused, asked))
-            for node, one in zip(others, found, strict=True):
-                if one is not None and one.node == node:
-                    self._replica_loop.clock.heard(node, one.clock_ms)
+            requests = (introduce(membership.members[node].address, self._me) for node in others)
+            responses = await asyncio.gather(*map(_unless_rejected, requests))
+            for node, peer in zip(others, responses, strict=True):
+                if peer is not None and peer.node == node:
+                    self._replica_loop.clock.heard(node, peer.clock_ms)
                 else:
                     self._replica_loop.clock.forget(node)
 
-    # Called by the replica's loop.
+    # Called by the replica loop.
 
     def send(self, messages: Sequence[Envelope]) -> None:
         self.links.send(messages)
@@ -129,12 +133,12 @@ class Peers:
             observer.role_changed(change)
         if change.role is RoleName.REMOVED:
             log.warning(
-                "node %d was removed from the cluster, and serves no requests. Its number can't be"
-                " used again", self._me.node,
+                "node %d was removed from the cluster and no longer serves requests. Its ID cannot"
+                " be reused", self._me.node,
             )  # fmt: skip
 
     def membership_changed(self) -> None:
-        """Log the changes, and report this node's address if the log has another one."""
+        """Log membership changes, and report this node's address if the log's is out of date."""
         newest = self._node.membership
         if self._logged is not newest:
             changes = membership_changes(self._logged, newest)
@@ -148,21 +152,24 @@ class Peers:
         self._update_links()
 
     async def hand_over(self) -> None:
-        """Let another voter lead, if one can."""
+        """Transfer leadership to another voter, if a suitable one exists."""
         if target := best_successor(self._replica_loop):
-            # The others may be about to stop as well: then none is left to wait for.
-            last = self._spawn(wait_until_no_quorum(self._replica_loop, self._me.dialer))
+            # The other nodes may be stopping too. Give up once no quorum is left.
+            quorum_lost = self._spawn(wait_until_no_quorum(self._replica_loop, self._me.dialer))
             with suppress(ProposalDropped):
                 await transfer_leadership(
-                    self._replica_loop, target, seconds=TRANSFER_SECONDS, give_up=last.done
+                    self._replica_loop, target, seconds=TRANSFER_SECONDS, give_up=quorum_lost.done
                 )
-            last.cancel()
+            quorum_lost.cancel()
 
     # Addresses.
 
     def _update_links(self) -> None:
-        """Give the links the peers' addresses. A removed node keeps its link until the removal is
-        committed: the leader notifies it then."""
+        """Update the links with the peers' current addresses.
+
+        A removed node keeps its link until the removal is committed, so that the leader can notify
+        the node.
+        """
         newest, committed = self._node.membership, self._node.committed_membership.members
         for node in [*newest.members, *newest.removed]:
             self._unlisted.pop(node, None)
@@ -176,8 +183,8 @@ class Peers:
             newest = Membership(leaving | self._unlisted | newest.members | moved, newest.removed)
         self.links.membership_changed(newest)
 
-    def _note_address(self, node: NodeId, peer: Member) -> None:
-        """Remember the address that a peer reports, if the log has another one or none."""
+    def _record_address(self, node: NodeId, peer: Member) -> None:
+        """Record the address that a peer reports, if the log has a different one or none."""
         known = self._node.membership.members.get(node)
         if known is None:
             self._unlisted[node] = peer
@@ -190,10 +197,10 @@ class Peers:
         self._update_links()
 
     def _is_listed(self) -> bool:
-        """Return whether the log has this node's address and priority, or has removed the node.
+        """Return whether the log has this node's current address and priority, or has removed it.
 
-        A member that is not known yet has to report itself: the others may have an address at which
-        it can't be reached.
+        A node that does not find itself in its log must also report its address, because the other
+        members may have an address at which it is unreachable.
         """
         me, newest = self._me, self._node.membership
         known = newest.members.get(me.node)
@@ -204,17 +211,17 @@ class Peers:
     async def _report_address(self) -> None:
         """Report a new address or priority to the cluster until it is in the log."""
         me, settings = self._me, self._settings
-        ask = partial(
+        request_join = partial(
             join, me=me, seconds=REPORT_SECONDS,
             learner=settings.learner, priority=settings.priority,
         )  # fmt: skip
         while not self._is_listed():
             await self._find_others()
             for address in [*self.other_addresses(), *settings.join]:
-                answer = await _unless_refused(ask(address))
-                if answer is not None and answer.leader and not answer.accepted:
-                    answer = await _unless_refused(ask(answer.leader))
-                if answer is not None and answer.accepted:
+                response = await _unless_rejected(request_join(address))
+                if response is not None and response.leader and not response.accepted:
+                    response = await _unless_rejected(request_join(response.leader))
+                if response is not None and response.accepted:
                     return
             if self._replica_loop.replica.leads:
                 change = UpdateMember(me.node, me.address, settings.priority)
@@ -222,11 +229,11 @@ class Peers:
             await asyncio.sleep(REPORT_SECONDS)
 
     async def _find_others(self) -> None:
-        """Note the addresses of the members that the settings name: all may have moved."""
-        asked = (introduce(address, self._me) for address in self._settings.join_others)
-        for one in await asyncio.gather(*map(_unless_refused, asked)):
-            if one is not None and one.cluster == self._me.cluster:
-                self._note_address(one.node, Member(one.address, one.identity))
+        """Discover the members' addresses through --join, in case all of them have moved."""
+        requests = (introduce(address, self._me) for address in self._settings.other_join_addresses)
+        for peer in await asyncio.gather(*map(_unless_rejected, requests)):
+            if peer is not None and peer.cluster == self._me.cluster:
+                self._record_address(peer.node, Member(peer.address, peer.identity))
 
     # Called by the links.
 
@@ -238,7 +245,7 @@ class Peers:
         self._node.report_process_exit(node, self._replica_loop.now_ms())
         self._replica_loop.wake()
 
-    def refused(self, node: NodeId, reason: str, *, removed: bool) -> None:
+    def rejected(self, node: NodeId, reason: str, *, removed: bool) -> None:
         log.warning("cannot connect to node %d: %s", node, reason)
         if removed:
             self.deliver(node, [Removed(self._node.term)])
@@ -249,11 +256,11 @@ class Peers:
         return self._node.committed_membership if self._is_started else Membership()
 
     def peer_connected(self, hello: wire.PeerHello) -> None:
-        """Note that a peer is alive. It needs answers even if the log does not contain it yet."""
+        """Record that a peer is alive, and link to it even if it is not in the log yet."""
         self._node.report_max_lease(hello.node, hello.max_lease_ms)
         self.versions[hello.node] = hello.version
         self._replica_loop.clock.heard(hello.node, hello.clock_ms)
-        self._note_address(hello.node, Member(hello.address, hello.identity))
+        self._record_address(hello.node, Member(hello.address, hello.identity))
         self.links.reconnect(hello.node)
 
     def introduce(self) -> wire.Introduction:
@@ -272,29 +279,31 @@ class Peers:
     def _leader_address(self) -> str:
         return self._clients.leader_address() if self._is_started else ""
 
-    async def join(self, request: wire.JoinRequest) -> wire.JoinReply:
-        """Add a node to the cluster or update its address, or send it to the leader."""
+    async def join(self, request: wire.JoinRequest) -> wire.JoinResponse:
+        """Add a node to the cluster or update its address. A follower redirects to the leader."""
         if not (self._is_started and self._replica_loop.replica.leads):
             leader = self._leader_address()
-            return wire.JoinReply(leader=leader, retry=True, reason="no leader is known")
+            return wire.JoinResponse(leader=leader, retry=True, reason="no leader is known")
         hello, cluster = request.hello, self._me.cluster
         if hello.cluster not in (0, cluster):
-            reason = f"the node belongs to cluster {hello.cluster:x}, this one is {cluster:x}"
-            return wire.JoinReply(reason=reason)
-        # Only the committed membership counts: a node would wait forever for a truncated entry.
+            reason = f"the node belongs to cluster {hello.cluster:x}, not to cluster {cluster:x}"
+            return wire.JoinResponse(reason=reason)
+        # Use the committed membership. If an uncommitted entry were truncated after the node was
+        # accepted, the node would wait for it forever.
         membership = self._node.committed_membership
         for node, member in membership.members.items():
             if member.identity != hello.identity:
                 continue
             if (member.address, member.priority) == (hello.address, request.priority):
-                return wire.JoinReply(accepted=True, cluster=cluster, node=node)
+                return wire.JoinResponse(accepted=True, cluster=cluster, node=node)
             return await self._change(UpdateMember(node, hello.address, request.priority))
         for node, member in membership.members.items():
-            # Else the lost node would go on counting against the majority.
+            # Otherwise the lost node would remain a member and count toward the quorum size.
             if member.address == hello.address and node != hello.node:
-                return wire.JoinReply(
-                    reason=f"node {node} is a member with another data directory at this address: "
-                    f"if that is lost, type `raftsql remove {node}`, then start this node again"
+                return wire.JoinResponse(
+                    reason=f"node {node} is a member at this address with a different data"
+                    f" directory. If that directory is lost, run `raftsql remove {node}` and then"
+                    " restart this node"
                 )
         node = hello.node or max([*membership.members, *membership.removed], default=0) + 1
         change = AddMember(
@@ -303,36 +312,36 @@ class Peers:
         )  # fmt: skip
         return await self._change(change)
 
-    async def _change(self, change: AddMember | UpdateMember) -> wire.JoinReply:
+    async def _change(self, change: AddMember | UpdateMember) -> wire.JoinResponse:
         problem = await change_membership(self._replica_loop, change)
         if problem is not None:
-            return wire.JoinReply(reason=str(problem), retry=problem.is_transient)
-        return wire.JoinReply(accepted=True, cluster=self._me.cluster, node=change.node)
+            return wire.JoinResponse(reason=str(problem), retry=problem.is_transient)
+        return wire.JoinResponse(accepted=True, cluster=self._me.cluster, node=change.node)
 
 
-async def _unless_refused(call: Awaitable[T | None]) -> T | None:
-    """Return a node's answer, or None if it does not answer or has another secret."""
+async def _unless_rejected(call: Awaitable[T | None]) -> T | None:
+    """Return a node's response, or None if the node is unreachable or has a different secret."""
     try:
         return await call
-    except SecretRefused as refusal:
-        log.warning("%s", refusal)
+    except SecretRejected as error:
+        log.warning("%s", error)
         return None
 
 
 def membership_changes(before: Membership, after: Membership) -> list[str]:
-    """Return a sentence for each member that was added, removed or changed."""
-    was, now = (
-        {node: _described(member) for node, member in sorted(each.members.items())}
-        for each in (before, after)
+    """Return a log message for each member that was added, removed or changed."""
+    old, new = (
+        {node: _describe_member(member) for node, member in sorted(membership.members.items())}
+        for membership in (before, after)
     )
     return [
-        *(f"n{node} is a member now: {text}" for node, text in now.items() if node not in was),
-        *(f"n{node} is now {text}" for node, text in now.items() if was.get(node, text) != text),
-        *(f"n{node} is no member any more" for node in was if node not in now),
+        *(f"node {n} joined as {text}" for n, text in new.items() if n not in old),
+        *(f"node {n} is now {text}" for n, text in new.items() if old.get(n, text) != text),
+        *(f"node {n} was removed" for n in old if n not in new),
     ]
 
 
-def _described(member: Member) -> str:
+def _describe_member(member: Member) -> str:
     role = "a voter" if member.voter else "a learner"
     priority = f", priority {member.priority}" if member.priority else ""
     return f"{role} at {member.address}{priority}"

@@ -1,7 +1,8 @@
-"""`raftsql serve`: one node from its command line to its end, with signals, reload and systemd.
+"""`raftsql serve`: the life cycle of a node process, including signals and systemd notifications.
 
-On SIGHUP a node reads its configuration again, applies what it can and names the rest; an unusable
-configuration changes nothing.
+On SIGTERM or SIGINT, the node transfers leadership, drains its clients and exits. On SIGHUP, it
+reloads its configuration, applies the reloadable settings, and logs any changes that need a
+restart. An invalid configuration changes nothing.
 """
 
 from __future__ import annotations
@@ -20,61 +21,60 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from grpc_health.v1 import health, health_pb2
 
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.fingerprint import fingerprint
-from raftsql.net.secret import NoSecret, read_secret
+from raftsql.net.secret import SecretFileError, read_secret
 from raftsql.replica.stores import DatabaseBehind
 from raftsql.server import logs, tracing
-from raftsql.server.bootstrap import Bootstrap, CannotJoin
+from raftsql.server.bootstrap import Bootstrap, JoinError
 from raftsql.server.logs import ExitContext, exit_code, exit_message
-from raftsql.server.node import SERVICES, NodeServer, tls_of
-from raftsql.server.settings import BadSettings, Configuration, ServeSettings, after_reload
+from raftsql.server.node import SERVICES, NodeServer, load_tls
+from raftsql.server.settings import Configuration, ServeSettings, SettingsError, merge_reloaded
 from raftsql.storage.datadir import DataDir, is_data_dir
 from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files
 
 if TYPE_CHECKING:
-    from raftsql.server.web import Web
+    from raftsql.server.web import HttpServer
 
 log = logging.getLogger("raftsql.server")
 
 T = TypeVar("T")
 
 GRACE_SECONDS = 2.0
-"""The time for clients to finish open work, and then for operators' calls."""
+"""The grace period at shutdown, first for clients' open work and then for running gRPC calls."""
 
-CANNOT_START = (CannotJoin, StorageError, MachineStopped, DatabaseBehind, OSError)
+STARTUP_ERRORS = (JoinError, StorageError, StateMachineStopped, DatabaseBehind, OSError)
 
 
 class Restart:
-    """The outcome of a node that has stopped in order to start again."""
+    """The result of `_serve` if the node has stopped and must restart itself."""
 
 
 def run(configuration: Configuration, read: Callable[[], Configuration]) -> int:
-    """Run the node until it is stopped; return the exit code. `read` reads the configuration
-    again."""
+    """Run the node until it stops, and return the exit code. `read` reloads the configuration."""
     gc.freeze()
     gc.enable()
     settings = configuration.settings
     logs.configure(settings.log_level, settings.log_format, logs.LogContext)
     for warning in configuration.warnings:
         log.warning("%s", warning)
-    _allow_files()
+    _raise_file_limit()
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             outcome = runner.run(_serve(settings, read))
-    except (BadSettings, NoSecret) as error:
+    except (SettingsError, SecretFileError) as error:
         print(f"raftsql serve: {error}", file=sys.stderr)
         return 2
-    except CANNOT_START as error:
-        return _ended(error, ExitContext(settings.data_dir))
+    except STARTUP_ERRORS as error:
+        return _report_failure(error, ExitContext(settings.data_dir))
     if isinstance(outcome, Restart):
         _restart()
     return outcome
 
 
 def _restart() -> NoReturn:
-    """Run the same command line again in this process, which ends all of its threads.
+    """Replace this process with a new run of the same command line, which ends all threads.
 
     The process keeps its ID, so this works both with and without a supervisor.
     """
@@ -84,13 +84,12 @@ def _restart() -> NoReturn:
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
-def _allow_files() -> None:
-    """Raise the limit of open files to the maximum, since each client has a connection. The default
-    is often a thousand."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # Some systems report a maximum that they refuse.
+def _raise_file_limit() -> None:
+    """Raise the limit on open files to its maximum. The usual 1,024 allows too few clients."""
+    _, maximum = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # Some systems report a maximum that they then reject.
     with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
@@ -104,27 +103,27 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> int | Restart:
     files, stop = Files(), asyncio.Event()
     is_new = not is_data_dir(settings.data_dir, files)
-    tls = tls_of(settings, read_secret(settings.secret_file, is_new=is_new))
+    tls = load_tls(settings, read_secret(settings.secret_file, is_new=is_new))
     bootstrap = Bootstrap(settings, files, fingerprint(), tls.dialer)
-    host = NodeServer(settings, bootstrap, tls)
-    spans = tracing.provider_of(settings.advertise) if settings.tracing else None
+    server = NodeServer(settings, bootstrap, tls)
+    spans = tracing.create_provider(settings.advertise) if settings.tracing else None
     if spans is not None:
-        host.clients.tracing = tracing.tracing_of(spans, lambda: bootstrap.me.node)
+        server.clients.tracing = tracing.create_tracing(spans, lambda: bootstrap.me.node)
 
     def apply(changed: ServeSettings) -> None:
-        logs.configure(changed.log_level, changed.log_format, host.log_context)
-        host.reconfigure(changed)
+        logs.configure(changed.log_level, changed.log_format, server.log_context)
+        server.reconfigure(changed)
         tls.refresh()
 
     apply(settings)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    loop.add_signal_handler(signal.SIGHUP, lambda: reload(host.settings, read, apply))
+    loop.add_signal_handler(signal.SIGHUP, lambda: reload(server.settings, read, apply))
     health_service = health.aio.HealthServicer()
     await health_service.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
-    await host.listen(health_service)
-    web = _start_web(host) if settings.http else None
+    await server.listen(health_service)
+    web = _start_web(server) if settings.http else None
     systemd = Systemd(os.environ)
     systemd.notify("READY=1", f"MAINPID={os.getpid()}")
     systemd.feed_watchdog()
@@ -133,13 +132,14 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
         if datadir is None:
             return 0
         try:
-            replica_loop = host.start(datadir, files)
-        except CANNOT_START as error:
-            return _ended(error, host.exit_context())
-        gc.freeze()  # Objects that live as long as the process are left out of later collections.
+            replica_loop = server.start(datadir, files)
+        except STARTUP_ERRORS as error:
+            return _report_failure(error, server.exit_context())
+        gc.freeze()  # Exclude these long-lived objects from later garbage collections.
         log.info(
-            "node %d serves on %s, in %s", bootstrap.me.node, settings.listen, settings.data_dir
-        )
+            "node %d is serving on %s with data directory %s",
+            bootstrap.me.node, settings.listen, settings.data_dir,
+        )  # fmt: skip
         for service in ("", *SERVICES):
             await health_service.set(service, health_pb2.HealthCheckResponse.SERVING)
         await _unless_stopped(replica_loop.stopped.wait(), stop)
@@ -147,16 +147,16 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
         if not restarts:
             systemd.notify("STOPPING=1")
         await health_service.enter_graceful_shutdown()
-        await host.transfer_leadership()
+        await server.transfer_leadership()
         if replica_loop.failure is not None:
-            return _ended(replica_loop.failure, host.exit_context())
+            return _report_failure(replica_loop.failure, server.exit_context())
     finally:
         systemd.close()
-        await host.drain_clients(GRACE_SECONDS)
-        await host.stop_listening(GRACE_SECONDS)
+        await server.drain_clients(GRACE_SECONDS)
+        await server.stop_listening(GRACE_SECONDS)
         if web is not None:
             await web.close()
-        await host.close()
+        await server.close()
         if spans is not None:
             tracing.close(spans)
     return Restart() if restarts and not stop.is_set() else 0
@@ -179,32 +179,32 @@ async def _open_data_dir(bootstrap: Bootstrap, lease_ms: int) -> DataDir:
     return datadir
 
 
-def _ended(failure: BaseException, context: ExitContext) -> int:
-    """Print the reason and what to do about it; return the exit code."""
+def _report_failure(failure: BaseException, context: ExitContext) -> int:
+    """Print the exit message for a fatal error, and return the exit code."""
     print(f"raftsql serve: {exit_message(failure, context)}", file=sys.stderr)
     return exit_code(failure)
 
 
-def _start_web(host: NodeServer) -> Web:
-    from raftsql.server.web import Web  # Its libraries are only imported if there are pages.
+def _start_web(server: NodeServer) -> HttpServer:
+    from raftsql.server.web import HttpServer  # Imported here because most nodes do not serve HTTP.
 
-    web = Web(host, host.settings.http)
+    web = HttpServer(server, server.settings.http)
     web.start()
-    log.info("metrics and health are served on http://%s", host.settings.http)
+    log.info("serving metrics and health checks on http://%s", server.settings.http)
     return web
 
 
 async def _unless_stopped(work: Awaitable[T], stop: asyncio.Event) -> T | None:
-    """Return the result of the work, or None if the node is asked to stop before."""
+    """Await `work` and return its result, or return None if `stop` is set first."""
     task, stopped = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     try:
         await asyncio.wait({task, stopped}, return_when=asyncio.FIRST_COMPLETED)
         return task.result() if task.done() else None
     finally:
-        for one in (task, stopped):
-            one.cancel()
-            with contextlib.suppress(asyncio.CancelledError, *CANNOT_START):
-                await one
+        for future in (task, stopped):
+            future.cancel()
+            with contextlib.suppress(asyncio.CancelledError, *STARTUP_ERRORS):
+                await future
 
 
 def reload(
@@ -212,27 +212,27 @@ def reload(
     read: Callable[[], Configuration],
     apply: Callable[[ServeSettings], None],
 ) -> None:
-    """Read the settings again, apply those that can change now, and log the others."""
+    """Reload the settings, apply the reloadable ones, and log those that need a restart."""
     try:
-        found = read()
-    except BadSettings as error:
-        log.error("the settings stay as they are: %s", error)
+        configuration = read()
+    except SettingsError as error:
+        log.error("cannot reload the settings, so the current ones stay in effect: %s", error)
         return
-    for warning in found.warnings:
+    for warning in configuration.warnings:
         log.warning("%s", warning)
-    settings, changed, later = after_reload(running, found.settings)
+    settings, changed, need_restart = merge_reloaded(running, configuration.settings)
     apply(settings)
-    log.info("the settings were read again; changed: %s", ", ".join(changed) or "nothing")
-    if later:
-        log.warning("changed too, but in force only after a restart: %s", ", ".join(later))
+    log.info("reloaded the settings; changed: %s", ", ".join(changed) or "nothing")
+    if need_restart:
+        log.warning("these changed settings require a restart: %s", ", ".join(need_restart))
 
 
 NOTIFY_SECONDS: Final = 0.05
-"""The time for a message to systemd. If systemd is blocked, the event loop goes on."""
+"""The timeout for a notification, so that a blocked systemd cannot stall the event loop."""
 
 
 class Systemd:
-    """The connection to systemd, if it has started the process."""
+    """A client for the sd_notify protocol. It does nothing unless systemd started the process."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._address = environment.get("NOTIFY_SOCKET", "").replace("@", "\0", 1)
@@ -240,7 +240,7 @@ class Systemd:
         self._timer: asyncio.TimerHandle | None = None
 
     def notify(self, *lines: str) -> None:
-        """Send a message; it may be lost."""
+        """Send a notification on a best-effort basis."""
         if not self._address:
             return
         try:
@@ -249,10 +249,10 @@ class Systemd:
                 connection.connect(self._address)
                 connection.send("\n".join(lines).encode())
         except OSError as error:
-            log.warning("systemd can't be notified: %s", error)
+            log.warning("cannot notify systemd: %s", error)
 
     def feed_watchdog(self) -> None:
-        """Report that the event loop runs, twice in each period of the watchdog."""
+        """Notify the watchdog that the event loop is running, twice per watchdog period."""
         if self._alive_seconds:
             self.notify("WATCHDOG=1")
             loop = asyncio.get_running_loop()

@@ -1,8 +1,8 @@
-"""The settings of a node, with type, default and help, from flags, environment and a TOML file.
+"""The settings of a node, read from flags, environment variables and a TOML file.
 
-Flags win over the environment, the environment over the file, the file over defaults. The command
-line, its help and docs/reference/configuration.md are made from SETTINGS: to add a setting, add one line
-there and run `make configuration`.
+Flags take precedence over the environment, the environment over the file, and the file over the
+defaults. The flags, their help text and docs/reference/configuration.md are all generated from the
+fields of `ServeSettings`. To add a setting, add a field and run `make configuration`.
 """
 
 from __future__ import annotations
@@ -24,20 +24,22 @@ from raftsql.replica.timeouts import DEFAULT_TIMEOUTS, MAX_TIMEOUT_MS
 T = TypeVar("T")
 
 
-def address(given: object) -> str:
-    """Read host:port, with both parts."""
-    host, colon, port = str(given).rpartition(":")
-    is_url = "/" in host  # A URL, as in RAFTSQL_URL, is no address of a node.
+def address(raw: object) -> str:
+    """Validate an address of the form host:port."""
+    host, colon, port = str(raw).rpartition(":")
+    is_url = "/" in host  # A likely mistake, because clients take URLs.
     if is_url or not colon or not host or not port.isdigit() or not 0 < int(port) < 65536:
-        raise ValueError(f"{given!r} is not host:port; write it as in 127.0.0.1:4001")
-    return str(given)
+        raise ValueError(f"invalid address: {raw!r}; expected host:port, such as 127.0.0.1:4001")
+    return str(raw)
 
 
-class BadSettings(Exception):
-    """A setting can't be used. The message says which one, and what to do."""
+class SettingsError(Exception):
+    """A setting is invalid. The message names the setting and suggests a fix."""
 
 
 class Setting(msgspec.Struct, frozen=True):
+    """The definition of one setting."""
+
     name: str
     kind: SettingType
     default: Any
@@ -54,12 +56,12 @@ class Setting(msgspec.Struct, frozen=True):
 
 
 def _setting(default: T, kind: SettingType, help: str, *, reloadable: bool = False) -> T:
-    """Define a setting as a field."""
+    """Declare a setting as a dataclass field."""
     return field(default=default, metadata={"kind": kind, "help": help, "reloadable": reloadable})
 
 
 def _reloadable(default: T, kind: SettingType, help: str) -> T:
-    """Define a setting that changes on SIGHUP."""
+    """Declare a setting that a running node reloads on SIGHUP."""
     return _setting(default, kind, help, reloadable=True)
 
 
@@ -67,41 +69,41 @@ DATA_DIR: Final = Path("raftsql-data")
 
 
 class SettingType(msgspec.Struct, frozen=True):
-    """The reader of a value, and the value's name in the help."""
+    """The type of a setting: its parser, and the placeholder for its value in --help."""
 
     read: Callable[[Any], Any]
     metavar: str
 
 
-def whole(unit: str = "", *, least: int = 1, most: int = 1 << 53) -> SettingType:
-    """Return the type of a whole number from `least` to `most`."""
+def integer(unit: str = "", *, minimum: int = 1, maximum: int = 1 << 53) -> SettingType:
+    """Return the setting type for an integer from `minimum` to `maximum`."""
 
-    def read(given: object) -> int:
+    def read(raw: object) -> int:
         try:
-            number = int(str(given))  # As text, so that neither True nor 1.5 passes.
+            number = int(str(raw))  # Going through str rejects True and 1.5.
         except ValueError:
-            what = f"{unit} as a whole number" if unit else "a whole number"
-            raise ValueError(f"{given!r} is no whole number; write {what}") from None
-        if number < least:
-            raise ValueError(f"{number} is too little; write {least} or more")
-        if number > most:
-            raise ValueError(f"{number} is too much; write {most} or less")
+            expected = f"a whole number of {unit}" if unit else "a whole number"
+            raise ValueError(f"invalid value: {raw!r}; expected {expected}") from None
+        if number < minimum:
+            raise ValueError(f"{number} is too small; the minimum is {minimum}")
+        if number > maximum:
+            raise ValueError(f"{number} is too large; the maximum is {maximum}")
         return number
 
     return SettingType(read, "MS" if unit == "milliseconds" else "N")
 
 
-MS: Final = whole("milliseconds")
-SECONDS: Final = whole("seconds")
-ENTRIES: Final = whole("entries")
-BYTES: Final = whole("bytes")
+MS: Final = integer("milliseconds")
+SECONDS: Final = integer("seconds")
+ENTRIES: Final = integer("entries")
+BYTES: Final = integer("bytes")
 
 
 def choice(*names: str) -> SettingType:
-    def read(given: object) -> str:
-        if given not in names:
-            raise ValueError(f"{given!r} is none of them; write {' or '.join(names)}")
-        return str(given)
+    def read(raw: object) -> str:
+        if raw not in names:
+            raise ValueError(f"invalid value: {raw!r}; expected {' or '.join(names)}")
+        return str(raw)
 
     return SettingType(read, "|".join(names))
 
@@ -109,147 +111,196 @@ def choice(*names: str) -> SettingType:
 ADDRESS: Final = SettingType(address, "HOST:PORT")
 
 
-def several_addresses(given: object) -> tuple[str, ...]:
-    """Read addresses that are separated by commas, or a list of them."""
-    parts = given if isinstance(given, list | tuple) else str(given).split(",")
+def address_list(raw: object) -> tuple[str, ...]:
+    """Parse a comma-separated string or a list of addresses."""
+    parts = raw if isinstance(raw, list | tuple) else str(raw).split(",")
     return tuple(address(str(part).strip()) for part in parts if str(part).strip())
 
 
-ADDRESSES: Final = SettingType(several_addresses, "HOST:PORT,...")
+ADDRESSES: Final = SettingType(address_list, "HOST:PORT,...")
 
 FALSE: Final = ("0", "false", "no", "off", "")
 TRUE: Final = ("1", "true", "yes", "on")
 
 
-def boolean(given: object) -> bool:
-    if isinstance(given, bool):
-        return given
-    word = str(given).lower()
+def boolean(raw: object) -> bool:
+    if isinstance(raw, bool):
+        return raw
+    word = str(raw).lower()
     if word not in (*TRUE, *FALSE):
-        raise ValueError(f"{given!r} is neither true nor false; write one of these")
+        raise ValueError(f"invalid value: {raw!r}; expected true or false")
     return word in TRUE
 
 
 SWITCH: Final = SettingType(boolean, "")
-"""Its flag needs no value."""
+"""The type of a boolean setting, whose flag takes no value."""
 
 
-def folder(given: object) -> Path:
-    if not isinstance(given, str | Path) or not str(given):
-        raise ValueError(f"{given!r} is no path; write it in quotes")
-    return Path(given)
+def parse_path(raw: object) -> Path:
+    if not isinstance(raw, str | Path) or not str(raw):
+        raise ValueError(f"invalid path: {raw!r}; expected a non-empty quoted string")
+    return Path(raw)
 
 
-PATH: Final = SettingType(folder, "PATH")
+PATH: Final = SettingType(parse_path, "PATH")
 
 
-def string(given: object) -> str:
-    if not isinstance(given, str):
-        raise ValueError(f"{given!r} is no text; write it in quotes")
-    return given
+def string(raw: object) -> str:
+    if not isinstance(raw, str):
+        raise ValueError(f"invalid value: {raw!r}; expected a quoted string")
+    return raw
 
 
 TEXT: Final = SettingType(string, "TEXT")
-INTEGER: Final = whole(least=-(1 << 31), most=(1 << 31) - 1)
+FILE: Final = SettingType(string, "FILE")
+LOCATION: Final = SettingType(string, "DIR|URL")
+INTEGER: Final = integer(minimum=-(1 << 31), maximum=(1 << 31) - 1)
 
 
 @dataclass(frozen=True, slots=True)
 class ServeSettings:
-    data_dir: Path = _setting(DATA_DIR, PATH, "where the node keeps everything")  # noqa: RUF009
-    listen: str = _setting("127.0.0.1:4001", ADDRESS, "the one port for clients and peers")
-    advertise: str = _setting("", ADDRESS, "the address that others connect to (default: listen)")
-    http: str = _setting("", ADDRESS, "serve /metrics, /livez and /readyz at this address")
-    http_sql: bool = _setting(False, SWITCH, "serve SQL over HTTP at the address of http")
-    console: bool = _setting(False, SWITCH, "serve the console at the address of http")
-    console_idle_seconds: int = _setting(
-        1_800, SECONDS, "a login to the console ends after so long without use"
+    """The values of all settings of `raftsql serve`."""
+
+    data_dir: Path = _setting(  # noqa: RUF009
+        DATA_DIR, PATH, "Directory for the node's database and Raft log"
     )
-    node_id: int | None = _setting(None, whole(), "the node's number; else the cluster gives one")
-    join: tuple[str, ...] = _setting((), ADDRESSES, "nodes of the cluster; may name itself")
+    listen: str = _setting("127.0.0.1:4001", ADDRESS, "Address to listen on for clients and peers")
+    advertise: str = _setting(
+        "", ADDRESS, "Address that clients and peers use to reach this node (default: --listen)"
+    )
+    http: str = _setting("", ADDRESS, "Address of the HTTP server for /metrics, /livez and /readyz")
+    http_sql: bool = _setting(False, SWITCH, "Serve SQL over HTTP on the --http address")
+    console: bool = _setting(False, SWITCH, "Serve the web console on the --http address")
+    console_idle_timeout_seconds: int = _setting(
+        1_800, SECONDS, "Time in seconds after which an idle console session is logged out"
+    )
+    node_id: int | None = _setting(
+        None, integer(), "ID of this node (default: assigned when the node joins)"
+    )
+    join: tuple[str, ...] = _setting(
+        (), ADDRESSES, "Addresses of nodes in the cluster to join, which may include this node"
+    )
     bootstrap_expect: int | None = _setting(
-        None, whole(), "form a cluster once so many, and all of `join`, are there"
+        None, integer(), "Bootstrap a cluster once N nodes, including all in --join, are reachable"
     )
-    learner: bool = _setting(False, SWITCH, "join without a vote, for good")
-    priority: int = _setting(0, INTEGER, "members of higher priority become leader when up to date")
+    learner: bool = _setting(
+        False, SWITCH, "Join as a learner that is not automatically promoted to a voter"
+    )
+    priority: int = _setting(
+        0, INTEGER, "Leadership priority. An up-to-date voter with a higher priority takes over"
+    )
     mode: str = _setting(
-        "pinned", choice("pinned", "strict"), "how SQL with time or randomness is treated"
+        "pinned",
+        choice("pinned", "strict"),
+        "Handling of nondeterministic writes: pinned gives every node the same time and random"
+        " seed, and strict rejects such writes",
     )
-    free_bytes_min: int = _reloadable(
+    min_free_bytes: int = _reloadable(
         2 << 30,
-        whole("bytes", least=0),
+        integer("bytes", minimum=0),
         "Disk space in bytes that writes must leave free, but at most a fifth of the disk",
     )
-    read_workers_max: int = _reloadable(
+    max_read_workers: int = _reloadable(
         16,
-        whole("reads", least=1),
+        integer("reads", minimum=1),
         "Maximum number of reads that run in worker processes concurrently",
     )
-    read_memory_bytes_max: int = _setting(
+    max_read_memory_bytes: int = _setting(
         1 << 30,
-        whole("bytes", least=64 << 20),
-        "Maximum memory of one read worker process in bytes; SQLite may use half",
+        integer("bytes", minimum=64 << 20),
+        "Maximum memory of one read worker process in bytes. SQLite may use half of it",
     )
-    heartbeat_ms: int = _setting(75, MS, "time between two messages of a leader")
-    election_ms: int = _setting(750, MS, "silence after which others campaign")
+    heartbeat_interval_ms: int = _setting(75, MS, "Heartbeat interval in milliseconds")
+    election_timeout_ms: int = _setting(
+        750, MS, "Minimum time in milliseconds without a leader before a voter starts an election"
+    )
     lease_ms: int = _setting(300, MS, "Leader lease duration in milliseconds")
-    drift_ms: int = _setting(
-        30, whole("milliseconds", least=0), "Maximum clock drift per lease in milliseconds"
+    max_drift_ms: int = _setting(
+        30, integer("milliseconds", minimum=0), "Maximum clock drift per lease in milliseconds"
     )
-    log_entries_max: int = _reloadable(200_000, ENTRIES, "the log is shortened when it is longer")
-    log_tail_entries: int = _reloadable(20_000, ENTRIES, "entries that stay for slow followers")
-    log_bytes_max: int = _reloadable(
-        512 << 20, BYTES, "it is shortened too when it takes more; a quarter stays"
+    max_log_entries: int = _reloadable(
+        200_000, ENTRIES, "Compact the Raft log when it exceeds this number of entries"
     )
-    ship_bytes_per_second: int = _setting(64 << 20, BYTES, "bound on sending a snapshot")
+    log_tail_entries: int = _reloadable(
+        20_000, ENTRIES, "Number of entries that log compaction keeps for slow followers"
+    )
+    max_log_bytes: int = _reloadable(
+        512 << 20,
+        BYTES,
+        "Compact the Raft log when it exceeds this size in bytes, keeping at most a quarter",
+    )
+    snapshot_bytes_per_second: int = _setting(
+        64 << 20, BYTES, "Maximum rate in bytes per second for sending a snapshot"
+    )
     restore_bytes_per_second: int = _setting(
-        0, whole("bytes", least=0), "bound on sending a file that is restored; 0: none"
+        0,
+        integer("bytes", minimum=0),
+        "Maximum rate in bytes per second for sending a restored file to peers, or 0 for no limit",
     )
     archive_to: str = _reloadable(
-        "", TEXT, "archive the log here, to restore any moment; a folder or s3://…"
+        "", LOCATION, "Directory or object store URL of the archive for point-in-time recovery"
     )
-    archive_every_seconds: int = _reloadable(
-        10, SECONDS, "how often new writes are sent to the archive"
+    archive_interval_seconds: int = _reloadable(
+        10, SECONDS, "Interval in seconds between uploads of new writes to the archive"
     )
-    archive_keep_days: int = _reloadable(7, whole("days"), "how far back it goes")
-    verify_every_seconds: int = _reloadable(
+    archive_retention_days: int = _reloadable(
+        7, integer("days"), "Number of days for which the archive can restore any point in time"
+    )
+    verify_interval_seconds: int = _reloadable(
         3_600,
-        whole("seconds", least=0),
-        "compare the rows of all nodes so often, with a tenth of a core of each; 0: never",
+        integer("seconds", minimum=0),
+        "Interval in seconds between comparisons of all nodes' checksums, or 0 to disable them",
     )
-    ready_lag_entries: int = _reloadable(
-        1_000, ENTRIES, "so far behind, /readyz still says that the node is ready"
+    max_ready_lag_entries: int = _reloadable(
+        1_000, ENTRIES, "Maximum number of committed but unapplied entries before /readyz fails"
     )
     allow_fingerprint: str = _reloadable(
-        "", TEXT, "accept peers of this other fingerprint, while upgrading"
+        "", TEXT, "Additional SQL fingerprint to accept from peers during a rolling upgrade"
     )
-    tls_cert: str = _setting("", TEXT, "this node's certificate, with those between it and its CA")
-    tls_key: str = _setting("", TEXT, "the certificate's private key")
-    tls_ca: str = _setting("", TEXT, "the CA of the nodes' certificates: peers must have one of it")
-    tls_client_ca: str = _setting("", TEXT, "let in only clients with a certificate of this CA")
-    tls_peer_cert: str = _setting("", TEXT, "another certificate for speaking with peers")
-    tls_peer_key: str = _setting("", TEXT, "its private key")
-    tls_peer_ca: str = _setting("", TEXT, "the CA of peers' certificates, if it is not --tls-ca")
+    tls_cert: str = _setting(
+        "", FILE, "TLS certificate file of this node, including intermediate certificates"
+    )
+    tls_key: str = _setting("", FILE, "Private key file for --tls-cert")
+    tls_ca: str = _setting("", FILE, "CA certificate file for verifying other nodes")
+    tls_client_ca: str = _setting(
+        "", FILE, "CA certificate file for verifying clients, which must then present a certificate"
+    )
+    tls_peer_cert: str = _setting(
+        "", FILE, "TLS certificate file for connections between nodes (default: --tls-cert)"
+    )
+    tls_peer_key: str = _setting("", FILE, "Private key file for --tls-peer-cert")
+    tls_peer_ca: str = _setting(
+        "", FILE, "CA certificate file for verifying peer certificates (default: --tls-ca)"
+    )
     peer_port_offset: int = _setting(
-        1_000, whole(), "with TLS, peers are served at the clients' port plus this"
+        1_000,
+        integer(),
+        "Offset from the client port to the peer port, which is used only with TLS",
     )
     secret_file: str = _setting(
-        "~/.raftsql/secret", TEXT, "the cluster's secret, the same at all nodes; made if missing"
+        "~/.raftsql/secret",
+        FILE,
+        "File with the cluster secret, which must be the same on all nodes. A new node creates the"
+        " file if it is missing",
     )
     auth: str = _setting(
         "auto",
         choice("auto", "on"),
-        "whether callers must be users: once there are any and beyond loopback, or always",
+        "When clients must log in: on means always, and auto means if the cluster has users or the"
+        " node listens on a non-loopback address without --insecure",
     )
-    audit_log: str = _reloadable(
-        "", TEXT, "write the audit log to this file, not to the node's log"
+    audit_log: str = _reloadable("", FILE, "File for the audit log (default: the node's log)")
+    insecure: bool = _setting(
+        False, SWITCH, "Allow listening on a non-loopback address without TLS or users"
     )
-    insecure: bool = _setting(False, SWITCH, "listen beyond loopback without TLS and users")
     log_level: str = _reloadable(
-        "info", choice("debug", "info", "warning", "error"), "what is logged"
+        "info", choice("debug", "info", "warning", "error"), "Minimum severity of log messages"
     )
-    log_format: str = _reloadable("text", choice("text", "json"), "how it is logged")
+    log_format: str = _reloadable("text", choice("text", "json"), "Format of log messages")
     tracing: bool = _setting(
-        False, SWITCH, "record spans of the requests whose clients do; exported by OTEL_*"
+        False,
+        SWITCH,
+        "Record OpenTelemetry spans for traced requests. OTEL_* variables configure the exporter",
     )
     statement_timeout_ms: int = _reloadable(
         DEFAULT_TIMEOUTS.statement_ms, MS, "Maximum execution time of a statement in milliseconds"
@@ -270,41 +321,43 @@ class ServeSettings:
         "Maximum value in milliseconds to which a connection may raise its own timeouts",
     )
     slow_statement_ms: int = _reloadable(
-        1_000, whole("milliseconds", least=0), "log statements that take longer; 0: none"
+        1_000,
+        integer("milliseconds", minimum=0),
+        "Log statements that take longer than this many milliseconds, or 0 to log none",
     )
 
     @property
-    def join_others(self) -> list[str]:
-        """The addresses of `join` without this node's own."""
+    def other_join_addresses(self) -> list[str]:
+        """The addresses in `join`, except for this node's own."""
         return [address for address in self.join if address != self.advertise]
 
 
 SETTINGS: Final = tuple(
-    Setting(one.name, default=one.default, **one.metadata) for one in fields(ServeSettings)
+    Setting(item.name, default=item.default, **item.metadata) for item in fields(ServeSettings)
 )
 
 
 def check(settings: ServeSettings) -> None:
-    """Refuse settings that contradict each other or can't work."""
-    if settings.heartbeat_ms * 2 >= settings.lease_ms:
-        raise BadSettings("lease_ms must be more than two heartbeats: raise it, or heartbeat less")
-    if settings.lease_ms > settings.election_ms:
-        raise BadSettings("lease_ms may not exceed election_ms: a campaign could break a lease")
-    if settings.drift_ms >= settings.lease_ms:
-        raise BadSettings("drift_ms must be less than lease_ms")
+    """Raise SettingsError if the settings conflict with each other or are unsafe."""
+    if settings.heartbeat_interval_ms * 2 >= settings.lease_ms:
+        raise SettingsError("lease_ms must be more than twice heartbeat_interval_ms")
+    if settings.lease_ms > settings.election_timeout_ms:
+        raise SettingsError("lease_ms must not exceed election_timeout_ms")
+    if settings.max_drift_ms >= settings.lease_ms:
+        raise SettingsError("max_drift_ms must be less than lease_ms")
     if settings.bootstrap_expect and settings.bootstrap_expect > 1 and not settings.join:
-        raise BadSettings("--bootstrap-expect needs --join: where are the others to be found?")
+        raise SettingsError("--bootstrap-expect requires --join with the other nodes' addresses")
     if settings.archive_to:
         from raftsql.server.backup_files import BackupFileError, destination
 
         try:
             destination(settings.archive_to)
         except BackupFileError as error:
-            raise BadSettings(f"archive_to: {error}") from error
+            raise SettingsError(f"archive_to: {error}") from error
     if settings.http == settings.listen:
-        raise BadSettings("--http and --listen need a port each")
+        raise SettingsError("--http and --listen must use different addresses")
     _check_http(settings)
-    _check_reach(settings)
+    _check_addresses(settings)
     _check_tls(settings)
 
 
@@ -313,46 +366,48 @@ def _check_http(settings: ServeSettings) -> None:
         return
     flag = "--console" if settings.console else "--http-sql"
     if not settings.http:
-        raise BadSettings(f"{flag} needs --http: at which address is it to be served?")
+        raise SettingsError(f"{flag} requires --http HOST:PORT")
     if not (settings.insecure or settings.tls_cert or is_loopback(settings.http)):
-        raise BadSettings(
-            f"{flag} on {settings.http} would take passwords in the clear: name a certificate "
-            "with --tls-cert, --tls-key and --tls-ca (see docs/operations/security.md), serve it on "
-            "127.0.0.1, or pass --insecure where the network itself is trusted"
+        raise SettingsError(
+            f"{flag} on {settings.http} would accept passwords without encryption. Enable TLS with "
+            "--tls-cert, --tls-key and --tls-ca (see docs/operations/security.md), serve HTTP on "
+            "127.0.0.1, or pass --insecure if the network is trusted"
         )
 
 
 def _check_tls(settings: ServeSettings) -> None:
-    own = {"tls_cert": settings.tls_cert, "tls_key": settings.tls_key}
-    own["tls_ca"] = settings.tls_ca or settings.tls_peer_ca
-    missing = [name for name, value in own.items() if not value]
+    required = {"tls_cert": settings.tls_cert, "tls_key": settings.tls_key}
+    required["tls_ca"] = settings.tls_ca or settings.tls_peer_ca
+    missing = [name for name, value in required.items() if not value]
     others = settings.tls_client_ca or settings.tls_peer_cert or settings.tls_peer_key
-    if missing and (len(missing) < len(own) or others):
-        raise BadSettings(f"TLS needs {', '.join(missing)} too: see docs/operations/security.md")
+    if missing and (len(missing) < len(required) or others):
+        raise SettingsError(
+            f"TLS also requires {', '.join(missing)}; see docs/operations/security.md"
+        )
     if bool(settings.tls_peer_cert) != bool(settings.tls_peer_key):
-        raise BadSettings("tls_peer_cert and tls_peer_key go together: give both, or none")
+        raise SettingsError("tls_peer_cert and tls_peer_key must be set together")
     port = int(settings.listen.rpartition(":")[2])
     if settings.tls_cert and port + settings.peer_port_offset > 65_535:
-        raise BadSettings("peer_port_offset leads beyond the last port: choose a lower port")
+        raise SettingsError("the listen port plus peer_port_offset must not exceed 65535")
 
 
-def _check_reach(settings: ServeSettings) -> None:
+def _check_addresses(settings: ServeSettings) -> None:
     if not (settings.insecure or settings.tls_cert or is_loopback(settings.listen)):
         host = host_of(settings.listen)
-        raise BadSettings(
-            f"{host} can be reached from other machines, and this node has neither TLS nor users: "
-            "name a certificate with --tls-cert, --tls-key and --tls-ca (see docs/operations/security.md), "
-            "listen on 127.0.0.1, or pass --insecure where the network itself is trusted"
+        raise SettingsError(
+            f"cannot listen on {host} without TLS, because other machines can reach it. Enable TLS "
+            "with --tls-cert, --tls-key and --tls-ca (see docs/operations/security.md), listen on "
+            "127.0.0.1, or pass --insecure if the network is trusted"
         )
     if host_of(settings.advertise) in ALL_INTERFACES:
-        raise BadSettings(
-            f"others can't reach {settings.advertise}: name this machine's own address with "
-            "--advertise"
+        raise SettingsError(
+            f"cannot advertise the wildcard address {settings.advertise}; set --advertise to an "
+            "address at which other nodes and clients can reach this node"
         )
 
 
-def demands_users(settings: ServeSettings) -> bool:
-    """Return whether every caller must log in, even before there are users."""
+def requires_login(settings: ServeSettings) -> bool:
+    """Return whether clients must log in even if the cluster has no users yet."""
     local = is_loopback(settings.listen)
     if settings.console or settings.http_sql:
         local = local and is_loopback(settings.http)
@@ -367,7 +422,7 @@ def host_of(address: str) -> str:
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether only this machine can reach a host:port."""
+    """Return whether a host:port address is reachable only from this machine."""
     host = host_of(address)
     if host == "localhost":
         return True
@@ -380,12 +435,14 @@ def is_loopback(address: str) -> bool:
 DEFAULT: Final = "default"
 
 OTHER_VARIABLES: Final = ("CONFIG", "URL")
-"""Variables of raftsql that are not settings of a node."""
+"""The RAFTSQL_* environment variables that are valid but are not node settings."""
 
 _USER_IN_URL: Final = re.compile(r"(?<=://)[^/@]*@")
 
 
 class Configuration(msgspec.Struct, frozen=True):
+    """The resolved settings, with the flag, variable or file that each one came from."""
+
     settings: ServeSettings
     sources: Mapping[str, str]
     warnings: tuple[str, ...] = ()
@@ -393,15 +450,18 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    """Add a flag for every setting; its default is None."""
-    parser.add_argument("--config", type=Path, metavar="FILE", help="a TOML file with settings")
+    """Add a flag for every setting. A flag that is not given is parsed as None."""
+    parser.add_argument(
+        "--config", type=Path, metavar="FILE",
+        help="TOML file with settings (default: $RAFTSQL_CONFIG)",
+    )  # fmt: skip
     parser.add_argument(
         "--print-config", action="store_true",
-        help="print the settings that would be in force and where each comes from, and end",
+        help="Print the effective settings and the source of each, and exit",
     )  # fmt: skip
     for setting in SETTINGS:
-        shown = _shown_default(setting)
-        text = setting.help + (f" (default: {shown})" if shown else "")
+        default_text = _shown_default(setting)
+        text = setting.help + (f" (default: {default_text})" if default_text else "")
         if setting.kind is SWITCH:
             parser.add_argument(setting.flag, action="store_true", default=None, help=setting.help)
         else:
@@ -411,18 +471,19 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def _shown_default(setting: Setting) -> str:
-    return "" if setting.default in (None, (), "", False) else str(setting.default)
+    is_unset = setting.default is False or setting.default in (None, (), "")
+    return "" if is_unset else str(setting.default)
 
 
-def decide(given: argparse.Namespace, environment: Mapping[str, str]) -> Configuration:
-    """Decide the settings: flags first, then environment, file and defaults."""
-    file_name = given.config or environment.get("RAFTSQL_CONFIG")
+def resolve(raw: argparse.Namespace, environment: Mapping[str, str]) -> Configuration:
+    """Resolve the settings from flags, environment, file and defaults. Raises SettingsError."""
+    file_name = raw.config or environment.get("RAFTSQL_CONFIG")
     from_file = _read_file(Path(file_name)) if file_name else {}
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for setting in SETTINGS:
-        if getattr(given, setting.name) is not None:
-            source, value = setting.flag, getattr(given, setting.name)
+        if getattr(raw, setting.name) is not None:
+            source, value = setting.flag, getattr(raw, setting.name)
         elif environment.get(setting.variable):
             source, value = setting.variable, environment[setting.variable]
         elif setting.name in from_file:
@@ -435,36 +496,36 @@ def decide(given: argparse.Namespace, environment: Mapping[str, str]) -> Configu
     settings = ServeSettings(**values)
     if not settings.advertise:
         settings = replace(settings, advertise=settings.listen)
-        sources["advertise"] = "as listen"
+        sources["advertise"] = "same as listen"
     check(settings)
-    return Configuration(settings, sources, tuple(_misspelt_variables(environment)))
+    return Configuration(settings, sources, tuple(_misspelled_variables(environment)))
 
 
 def _read(setting: Setting, value: object, source: str) -> Any:
-    named = source if source in (setting.flag, setting.variable) else f"{setting.name} in {source}"
+    origin = source if source in (setting.flag, setting.variable) else f"{setting.name} in {source}"
     try:
         return setting.kind.read(value)
     except (ValueError, TypeError) as error:
-        raise BadSettings(f"{named}: {error}") from None
+        raise SettingsError(f"{origin}: {error}") from None
 
 
 def _read_file(path: Path) -> dict[str, Any]:
-    import tomllib  # Imported here, because most nodes have no file.
+    import tomllib  # Imported here because most nodes have no configuration file.
 
     try:
         content = tomllib.loads(path.read_text())
     except OSError as error:
-        raise BadSettings(f"the settings in {path} can't be read: {error.strerror}") from error
+        raise SettingsError(f"cannot read {path}: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise BadSettings(f"the settings in {path} can't be read: they are not UTF-8") from error
+        raise SettingsError(f"cannot read {path}: the file is not valid UTF-8") from error
     except tomllib.TOMLDecodeError as error:
-        raise BadSettings(f"{path} is not TOML: {error}") from error
+        raise SettingsError(f"invalid TOML in {path}: {error}") from error
     known = [setting.name for setting in SETTINGS]
     for name in content:
         if name not in known:
-            near = _nearest(name, known) or _nearest(name.replace("-", "_"), known)
-            hint = f"did you mean {near!r}?" if near else "see `raftsql serve --help`"
-            raise BadSettings(f"{path}: there is no setting {name!r}; {hint}")
+            suggestion = _nearest(name, known) or _nearest(name.replace("-", "_"), known)
+            hint = f"did you mean {suggestion!r}?" if suggestion else "see `raftsql serve --help`"
+            raise SettingsError(f"{path}: unknown setting {name!r}; {hint}")
     return content
 
 
@@ -472,18 +533,21 @@ def _nearest(name: str, known: Iterable[str]) -> str:
     return next(iter(difflib.get_close_matches(name, known, 1, 0.8)), "")
 
 
-def _misspelt_variables(environment: Mapping[str, str]) -> Iterable[str]:
-    """Yield warnings of variables with nearly the name of a setting. Others may belong to another
-    program: Kubernetes sets RAFTSQL_PORT and similar ones for a service with this name."""
+def _misspelled_variables(environment: Mapping[str, str]) -> Iterable[str]:
+    """Yield a warning for each RAFTSQL_* variable whose name is close to that of a setting.
+
+    Other unknown variables are ignored. For example, Kubernetes sets RAFTSQL_PORT for a service
+    named raftsql.
+    """
     known = [*(setting.name.upper() for setting in SETTINGS), *OTHER_VARIABLES]
     for variable in environment:
         name = variable.removeprefix("RAFTSQL_")
-        if name != variable and name not in known and (near := _nearest(name, known)):
-            yield f"{variable} in the environment is no setting; did you mean RAFTSQL_{near}?"
+        if name != variable and name not in known and (suggestion := _nearest(name, known)):
+            yield f"unknown environment variable {variable}; did you mean RAFTSQL_{suggestion}?"
 
 
-def printed(configuration: Configuration) -> str:
-    """Return the current settings as a file, with the source of each."""
+def format_configuration(configuration: Configuration) -> str:
+    """Format the settings as a TOML file, with the source of each one in a comment."""
     lines = [_line(setting, configuration) for setting in SETTINGS]
     width = max(len(line) for line, _ in lines)
     return "\n".join(f"{line:{width}}  # {source}" for line, source in lines)
@@ -500,36 +564,38 @@ def _line(setting: Setting, configuration: Configuration) -> tuple[str, str]:
 
 
 def as_toml(value: object) -> str:
-    """Return a value in the syntax of TOML. Its strings and lists are those of JSON, except for
-    surrogates."""
+    """Format a value as TOML. JSON has the same syntax, as long as non-ASCII is not escaped."""
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
-def after_reload(
+def merge_reloaded(
     running: ServeSettings, wanted: ServeSettings
 ) -> tuple[ServeSettings, list[str], list[str]]:
-    """Return the settings that a running node can use now, the names of those that have changed,
-    and of those that need a restart."""
-    now: dict[str, Any] = {}
-    later = []
+    """Merge newly read settings into those of a running node.
+
+    Return the merged settings, the names of the settings that changed, and the names of the changed
+    settings that require a restart.
+    """
+    changed: dict[str, Any] = {}
+    need_restart = []
     for setting in SETTINGS:
         value = getattr(wanted, setting.name)
         if value != getattr(running, setting.name):
             if setting.reloadable:
-                now[setting.name] = value
+                changed[setting.name] = value
             else:
-                later.append(setting.name)
-    return replace(running, **now), list(now), later
+                need_restart.append(setting.name)
+    return replace(running, **changed), list(changed), need_restart
 
 
 def table() -> str:
     """Return the settings as a Markdown table for docs/reference/configuration.md."""
-    rows = ["| setting | what it is | default | reload |", "|---|---|---|---|"]
+    rows = ["| Setting | Description | Default | Reloadable |", "|---|---|---|---|"]
     for setting in SETTINGS:
-        shown = _shown_default(setting)
-        default = f"`{shown}`" if shown else ("off" if setting.kind is SWITCH else "")
+        default_text = _shown_default(setting)
+        default = f"`{default_text}`" if default_text else ("off" if setting.kind is SWITCH else "")
         help_text = setting.help
-        if ":" in setting.kind.metavar or "|" in setting.kind.metavar:  # N or TEXT tells nothing.
+        if ":" in setting.kind.metavar or "|" in setting.kind.metavar:  # Skip N, TEXT and the like.
             help_text += f" ({setting.kind.metavar})"
         help_text = help_text.replace("|", r"\|")
         reload = "yes" if setting.reloadable else ""

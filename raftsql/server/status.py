@@ -1,9 +1,10 @@
-"""A node's state, described once.
+"""The status of a node, and its liveness and readiness checks.
 
-`raftsql status --json` prints a `NodeStatus`, the console shows it, and the metrics add counters to
-it. /livez and /readyz ask the functions that fill its fields `alive` and `ready`. A node is alive
-unless its replica has failed. It is ready when it belongs to a cluster with a known leader, its
-database is nearly up to date and waits for no file, and it is not about to stop.
+`NodeStatus` is the single source for `raftsql status`, the console and most metrics.
+
+A node is alive (/livez) unless its replica has failed. A node is ready (/readyz) if it belongs to a
+cluster with a known leader, its database is nearly up to date and is not waiting for a file, and it
+is not shutting down.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from raftsql.sql.commands import USER_SHIFT
 if TYPE_CHECKING:
     from raftsql.server.node import NodeServer
 
-STATEMENT_MAX: Final = 500
-"""Characters of a statement that the status shows."""
+MAX_STATUS_CHARACTERS: Final = 500
+"""Maximum number of characters of a statement that the status shows."""
 
 
 class MemberStatus(Struct):
@@ -43,26 +44,28 @@ class MemberStatus(Struct):
     voter: bool
     priority: int
     leader: bool
-    match: int | None
-    flow: str | None
-    heard_ms_ago: int | None
+    match_index: int | None
+    replication_state: str | None
+    last_contact_ms: int | None
     version: str | None
 
 
-class WriterHolder(Struct):
+class WriteLockHolder(Struct):
+    """The transaction that holds the write lock."""
+
     transaction: int
     user: str | None
     client: str
     held_seconds: float
-    others_waiting: int
-    others_waited_seconds: float
+    blocked_writers: int
+    blocked_seconds: float
     statement: str
 
 
 class NodeStatus(Struct, kw_only=True):
-    """A node's state. The defaults are those of a node that belongs to no cluster yet.
+    """The state of a node. The defaults describe a node that has not joined a cluster yet.
 
-    The fields are those of `StatusReply` in admin.proto, which documents them.
+    The fields are those of `StatusResponse` in admin.proto, which documents them.
     """
 
     node_id: int | None = None
@@ -81,28 +84,28 @@ class NodeStatus(Struct, kw_only=True):
     commit_index: int = 0
     applied_index: int = 0
     applying_seconds: float = 0.0
-    lease: bool = False
+    lease_valid: bool = False
     transferring_to: int | None = None
     age_ms: int | None = None
-    writes_waiting: int = 0
-    reads_waiting: int = 0
+    pending_writes: int = 0
+    pending_reads: int = 0
     transactions_open: int = 0
     transactions_waiting: int = 0
-    writer_held_by: WriterHolder | None = None
+    write_lock_holder: WriteLockHolder | None = None
     database_bytes: int = 0
     wal_bytes: int = 0
     journal_bytes: int = 0
     sessions: int = 0
     compactions: int = 0
-    waits_for: str | None = None
-    repairs: str | None = None
+    waiting_for: str | None = None
+    repair_reason: str | None = None
     failure: str | None = None
     members: list[MemberStatus] = []
     removed: list[int] = []
 
     alive: bool = True
     ready: bool = False
-    unready_because: str | None = None
+    unready_reason: str | None = None
     uptime_seconds: int = 0
     http: str | None = None
     console: str | None = None
@@ -110,35 +113,35 @@ class NodeStatus(Struct, kw_only=True):
     statements: dict[str, Any] = {}
     certificates_valid_until: dict[str, datetime] = {}
     archive: dict[str, Any] | None = None
-    verified: dict[str, Any] | None = None
+    last_verify: dict[str, Any] | None = None
 
 
-def describe(host: NodeServer) -> NodeStatus:
-    """Return a node's status; it needs neither a leader nor a quorum."""
-    address = host.settings.advertise
-    if host.replica_loop is None:
-        status = NodeStatus(address=address, waits_for=host.bootstrap.waits_for)
+def describe(server: NodeServer) -> NodeStatus:
+    """Return a node's status. This works without a leader or a quorum."""
+    address = server.settings.advertise
+    if server.replica_loop is None:
+        status = NodeStatus(address=address, waiting_for=server.bootstrap.waiting_for)
     else:
-        status = status_of(host.replica_loop, address)
-    status.alive = not failure(host)
-    status.unready_because = unready_reason(host) or None
-    status.ready = status.unready_because is None
-    status.uptime_seconds = round(time.time() - host.started_at)
-    status.http = host.settings.http or None
-    status.console = console_url(host) or None
+        status = replica_status(server.replica_loop, address)
+    status.alive = not failure(server)
+    status.unready_reason = unready_reason(server) or None
+    status.ready = status.unready_reason is None
+    status.uptime_seconds = round(time.time() - server.started_at)
+    status.http = server.settings.http or None
+    status.console = console_url(server) or None
     status.memory_bytes = _resident_bytes()
-    status.statements = _statements(host.clients.request_metrics)
-    status.certificates_valid_until = host.tls.valid_until()
-    status.archive = host.archiver.status() if host.archiver is not None else None
-    status.verified = host.admin.verified
+    status.statements = _statements(server.clients.request_metrics)
+    status.certificates_valid_until = server.tls.valid_until()
+    status.archive = server.archiver.status() if server.archiver is not None else None
+    status.last_verify = server.admin.verified
     return status
 
 
-def status_of(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
-    """Return the replica's part of the status, from memory and the sizes of its files."""
+def replica_status(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
+    """Return the part of the status that describes the replica, without querying the database."""
     status, replica, stores = replica_loop.node.status(), replica_loop.replica, replica_loop.stores
     leader = status.membership.members.get(status.leader)
-    held = replica.scheduler.holder
+    holder = replica.scheduler.holder
     return NodeStatus(
         node_id=status.node,
         address=address,
@@ -153,21 +156,21 @@ def status_of(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
         commit_index=status.committed,
         applied_index=status.applied,
         applying_seconds=round(replica_loop.applier.running_seconds, 1),
-        lease=status.lease_valid,
+        lease_valid=status.lease_valid,
         transferring_to=status.transferring_to or None,
         age_ms=replica.reads.age_ms(),
-        writes_waiting=len(replica.writes),
-        reads_waiting=len(replica.reads),
+        pending_writes=len(replica.writes),
+        pending_reads=len(replica.reads),
         transactions_open=len(replica.scheduler.transactions),
         transactions_waiting=len(replica.scheduler.waiting),
-        writer_held_by=holder_status(replica_loop, held) if held else None,
+        write_lock_holder=holder_status(replica_loop, holder) if holder else None,
         database_bytes=_size(stores.database),
         wal_bytes=stores.machine.wal_bytes,
         journal_bytes=sum(_size(path) for path in stores.datadir.journal.iterdir()),
         sessions=len(stores.machine.sessions.clients),
         compactions=replica_loop.log_compaction.compactions,
-        waits_for=replica_loop.installer.waits_for or None,
-        repairs=replica_loop.repair.reason or None,
+        waiting_for=replica_loop.installer.waiting_for or None,
+        repair_reason=replica_loop.repair.reason or None,
         failure=str(replica_loop.failure) if replica_loop.failure else None,
         members=member_statuses(replica_loop, status),
         removed=list(status.membership.removed),
@@ -175,68 +178,68 @@ def status_of(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
 
 
 def member_statuses(replica_loop: ReplicaLoop, status: Status) -> list[MemberStatus]:
-    """Return the members, the versions they run, and their progress if this node leads."""
-    found = []
+    """Return the members and their versions. On the leader, include their replication progress."""
+    members = []
     versions = {**replica_loop.transport.versions, status.node: raftsql.__version__}
     for node, member in sorted(status.membership.members.items()):
         peer, is_self = status.peers.get(node), node == status.node
-        found.append(
+        members.append(
             MemberStatus(
                 node_id=node,
                 address=member.address,
                 voter=member.voter,
                 priority=member.priority,
                 leader=node == status.leader,
-                match=status.last.index if is_self else peer and peer.match,
-                flow=peer and str(peer.state),
-                heard_ms_ago=0 if is_self else peer and peer.heard_ms_ago,
+                match_index=status.last.index if is_self else peer and peer.match,
+                replication_state=peer and str(peer.state),
+                last_contact_ms=0 if is_self else peer and peer.last_contact_ms,
                 version=versions.get(node) or None,
             )
         )
-    return found
+    return members
 
 
-def holder_status(replica_loop: ReplicaLoop, held: Holder) -> WriterHolder:
-    transaction, hold = held
+def holder_status(replica_loop: ReplicaLoop, holder: Holder) -> WriteLockHolder:
+    transaction, hold = holder
     held_ms = replica_loop.node.now - hold.since_ms
-    user = replica_loop.machine.access.numbered(transaction.settings >> USER_SHIFT)
-    return WriterHolder(
+    user = replica_loop.machine.access.user_by_number(transaction.settings >> USER_SHIFT)
+    return WriteLockHolder(
         transaction=hold.number,
         user=user.name if user else None,
         client=transaction.client,
         held_seconds=round(held_ms / 1000, 1),
-        others_waiting=replica_loop.replica.scheduler.kept_waiting,
-        others_waited_seconds=round(hold.waited_ms / 1000, 1),
-        statement=on_one_line(shortened(transaction.statement, STATEMENT_MAX)),
+        blocked_writers=replica_loop.replica.scheduler.kept_waiting,
+        blocked_seconds=round(hold.waited_ms / 1000, 1),
+        statement=printable_line(shortened(transaction.statement, MAX_STATUS_CHARACTERS)),
     )
 
 
-def on_one_line(text: str) -> str:
-    """Return a client's text in a form that is safe for a terminal."""
-    return "".join(sign if sign.isprintable() else "?" for sign in " ".join(text.split()))
+def printable_line(text: str) -> str:
+    """Make text from a client safe for a terminal: one line, without control characters."""
+    return "".join(char if char.isprintable() else "?" for char in " ".join(text.split()))
 
 
 def _size(path: Path) -> int:
-    """Return a file's size, or 0 if it was removed meanwhile."""
+    """Return a file's size in bytes, or 0 if the file has been removed."""
     try:
         return path.stat().st_size
     except FileNotFoundError:
         return 0
 
 
-def failure(host: NodeServer) -> str:
-    """Return why the node has stopped working, or an empty string."""
-    error = host.replica_loop.failure if host.replica_loop is not None else None
+def failure(server: NodeServer) -> str:
+    """Return the reason why the node has failed, or an empty string if it is alive."""
+    error = server.replica_loop.failure if server.replica_loop is not None else None
     return "" if error is None else f"the node has stopped: {error}"
 
 
-def unready_reason(host: NodeServer) -> str:
-    """Return why the node should get no requests now, or an empty string."""
-    replica_loop = host.replica_loop
+def unready_reason(server: NodeServer) -> str:
+    """Return the reason why the node is not ready for requests, or an empty string."""
+    replica_loop = server.replica_loop
     if replica_loop is None:
-        return f"the node belongs to no cluster yet: it {host.bootstrap.waits_for}"
+        return f"the node has not joined a cluster yet: waiting for {server.bootstrap.waiting_for}"
     if replica_loop.failure is not None:
-        return failure(host)
+        return failure(server)
     node = replica_loop.node
     if node.is_leaving:
         return "the node is stopping"
@@ -244,24 +247,26 @@ def unready_reason(host: NodeServer) -> str:
         return "the node was removed from the cluster"
     if replica_loop.repair.reason:
         return replica_loop.repair.reason
-    if host.peer_service.foreign_cluster_warning:
-        return host.peer_service.foreign_cluster_warning
+    if server.peer_service.foreign_cluster_warning:
+        return server.peer_service.foreign_cluster_warning
     if node.leader == NO_NODE:
         return "no leader is known"
     lag = node.log.committed - node.log.applied
-    if lag > host.settings.ready_lag_entries:
-        return f"the database is {lag} entries behind what is committed"
+    if lag > server.settings.max_ready_lag_entries:
+        return f"the database is {lag} entries behind the commit index"
     if node.installing is not None:
         return "a snapshot is being installed"
-    if replica_loop.installer.waits_for:
-        return f"the database waits for {replica_loop.installer.waits_for}"
+    if replica_loop.installer.waiting_for:
+        return f"the database is waiting for {replica_loop.installer.waiting_for}"
     return ""
 
 
-def console_url(host: NodeServer) -> str:
-    """Return the URL of this node's console, or an empty string. A console that listens on all
-    addresses is named by the node's own."""
-    settings = host.settings
+def console_url(server: NodeServer) -> str:
+    """Return the URL of the node's console, or an empty string if the console is disabled.
+
+    If the console listens on a wildcard address, the URL uses the advertised host.
+    """
+    settings = server.settings
     if not settings.console:
         return ""
     name, _, port = settings.http.rpartition(":")
@@ -272,7 +277,7 @@ def console_url(host: NodeServer) -> str:
 
 def _resident_bytes() -> int | None:
     try:
-        # Unbuffered, since an open console asks every member each second.
+        # Unbuffered for speed: an open console requests every member's status once a second.
         with open("/proc/self/statm", "rb", buffering=0) as file:
             pages = int(file.read(100).split()[1])
     except (OSError, ValueError, IndexError):
@@ -281,8 +286,7 @@ def _resident_bytes() -> int | None:
 
 
 def _statements(request_metrics: RequestMetrics) -> dict[str, Any]:
-    """Return the numbers of statements since the start, and the writes' durations in buckets that
-    double."""
+    """Return the numbers of successful reads and writes, and a histogram of write latency."""
     request_metrics.settle()
     written = [request_metrics.cells[kind][Outcome.DONE] for kind in (Kind.WRITE, Kind.COMMIT)]
     return {

@@ -1,6 +1,6 @@
-"""The export of a node's OpenTelemetry spans, configured by the OTEL_* environment variables.
+"""Export of a node's OpenTelemetry spans, configured by the OTEL_* environment variables.
 
-The package is optional and only imported if tracing is switched on.
+OpenTelemetry is an optional dependency, and is imported only if tracing is enabled.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import raftsql
-from raftsql.server.settings import BadSettings
+from raftsql.server.settings import SettingsError
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
@@ -19,29 +19,29 @@ if TYPE_CHECKING:
 
     from raftsql.net.tracing import Tracing
 
-FLUSH_SECONDS_MAX: Final = 2.0
-"""The time that a stopping node waits for a collector, which may be gone."""
+FLUSH_TIMEOUT_SECONDS: Final = 2.0
+"""Maximum time that a stopping node waits to export spans, in case the collector is down."""
 
 _PROTOCOLS: Final = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
 
 _INSTALL: Final = "install the extra: pip install 'raftsql[opentelemetry]'"
 
 
-def provider_of(address: str, environment: Mapping[str, str] = os.environ) -> TracerProvider:
-    """Return the provider of a node's spans, with its exporter. Raises BadSettings."""
+def create_provider(address: str, environment: Mapping[str, str] = os.environ) -> TracerProvider:
+    """Create the node's tracer provider and its exporter. Raises SettingsError."""
     try:
         from opentelemetry.sdk.resources import OTELResourceDetector, Resource
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
-        raise BadSettings(f"tracing needs OpenTelemetry ({error}); {_INSTALL}") from error
-    own = {
+        raise SettingsError(f"tracing requires OpenTelemetry ({error}); {_INSTALL}") from error
+    defaults = {
         "service.name": "raftsql",
         "service.version": raftsql.__version__,
         "service.instance.id": address,
     }
-    # The operator's names win over the program's own.
-    resource = Resource.create({**own, **OTELResourceDetector().detect().attributes})
+    # Attributes from the environment take precedence over the defaults.
+    resource = Resource.create({**defaults, **OTELResourceDetector().detect().attributes})
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     exporter = _exporter(environment)
     if exporter is not None:
@@ -61,25 +61,27 @@ def _exporter(environment: Mapping[str, str]) -> SpanExporter | None:
         ).strip()
         if protocol not in _PROTOCOLS:
             known = " or ".join(_PROTOCOLS)
-            raise BadSettings(f"OTEL_EXPORTER_OTLP_PROTOCOL={protocol}: write {known}")
+            raise SettingsError(
+                f"invalid OTEL_EXPORTER_OTLP_PROTOCOL: {protocol!r}; expected {known}"
+            )
         name = _PROTOCOLS[protocol]
     from importlib.metadata import entry_points  # Slow to load, and not needed without tracing.
 
-    found = entry_points(group="opentelemetry_traces_exporter", name=name)
-    if not found:
-        raise BadSettings(f"OTEL_TRACES_EXPORTER={name}: there is no such exporter; {_INSTALL}")
-    exporter: SpanExporter = next(iter(found)).load()()
+    plugins = entry_points(group="opentelemetry_traces_exporter", name=name)
+    if not plugins:
+        raise SettingsError(f"unknown exporter in OTEL_TRACES_EXPORTER: {name!r}; {_INSTALL}")
+    exporter: SpanExporter = next(iter(plugins)).load()()
     return exporter
 
 
-def tracing_of(provider: TracerProvider, node: Callable[[], int]) -> Tracing:
+def create_tracing(provider: TracerProvider, node: Callable[[], int]) -> Tracing:
     from raftsql.net.tracing import Tracing
 
     return Tracing(provider, raftsql.__version__, node)
 
 
 def close(provider: TracerProvider) -> None:
-    """Export the last spans, for a bounded time."""
-    thread = threading.Thread(target=provider.shutdown, name="last spans", daemon=True)
+    """Export the remaining spans, waiting at most FLUSH_TIMEOUT_SECONDS."""
+    thread = threading.Thread(target=provider.shutdown, name="span export", daemon=True)
     thread.start()
-    thread.join(FLUSH_SECONDS_MAX)
+    thread.join(FLUSH_TIMEOUT_SECONDS)

@@ -1,7 +1,7 @@
-"""The HTTP pages of a node: /metrics, /livez and /readyz, the console, and SQL over HTTP.
+"""The HTTP server of a node: /metrics, /livez, /readyz, the console and SQL over HTTP.
 
-They run in the node's event loop, so /livez shows that the loop turns (decision 0140). The limits
-that uvicorn has no setting for are in `http_connections`.
+The server runs on the node's event loop, so a response from /livez proves that the loop is not
+blocked (decision 0140). `http_connections` adds the limits that uvicorn has no settings for.
 """
 
 from __future__ import annotations
@@ -32,32 +32,36 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftsql.server")
 
 STOP_SECONDS = 1
-"""The time for running requests when the node stops."""
+"""The grace period for running requests when the node stops."""
 
 KEEP_ALIVE_SECONDS = 60
-"""The time for an idle connection. Clients end theirs sooner, so that none sends a request on one
-that this node has just closed."""
+"""The timeout for idle connections. It is longer than that of common clients, so that a client does
+not send a request on a connection that the node has just closed."""
 
 MAX_HEADER_BYTES: Final = 64 << 10
 """Maximum size of a request line and its headers."""
 
-CONNECTIONS_MAX = 100
+MAX_PROBE_CONNECTIONS = 100
+"""Maximum number of connections if the port serves only metrics and health checks."""
 
-PAGES_MAX = 1_000
-"""With a console or SQL, each page or client has a connection, and must not exclude a probe."""
+MAX_CLIENT_CONNECTIONS = 1_000
+"""Maximum number of connections if the console or SQL over HTTP is enabled. The limit is higher so
+that their clients do not crowd out health checks."""
 
 
-def application(host: NodeServer, console: Console | None, sql: Api | None) -> ASGIApp:
+def application(node: NodeServer, console: Console | None, sql: Api | None) -> ASGIApp:
+    """Return the ASGI application that routes all requests on the HTTP port."""
+
     async def livez(_: Request) -> Response:
-        return _verdict(failure(host), "alive")
+        return _health_response(failure(node), "alive")
 
     async def readyz(_: Request) -> Response:
-        return _verdict(unready_reason(host), "ready")
+        return _health_response(unready_reason(node), "ready")
 
     async def metrics(_: Request) -> Response:
-        return PlainTextResponse(host.metrics(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+        return PlainTextResponse(node.metrics(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
-    pages = Starlette(
+    routes = Starlette(
         routes=[
             Route("/livez", livez),
             Route("/readyz", readyz),
@@ -67,25 +71,25 @@ def application(host: NodeServer, console: Console | None, sql: Api | None) -> A
         ]
     )
     if sql is None:
-        return pages
+        return routes
     endpoints = sql.endpoints
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        # Starlette's routing would cost as many calls as a read.
-        await endpoints.get(scope["path"], pages)(scope, receive, send)
+        # Bypass Starlette's router for SQL, because routing costs about as much as a read.
+        await endpoints.get(scope["path"], routes)(scope, receive, send)
 
     return serve
 
 
-def _verdict(problem: str, healthy: str) -> Response:
+def _health_response(problem: str, healthy: str) -> Response:
     return PlainTextResponse(f"{problem or healthy}\n", 503 if problem else 200)
 
 
-class Web:
+class HttpServer:
     """The HTTP server of a node, from `start` to `close`."""
 
-    def __init__(self, host: NodeServer, address: str) -> None:
-        """Bind the port. Raises OSError if that is not possible."""
+    def __init__(self, node: NodeServer, address: str) -> None:
+        """Bind the port. Raises OSError."""
         name, _, port = address.rpartition(":")
         try:
             self._socket = socket.create_server(
@@ -93,15 +97,15 @@ class Web:
                 family=socket.AF_INET6 if ":" in name else socket.AF_INET,
             )
         except OSError as error:
-            raise OSError(error.errno, f"--http {address} can't be had: {error.strerror}") from None
-        self.console, self.sql = _services(host)
-        self._services = [each for each in (self.console, self.sql) if each is not None]
+            raise OSError(error.errno, f"cannot listen on {address}: {error.strerror}") from None
+        self.console, self.sql = _services(node)
+        self._services = [enabled for enabled in (self.console, self.sql) if enabled is not None]
         tls = None
-        if self._services and host.settings.tls_cert:
-            tls = client_certificates(host.settings, HTTP1).server_context
-        max_connections = PAGES_MAX if self._services else CONNECTIONS_MAX
+        if self._services and node.settings.tls_cert:
+            tls = client_certificates(node.settings, HTTP1).server_context
+        max_connections = MAX_CLIENT_CONNECTIONS if self._services else MAX_PROBE_CONNECTIONS
         self._connections = HttpConnections(max_connections, tls)
-        app = self._connections.middleware(application(host, self.console, self.sql))
+        app = self._connections.middleware(application(node, self.console, self.sql))
         self._server = uvicorn.Server(_config(app, self._connections, max_connections))
         self._task: asyncio.Task[None] | None = None
 
@@ -111,7 +115,7 @@ class Web:
         self._task = asyncio.create_task(self._serve())
 
     async def _serve(self) -> None:
-        """Serve the pages. An error here does not stop the node."""
+        """Run uvicorn. An error in the HTTP server is logged and does not stop the node."""
         # `serve` begins by replacing the signal handlers. The node must keep them, because it
         # serves HTTP until its clients have finished.
         handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
@@ -119,10 +123,10 @@ class Web:
         try:
             await self._server.serve(sockets=[self._socket])
         except Exception:
-            log.exception("the pages are not served any more")
+            log.exception("the HTTP server has stopped")
 
     async def close(self) -> None:
-        # Unfinished answers at the stop are no news for an operator.
+        # Interrupted responses are expected at shutdown, so do not log them.
         logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)
         self._server.should_exit = True
         for service in self._services:
@@ -163,15 +167,15 @@ def _restore_signal_handlers(handlers: dict[signal.Signals, Any]) -> None:
             signal.signal(number, handler)
 
 
-def _services(host: NodeServer) -> tuple[Console | None, Api | None]:
-    """Return the console and SQL over HTTP. They are only imported if they are switched on."""
+def _services(node: NodeServer) -> tuple[Console | None, Api | None]:
+    """Create the console and the SQL API. Each is imported and created only if it is enabled."""
     console = sql = None
-    if host.settings.console:
+    if node.settings.console:
         from raftsql.console.app import Console
 
-        console = Console(host)
-    if host.settings.http_sql:
+        console = Console(node)
+    if node.settings.http_sql:
         from raftsql.http.api import Api
 
-        sql = Api(host)
+        sql = Api(node)
     return console, sql
