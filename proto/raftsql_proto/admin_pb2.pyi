@@ -24,7 +24,7 @@ class ReplicationState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REPLICATION_STATE_UNSPECIFIED: _ClassVar[ReplicationState]
     REPLICATION_STATE_PROBING: _ClassVar[ReplicationState]
     REPLICATION_STATE_REPLICATING: _ClassVar[ReplicationState]
-    REPLICATION_STATE_SHIPPING: _ClassVar[ReplicationState]
+    REPLICATION_STATE_SNAPSHOT: _ClassVar[ReplicationState]
 NODE_ROLE_UNSPECIFIED: NodeRole
 NODE_ROLE_LEADER: NodeRole
 NODE_ROLE_FOLLOWER: NodeRole
@@ -34,7 +34,7 @@ NODE_ROLE_REMOVED: NodeRole
 REPLICATION_STATE_UNSPECIFIED: ReplicationState
 REPLICATION_STATE_PROBING: ReplicationState
 REPLICATION_STATE_REPLICATING: ReplicationState
-REPLICATION_STATE_SHIPPING: ReplicationState
+REPLICATION_STATE_SNAPSHOT: ReplicationState
 
 class StatusRequest(_message.Message):
     __slots__ = ()

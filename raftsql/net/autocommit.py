@@ -110,7 +110,7 @@ class Autocommit:
                     if is_script
                     else ""
                 )
-                reply.refused(ErrorCode.PERMISSION_DENIED, denial + hint)
+                reply.rejected(ErrorCode.PERMISSION_DENIED, denial + hint)
                 return
             settings = identity.with_user(settings, run)
         uses_counters = admitted.uses_counters or machine.statements.schema.uses_counters

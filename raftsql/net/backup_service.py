@@ -65,7 +65,7 @@ class Backups:
         self._replica_loop = replica_loop
         self._running = 0
         self._number = 0
-        for leftover in replica_loop.stores.datadir.folder.glob("backup-*.copy"):
+        for leftover in replica_loop.stores.datadir.directory.glob("backup-*.copy"):
             leftover.unlink(missing_ok=True)
 
     async def stream(self, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
@@ -127,7 +127,7 @@ class _Job:
 
     def __init__(self, replica_loop: ReplicaLoop, number: int) -> None:
         self._replica_loop = replica_loop
-        self.target = replica_loop.stores.datadir.folder / f"backup-{number}.copy"
+        self.target = replica_loop.stores.datadir.directory / f"backup-{number}.copy"
         self.last_index = 0
         self.thread = JobThread("backup")
         self.percent = 0
@@ -198,7 +198,9 @@ async def verify(
                 checksum = await file_transfer.checksum(node, address, index, seconds)
                 return NodeChecksum(node, address, checksum)
         except (NoChecksum, Unreachable) as error:
-            is_local_corruption = is_local and replica_loop.installer.checksums.damage is not None
+            is_local_corruption = (
+                is_local and replica_loop.installer.checksums.corruption is not None
+            )
             corrupted = is_local_corruption or isinstance(error, PeerCorrupted)
             return NodeChecksum(node, address, None, str(error) or "no response", corrupted)
         except TimeoutError:
@@ -214,9 +216,9 @@ async def verify(
     for member in checksums:
         if member.corrupted:
             log.error("node %d is corrupted and must be replaced: %s", member.node, member.problem)
-    if replica_loop.installer.checksums.damage is not None:
+    if replica_loop.installer.checksums.corruption is not None:
         replica_loop.loop.call_later(
-            STOP_SECONDS, replica_loop.fail, replica_loop.installer.checksums.damage
+            STOP_SECONDS, replica_loop.fail, replica_loop.installer.checksums.corruption
         )
     return {"index": index, **report}
 

@@ -35,7 +35,7 @@ from raftsql.net.open_requests import OpenRequests, Responder
 from raftsql.net.responses import ResponseQueue
 from raftsql.net.stream_transactions import StreamTransactions
 from raftsql.replica.requests import Read, RequestError
-from raftsql.replica.watches import WAIT_MS_MAX, Poll
+from raftsql.replica.watches import MAX_POLL_MS, Poll
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import Mode
 from raftsql.sql.commands import ErrorCode, Failed
@@ -288,7 +288,7 @@ class ClientStream:
             short_watch = msgspec.structs.replace(frame, timeout_ms=FORWARDED_WATCH_MS)
             if self._forward(short_watch):
                 return
-        wait_ms = min(frame.timeout_ms or WAIT_MS_MAX, WAIT_MS_MAX)
+        wait_ms = min(frame.timeout_ms or MAX_POLL_MS, MAX_POLL_MS)
         change_filter = ChangeFilter(tuple(dict.fromkeys(frame.tables)), tuple(frame.columns))
         deadline_ms = self._replica_loop.now_ms() + wait_ms
         poll = Poll(

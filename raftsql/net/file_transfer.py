@@ -348,7 +348,7 @@ class FileTransfer:
             async with asyncio.timeout(context.time_remaining() or CHECKSUM_SECONDS):
                 checksum = await checksum_at(self._replica_loop, request.index)
         except NoChecksum as error:
-            damage = self._replica_loop.installer.checksums.damage
+            damage = self._replica_loop.installer.checksums.corruption
             if damage is not None:
                 self._replica_loop.fail(damage)
             return wire.ChecksumResponse(problem=str(error), corrupted=damage is not None)
@@ -513,7 +513,7 @@ class FileTransfer:
 
     async def _send(self, peer: NodeId) -> None:
         replica_loop = self._replica_loop
-        node, needed = replica_loop.node, replica_loop.log_compaction.shipped
+        node, needed = replica_loop.node, replica_loop.log_compaction.sent_snapshots
         try:
             needed[peer] = node.log.base.index  # Pin the log until the snapshot's index is known.
             snapshot = await self.copy()
@@ -530,7 +530,7 @@ class FileTransfer:
                 raise FileMissing(problem)
             node.report_snapshot(peer)
             self._backoffs.pop(peer, None)
-            replica_loop.node_metrics.snapshots_shipped += 1
+            replica_loop.node_metrics.snapshots_sent += 1
             log.info("node %d received the snapshot at index %d", peer, snapshot.last_index)
         except (FileMissing, Unreachable, *COPY_ERRORS) as error:
             log.warning("cannot send a snapshot to node %d: %s", peer, error)

@@ -81,7 +81,9 @@ class LeaderService:
         """Return a component that is set by `attach`. Raises CallRejected if it is still None."""
         if part is None:
             reason = "this node has not joined a cluster yet"
-            raise CallRejected(f"{reason}: {self.waiting_for}" if self.waiting_for else reason)
+            raise CallRejected(
+                f"{reason}: waiting for {self.waiting_for}" if self.waiting_for else reason
+            )
         return part
 
     @property
@@ -228,7 +230,7 @@ class FutureResponder:
     def executing(self) -> None:
         pass
 
-    def refused(self, error_code: ErrorCode, message: str) -> None:
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
         if not self.future.done():
             self.future.set_exception(ProposalFailed(error_code, message))
 

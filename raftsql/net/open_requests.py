@@ -129,7 +129,7 @@ class OpenRequests:
         Responder(self, number).result(encode(result), 0)
 
     def reject(self, number: int, error_code: ErrorCode, message: str) -> None:
-        Responder(self, number).refused(error_code, message)
+        Responder(self, number).rejected(error_code, message)
 
     def cancel(self, number: int, cancel_forwarded: Callable[[frames.Cancel], None]) -> None:
         """Try to cancel a request. The client still gets a response, which may be the normal
@@ -216,9 +216,9 @@ class Responder(msgspec.Struct):
             failed = Failed(ErrorCode.SQL, apsw.SQLITE_TOOBIG, message)
             self.result(encode(failed), index)
         else:
-            self.refused(ErrorCode.OVERLOADED, "this client has too many unread responses")
+            self.rejected(ErrorCode.OVERLOADED, "this client has too many unread responses")
 
-    def refused(self, error_code: ErrorCode, message: str) -> None:
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
         """Send an error. It includes the leader's address, so that the client can retry there."""
         requests = self.requests
         requests.done(self.request, REJECTED)

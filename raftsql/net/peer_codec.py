@@ -37,7 +37,7 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
                 prev_log_index=message.prev.index,
                 prev_log_term=message.prev.term,
                 leader_commit=message.commit,
-                read_sequence=message.probe,
+                read_sequence=message.read_sequence,
             )
             add: Any = append.entries.add
             for entry in message.entries:
@@ -45,7 +45,7 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
             return {"append_entries": append}
         case raft.AppendAccepted():
             accepted = wire.AppendEntriesAccepted(
-                match_index=message.match, read_sequence=message.probe
+                match_index=message.match, read_sequence=message.read_sequence
             )
             return {"append_entries_accepted": accepted}
         case raft.AppendRejected():
@@ -53,15 +53,17 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
                 prev_log_index=message.prev_index,
                 hint_index=message.hint.index,
                 hint_term=message.hint.term,
-                read_sequence=message.probe,
+                read_sequence=message.read_sequence,
             )
             return {"append_entries_rejected": rejected}
         case raft.Heartbeat():
-            heartbeat = wire.Heartbeat(leader_commit=message.commit, read_sequence=message.probe)
+            heartbeat = wire.Heartbeat(
+                leader_commit=message.commit, read_sequence=message.read_sequence
+            )
             return {"heartbeat": heartbeat}
-        case raft.HeartbeatReply():
+        case raft.HeartbeatResponse():
             response = wire.HeartbeatResponse(
-                read_sequence=message.probe,
+                read_sequence=message.read_sequence,
                 applied_index=message.applied,
                 is_behind=message.is_behind,
                 low_on_disk=message.low_on_disk,
@@ -75,14 +77,14 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
                 leadership_transfer=message.forced,
             )
             return {"request_vote": request}
-        case raft.VoteReply():
+        case raft.VoteResponse():
             vote = wire.RequestVoteResponse(granted=message.granted, pre_vote=message.pre)
             return {"request_vote_response": vote}
         case raft.TimeoutNow():
             return {"timeout_now": wire.TimeoutNow()}
         case raft.ReadIndexRequest():
             return {"read_index": wire.ReadIndex(round=message.round, allow_lease=message.lease)}
-        case raft.ReadIndexReply():
+        case raft.ReadIndexResponse():
             index = wire.ReadIndexResponse(round=message.round, index=message.index)
             return {"read_index_response": index}
         case raft.Removed():
@@ -110,20 +112,20 @@ def decode_message(message: wire.RaftMessage) -> PeerMessage:
         case "heartbeat":
             return raft.Heartbeat(term, body.leader_commit, body.read_sequence)
         case "heartbeat_response":
-            return raft.HeartbeatReply(
+            return raft.HeartbeatResponse(
                 term, body.read_sequence, body.applied_index, body.is_behind, body.low_on_disk
             )
         case "request_vote":
             last = Position(body.last_log_index, body.last_log_term)
             return raft.VoteRequest(term, last, body.pre_vote, body.leadership_transfer)
         case "request_vote_response":
-            return raft.VoteReply(term, body.granted, body.pre_vote)
+            return raft.VoteResponse(term, body.granted, body.pre_vote)
         case "timeout_now":
             return raft.TimeoutNow(term)
         case "read_index":
             return raft.ReadIndexRequest(term, body.round, body.allow_lease)
         case "read_index_response":
-            return raft.ReadIndexReply(term, body.round, body.index)
+            return raft.ReadIndexResponse(term, body.round, body.index)
         case "removed":
             return raft.Removed(term)
         case _:

@@ -27,8 +27,8 @@ from raftsql.raft.messages import (
     InstallSnapshot,
     Message,
     NodeId,
-    VoteReply,
     VoteRequest,
+    VoteResponse,
 )
 from raftsql_proto import peers_pb2 as wire
 
@@ -208,7 +208,7 @@ class PeerLink:
         for item in waiting:
             encoded, message = item
             full = count > max_count // 2 or size > MAX_QUEUED_BYTES // 2
-            vote = isinstance(message, VoteRequest | VoteReply) and len(kept) < max_count
+            vote = isinstance(message, VoteRequest | VoteResponse) and len(kept) < max_count
             if not full or vote or item is newest:
                 kept.append(item)
                 continue

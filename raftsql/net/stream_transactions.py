@@ -75,7 +75,7 @@ class StreamTransactions:
     def is_idle(self) -> bool:
         """Whether the client would lose nothing by moving to another node."""
         return not self.forwarded and all(
-            transaction.holds_nothing for transaction in self._local.values()
+            transaction.has_ended for transaction in self._local.values()
         )
 
     def run(self, run: frames.Run, admitted: AdmittedRequest) -> None:
@@ -188,7 +188,7 @@ class StreamTransactions:
         if number in self.forwarded:
             if not self._forward(commit):
                 self._roll_back_forwarded(number)
-                reply.refused(ErrorCode.NOT_LEADER, _LEADER_LOST)
+                reply.rejected(ErrorCode.NOT_LEADER, _LEADER_LOST)
             return
         if not self._identity.may_use_session(commit):
             reply.result(UNKNOWN, 0)
@@ -204,7 +204,7 @@ class StreamTransactions:
             if transaction.is_over:
                 self._local.pop(number, None)
         elif not commit.session:
-            reply.refused(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
+            reply.rejected(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
         elif self._replica.leads or not self._forward(commit):
             write.kind = CommandKind.QUERY_OUTCOME
             requests.track(commit.id, write, Kind.COMMIT)

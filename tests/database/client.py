@@ -16,13 +16,13 @@ SECONDS = 30.0
 FIELDS = {int: "integer", float: "real", str: "text", bytes: "blob"}
 
 
-def value(given: Any) -> wire.Value:
-    return wire.Value(null=True) if given is None else wire.Value(**{FIELDS[type(given)]: given})
+def value(item: Any) -> wire.Value:
+    return wire.Value(null=True) if item is None else wire.Value(**{FIELDS[type(item)]: item})
 
 
 def rows_of(*responses: Any) -> list[tuple[Any, ...]]:
     return [
-        tuple(None if each.null else getattr(each, each.WhichOneof("kind")) for each in row.values)
+        tuple(None if cell.null else getattr(cell, cell.WhichOneof("kind")) for cell in row.values)
         for response in responses
         for row in response.rows
     ]
@@ -54,7 +54,7 @@ class Client:
 
 
 class Failure(NamedTuple):
-    """The name of a status code, and the trailers."""
+    """The status code name and the trailers of a failed call."""
 
     status: str
     outcome: str | None = "not-applied"

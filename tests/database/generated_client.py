@@ -1,8 +1,7 @@
-"""A program that knows only grpcio and the code that protoc generates from database.proto.
+"""A client that uses only grpcio and the code that protoc generates from database.proto.
 
-It runs in its own process, because raftsql_proto defines the same messages.
-Arguments: the leader's process ID,
-the leader's address, and the addresses of two followers.
+It runs in its own process, because raftsql_proto defines the same messages. Its arguments are the
+leader's process ID, the leader's address and the addresses of two followers.
 """
 
 import os
@@ -35,7 +34,7 @@ def result_of(response):
 
 
 def main(leader_pid, *addresses):
-    leader, first, second = (DatabaseStub(grpc.insecure_channel(each)) for each in addresses)
+    leader, first, second = (DatabaseStub(grpc.insecure_channel(address)) for address in addresses)
     leader.Execute(ExecuteRequest(sql="CREATE TABLE t(x)"), timeout=SECONDS)
     committed = leader.Execute(insert(0), timeout=SECONDS)
     assert (committed.rows_affected, numbers(first)) == (1, [0])

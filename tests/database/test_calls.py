@@ -1,4 +1,4 @@
-"""The resources of calls in flight, observed inside a node."""
+"""Tests that the Database service limits and releases the resources of calls in flight."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def stub(host: NodeServer) -> AsyncIterator[Any]:
 
 
 def is_idle(host: NodeServer) -> bool:
-    """Whether the node holds no cursor and no request for any client."""
+    """Return whether the node has no open cursor or request for any client."""
     return all(stream.is_idle for stream in host.clients.streams)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks import usage
 from raftsql.net.database_messages import MAX_REQUEST_BYTES, MAX_STATEMENTS
-from raftsql.sql.admission import PARAMETERS_MAX
+from raftsql.sql.admission import MAX_PARAMETERS
 from raftsql_proto import database_pb2 as wire
 from tests.database.client import SECONDS, Client, Failure, failure, rows_of, value
 from tests.nodes import Node
@@ -46,11 +46,11 @@ def client(node: Node) -> Iterator[Client]:
 
 def test_values_keep_their_type(client: Client) -> None:
     values = [None, 0, (1 << 63) - 1, -(1 << 63), 2.0, -math.inf, "", "é\0😀", b"", b"\0\xff"]
-    for rowid, given in enumerate(values, 1):
-        response = client.execute("INSERT INTO t(x) VALUES (?) RETURNING x", given)
+    for rowid, expected_value in enumerate(values, 1):
+        response = client.execute("INSERT INTO t(x) VALUES (?) RETURNING x", expected_value)
         assert (response.rows_affected, response.last_insert_rowid) == (1, rowid)
-        assert repr(rows_of(response)) == repr([(given,)])
-    assert repr(client.rows("SELECT x FROM t ORDER BY id")) == repr([(each,) for each in values])
+        assert repr(rows_of(response)) == repr([(expected_value,)])
+    assert repr(client.rows("SELECT x FROM t ORDER BY id")) == repr([(item,) for item in values])
 
 
 def test_named_parameters(client: Client) -> None:
@@ -165,7 +165,7 @@ def test_invalid_requests(client: Client) -> None:
     select = wire.Statement(sql="SELECT 1")
     assert failure(client.execute, "SELECT 1", statements=[select]) == INVALID
     assert failure(client.execute, statements=[select] * (MAX_STATEMENTS + 1)) == INVALID
-    assert failure(client.rows, "SELECT ?", *range(PARAMETERS_MAX + 1)) == INVALID
+    assert failure(client.rows, "SELECT ?", *range(MAX_PARAMETERS + 1)) == INVALID
     too_large = failure(client.execute, "SELECT length(?)", bytes(MAX_REQUEST_BYTES))
     assert too_large == Failure("RESOURCE_EXHAUSTED", outcome=None)  # grpcio rejects it.
     raw: Any = client.channel.unary_unary("/raftsql.v1.Database/Execute")

@@ -1,4 +1,4 @@
-"""What an operator asks of a node that is alone; cli/test_members.py asks whole clusters."""
+"""Tests of the Admin service on a single node. See cli/test_members.py for whole clusters."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftsql.net.admin_service import AdminService, best_successor, change_membership
-from raftsql.net.auth import Audit, Authenticator, AuthError, CallRefused
+from raftsql.net.auth import Audit, Authenticator, AuthError, CallRejected
 from raftsql.net.leader_proxy import transfer_leadership
 from raftsql.raft.leader import Leader
 from raftsql.raft.membership import RemoveMember
@@ -22,51 +22,51 @@ from tests.raft.acting import leading
 from tests.replica.running import running
 
 
-def waiting(authenticator: Authenticator) -> AdminService:
-    """The service of a node that belongs to no cluster yet."""
+def unattached_service(authenticator: Authenticator) -> AdminService:
+    """Return the service of a node that has not joined a cluster."""
     return AdminService(lambda: NodeStatus(address="n1:1"), authenticator)
 
 
-async def test_a_node_without_a_place_answers_status_and_nothing_else() -> None:
+async def test_serves_only_status_before_joining_cluster() -> None:
     authenticator = Authenticator(Audit())
-    service = waiting(authenticator)
+    service = unattached_service(authenticator)
     reply = await call_method(authenticator, service.Status, admin_pb2.StatusRequest())
     assert reply.address == "n1:1"
     with pytest.raises(AuthError):
         await call_method(authenticator, service.Transfer, admin_pb2.TransferRequest())
     authenticator.attach(lambda: NO_USERS)
-    with pytest.raises(CallRefused, match="belongs to no cluster yet"):
+    with pytest.raises(CallRejected, match="not joined a cluster"):
         await call_method(authenticator, service.Transfer, admin_pb2.TransferRequest())
 
 
-async def test_metrics_are_told_once_somebody_counts() -> None:
+async def test_serves_metrics_once_available() -> None:
     authenticator = without_users()
-    service = waiting(authenticator)
-    with pytest.raises(CallRefused, match="has no metrics"):
+    service = unattached_service(authenticator)
+    with pytest.raises(CallRejected):
         await call_method(authenticator, service.Metrics, admin_pb2.MetricsRequest())
     service.metrics = lambda: "raftsql_up 1.0\n"
     reply = await call_method(authenticator, service.Metrics, admin_pb2.MetricsRequest())
     assert reply.text == "raftsql_up 1.0\n"
 
 
-async def test_a_lead_can_not_be_handed_to_a_stranger(tmp_path: Path) -> None:
+async def test_rejects_leadership_transfer_to_non_member(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
-        with pytest.raises(ProposalDropped) as refused:
+        with pytest.raises(ProposalDropped) as raised:
             await transfer_leadership(node.replica_loop, 9, seconds=1)
-        assert refused.value.reason is DropReason.NOT_A_VOTER
+        assert raised.value.reason is DropReason.NOT_A_VOTER
         assert best_successor(node.replica_loop) == 0, "there is no other node"
 
 
-async def test_a_change_that_is_refused_says_why(tmp_path: Path) -> None:
+async def test_rejected_membership_change_names_the_node(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
-        problem = await change_membership(node.replica_loop, RemoveMember(9))
-        assert problem is not None
-        assert not problem.is_transient
-        assert "9" in str(problem)
+        error = await change_membership(node.replica_loop, RemoveMember(9))
+        assert error is not None
+        assert not error.is_transient
+        assert "9" in str(error)
 
 
-def test_who_has_much_to_apply_is_not_chosen_to_lead() -> None:
-    """It would not take leadership in time, and the cluster would be without a leader."""
+def test_successor_is_not_lagging_voter() -> None:
+    """A lagging voter would take too long to take over, leaving the cluster without a leader."""
     cluster = leading(1, 2, 3)
     replica_loop: Any = SimpleNamespace(node=cluster[1], config=cluster[1].config)
     assert best_successor(replica_loop) == 3

@@ -1,4 +1,4 @@
-"""What passes the door, and what is refused there, where it costs nobody anything."""
+"""Tests of request validation, which rejects invalid requests before they reach the replica."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from raftsql.net import admission
 from raftsql.net.admission import Admission, AdmittedRequest, settings_of
-from raftsql.sql.admission import BadValue, StatementCache
+from raftsql.sql.admission import InvalidValue, StatementCache
 from raftsql.sql.classify import Mode, StatementKind
 from raftsql.sql.commands import ErrorCode, Failed, Settings, decode_script
 from raftsql_common.frames import Many, Run, Statement, Work, encode
@@ -14,11 +14,11 @@ from raftsql_common.tokens import Control
 
 
 @pytest.fixture
-def checks() -> Admission:
+def validator() -> Admission:
     return Admission(StatementCache())
 
 
-def one(sql: str, *parameters: object) -> Run:
+def single(sql: str, *parameters: object) -> Run:
     return Run(1, Work.EXECUTE, encode(Statement(sql, list(parameters))))
 
 
@@ -26,141 +26,145 @@ def script(*texts: str) -> Run:
     return Run(1, Work.SCRIPT, encode([Statement(text) for text in texts]))
 
 
-def admitted(checks: Admission, run: Run) -> AdmittedRequest:
-    ask = checks.admit(run)
-    assert isinstance(ask, AdmittedRequest), f"refused: {ask}"
-    return ask
+def admitted(validator: Admission, run: Run) -> AdmittedRequest:
+    request = validator.admit(run)
+    assert isinstance(request, AdmittedRequest), f"rejected: {request}"
+    return request
 
 
-def refused(checks: Admission, run: Run) -> Failed:
-    failed = checks.admit(run)
+def rejected(validator: Admission, run: Run) -> Failed:
+    failed = validator.admit(run)
     assert isinstance(failed, Failed), f"admitted: {failed}"
     return failed
 
 
-def test_a_write_keeps_the_bytes_that_the_client_packed(checks: Admission) -> None:
-    run = one("INSERT INTO t VALUES (?)", 1)
-    ask = admitted(checks, run)
-    assert (ask.kind, ask.work, ask.body) == (StatementKind.WRITE, Work.EXECUTE, run.body)
+def test_write_keeps_encoded_body_from_client(validator: Admission) -> None:
+    run = single("INSERT INTO t VALUES (?)", 1)
+    request = admitted(validator, run)
+    assert (request.kind, request.work, request.body) == (
+        StatementKind.WRITE,
+        Work.EXECUTE,
+        run.body,
+    )
 
 
-def test_what_could_differ_between_nodes_is_refused_with_its_place(checks: Admission) -> None:
-    failed = refused(checks, one("ATTACH 'x' AS y"))
+def test_rejects_nondeterministic_statement_with_position(validator: Admission) -> None:
+    failed = rejected(validator, single("ATTACH 'x' AS y"))
     assert failed.error_code is ErrorCode.NONDETERMINISTIC
     assert failed.position == 0
 
 
 @pytest.mark.parametrize("work", [0, 4, 99])
-def test_work_of_an_unknown_kind_is_refused(checks: Admission, work: int) -> None:
-    with pytest.raises(BadValue, match="not known to this server; it may be older"):
-        checks.admit(Run(1, work, b""))
+def test_rejects_unknown_request_type(validator: Admission, work: int) -> None:
+    with pytest.raises(InvalidValue, match="unknown request type"):
+        validator.admit(Run(1, work, b""))
 
 
 @pytest.mark.parametrize("body", [b"", b"\x01", b"\xc1", encode([1, 2]), encode(["x", 5])])
 @pytest.mark.parametrize("work", [Work.EXECUTE, Work.MANY, Work.SCRIPT])
-def test_a_body_that_can_not_be_read_is_refused(checks: Admission, work: Work, body: bytes) -> None:
-    with pytest.raises(BadValue):
-        checks.admit(Run(1, work, body))
+def test_rejects_malformed_body(validator: Admission, work: Work, body: bytes) -> None:
+    with pytest.raises(InvalidValue):
+        validator.admit(Run(1, work, body))
 
 
-def test_a_million_parameters_are_refused(checks: Admission) -> None:
-    with pytest.raises(BadValue, match="32766"):
-        checks.admit(one("INSERT INTO t VALUES (?)", *[1] * 1_000_000))
+def test_rejects_too_many_parameters(validator: Admission) -> None:
+    with pytest.raises(InvalidValue, match="32766"):
+        validator.admit(single("INSERT INTO t VALUES (?)", *[1] * 1_000_000))
 
 
-def test_too_large_a_body_is_refused_unread(
-    checks: Admission, monkeypatch: pytest.MonkeyPatch
+def test_rejects_oversized_body_before_decoding(
+    validator: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "BODY_BYTES_MAX", 100)
-    with pytest.raises(BadValue, match="at most 100"):
-        checks.admit(Run(1, Work.EXECUTE, b"\xc1" * 101))
+    monkeypatch.setattr(admission, "MAX_BODY_BYTES", 100)
+    with pytest.raises(InvalidValue, match="maximum 100"):
+        validator.admit(Run(1, Work.EXECUTE, b"\xc1" * 101))
 
 
-def test_too_long_a_text_is_refused_before_anybody_looks_at_it(
-    checks: Admission, monkeypatch: pytest.MonkeyPatch
+def test_rejects_oversized_statement_before_parsing(
+    validator: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftsql.sql.admission.TEXT_CHARACTERS_MAX", 20)
+    monkeypatch.setattr("raftsql.sql.admission.MAX_STATEMENT_CHARACTERS", 20)
     long = "SELECT " + "1" * 20
     many = Run(1, Work.MANY, encode(Many(long, [])))
-    for run in (one(long), many, script("SELECT 1", long)):
-        with pytest.raises(BadValue, match="pass large values as parameters"):
-            checks.admit(run)
-    with pytest.raises(BadValue, match="at most 20"):
-        checks.examine(long, Mode.PINNED)
+    for run in (single(long), many, script("SELECT 1", long)):
+        with pytest.raises(InvalidValue, match="parameters"):
+            validator.admit(run)
+    with pytest.raises(InvalidValue, match=r"\b20\b"):
+        validator.examine(long, Mode.PINNED)
 
 
-def test_a_script_is_bounded_as_a_whole(checks: Admission, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "SCRIPT_CHARACTERS_MAX", 20)
-    with pytest.raises(BadValue, match="script"):
-        checks.admit(script("SELECT 1234", "SELECT 5678"))
+def test_limits_total_script_length(validator: Admission, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "MAX_SCRIPT_CHARACTERS", 20)
+    with pytest.raises(InvalidValue, match="script"):
+        validator.admit(script("SELECT 1234", "SELECT 5678"))
 
 
-def test_reading_many_times_makes_no_sense(checks: Admission) -> None:
-    failed = refused(checks, Run(1, Work.MANY, encode(Many("SELECT ?", [[1]]))))
+def test_rejects_executemany_of_query(validator: Admission) -> None:
+    failed = rejected(validator, Run(1, Work.MANY, encode(Many("SELECT ?", [[1]]))))
     assert "execute" in failed.message
 
 
-def test_a_script_has_a_bounded_number_of_statements(
-    checks: Admission, monkeypatch: pytest.MonkeyPatch
+def test_limits_statements_per_script(
+    validator: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each node has to read its entry in the log, by the same bound."""
-    monkeypatch.setattr(admission, "STATEMENTS_MAX", 3)
-    admitted(checks, script("SELECT 1; SELECT 2;", "SELECT 3"))
-    with pytest.raises(BadValue, match="at most 3 statements: run it in parts"):
-        checks.admit(script("SELECT 1; SELECT 2; SELECT 3;", "SELECT 4"))
+    """Every node applies the same limit when it decodes the script's log entry."""
+    monkeypatch.setattr(admission, "MAX_STATEMENTS", 3)
+    admitted(validator, script("SELECT 1; SELECT 2;", "SELECT 3"))
+    with pytest.raises(InvalidValue, match="too many statements"):
+        validator.admit(script("SELECT 1; SELECT 2; SELECT 3;", "SELECT 4"))
 
 
-def test_a_script_is_cut_into_its_statements(checks: Admission) -> None:
-    ask = admitted(checks, script("INSERT INTO t VALUES (1); ; INSERT INTO t VALUES (2) -- end"))
-    assert ask.work is Work.SCRIPT
-    assert [s.sql for s in decode_script(ask.body)] == [s.sql for s in ask.statements]
-    assert len(ask.statements) == 2
+def test_splits_script_into_statements(validator: Admission) -> None:
+    request = admitted(
+        validator, script("INSERT INTO t VALUES (1); ; INSERT INTO t VALUES (2) -- end")
+    )
+    assert request.work is Work.SCRIPT
+    assert [s.sql for s in decode_script(request.body)] == [s.sql for s in request.statements]
+    assert len(request.statements) == 2
 
 
-def test_a_script_is_a_transaction_already(checks: Admission) -> None:
-    ask = admitted(checks, script("BEGIN; INSERT INTO t VALUES (1); COMMIT"))
-    assert [s.sql for s in ask.statements] == ["INSERT INTO t VALUES (1)"]
-    assert ask.info.control is Control.NONE, "nothing of it may end a transaction around it"
+def test_drops_begin_and_commit_from_script(validator: Admission) -> None:
+    request = admitted(validator, script("BEGIN; INSERT INTO t VALUES (1); COMMIT"))
+    assert [s.sql for s in request.statements] == ["INSERT INTO t VALUES (1)"]
+    assert request.info.control is Control.NONE, "a script must not end an enclosing transaction"
 
 
 @pytest.mark.parametrize("text", ["ROLLBACK", "SAVEPOINT s", "RELEASE s"])
-def test_a_script_can_not_be_half_undone(checks: Admission, text: str) -> None:
-    assert "script" in refused(checks, script("INSERT INTO t VALUES (1)", text)).message
+def test_rejects_rollback_and_savepoints_in_script(validator: Admission, text: str) -> None:
+    assert "script" in rejected(validator, script("INSERT INTO t VALUES (1)", text)).message
 
 
-def test_one_refused_statement_refuses_the_script(checks: Admission) -> None:
-    failed = refused(checks, script("INSERT INTO t VALUES (1); DETACH y"))
+def test_one_invalid_statement_rejects_whole_script(validator: Admission) -> None:
+    failed = rejected(validator, script("INSERT INTO t VALUES (1); DETACH y"))
     assert failed.error_code is ErrorCode.NONDETERMINISTIC
 
 
-def test_only_known_settings_count() -> None:
+def test_ignores_unknown_settings() -> None:
     assert settings_of(Run(1, 1, b"", settings=0xFF)) == Settings(15)
     assert settings_of(Run(1, 1, b"", settings=-16)) == Settings(0)
 
 
-def test_the_other_mode_can_be_asked_too(checks: Admission) -> None:
+def test_validates_in_either_mode(validator: Admission) -> None:
     text = "INSERT INTO t VALUES (random())"
-    assert checks.examine(text, Mode.PINNED).kind is StatementKind.WRITE
-    assert checks.examine(text, Mode.STRICT).kind is StatementKind.REFUSED
-    assert admitted(checks, one(text)).kind is StatementKind.WRITE
+    assert validator.examine(text, Mode.PINNED).kind is StatementKind.WRITE
+    assert validator.examine(text, Mode.STRICT).kind is StatementKind.REJECTED
+    assert admitted(validator, single(text)).kind is StatementKind.WRITE
 
 
-async def test_what_takes_long_is_done_one_at_a_time(checks: Admission) -> None:
-    assert await checks.in_thread(lambda: 5) == 5
-    checks.close()
+async def test_runs_validation_in_thread(validator: Admission) -> None:
+    assert await validator.in_thread(lambda: 5) == 5
+    validator.close()
 
 
 @pytest.mark.parametrize(
-    ("sql", "words"),
+    ("sql", "prefix"),
     [
         ("\\d t", 'unrecognized token: "\\"'),
         ("SELECT 'open", 'unrecognized token: "\'open"'),
         ("FOO bar", 'near "FOO": syntax error'),
     ],
 )
-def test_what_is_no_sql_is_an_error_in_the_words_of_sqlite(
-    checks: Admission, sql: str, words: str
-) -> None:
-    answer = refused(checks, one(sql))
-    assert (answer.error_code, answer.code) == (ErrorCode.SQL, 1)
-    assert answer.message.startswith(words)
+def test_syntax_errors_use_sqlite_wording(validator: Admission, sql: str, prefix: str) -> None:
+    failed = rejected(validator, single(sql))
+    assert (failed.error_code, failed.code) == (ErrorCode.SQL, 1)
+    assert failed.message.startswith(prefix)

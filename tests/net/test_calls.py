@@ -1,4 +1,4 @@
-"""Who may call which gRPC method, without a network."""
+"""Tests of which callers may use each gRPC method, without a network."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from raftsql.net.calls import CHANGE_USER, PEER_METHODS, STATUS, USER_METHODS, C
 from raftsql.net.listener import Connection
 from raftsql.sql.access import NO_USERS
 from raftsql_proto import admin_pb2
-from tests.net.test_auth import HERE, World, all_closed, token_of, world
+from tests.net.test_auth import LOCAL_PEER, AuthEnv, close_authenticators, env, token_of
 
-__all__ = ["all_closed", "world"]
+__all__ = ["close_authenticators", "env"]
 
-LOCAL = Connection(HERE, is_local=True)
-NODE = Connection(HERE, is_local=True, is_node=True)
+LOCAL = Connection(LOCAL_PEER, is_local=True)
+NODE = Connection(LOCAL_PEER, is_local=True, is_node=True)
 BACKUP = "/raftsql.v1.Admin/Backup"
 ADMIN_METHODS = {
     f"/raftsql.v1.Admin/{name}"
@@ -26,10 +26,10 @@ ADMIN_METHODS = {
 
 
 async def rejection(
-    world: World, method: str, credentials: str = "", connection: Connection = LOCAL
+    env: AuthEnv, method: str, credentials: str = "", connection: Connection = LOCAL
 ) -> StatusCode | None:
     try:
-        with Call(world.authenticator, method, connection) as call:
+        with Call(env.authenticator, method, connection) as call:
             await call.authenticate(credentials)
             call.authorize()
     except AuthError as error:
@@ -39,63 +39,65 @@ async def rejection(
 
 @pytest.mark.parametrize("connection", [LOCAL, NODE], ids=["client", "forwarded"])
 async def test_admin_methods_and_unknown_methods_require_an_administrator(
-    world: World, connection: Connection
+    env: AuthEnv, connection: Connection
 ) -> None:
     for method in (*ADMIN_METHODS, "/raftsql.v1.Peers/Invented", "/another.Service/Call"):
-        shown = ("", world.authenticator.secret.proof, token_of(world, "ann"))
-        assert [await rejection(world, method, each, connection) for each in shown] == [
+        candidates = ("", env.authenticator.secret.proof, token_of(env, "ann"))
+        assert [
+            await rejection(env, method, credentials, connection) for credentials in candidates
+        ] == [
             StatusCode.UNAUTHENTICATED,
             StatusCode.UNAUTHENTICATED,
             StatusCode.PERMISSION_DENIED,
         ]
-        assert await rejection(world, method, token_of(world, "root"), connection) is None
+        assert await rejection(env, method, token_of(env, "root"), connection) is None
 
 
-async def test_peer_methods_require_a_certificate_and_the_secret(world: World) -> None:
-    proof, root = world.authenticator.secret.proof, token_of(world, "root")
+async def test_peer_methods_require_a_certificate_and_the_secret(env: AuthEnv) -> None:
+    proof, root = env.authenticator.secret.proof, token_of(env, "root")
     for method in PEER_METHODS:
-        assert await rejection(world, method, proof, NODE) is None
-        assert await rejection(world, method, proof, LOCAL) is StatusCode.UNAUTHENTICATED
-        assert await rejection(world, method, root, NODE) is StatusCode.UNAUTHENTICATED
+        assert await rejection(env, method, proof, NODE) is None
+        assert await rejection(env, method, proof, LOCAL) is StatusCode.UNAUTHENTICATED
+        assert await rejection(env, method, root, NODE) is StatusCode.UNAUTHENTICATED
 
 
 async def test_node_that_does_not_know_its_users_reports_only_its_status(tmp_path: Path) -> None:
-    world = World(tmp_path)
-    world.authenticator.attach(lambda: NO_USERS, knows_users=lambda: False)
+    env = AuthEnv(tmp_path)
+    env.authenticator.attach(lambda: NO_USERS, knows_users=lambda: False)
     for method in ADMIN_METHODS | USER_METHODS - {STATUS}:
-        assert await rejection(world, method) is StatusCode.UNAVAILABLE
-    assert await rejection(world, STATUS) is None
-    world.authenticator.always_required = True
-    assert await rejection(world, STATUS) is StatusCode.UNAVAILABLE
+        assert await rejection(env, method) is StatusCode.UNAVAILABLE
+    assert await rejection(env, STATUS) is None
+    env.authenticator.always_required = True
+    assert await rejection(env, STATUS) is StatusCode.UNAVAILABLE
 
 
 @pytest.mark.parametrize("method", [BACKUP, CHANGE_USER, STATUS])
 async def test_first_user_ends_anonymous_calls(tmp_path: Path, method: str) -> None:
-    world = World(tmp_path)
-    call = Call(world.authenticator, method, LOCAL)
+    env = AuthEnv(tmp_path)
+    call = Call(env.authenticator, method, LOCAL)
     await call.authenticate("")
     call.authorize()
-    world.people()
+    env.with_users()
     with pytest.raises(AuthError):
         call.authorize()
 
 
-async def test_audits_rejected_and_successful_admin_calls(world: World) -> None:
-    for credentials in ("", token_of(world, "ann"), token_of(world, "root")):
-        await rejection(world, BACKUP, credentials)
-    records = [(e["event"], e["user"], e["outcome"].partition(":")[0]) for e in world.lines()]
+async def test_audits_rejected_and_successful_admin_calls(env: AuthEnv) -> None:
+    for credentials in ("", token_of(env, "ann"), token_of(env, "root")):
+        await rejection(env, BACKUP, credentials)
+    records = [(e["event"], e["user"], e["outcome"].partition(":")[0]) for e in env.lines()]
     assert records == [
-        ("backup", "", "refused"),
-        ("backup", "ann", "refused"),
+        ("backup", "", "rejected"),
+        ("backup", "ann", "rejected"),
         ("backup", "root", "done"),
     ]
 
 
-async def test_limits_the_rate_and_size_of_audited_failures(world: World) -> None:
-    world.authenticator.audit.record("user", user="x" * 100_000, peer=HERE, outcome="aborted")
+async def test_limits_the_rate_and_size_of_audited_failures(env: AuthEnv) -> None:
+    env.authenticator.audit.record("user", user="x" * 100_000, peer=LOCAL_PEER, outcome="aborted")
     for _ in range(999):
-        await rejection(world, BACKUP)
-    await rejection(world, BACKUP, token_of(world, "root"))
-    *failures, success = world.lines()
-    assert world.log.stat().st_size < 100_000
+        await rejection(env, BACKUP)
+    await rejection(env, BACKUP, token_of(env, "root"))
+    *failures, success = env.lines()
+    assert env.log.stat().st_size < 100_000
     assert (success["user"], success["omitted"]) == ("root", 1_000 - len(failures))

@@ -1,4 +1,4 @@
-"""The stream of a client process from its Hello to its end, without a network."""
+"""Tests of client connections from handshake to close, with a fake transport."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftsql.net import client_connection, client_limits, client_service, respon
 from raftsql.net.auth import AuthError, Caller
 from raftsql.net.client_service import ClientService
 from raftsql.net.client_stream import ClientStream
-from raftsql.net.forwarding import SILENT_CHECKS
+from raftsql.net.forwarding import MAX_MISSED_CHECKS
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.progress import Progress
@@ -29,12 +29,12 @@ from tests.calling import without_users
 from tests.raw_client import greeting, message
 from tests.replica.running import Alone, running, until
 
-SECONDS_MAX = 10.0
+TIMEOUT_SECONDS = 10.0
 
 
-class Wire:
-    """A connection whose client is the test. It acts as the transport and as the listener's record
-    of the connection."""
+class FakeConnection:
+    """A fake connection. The test is its client, and it stands in for both the transport and the
+    listener's `Connection`."""
 
     peer = "ipv4:127.0.0.1:5"
 
@@ -48,7 +48,7 @@ class Wire:
         self.protocol = service.accept(cast("Any", self))
         self.protocol.connection_made(cast("Any", self))
 
-    # The listener's record.
+    # The `Connection` interface.
 
     def mark_authenticated(self) -> None:
         self.is_authenticated = True
@@ -96,7 +96,7 @@ class Wire:
 
     async def next(self) -> Any:
         """Return the next frame from the node."""
-        return await asyncio.wait_for(self._frames.get(), SECONDS_MAX)
+        return await asyncio.wait_for(self._frames.get(), TIMEOUT_SECONDS)
 
     async def close_reason(self) -> int:
         """Wait until the node closes the connection, and return the reason."""
@@ -105,9 +105,10 @@ class Wire:
         return frame.reason
 
 
-async def connect(service: ClientService, *, node: int = 0) -> Wire:
-    """Return a connection after its handshake. With `node`, the client is that node."""
-    wire, proof = Wire(service, is_node=bool(node)), service.authenticator.secret.proof
+async def connect(service: ClientService, *, node: int = 0) -> FakeConnection:
+    """Return a connection that has completed its handshake. If `node` is set, connect as that
+    node."""
+    wire, proof = FakeConnection(service, is_node=bool(node)), service.authenticator.secret.proof
     hello = frames.Hello(frames.PROTOCOL, token=proof, forwarded=True, node=node) if node else None
     wire.send_bytes(greeting(hello))
     assert isinstance(await wire.next(), frames.Welcome)
@@ -124,10 +125,10 @@ async def node(tmp_path: Path) -> AsyncIterator[Alone]:
 
 @pytest.fixture
 async def service(node: Alone) -> AsyncIterator[ClientService]:
-    made = ClientService(without_users())
-    made.attach(node.replica_loop)
-    yield made
-    made.close()
+    service = ClientService(without_users())
+    service.attach(node.replica_loop)
+    yield service
+    service.close()
 
 
 def run(number: int, sql: str, **fields: Any) -> frames.Run:
@@ -143,8 +144,8 @@ async def settle() -> None:
 BEGIN = run(1, "INSERT INTO t VALUES (1)", transaction=7, begin=frames.Begin.IMMEDIATE)
 
 
-async def test_a_client_from_hello_to_its_end(service: ClientService) -> None:
-    wire = Wire(service)
+async def test_serves_client_from_handshake_to_close(service: ClientService) -> None:
+    wire = FakeConnection(service)
     wire.send_bytes(PREAMBLE)
     wire.send(frames.Hello(frames.PROTOCOL), run(1, "INSERT INTO t VALUES (5)"))
     assert isinstance(await wire.next(), frames.Welcome)
@@ -162,8 +163,9 @@ async def test_a_client_from_hello_to_its_end(service: ClientService) -> None:
     assert not (service.partial_messages.size)
 
 
-async def test_a_second_hello_does_not_make_a_client_a_node(service: ClientService) -> None:
-    """Only the first one is checked. The status would hide the client's address behind a node's."""
+async def test_second_hello_cannot_turn_client_into_node(service: ClientService) -> None:
+    """Only the first Hello is authenticated. A client that posed as a node could hide its
+    address."""
     wire = await connect(service)
     wire.send(frames.Hello(frames.PROTOCOL, forwarded=True, node=2))
     assert (await wire.next()).error_code == frames.ErrorCode.BAD_REQUEST
@@ -174,7 +176,7 @@ async def test_a_second_hello_does_not_make_a_client_a_node(service: ClientServi
 async def test_forwarding_requires_a_node_certificate_and_the_proof(
     service: ClientService, missing: str
 ) -> None:
-    wire = Wire(service, is_node=missing != "certificate")
+    wire = FakeConnection(service, is_node=missing != "certificate")
     token = "" if missing == "proof" else service.authenticator.secret.proof
     wire.send_bytes(greeting(frames.Hello(frames.PROTOCOL, token=token, forwarded=True, node=2)))
     assert await wire.close_reason() == CloseReason.AUTHENTICATION
@@ -188,12 +190,12 @@ async def test_node_that_does_not_know_the_users_yet_is_unavailable(
         raise AuthError("the users are not known yet", grpc.StatusCode.UNAVAILABLE)
 
     monkeypatch.setattr(service.authenticator, "identify", identify)
-    wire = Wire(service)
+    wire = FakeConnection(service)
     wire.send_bytes(greeting())
     assert await wire.close_reason() == CloseReason.UNAVAILABLE
 
 
-async def test_every_client_hears_of_a_new_leader(service: ClientService) -> None:
+async def test_notifies_clients_of_leader_change(service: ClientService) -> None:
     wire = await connect(service)
     service.role_changed()
     term = service.replica_loop.node.term
@@ -205,7 +207,7 @@ async def test_forwarding_node_receives_heartbeats(service: ClientService) -> No
     assert [type(await wire.next()) for _ in range(2)] == [frames.Leader] * 2
 
 
-async def test_what_a_silent_node_holds_for_its_clients_is_let_go(
+async def test_rolls_back_transactions_of_unresponsive_forwarding_node(
     node: Alone, service: ClientService
 ) -> None:
     wire = await connect(service, node=2)
@@ -216,16 +218,16 @@ async def test_what_a_silent_node_holds_for_its_clients_is_let_go(
     assert isinstance(role, Leader)
     role.progress[2] = Progress(next_index=1, heard_at=node.replica_loop.node.now - 60_000)
     heard_at = role.progress[2].heard_at
-    for look in range(2 * SILENT_CHECKS - 1):  # After a pause of this process it looks again.
+    for check in range(2 * MAX_MISSED_CHECKS - 1):  # One successful check resets the count.
         role.progress[2].heard_at = (
-            node.replica_loop.node.now if look == SILENT_CHECKS - 1 else heard_at
+            node.replica_loop.node.now if check == MAX_MISSED_CHECKS - 1 else heard_at
         )
-        service.disconnect_silent_nodes()
+        service.disconnect_unresponsive_nodes()
     assert not any(stream.over.is_set() for stream in service.streams)
-    service.disconnect_silent_nodes()
-    del role.progress[2]  # It is no member, really.
+    service.disconnect_unresponsive_nodes()
+    del role.progress[2]  # Node 2 is not a real member.
     assert await wire.close_reason() == CloseReason.UNAVAILABLE
-    # Nobody holds the writer any more, and nothing was written.
+    # The write lock is free, and the transaction was rolled back.
     await node.write("INSERT INTO t VALUES (2)")
     assert await node.rows("SELECT x FROM t") == [[2]]
 
@@ -246,7 +248,7 @@ async def test_what_a_silent_node_holds_for_its_clients_is_let_go(
     ids=lambda data: repr(data[:20]),
 )
 async def test_invalid_handshake_is_a_protocol_error(service: ClientService, data: bytes) -> None:
-    wire = Wire(service)
+    wire = FakeConnection(service)
     wire.send_bytes(data)
     assert await wire.close_reason() == CloseReason.PROTOCOL
     assert not (service.streams)
@@ -257,7 +259,7 @@ async def test_rejected_client_is_no_longer_read_and_then_aborted(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_connection, "LINGER_SECONDS", 0.01)
-    wire = Wire(service)
+    wire = FakeConnection(service)
     for _ in range(10):
         wire.send_bytes(b"\0" * 65_536)
     assert len(wire.unread) >= 8
@@ -295,7 +297,7 @@ async def test_arbitrary_input_causes_no_internal_error_and_leaks_nothing(
     service: ClientService, caplog: pytest.LogCaptureFixture, start: bytes, chunks: list[bytes]
 ) -> None:
     caplog.clear()
-    wire = Wire(service)
+    wire = FakeConnection(service)
     for chunk in filter(None, [start, *chunks]):
         wire.send_bytes(chunk)
         for _ in range(5):
@@ -332,7 +334,7 @@ async def test_floods_share_one_time_slice_per_iteration_of_the_loop(
     for wire in wires:
         wire.send_bytes(flood)
     assert len(sizes) <= 6
-    other.send(frames.Examine(1, "SELECT 1"))
+    other.send(frames.Validate(1, "SELECT 1"))
     assert (await other.next()).id == 1
     assert not any(wire.is_reading for wire in wires), "the floods are not over yet"
     assert max(sizes) <= 256
@@ -351,9 +353,9 @@ async def test_large_message_is_received_over_several_loop_iterations(
 
 
 async def test_large_message_is_decoded_in_steps(service: ClientService) -> None:
-    """Decoded, each of these names takes twenty times its size in the message."""
+    """Each of these names takes twenty times as much memory decoded as encoded."""
     wire = await connect(service)
-    names = ["ab"] * frames.NAMES_MAX
+    names = ["ab"] * frames.MAX_NAMES
     data = frames.encode_message([frames.Watch(n, "invalid", names, names) for n in range(100)])
     tracemalloc.start()
     try:
@@ -369,7 +371,7 @@ async def test_largest_partial_message_is_dropped_at_the_memory_limit(
 ) -> None:
     monkeypatch.setattr(client_limits, "MAX_PARTIAL_BYTES", 10_000)
     large, small = await connect(service), await connect(service)
-    request = frames.encode_message([frames.Examine(1, "SELECT 1" + " " * 9_000)])
+    request = frames.encode_message([frames.Validate(1, "SELECT 1" + " " * 9_000)])
     large.send_bytes(request[:8_000])
     small.send_bytes(request[:3_000])
     assert await large.close_reason() == CloseReason.UNAVAILABLE
@@ -391,9 +393,7 @@ async def test_partial_message_times_out_but_a_completed_one_does_not(
     assert len(service.streams) == 1
 
 
-async def test_a_client_that_goes_in_a_transaction_frees_the_writer(
-    service: ClientService, node: Alone
-) -> None:
+async def test_disconnect_releases_write_lock(service: ClientService, node: Alone) -> None:
     wire = await connect(service)
     wire.send(BEGIN)
     await wire.next()
@@ -403,9 +403,7 @@ async def test_a_client_that_goes_in_a_transaction_frees_the_writer(
     assert await node.rows("SELECT count(*) FROM t") == [[0]]
 
 
-async def test_what_comes_once_a_stream_has_ended_begins_nothing(
-    service: ClientService, node: Alone
-) -> None:
+async def test_ignores_requests_after_stream_is_closed(service: ClientService, node: Alone) -> None:
     wire = await connect(service)
     (stream,) = service.streams
     stream.over.set()
@@ -415,8 +413,8 @@ async def test_what_comes_once_a_stream_has_ended_begins_nothing(
     assert not node.replica_loop.replica.scheduler.transactions
 
 
-class Upstream:
-    """The stream to a leader that this node does not hear just now."""
+class FakeUpstream:
+    """A fake connection to a leader that is currently unresponsive."""
 
     address = "n9:1"
 
@@ -430,10 +428,10 @@ class Upstream:
         pass
 
 
-async def test_a_leader_that_is_not_heard_is_told_all_the_same_what_is_to_be_rolled_back(
+async def test_sends_rollbacks_to_unresponsive_leader(
     service: ClientService, node: Alone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    upstream = service._upstream = cast("Any", Upstream())
+    upstream = service._upstream = cast("Any", FakeUpstream())
     monkeypatch.setattr(node.replica_loop.replica, "known_leader", NO_NODE)
     ends: list[Callable[[ClientStream], Any]] = [
         lambda stream: stream.close(),
@@ -449,7 +447,7 @@ async def test_a_leader_that_is_not_heard_is_told_all_the_same_what_is_to_be_rol
         assert not upstream.sent
 
 
-async def test_a_client_that_reads_nothing_is_taken_nothing_more_from(
+async def test_stops_reading_from_client_that_never_reads(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(responses, "PAUSE_READING_BYTES", 1_000)
@@ -465,13 +463,13 @@ async def test_a_client_that_reads_nothing_is_taken_nothing_more_from(
     assert {(await wire.next()).id for _ in range(1, 50)} == set(range(1, 50))
 
 
-async def test_a_client_that_lets_too_much_wait_is_cut_off(
+async def test_disconnects_client_with_too_many_unread_responses(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(responses, "WAITING_BYTES_MAX", 1_000)
+    monkeypatch.setattr(responses, "MAX_QUEUED_BYTES", 1_000)
     wire = await connect(service)
     wire.protocol.pause_writing()
-    wire.send(*[frames.Examine(number, "SELECT 1") for number in range(50)])
+    wire.send(*[frames.Validate(number, "SELECT 1") for number in range(50)])
     assert await wire.close_reason() == CloseReason.UNAVAILABLE
     assert not service.streams
 
@@ -480,52 +478,52 @@ async def test_responses_are_sent_before_the_error_that_closes_the_connection(
     service: ClientService,
 ) -> None:
     wire = await connect(service)
-    wire.send_bytes(frames.encode_message([frames.Examine(1, "SELECT 1")]) + message(b"\xc1"))
-    assert [type(await wire.next()) for _ in range(2)] == [frames.Verdict, frames.Fatal]
+    wire.send_bytes(frames.encode_message([frames.Validate(1, "SELECT 1")]) + message(b"\xc1"))
+    assert [type(await wire.next()) for _ in range(2)] == [frames.ValidationResult, frames.Fatal]
 
 
 async def assert_unavailable(service: ClientService) -> None:
-    wire = Wire(service)
+    wire = FakeConnection(service)
     wire.send_bytes(greeting())
     fatal = await wire.next()
     wire.abort()
     assert (type(fatal), fatal.reason) == (frames.Fatal, CloseReason.UNAVAILABLE)
 
 
-async def test_clients_of_a_node_are_bounded(
+async def test_limits_clients_per_node(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_service, "STREAMS_MAX", 0)
+    monkeypatch.setattr(client_service, "MAX_STREAMS", 0)
     await assert_unavailable(service)
 
 
-async def test_a_node_without_a_place_serves_nobody() -> None:
+async def test_rejects_clients_before_joining_cluster() -> None:
     await assert_unavailable(ClientService(without_users()))
 
 
 async def test_closing_the_service_closes_all_connections(service: ClientService) -> None:
-    wires = [await connect(service), Wire(service)]
+    wires = [await connect(service), FakeConnection(service)]
     service.close()
     assert all(wire.is_closed for wire in wires)
 
 
-async def test_who_stops_lets_a_client_end_what_it_has_begun(service: ClientService) -> None:
+async def test_drain_lets_open_transaction_finish(service: ClientService) -> None:
     wire = await connect(service)
     wire.send(BEGIN)
     await wire.next()
-    seen_off = asyncio.create_task(service.drain_clients(SECONDS_MAX))
+    draining = asyncio.create_task(service.drain_clients(TIMEOUT_SECONDS))
     await until(lambda: service.is_leaving)
     wire.send(run(2, "SELECT 1"), run(3, "SELECT x FROM t", transaction=7))
-    refused, seen = await wire.next(), await wire.next()
-    assert (refused.id, refused.error_code) == (2, frames.ErrorCode.SHUTTING_DOWN)
-    assert seen.id == 3
+    rejected, page = await wire.next(), await wire.next()
+    assert (rejected.id, rejected.error_code) == (2, frames.ErrorCode.SHUTTING_DOWN)
+    assert page.id == 3
     wire.send(frames.Commit(4, 7))
     assert (await wire.next()).id == 4
     assert await wire.close_reason() == CloseReason.UNAVAILABLE
-    await asyncio.wait_for(seen_off, SECONDS_MAX)
+    await asyncio.wait_for(draining, TIMEOUT_SECONDS)
 
 
-async def test_who_stops_takes_no_new_clients_and_waits_for_old_ones_in_vain_no_longer_than_told(
+async def test_drain_times_out_and_rejects_new_clients(
     service: ClientService,
 ) -> None:
     wire = await connect(service)
@@ -536,24 +534,24 @@ async def test_who_stops_takes_no_new_clients_and_waits_for_old_ones_in_vain_no_
     await assert_unavailable(service)
 
 
-class Connected:
-    """The stream of a user's process."""
+class FakeStream:
+    """A fake stream that belongs to a user."""
 
     def __init__(self, caller: Caller) -> None:
         self.identity = SimpleNamespace(caller=caller)
 
 
-def test_a_user_leaves_as_many_streams_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_service, "STREAMS_MAX", 8)
+def test_user_gets_at_most_half_of_free_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_service, "MAX_STREAMS", 8)
     service = ClientService(without_users())
 
     def connects(number: int) -> int:
-        """How many of ten processes of a user are let in."""
+        """Try to open ten streams for a user, and return how many were accepted."""
         caller = Caller(f"user{number}", number)
-        let_in = 0
-        while let_in < 10 and service._has_share(caller):
-            service.streams.add(cast("ClientStream", Connected(caller)))
-            let_in += 1
-        return let_in
+        accepted = 0
+        while accepted < 10 and service._is_within_share(caller):
+            service.streams.add(cast("ClientStream", FakeStream(caller)))
+            accepted += 1
+        return accepted
 
     assert [connects(number) for number in (1, 2, 3)] == [4, 2, 1]

@@ -1,4 +1,4 @@
-"""What nodes ask each other beside the log, over loopback."""
+"""Tests of file, snapshot and checksum transfers between nodes, over loopback."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from raftsql.replica.install import DatabaseInstaller, FileMissing
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
-from tests.net.net import DIALER, serving_nodes
+from tests.net.fake_nodes import DIALER, serving_nodes
 from tests.operations.solo import Solo
 
 
@@ -43,23 +43,23 @@ def me(node: int, *, cluster: int = 1, address: str = "h:1") -> NodeInfo:
     )
 
 
-class Events:
-    """As little of a host as the peers' door asks for."""
+class FakeEvents:
+    """The only part of `PeerEvents` that file transfers use."""
 
     def membership(self) -> Membership:
         return Membership()
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        raise AssertionError(f"{name} is not asked for here")
+        raise AssertionError(f"unexpected call: {name}")
 
 
 @asynccontextmanager
 async def served(
     replica_loop: ReplicaLoop, node: int = 1
 ) -> AsyncIterator[tuple[FileTransfer, str]]:
-    """A node that answers the others; its service and its address."""
+    """Serve a replica's files to other nodes, and yield its `FileTransfer` and its address."""
     (port,) = free_ports(1)
-    service = PeerService(me(node), Events())
+    service = PeerService(me(node), FakeEvents())
     service.file_transfer = FileTransfer(me(node), replica_loop)
     address = f"127.0.0.1:{port}"
     async with serving_nodes(address, partial(add_PeersServicer_to_server, service)):
@@ -71,9 +71,9 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[Solo, Solo, str]]:
     async with (
         Solo(tmp_path / "one") as one,
         Solo(tmp_path / "two") as two,
-        served(one.replica_loop) as (_, at),
+        served(one.replica_loop) as (_, address),
     ):
-        yield one, two, at
+        yield one, two, address
 
 
 def held(solo: Solo, tmp_path: Path, size: int = 3_000_000) -> Restore:
@@ -82,23 +82,23 @@ def held(solo: Solo, tmp_path: Path, size: int = 3_000_000) -> Restore:
     return solo.bring_in(path)
 
 
-async def test_a_file_comes_whole(pair: tuple[Solo, Solo, str], tmp_path: Path) -> None:
-    one, two, at = pair
+async def test_fetches_whole_file(pair: tuple[Solo, Solo, str], tmp_path: Path) -> None:
+    one, two, address = pair
     restore = held(one, tmp_path)
-    await FileTransfer(me(2), two.replica_loop).fetch_from(1, at, restore)
+    await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, restore)
     path = two.replica_loop.installer.file_store.held(restore)
     assert path is not None
     assert path.read_bytes() == (tmp_path / "file").read_bytes()
 
 
-async def test_only_what_is_missing_is_sent_again(
+async def test_resumes_partial_transfer(
     pair: tuple[Solo, Solo, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two, at = pair
+    one, two, address = pair
     restore = held(one, tmp_path)
-    begun = two.replica_loop.installer.file_store.resume(restore)
-    begun.write((tmp_path / "file").read_bytes()[:2_999_000])
-    begun.pause()
+    partial_file = two.replica_loop.installer.file_store.resume(restore)
+    partial_file.write((tmp_path / "file").read_bytes()[:2_999_000])
+    partial_file.pause()
     taken: list[int] = []
     write = replica_file_store.PartialFile.write
 
@@ -107,22 +107,22 @@ async def test_only_what_is_missing_is_sent_again(
         write(upload, data)
 
     monkeypatch.setattr(replica_file_store.PartialFile, "write", counted)
-    await FileTransfer(me(2), two.replica_loop).fetch_from(1, at, restore)
+    await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, restore)
     assert sum(taken) == 1_000
     assert two.replica_loop.installer.file_store.held(restore) is not None
 
 
 @pytest.mark.parametrize("same", [True, False])
-async def test_a_disk_with_room_for_one_file_can_go_on_with_one_that_broke_off(
+async def test_resumes_with_disk_space_for_only_one_file(
     pair: tuple[Solo, Solo, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, same: bool
 ) -> None:
-    """What has come already needs no room again, and another file's beginning is of no use."""
-    one, two, at = pair
+    """Received bytes are not counted twice, and another file's partial download is discarded."""
+    one, two, address = pair
     restore = held(one, tmp_path)
     file_store = two.replica_loop.installer.file_store
-    begun = file_store.resume(restore if same else Restore(b"x" * 32, restore.size_bytes))
-    begun.write((tmp_path / "file").read_bytes()[:2_000_000])
-    begun.pause()
+    partial_file = file_store.resume(restore if same else Restore(b"x" * 32, restore.size_bytes))
+    partial_file.write((tmp_path / "file").read_bytes()[:2_000_000])
+    partial_file.pause()
 
     def usage(folder: Path) -> SimpleNamespace:
         taken = sum(path.stat().st_size for path in (folder / "restores").glob("*"))
@@ -130,128 +130,128 @@ async def test_a_disk_with_room_for_one_file_can_go_on_with_one_that_broke_off(
 
     monkeypatch.setattr(replica_file_store, "SYNC_BYTES", 10_000)
     monkeypatch.setattr(replica_file_store.shutil, "disk_usage", usage)
-    await FileTransfer(me(2), two.replica_loop).fetch_from(1, at, restore)
+    await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, restore)
     assert file_store.held(restore) is not None
 
 
-async def test_a_node_without_the_file_says_so(pair: tuple[Solo, Solo, str]) -> None:
-    _, two, at = pair
-    with pytest.raises(FileMissing, match="not here"):
-        await FileTransfer(me(2), two.replica_loop).fetch_from(1, at, Restore(b"x" * 32, 10))
+async def test_fetch_of_missing_file_fails(pair: tuple[Solo, Solo, str]) -> None:
+    _, two, address = pair
+    with pytest.raises(FileMissing, match="does not have the file"):
+        await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, Restore(b"x" * 32, 10))
 
 
-async def test_a_node_of_another_cluster_is_told_nothing(
+async def test_rejects_node_of_another_cluster(
     pair: tuple[Solo, Solo, str], tmp_path: Path
 ) -> None:
-    one, two, at = pair
+    one, two, address = pair
     restore = held(one, tmp_path, 100)
     stranger = FileTransfer(me(2, cluster=9), two.replica_loop)
     with pytest.raises(FileMissing, match="cluster"):
-        await stranger.fetch_from(1, at, restore)
+        await stranger.fetch_from(1, address, restore)
     with pytest.raises(NoChecksum, match="cluster"):
-        await stranger.checksum(1, at, 1, 5.0)
-    assert "cluster" in await stranger.hold(1, at, restore, 5.0)
+        await stranger.checksum(1, address, 1, 5.0)
+    assert "cluster" in await stranger.prefetch(1, address, restore, 5.0)
 
 
-async def test_a_node_that_is_gone_is_unreachable_and_soon_so(
+async def test_stopped_node_is_unreachable(
     pair: tuple[Solo, Solo, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, two, _ = pair
-    monkeypatch.setattr(net_file_transfer, "FAILURES_MAX", 1)
-    asking = FileTransfer(me(2), two.replica_loop)
+    monkeypatch.setattr(net_file_transfer, "MAX_FETCH_FAILURES", 1)
+    client = FileTransfer(me(2), two.replica_loop)
     (port,) = free_ports(1)
-    nobody = f"127.0.0.1:{port}"
+    closed_address = f"127.0.0.1:{port}"
     with pytest.raises(Unreachable):
-        await asking.checksum(1, nobody, 1, 5.0)
+        await client.checksum(1, closed_address, 1, 5.0)
     with pytest.raises(Unreachable):
-        await asking.hold(1, nobody, Restore(b"x" * 32, 10), 5.0)
-    with pytest.raises(FileMissing, match="reached"):
-        await asking.fetch_from(1, nobody, Restore(b"x" * 32, 10))
+        await client.prefetch(1, closed_address, Restore(b"x" * 32, 10), 5.0)
+    with pytest.raises(FileMissing, match="unreachable"):
+        await client.fetch_from(1, closed_address, Restore(b"x" * 32, 10))
 
 
-async def test_a_node_that_was_removed_meanwhile_does_not_answer(tmp_path: Path) -> None:
+async def test_removed_node_has_no_repair_status(tmp_path: Path) -> None:
     async with Solo(tmp_path / "data") as solo:
         assert await FileTransfer(me(1), solo.replica_loop).repair_status(7, 1) is None
 
 
-async def test_a_sum_comes_over_as_it_was_made(pair: tuple[Solo, Solo, str]) -> None:
-    one, two, at = pair
+async def test_transfers_checksum(pair: tuple[Solo, Solo, str]) -> None:
+    one, two, address = pair
     await one.sql("CREATE TABLE t(a)")
     index, _ = await one.propose(CommandKind.VERIFY, b"")
-    asking = FileTransfer(me(2), two.replica_loop)
-    assert await asking.checksum(
-        1, at, index, 5.0
+    client = FileTransfer(me(2), two.replica_loop)
+    assert await client.checksum(
+        1, address, index, 5.0
     ) == await one.replica_loop.installer.checksums.of(index)
     with pytest.raises(NoChecksum, match="no checksum"):
-        await asking.checksum(1, at, index - 1, 5.0)
+        await client.checksum(1, address, index - 1, 5.0)
     with pytest.raises((NoChecksum, Unreachable)):
-        await asking.checksum(1, at, index + 1_000, 0.2)
+        await client.checksum(1, address, index + 1_000, 0.2)
 
 
-async def test_a_snapshot_comes_whole_when_it_is_of_a_moment_late_enough(
+async def test_fetches_snapshot_only_if_it_includes_requested_index(
     pair: tuple[Solo, Solo, str],
 ) -> None:
-    one, two, at = pair
+    one, two, address = pair
     await one.sql("CREATE TABLE t(a)")
     applied = one.replica_loop.node.log.applied
-    asking = FileTransfer(me(2), two.replica_loop)
-    taken = await asking.snapshot(1, applied, at)
+    client = FileTransfer(me(2), two.replica_loop)
+    taken = await client.snapshot(1, applied, address)
     assert taken.last.index == applied
     assert taken.path.parent == two.replica_loop.stores.database.parent
-    with pytest.raises(FileMissing, match="not applied"):
-        await asking.snapshot(1, applied + 1, at)
+    with pytest.raises(FileMissing, match="not been applied"):
+        await client.snapshot(1, applied + 1, address)
 
 
 @pytest.mark.long
-async def test_a_snapshot_may_take_longer_to_make_than_a_part_to_come(
+async def test_chunk_timeout_does_not_limit_snapshot_creation(
     pair: tuple[Solo, Solo, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two, at = pair
+    one, two, address = pair
 
     copy_database = DatabaseInstaller.copy_database
 
-    def slow(*given: Any) -> SnapshotMeta:
+    def slow(*arguments: Any) -> SnapshotMeta:
         time.sleep(0.6)
-        return copy_database(*given)
+        return copy_database(*arguments)
 
     monkeypatch.setattr(DatabaseInstaller, "copy_database", slow)
     monkeypatch.setattr(net_file_transfer, "PART_SECONDS", 0.5)
-    taken = await FileTransfer(me(2), two.replica_loop).snapshot(1, 1, at)
+    taken = await FileTransfer(me(2), two.replica_loop).snapshot(1, 1, address)
     assert taken.last.index == one.replica_loop.node.log.applied
 
 
 @pytest.mark.long
-async def test_snapshots_are_made_one_after_another_also_when_an_asker_leaves(
+async def test_creates_one_snapshot_at_a_time_after_caller_cancels(
     pair: tuple[Solo, Solo, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    _, two, at = pair
-    copying, go_on = threading.Event(), threading.Event()
-    at_work, most = 0, 0
+    _, two, address = pair
+    copying, resume = threading.Event(), threading.Event()
+    active, max_active = 0, 0
     copy_database = DatabaseInstaller.copy_database
 
-    def noted(*given: Any) -> SnapshotMeta:
-        nonlocal at_work, most
-        at_work += 1
-        most = max(most, at_work)
+    def tracked(*arguments: Any) -> SnapshotMeta:
+        nonlocal active, max_active
+        active += 1
+        max_active = max(max_active, active)
         copying.set()
-        go_on.wait(0.5)
-        at_work -= 1
-        return copy_database(*given)
+        resume.wait(0.5)
+        active -= 1
+        return copy_database(*arguments)
 
-    monkeypatch.setattr(DatabaseInstaller, "copy_database", noted)
-    asking = FileTransfer(me(2), two.replica_loop)
-    left = asyncio.create_task(asking.snapshot(1, 1, at))
+    monkeypatch.setattr(DatabaseInstaller, "copy_database", tracked)
+    client = FileTransfer(me(2), two.replica_loop)
+    abandoned = asyncio.create_task(client.snapshot(1, 1, address))
     await asyncio.to_thread(copying.wait)
-    left.cancel()
-    await asyncio.wait([left])
-    taken = await asking.snapshot(1, 1, at)
+    abandoned.cancel()
+    await asyncio.wait([abandoned])
+    taken = await client.snapshot(1, 1, address)
     assert taken.path.exists()
-    assert most == 1
+    assert max_active == 1
 
 
-async def test_what_a_killed_process_was_copying_is_removed(tmp_path: Path) -> None:
+async def test_removes_leftover_snapshot_at_startup(tmp_path: Path) -> None:
     async with Solo(tmp_path / "data") as solo:
-        left = solo.replica_loop.installer.snapshots.place("copy")
-        left.touch()
+        abandoned = solo.replica_loop.installer.snapshots.place("copy")
+        abandoned.touch()
     async with Solo(tmp_path / "data"):
-        assert not left.exists()
+        assert not abandoned.exists()

@@ -25,9 +25,9 @@ from raftsql.net.grpc_server import CLIENT_OPTIONS, GrpcServer
 from raftsql.net.leader_proxy import until
 from raftsql.net.listener import Connection, Listener, PortKind
 from raftsql.net.secret import new_secret
-from raftsql.sql.access import Access, AddUser, Role, changed
+from raftsql.sql.access import Access, AddUser, Role, apply_change
 from tests import raw_http2 as http2
-from tests.net.net import DIALER
+from tests.net.fake_nodes import DIALER
 
 UPLOAD, DOWNLOAD = "/raftsql.v1.Database/Execute", "/raftsql.v1.Database/Query"
 WATCH = "/grpc.health.v1.Health/Watch"
@@ -37,7 +37,7 @@ Run = Callable[[Callable[["Port"], Awaitable[None]]], None]
 
 
 class Echo(asyncio.Protocol):
-    """Returns what it receives. A client authenticates by sending `login`."""
+    """A protocol that echoes its input. A client authenticates by sending `login`."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -65,7 +65,7 @@ class Port:
         self.authenticator = Authenticator(Audit(), DIALER.secret)
         access = Access()
         for index, name in enumerate(("root", "other"), start=1):
-            access = changed(access, AddUser(name, b"", Role.ADMIN), by=1, index=index)
+            access = apply_change(access, AddUser(name, b"", Role.ADMIN), by=1, index=index)
         self.authenticator.attach(lambda: access)
         self.server = GrpcServer(self.authenticator, CLIENT_OPTIONS)
         admin = {"Status": grpc.unary_unary_rpc_method_handler(self._measure, bytes)}

@@ -1,4 +1,4 @@
-"""The limits of the state that protects logins."""
+"""Tests of login nonces and login throttling, including their memory limits."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftsql.net.login_guards import CHALLENGE_SECONDS, LoginThrottle, Nonces
 def test_dropped_nonce_stays_rejected_and_other_users_are_unaffected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(login_guards, "USED_NONCES_MAX", 3)
+    monkeypatch.setattr(login_guards, "MAX_USED_NONCES", 3)
     ticks = itertools.count()
     nonces = Nonces(lambda: next(ticks) / 1000)
     oldest = nonces.issue()
@@ -52,7 +52,7 @@ def test_rejects_nonce_of_another_process() -> None:
 
 def test_failure_records_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(login_guards, "UNKNOWN_NAME_SLOTS", 4)
-    monkeypatch.setattr(login_guards, "FAILURE_RECORDS_MAX", 5)
+    monkeypatch.setattr(login_guards, "MAX_FAILURE_RECORDS", 5)
     throttle = LoginThrottle(lambda: 0.0, {"ann", "root"}.__contains__)
     for number in range(500):
         throttle.failed((f"junk{number}", "here"))

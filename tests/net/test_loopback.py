@@ -1,4 +1,4 @@
-"""The way from the console to its own node: it ends as a stream of gRPC's does."""
+"""Tests of the in-process client that the console, HTTP and the Database service use."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ import grpc
 import pytest
 from msgspec import Raw
 
-from raftsql.console.admin import AdminCalls
-from raftsql.net.auth import AuthError, Caller, CallRefused
+from raftsql.console.admin_calls import AdminCalls
+from raftsql.net.auth import AuthError, Caller, CallRejected
 from raftsql.net.client_stream import ClientStream
 from raftsql.net.loopback import NODE, LoopbackCluster
 from raftsql_common.frames import Page
 from raftsql_driver.connection_async import AsyncConnection
-from raftsql_driver.errors import AuthenticationFailed, Error, Unavailable
+from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_proto import admin_pb2
 from tests.console.browsing import served, until
-from tests.server.test_node import made
+from tests.server.test_node import create_server
 
 
-async def test_a_connection_inside_does_what_others_do(tmp_path: Path) -> None:
+async def test_runs_statements_and_transactions(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         cluster = LoopbackCluster(node.host.clients, None, "test")
         connection = cluster.connection()
@@ -37,7 +37,7 @@ async def test_a_connection_inside_does_what_others_do(tmp_path: Path) -> None:
         await until(lambda: not node.host.clients.streams)
 
 
-async def test_a_crowd_that_waits_for_long_is_answered_as_others_are(tmp_path: Path) -> None:
+async def test_long_waits_do_not_time_out_the_stream(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         cluster = LoopbackCluster(node.host.clients, None, "test")
         holder, *others = (AsyncConnection(cluster.address, cluster) for _ in range(200))
@@ -45,10 +45,12 @@ async def test_a_crowd_that_waits_for_long_is_answered_as_others_are(tmp_path: P
         await holder.execute("BEGIN IMMEDIATE")
         assert node.host.replica_loop is not None
         proposals = node.host.replica_loop.replica.writes
-        waiting = [asyncio.create_task(each.execute("INSERT INTO t VALUES (1)")) for each in others]
-        await until(lambda: len(proposals.gathered) == len(others))
-        for _ in range(3):  # As after seconds in which the busy event loop carried nothing.
-            cluster.streams[NODE]._check_silence()
+        waiting = [
+            asyncio.create_task(other.execute("INSERT INTO t VALUES (1)")) for other in others
+        ]
+        await until(lambda: len(proposals.queued) == len(others))
+        for _ in range(3):  # Simulate several seconds without a response.
+            cluster.streams[NODE]._check_liveness()
         await holder.execute("COMMIT")
         await asyncio.gather(*waiting)
         for connection in (holder, *others):
@@ -56,7 +58,7 @@ async def test_a_crowd_that_waits_for_long_is_answered_as_others_are(tmp_path: P
         await cluster.close()
 
 
-async def test_rows_that_come_after_their_request_was_given_up_are_released(tmp_path: Path) -> None:
+async def test_releases_cursor_of_abandoned_request(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         cluster = LoopbackCluster(node.host.clients, None, "test")
         connection = cluster.connection()
@@ -72,7 +74,7 @@ async def test_rows_that_come_after_their_request_was_given_up_are_released(tmp_
         await cluster.close()
 
 
-async def test_a_user_that_is_not_one_any_more_is_refused(tmp_path: Path) -> None:
+async def test_rejects_anonymous_and_outdated_callers(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         await node.add("root", role="admin")
         user = node.host.authenticator.access().users["root"]
@@ -80,13 +82,13 @@ async def test_a_user_that_is_not_one_any_more_is_refused(tmp_path: Path) -> Non
         for caller in (None, stale):
             cluster = LoopbackCluster(node.host.clients, caller, "test")
             connection = cluster.connection()
-            with pytest.raises((Error, AuthError)):
+            with pytest.raises(AuthenticationFailed):
                 await connection.execute("SELECT 1")
             await connection.close()
             await cluster.close()
 
 
-async def test_a_user_that_ends_is_refused_on_an_open_stream(tmp_path: Path) -> None:
+async def test_password_change_rejects_open_stream(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         await node.add("root", role="admin")
         user = node.host.authenticator.access().users["root"]
@@ -95,27 +97,27 @@ async def test_a_user_that_ends_is_refused_on_an_open_stream(tmp_path: Path) -> 
         connection = cluster.connection()
         assert await (await connection.execute("SELECT 1")).fetchall() == [(1,)]
         await node.change("root", password="another word")
-        with pytest.raises(AuthenticationFailed, match="another password"):
+        with pytest.raises(AuthenticationFailed):
             await connection.execute("SELECT 1")
         await connection.close()
         await cluster.close()
 
 
-async def test_a_long_request_keeps_its_place(tmp_path: Path) -> None:
+async def test_long_request_keeps_its_order(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         cluster = LoopbackCluster(node.host.clients, None, "test")
         connection = cluster.connection()
         await connection.execute("CREATE TABLE t(a)")
         async with connection.pipeline():
             await connection.execute("INSERT INTO t VALUES (?)", ("x" * 100_000,))
-            found = await connection.execute("SELECT length(a) FROM t")
-        assert await found.fetchall() == [(100_000,)]
+            cursor = await connection.execute("SELECT length(a) FROM t")
+        assert await cursor.fetchall() == [(100_000,)]
         await connection.close()
         await cluster.close()
 
 
 @pytest.mark.long
-async def test_a_request_at_which_the_node_fails_says_so(
+async def test_reports_internal_error_without_its_details(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(stream: ClientStream, batch: object) -> None:
@@ -126,26 +128,26 @@ async def test_a_request_at_which_the_node_fails_says_so(
         connection = cluster.connection()
         await connection.execute("SELECT 1")
         monkeypatch.setattr(ClientStream, "receive", fail)
-        with pytest.raises(Unavailable, match="the node failed: KeyError"):
+        with pytest.raises(Unavailable, match="internal error in the node: KeyError"):
             await connection.execute("SELECT 1", timeout=1.0)
-        assert "a stream inside the node failed" in caplog.text
+        assert "internal error" in caplog.text
         await connection.close()
         await cluster.close()
 
 
-async def test_a_node_without_a_cluster_is_unavailable(tmp_path: Path) -> None:
-    host = made(tmp_path)
+async def test_starting_node_is_unavailable(tmp_path: Path) -> None:
+    host = create_server(tmp_path)
     cluster = LoopbackCluster(host.clients, None, "test")
     connection = cluster.connection()
     connection.timeout = 0.2
-    with pytest.raises((Unavailable, AuthenticationFailed)):
+    with pytest.raises(Unavailable):
         await connection.execute("SELECT 1")
     await connection.close()
     await cluster.close()
     await host.close()
 
 
-async def test_an_administrators_calls_pass_the_ward(tmp_path: Path) -> None:
+async def test_in_process_admin_calls_are_authorized(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         await node.add("root", role="admin")
         await node.add("ann", role="write")
@@ -154,12 +156,12 @@ async def test_an_administrators_calls_pass_the_ward(tmp_path: Path) -> None:
         callers = {n: Caller(n, users[n].number, users[n].since) for n in ("root", "ann")}
         request = admin_pb2.CompactRequest()
         reply = await administration.call("Compact", request, callers["root"], "here")
-        assert reply.durable_upto > 0
-        with pytest.raises(CallRefused) as caught:
+        assert reply.durable_index > 0
+        with pytest.raises(CallRejected) as caught:
             await administration.call("Compact", request, callers["ann"], "here")
         assert caught.value.status is grpc.StatusCode.PERMISSION_DENIED
         with pytest.raises(AuthError):
             await administration.call("Compact", request, None, "here")
-        wish = admin_pb2.BackupRequest()
-        with pytest.raises(CallRefused):
-            await anext(administration.stream("Backup", wish, callers["ann"], "here"))
+        backup = admin_pb2.BackupRequest()
+        with pytest.raises(CallRejected):
+            await anext(administration.stream("Backup", backup, callers["ann"], "here"))

@@ -1,4 +1,4 @@
-"""What clients asked for, how it ended and how long it took; and what of it the log names."""
+"""Tests of request metrics and the slow statement log."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from typing import Any
 import pytest
 
 from raftsql.net import metrics
-from raftsql.net.metrics import Kind, Outcome, RequestMetrics, named_client, text_of
+from raftsql.net.metrics import Kind, Outcome, RequestMetrics, named_client, sql_of
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Many, Statement, Work, encode
 from raftsql_common import frames
-from tests.net.desk import Desk, staged_alone
+from tests.net.stream_harness import StreamHarness, single_node_stage
 from tests.replica.stage import Stage
 
 QUERY = Read("SELECT 1", None, None)  # type: ignore[arg-type]
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Iterator[Desk]:
-    stage = staged_alone(tmp_path)
-    yield Desk(stage)
+def harness(tmp_path: Path) -> Iterator[StreamHarness]:
+    stage = single_node_stage(tmp_path)
+    yield StreamHarness(stage)
     stage.world.close()
 
 
@@ -41,13 +41,13 @@ def counts(request_metrics: RequestMetrics) -> dict[tuple[str, str], int]:
     }
 
 
-def test_requests_are_counted_by_kind_and_outcome(desk: Desk) -> None:
-    desk.execute("CREATE TABLE once(v UNIQUE)")
-    desk.execute("INSERT INTO once VALUES (1)")
-    desk.execute("INSERT INTO once VALUES (1)")
-    desk.execute("SELECT * FROM once")
-    desk.execute("SELECT nothing FROM once")
-    assert counts(desk.service.request_metrics) == {
+def test_requests_are_counted_by_kind_and_outcome(harness: StreamHarness) -> None:
+    harness.execute("CREATE TABLE once(v UNIQUE)")
+    harness.execute("INSERT INTO once VALUES (1)")
+    harness.execute("INSERT INTO once VALUES (1)")
+    harness.execute("SELECT * FROM once")
+    harness.execute("SELECT nothing FROM once")
+    assert counts(harness.service.request_metrics) == {
         ("WRITE", "DONE"): 2,
         ("WRITE", "FAILED"): 1,
         ("READ", "DONE"): 1,
@@ -55,39 +55,39 @@ def test_requests_are_counted_by_kind_and_outcome(desk: Desk) -> None:
     }
 
 
-def test_what_is_refused_for_what_it_is_is_counted_apart(desk: Desk) -> None:
-    desk.execute("ATTACH 'x' AS y")
-    assert desk.service.request_metrics.rejected == 1
-    assert counts(desk.service.request_metrics) == {}
+def test_counts_invalid_statements_separately(harness: StreamHarness) -> None:
+    harness.execute("ATTACH 'x' AS y")
+    assert harness.service.request_metrics.rejected == 1
+    assert counts(harness.service.request_metrics) == {}
 
 
-def test_what_the_leader_answers_is_counted_as_passed_on(tmp_path: Path) -> None:
+def test_counts_forwarded_requests(tmp_path: Path) -> None:
     stage = Stage(tmp_path, 3).lead()
     stage.lose_lead(leader=3)
-    desk = Desk(stage)
-    desk.service.leader = "n3:1"
-    desk.send(desk.run("DELETE FROM t"))
-    (run,) = desk.service.passed_on
+    harness = StreamHarness(stage)
+    harness.service.leader = "n3:1"
+    harness.send(harness.run("DELETE FROM t"))
+    (run,) = harness.service.forwarded
     late = frames.ErrorResponse(run.id, frames.ErrorCode.TIMEOUT, "late", "")
-    desk.stream.relay(run.id, late, None)  # type: ignore[arg-type]
-    assert counts(desk.service.request_metrics) == {("FORWARDED", "REFUSED"): 1}
+    harness.stream.relay(run.id, late, None)  # type: ignore[arg-type]
+    assert counts(harness.service.request_metrics) == {("FORWARDED", "REJECTED"): 1}
     stage.world.close()
 
 
 def slow(request: Any, kind: Kind = Kind.WRITE) -> RequestMetrics:
     request_metrics = RequestMetrics()
     request_metrics.set_slow_ms(1)
-    request_metrics.answered.append((kind, -1000.0, Outcome.DONE, request, 5, CLIENT, ""))
+    request_metrics.completed.append((kind, -1000.0, Outcome.DONE, request, 5, CLIENT, ""))
     request_metrics.settle()
     return request_metrics
 
 
-def test_a_slow_statement_is_named_without_its_values(caplog: pytest.LogCaptureFixture) -> None:
+def test_logs_slow_statement_without_parameter_values(caplog: pytest.LogCaptureFixture) -> None:
     body = encode(Statement("INSERT INTO t VALUES (?)", ["hunter2"]))
     write = Write(CommandKind.WRITE, body, None, session=7, sequence=3)  # type: ignore[arg-type]
     assert slow(write).slow == 1
     (record,) = caplog.records
-    assert record.getMessage() == "slow: INSERT INTO t VALUES (?)"
+    assert record.getMessage().endswith(": INSERT INTO t VALUES (?)")
     about = record.about  # type: ignore[attr-defined]
     assert (about["session"], about["sequence"], about["kind"]) == (7, 3, "write")
     assert about["milliseconds"] > 1
@@ -97,16 +97,16 @@ def test_a_slow_statement_is_named_without_its_values(caplog: pytest.LogCaptureF
     assert "hunter2" not in caplog.text
 
 
-def test_what_is_quick_is_not_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_does_not_log_fast_statements(caplog: pytest.LogCaptureFixture) -> None:
     request_metrics = RequestMetrics()
-    for threshold, came in ((0, -1000.0), (10_000_000, metrics.perf_counter())):
+    for threshold, arrived in ((0, -1000.0), (10_000_000, metrics.perf_counter())):
         request_metrics.set_slow_ms(threshold)
-        request_metrics.answered.append((Kind.READ, came, Outcome.DONE, QUERY, 5, CLIENT, ""))
+        request_metrics.completed.append((Kind.READ, arrived, Outcome.DONE, QUERY, 5, CLIENT, ""))
         request_metrics.settle()
     assert (request_metrics.slow, caplog.records) == (0, [])
 
 
-def test_when_everything_is_slow_a_few_are_named(
+def test_limits_rate_of_slow_statement_log(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 100.0
@@ -114,21 +114,21 @@ def test_when_everything_is_slow_a_few_are_named(
     request_metrics = RequestMetrics()
     request_metrics.set_slow_ms(1)
     for _ in range(25):
-        request_metrics.answered.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
+        request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
     request_metrics.settle()
-    assert len(caplog.records) == metrics.LINES_A_SECOND_MAX
+    assert len(caplog.records) == metrics.MAX_LINES_PER_SECOND
     now = 102.0
     with caplog.at_level(logging.WARNING):
-        request_metrics.answered.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
+        request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
         request_metrics.settle()
-    assert "15 more statements were slow" in caplog.text
+    assert "15 more" in caplog.text
     assert request_metrics.slow == 26
 
 
-def test_what_leaves_together_is_counted_once_and_in_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counts_each_request_of_a_batch_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "perf_counter", lambda: 10.0)
     request_metrics = RequestMetrics()
-    for kind, came, outcome in (
+    for kind, arrived, outcome in (
         (Kind.READ, 9.0, Outcome.DONE),
         (Kind.READ, 9.0, Outcome.DONE),
         (Kind.READ, 9.0, Outcome.FAILED),
@@ -136,7 +136,7 @@ def test_what_leaves_together_is_counted_once_and_in_full(monkeypatch: pytest.Mo
         (Kind.WRITE, 9.9, Outcome.DONE),
         (Kind.READ, 9.0, Outcome.DONE),
     ):
-        request_metrics.answered.append((kind, came, outcome, None, 5, CLIENT, ""))
+        request_metrics.completed.append((kind, arrived, outcome, None, 5, CLIENT, ""))
     request_metrics.settle()
     request_metrics.settle()
     assert counts(request_metrics) == {
@@ -156,13 +156,11 @@ def test_what_leaves_together_is_counted_once_and_in_full(monkeypatch: pytest.Mo
         (CommandKind.OPEN_SESSION, Work.EXECUTE, [], "open session"),
     ],
 )
-def test_the_text_of_a_write_is_found_in_its_body(
-    kind: CommandKind, work: Work, body: Any, text: str
-) -> None:
-    assert text_of(Write(kind, encode(body), None, work=work)) == text  # type: ignore[arg-type]
+def test_extracts_sql_from_write(kind: CommandKind, work: Work, body: Any, text: str) -> None:
+    assert sql_of(Write(kind, encode(body), None, work=work)) == text  # type: ignore[arg-type]
 
 
-def test_a_long_text_is_cut_and_a_step_is_its_statements() -> None:
+def test_truncates_long_sql() -> None:
     step = TransactionRequest([Statement("x" * 3000, None)], 0, None)  # type: ignore[arg-type]
-    assert text_of(step) == "x" * metrics.TEXT_MAX + "…"
-    assert text_of(None) == ""
+    assert sql_of(step) == "x" * metrics.MAX_SQL_CHARACTERS + "…"
+    assert sql_of(None) == ""

@@ -1,4 +1,4 @@
-"""Raft messages survive their conversion to protobuf and back."""
+"""Tests that Raft messages survive conversion to protobuf and back."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ NUMBERS = st.integers(min_value=0, max_value=2**63 - 1)
 POSITIONS = st.builds(m.Position, index=st.integers(0, 2**62), term=NUMBERS)
 VALUES = {
     **dict.fromkeys(
-        ("term", "match", "probe", "prev_index", "commit", "round", "index", "applied"), NUMBERS
+        ("term", "match", "read_sequence", "prev_index", "commit", "round", "index", "applied"),
+        NUMBERS,
     ),
     **dict.fromkeys(("hint", "last"), POSITIONS),
     **dict.fromkeys(
@@ -34,8 +35,8 @@ def appends(draw: st.DrawFn) -> m.Append:
     """An Append whose entries follow its `prev`."""
     prev = draw(POSITIONS)
     entries = [
-        m.Entry(term, prev.index + 1 + place, kind, payload)
-        for place, (term, kind, payload) in enumerate(draw(BODIES))
+        m.Entry(term, prev.index + 1 + offset, kind, payload)
+        for offset, (term, kind, payload) in enumerate(draw(BODIES))
     ]
     return m.Append(draw(NUMBERS), prev, entries, draw(NUMBERS), draw(NUMBERS))
 
@@ -47,29 +48,29 @@ OTHERS: dict[type[m.Message], st.SearchStrategy[m.Message]] = {
 }
 
 
-def across(*sent: m.Message) -> list[m.Message]:
-    """What arrives of these messages."""
+def round_trip(*sent: m.Message) -> list[m.Message]:
+    """Encode messages as one batch, and decode them again."""
     batch = wire.RaftBatch.FromString(b"".join(map(encode_message, sent)))
     return [decode_message(message) for message in batch.messages]
 
 
 @given(appends())
-def test_an_append_arrives_as_it_was_sent(sent: m.Append) -> None:
-    assert across(sent) == [sent]
+def test_append_round_trips(sent: m.Append) -> None:
+    assert round_trip(sent) == [sent]
 
 
 @given(st.lists(st.one_of(OTHERS.values()), max_size=6))
-def test_messages_arrive_as_they_were_sent_and_in_order(sent: list[m.Message]) -> None:
-    assert across(*sent) == sent
+def test_messages_round_trip_in_order(sent: list[m.Message]) -> None:
+    assert round_trip(*sent) == sent
 
 
-def test_every_kind_that_travels_in_a_batch_is_tried_here() -> None:
+def test_strategies_cover_every_message_type() -> None:
     assert {m.Append, m.InstallSnapshot, *OTHERS} == set(m.Message.__args__)
 
 
-def test_entries_arrive_with_kinds_of_the_core() -> None:
+def test_decodes_entry_kind_to_enum() -> None:
     entry = m.Entry(3, 1, m.EntryKind.MEMBERSHIP, b"x")
-    (arrived,) = across(m.Append(3, m.ORIGIN, [entry], 0, 0))
+    (arrived,) = round_trip(m.Append(3, m.ORIGIN, [entry], 0, 0))
     assert isinstance(arrived, m.Append)
     assert arrived.entries[0].kind is m.EntryKind.MEMBERSHIP
 
@@ -97,6 +98,6 @@ def test_membership_keeps_its_stored_bytes(members: dict[int, Member], removed: 
 
 
 @given(st.binary(), st.dictionaries(st.text(), st.builds(TableChecksum, NUMBERS, st.binary())))
-def test_checksum_survives(schema: bytes, tables: dict[str, TableChecksum]) -> None:
+def test_checksum_round_trips(schema: bytes, tables: dict[str, TableChecksum]) -> None:
     checksum = Checksum(schema, tables)
     assert peer_codec.decode_checksum(peer_codec.encode_checksum(checksum)) == checksum

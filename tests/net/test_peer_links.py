@@ -1,4 +1,4 @@
-"""Messages flow between two nodes in order, and a break is noticed for what it is."""
+"""Tests of outgoing Raft streams: ordering, batching, queue limits and failure detection."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from raftsql.net.peer_links import PeerLinks
 from raftsql.raft import messages as m
 from raftsql.raft.membership import Member, Membership
 from raftsql_proto import peers_pb2 as wire
-from tests.net.net import DIALER, Node, pair, to_2
+from tests.net.fake_nodes import DIALER, Node, pair, to_node_2
 
 
 @pytest.fixture
 async def nodes() -> AsyncIterator[tuple[Node, Node, PeerLinks]]:
-    """Node 1 with links, node 2 listening."""
+    """Node 1, a listening node 2, and the links of node 1."""
     one, two = pair()
     await two.start()
     links = one.links()
@@ -37,15 +37,15 @@ async def nodes() -> AsyncIterator[tuple[Node, Node, PeerLinks]]:
 
 
 async def connected(links: PeerLinks, two: Node) -> None:
-    """When a message has come through; then nothing was received yet."""
-    links.send(to_2(m.TimeoutNow(1)))
+    """Wait until a message gets through, and then clear what the receiver has recorded."""
+    links.send(to_node_2(m.TimeoutNow(1)))
     await two.until(lambda: bool(two.received))
     two.received.clear()
     two.events.clear()
 
 
 def heartbeats(first: int, last: int) -> list[m.Message]:
-    return [m.Heartbeat(1, 0, probe) for probe in range(first, last + 1)]
+    return [m.Heartbeat(1, 0, read_sequence) for read_sequence in range(first, last + 1)]
 
 
 async def test_messages_arrive_in_order(nodes: tuple[Node, Node, PeerLinks]) -> None:
@@ -53,48 +53,48 @@ async def test_messages_arrive_in_order(nodes: tuple[Node, Node, PeerLinks]) -> 
     await connected(links, two)
     sent = heartbeats(1, 300)
     for message in sent:
-        links.send(to_2(message))
-        if message.probe % 50 == 0:
+        links.send(to_node_2(message))
+        if message.read_sequence % 50 == 0:
             await asyncio.sleep(0)
     await two.until(lambda: len(two.received) == len(sent))
     assert two.received == sent
 
 
-async def test_what_waits_together_arrives_together(nodes: tuple[Node, Node, PeerLinks]) -> None:
+async def test_batches_queued_messages(nodes: tuple[Node, Node, PeerLinks]) -> None:
     _, two, links = nodes
     await connected(links, two)
-    entry = m.Entry(1, 1, m.EntryKind.COMMAND, bytes(16 << 20))  # More than the kernel takes.
-    links.send(to_2(m.Append(1, m.ORIGIN, [entry], 0, 0)))
+    entry = m.Entry(1, 1, m.EntryKind.COMMAND, bytes(16 << 20))  # Larger than the socket buffer.
+    links.send(to_node_2(m.Append(1, m.ORIGIN, [entry], 0, 0)))
     for message in heartbeats(1, 300):
-        links.send(to_2(message))
+        links.send(to_node_2(message))
     await two.until(lambda: len(two.received) == 301)
     batches = [event for event in two.events if event[0] == "delivered"]
     assert len(batches) <= 3
 
 
-async def test_entries_arrive_as_they_were_sent(nodes: tuple[Node, Node, PeerLinks]) -> None:
+async def test_delivers_large_append_intact(nodes: tuple[Node, Node, PeerLinks]) -> None:
     _, two, links = nodes
     entries = [m.Entry(1, 1 + n, m.EntryKind.COMMAND, bytes(1000)) for n in range(5000)]
-    links.send(to_2(m.Append(1, m.ORIGIN, entries, 7, 3)))
+    links.send(to_node_2(m.Append(1, m.ORIGIN, entries, 7, 3)))
     await two.until(lambda: bool(two.received))
     assert two.received == [m.Append(1, m.ORIGIN, entries, 7, 3)]
 
 
-async def test_a_message_sent_before_the_peer_listens_arrives_when_it_does() -> None:
+async def test_delivers_newest_messages_once_peer_listens() -> None:
     one, two = pair()
     links = one.links()
-    links.send(to_2(*heartbeats(1, 100)))
+    links.send(to_node_2(*heartbeats(1, 100)))
     await one.until_event("process ended", 2)
     await two.start()
     links.reconnect(2)
     await two.until(lambda: bool(two.received))
     assert two.received[-1] == m.Heartbeat(1, 0, 100)
-    assert len(two.received) <= peer_links.WAITING_DOWN_MAX
+    assert len(two.received) <= peer_links.MAX_QUEUED_DISCONNECTED
     await links.close()
     await two.stop()
 
 
-async def test_messages_flow_again_after_the_peer_has_restarted(
+async def test_reconnects_after_peer_restart(
     nodes: tuple[Node, Node, PeerLinks],
 ) -> None:
     one, two, links = nodes
@@ -104,12 +104,12 @@ async def test_messages_flow_again_after_the_peer_has_restarted(
     await one.until_event("process ended", 2)
     two.events.clear()
     await two.start()
-    await two.until_event("greeted", 1, "0.1")
-    links.send(to_2(m.Heartbeat(2, 0, 1)))
+    await two.until_event("connected", 1, "0.1")
+    links.send(to_node_2(m.Heartbeat(2, 0, 1)))
     await two.until(lambda: two.received == [m.Heartbeat(2, 0, 1)])
 
 
-async def test_the_end_of_a_process_is_reported_once_an_outage() -> None:
+async def test_reports_process_exit_once_per_outage() -> None:
     one, _ = pair()
     links = one.links()
     await one.until_event("process ended", 2)
@@ -119,24 +119,24 @@ async def test_the_end_of_a_process_is_reported_once_an_outage() -> None:
     await links.close()
 
 
-@pytest.mark.parametrize("turns", range(4))
-async def test_a_link_that_is_hurried_as_it_is_closed_ends(
-    turns: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("iterations", range(4))
+async def test_close_finishes_when_racing_with_reconnect(
+    iterations: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that stops is told that a peer lives just then, now and then."""
-    monkeypatch.setattr(peer_links, "PAUSE_SECONDS_MIN", 60)
-    monkeypatch.setattr(peer_links, "PAUSE_SECONDS_MAX", 60)
+    """A peer may connect to a node just as the node is shutting down."""
+    monkeypatch.setattr(peer_links, "MIN_BACKOFF_SECONDS", 60)
+    monkeypatch.setattr(peer_links, "MAX_BACKOFF_SECONDS", 60)
     one, _ = pair()
     links = one.links()
     await one.until_event("process ended", 2)
     links.reconnect(2)
-    for _ in range(turns):
+    for _ in range(iterations):
         await asyncio.sleep(0)
     async with asyncio.timeout(5):
         await links.close()
 
 
-async def test_an_address_that_does_not_answer_proves_nothing() -> None:
+async def test_dropped_connections_do_not_imply_process_exit() -> None:
     one, two = pair()
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
@@ -152,7 +152,7 @@ async def test_an_address_that_does_not_answer_proves_nothing() -> None:
     assert two.events == []
 
 
-async def test_a_member_that_moved_is_followed(nodes: tuple[Node, Node, PeerLinks]) -> None:
+async def test_follows_member_to_new_address(nodes: tuple[Node, Node, PeerLinks]) -> None:
     one, two, links = nodes
     await connected(links, two)
     await two.stop()
@@ -164,25 +164,25 @@ async def test_a_member_that_moved_is_followed(nodes: tuple[Node, Node, PeerLink
     two.events.clear()
     await two.start()
     links.membership_changed(Membership({**one.members.members, 2: moved}))
-    await two.until_event("greeted", 1)
+    await two.until_event("connected", 1)
 
 
-async def test_a_former_member_still_hears_what_was_said_last(
+async def test_flushes_queue_to_removed_member(
     nodes: tuple[Node, Node, PeerLinks],
 ) -> None:
     one, two, links = nodes
     await connected(links, two)
-    links.send(to_2(*heartbeats(1, 200)))
+    links.send(to_node_2(*heartbeats(1, 200)))
     links.membership_changed(Membership({1: one.members.members[1]}, removed=(2,)))
-    links.send(to_2(m.Heartbeat(1, 0, 201)))
+    links.send(to_node_2(m.Heartbeat(1, 0, 201)))
     await two.until(lambda: len(two.received) == 200)
     assert two.received == heartbeats(1, 200)
 
 
-async def test_messages_to_nobody_known_are_dropped(nodes: tuple[Node, Node, PeerLinks]) -> None:
+async def test_drops_messages_to_unknown_nodes(nodes: tuple[Node, Node, PeerLinks]) -> None:
     _, two, links = nodes
     await connected(links, two)
-    links.send([m.Envelope(0xC1, 1, 77, m.Removed(1)), *to_2(m.Removed(1))])
+    links.send([m.Envelope(0xC1, 1, 77, m.Removed(1)), *to_node_2(m.Removed(1))])
     await two.until(lambda: two.received == [m.Removed(1)])
 
 
@@ -192,32 +192,34 @@ GONE = grpc.aio.AioRpcError(
 
 
 @pytest.mark.parametrize(
-    ("error", "said"),
+    ("error", "message"),
     [
         (GONE, "gone"),
         (TimeoutError(), "timed out"),
         (asyncio.InvalidStateError(), "is closed"),
     ],
 )
-async def test_a_break_is_said_in_words(error: BaseException, said: str) -> None:
-    with pytest.raises(Unreachable, match=said), DIALER.translating_errors("h:1"):
+async def test_translates_connection_errors_to_unreachable(
+    error: BaseException, message: str
+) -> None:
+    with pytest.raises(Unreachable, match=message), DIALER.translating_errors("h:1"):
         raise error
 
 
-async def test_other_errors_pass() -> None:
+async def test_does_not_translate_other_errors() -> None:
     with pytest.raises(KeyError), DIALER.translating_errors("h:1"):
         raise KeyError
 
 
-async def test_the_end_of_ones_own_task_stays_that() -> None:
-    ends: list[BaseException] = []
+async def test_does_not_translate_cancellation() -> None:
+    errors: list[BaseException] = []
 
     async def work() -> None:
         try:
             with DIALER.translating_errors("h:1"):
                 await asyncio.get_running_loop().create_future()
         except BaseException as error:
-            ends.append(error)
+            errors.append(error)
             raise
 
     task = asyncio.ensure_future(work())
@@ -225,11 +227,11 @@ async def test_the_end_of_ones_own_task_stays_that() -> None:
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert isinstance(ends[0], asyncio.CancelledError)
+    assert isinstance(errors[0], asyncio.CancelledError)
     assert task.cancelled()
 
 
-async def test_a_time_limit_inside_counts_as_silence() -> None:
+async def test_translates_asyncio_timeout_to_unreachable() -> None:
     with pytest.raises(Unreachable, match="timed out"), DIALER.translating_errors("h:1"):
         async with asyncio.timeout(0):
             await asyncio.get_running_loop().create_future()
@@ -239,13 +241,13 @@ MIB = 1 << 20
 PAYLOAD = bytes(MIB)
 
 
-class Deaf:
-    """A peer that accepts a stream and reads nothing until it is told to."""
+class StalledPeer:
+    """A peer that accepts a stream, and then reads nothing until `reading` is set."""
 
     def __init__(self, two: Node) -> None:
         self.two = two
         self.accepted = asyncio.Event()
-        self.listens = asyncio.Event()
+        self.reading = asyncio.Event()
         self.batches: list[list[m.Message]] = []
         self.sizes: list[int] = []
 
@@ -257,7 +259,7 @@ class Deaf:
         await context.write(wire.StreamStatus(accepted=True, identity=self.two.me.identity))
         await anext(batches)
         self.accepted.set()  # The second batch shows that the sender has seen the status.
-        await self.listens.wait()
+        await self.reading.wait()
         async for batch in batches:
             self.batches.append([decode_message(message) for message in batch.messages])
             self.sizes.append(batch.ByteSize())
@@ -265,7 +267,7 @@ class Deaf:
 
 
 async def serve_deliver(node: Node, deliver: Any) -> None:
-    """Let a node serve Raft streams with this function."""
+    """Serve Raft streams on a node with the given handler."""
     handler = grpc.stream_stream_rpc_method_handler(
         deliver, wire.RaftBatch.FromString, wire.StreamStatus.SerializeToString
     )
@@ -274,16 +276,16 @@ async def serve_deliver(node: Node, deliver: Any) -> None:
 
 
 @pytest.fixture
-async def deaf() -> AsyncIterator[tuple[Node, Deaf, PeerLinks]]:
+async def stalled() -> AsyncIterator[tuple[Node, StalledPeer, PeerLinks]]:
     """Node 1, connected to a peer that reads nothing."""
     one, two = pair()
-    peer = Deaf(two)
+    peer = StalledPeer(two)
     await peer.start()
     links = one.links()
-    links.send(to_2(m.TimeoutNow(1)))
+    links.send(to_node_2(m.TimeoutNow(1)))
     await asyncio.wait_for(peer.accepted.wait(), 20)
     yield one, peer, links
-    peer.listens.set()
+    peer.reading.set()
     await links.close()
     await two.stop()
 
@@ -296,72 +298,72 @@ def append(index: int) -> m.Append:
 VOTE = m.VoteRequest(5, m.ORIGIN, pre=True, forced=False)
 
 
-async def test_what_waits_for_a_slow_reader_is_bounded_in_bytes(
-    deaf: tuple[Node, Deaf, PeerLinks], monkeypatch: pytest.MonkeyPatch
+async def test_limits_queued_bytes_for_slow_peer(
+    stalled: tuple[Node, StalledPeer, PeerLinks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peer_links, "WAITING_BYTES_MAX", 32 * MIB)
-    one, peer, links = deaf
-    links.send(to_2(append(0), VOTE))
+    monkeypatch.setattr(peer_links, "MAX_QUEUED_BYTES", 32 * MIB)
+    one, peer, links = stalled
+    links.send(to_node_2(append(0), VOTE))
     for index in range(1, 100):
-        links.send(to_2(append(index)))
-        assert links._links[2]._waiting_bytes <= peer_links.WAITING_BYTES_MAX
+        links.send(to_node_2(append(index)))
+        assert links._links[2]._waiting_bytes <= peer_links.MAX_QUEUED_BYTES
     assert one.events == []  # Nothing is reported from inside `send`.
     await one.until_event("unreachable", 2)
     assert one.events == [("unreachable", 2)]
-    peer.listens.set()
+    peer.reading.set()
     await peer.two.until(lambda: any(append(99) in batch for batch in peer.batches))
     kinds = [type(message) for batch in peer.batches for message in batch]
     assert kinds.count(m.VoteRequest) == 1  # Votes are not dropped.
     assert 15 <= kinds.count(m.Append) < 99
-    assert all(size <= peer_links.BATCH_BYTES_MAX + MIB for size in peer.sizes)
+    assert all(size <= peer_links.MAX_BATCH_BYTES + MIB for size in peer.sizes)
 
 
-async def test_what_waits_for_a_slow_reader_is_bounded_in_number(
-    deaf: tuple[Node, Deaf, PeerLinks],
+async def test_limits_queued_messages_for_slow_peer(
+    stalled: tuple[Node, StalledPeer, PeerLinks],
 ) -> None:
-    one, _, links = deaf
-    links.send(to_2(*[append(index) for index in range(8)]))
-    for probe in range(5_000):
-        links.send(to_2(m.Heartbeat(1, 0, probe)))
-        assert len(links._links[2]._waiting) <= peer_links.WAITING_MAX
+    one, _, links = stalled
+    links.send(to_node_2(*[append(index) for index in range(8)]))
+    for read_sequence in range(5_000):
+        links.send(to_node_2(m.Heartbeat(1, 0, read_sequence)))
+        assert len(links._links[2]._waiting) <= peer_links.MAX_QUEUED_MESSAGES
     newest = links._links[2]._waiting[-1][1]
     assert newest == m.Heartbeat(1, 0, 4_999)
     await one.until_event("unreachable", 2)
 
 
-async def test_while_there_is_no_stream_only_the_newest_and_votes_wait() -> None:
+async def test_keeps_only_votes_and_newest_messages_while_disconnected() -> None:
     one, _ = pair()
     links = one.links()
-    links.send(to_2(VOTE, *[m.Heartbeat(1, 0, probe) for probe in range(100)]))
+    links.send(to_node_2(VOTE, *[m.Heartbeat(1, 0, read_sequence) for read_sequence in range(100)]))
     waiting = [message for _, message in links._links[2]._waiting]
-    assert len(waiting) <= peer_links.WAITING_DOWN_MAX
+    assert len(waiting) <= peer_links.MAX_QUEUED_DISCONNECTED
     assert waiting[0] == VOTE
     assert waiting[-1] == m.Heartbeat(1, 0, 99)
     await links.close()
 
 
-async def test_votes_alone_do_not_break_the_bound() -> None:
+async def test_queue_limit_applies_to_votes() -> None:
     one, _ = pair()
     links = one.links()
-    links.send(to_2(*[VOTE] * 100))
-    assert len(links._links[2]._waiting) <= peer_links.WAITING_DOWN_MAX + 1
+    links.send(to_node_2(*[VOTE] * 100))
+    assert len(links._links[2]._waiting) <= peer_links.MAX_QUEUED_DISCONNECTED + 1
     await links.close()
 
 
 @pytest.mark.long
 async def test_delivers_largest_entry_between_other_messages(
-    deaf: tuple[Node, Deaf, PeerLinks],
+    stalled: tuple[Node, StalledPeer, PeerLinks],
 ) -> None:
-    one, peer, links = deaf
+    one, peer, links = stalled
     entry = m.Entry(1, 1, m.EntryKind.COMMAND, bytes(64 * MIB))
-    links.send(to_2(append(0)))
-    links.send(to_2(m.Append(1, m.ORIGIN, [entry], 0, 0), m.Heartbeat(1, 0, 0)))
-    peer.listens.set()
+    links.send(to_node_2(append(0)))
+    links.send(to_node_2(m.Append(1, m.ORIGIN, [entry], 0, 0), m.Heartbeat(1, 0, 0)))
+    peer.reading.set()
     await peer.two.until(lambda: sum(map(len, peer.batches)) == 3)
     assert one.events == []
 
 
-async def test_a_stream_that_breaks_whenever_it_opens_is_not_opened_in_a_hot_loop() -> None:
+async def test_backs_off_if_stream_keeps_breaking() -> None:
     one, two = pair()
     opened = asyncio.Queue[float]()
     loop = asyncio.get_running_loop()
@@ -374,7 +376,7 @@ async def test_a_stream_that_breaks_whenever_it_opens_is_not_opened_in_a_hot_loo
     await serve_deliver(two, accept_and_end)
     links = one.links()
     times = [await asyncio.wait_for(opened.get(), 20) for _ in range(5)]
-    pauses = [peer_links.PAUSE_SECONDS_MIN * 2**attempt for attempt in range(4)]
+    pauses = [peer_links.MIN_BACKOFF_SECONDS * 2**attempt for attempt in range(4)]
     await links.close()
     await two.stop()
     waited = [later - earlier for earlier, later in pairwise(times)]

@@ -1,4 +1,4 @@
-"""Answers on their way: together when they wait together, and never more than a client reads."""
+"""Tests of the response queue: batching, backpressure and size limits."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from raftsql.net import responses
 from raftsql.net.metrics import Outcome
 from raftsql.net.open_requests import Responder
 from raftsql.net.responses import ResponseQueue
-from raftsql.sql.commands import Done, ErrorCode, Failed, decode_answer, encode
+from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result, encode
 from raftsql_common import frames
 
 
-class Wire:
-    """Collects the messages to a client."""
+class FakeTransport:
+    """A fake transport that collects the messages written to a client."""
 
     def __init__(self) -> None:
         self.messages: list[list[Any]] = []
@@ -36,73 +36,73 @@ def result(number: int, size: int = 10) -> frames.Result:
     return frames.Result(number, msgspec.Raw(encode(Done(0, 0, None, [["x" * size]]))))
 
 
-async def test_answers_that_wait_together_travel_together() -> None:
-    pending, wire = queue(), Wire()
-    pending.resume(wire.write)
+async def test_batches_queued_responses() -> None:
+    pending, transport = queue(), FakeTransport()
+    pending.resume(transport.write)
     for number in range(3):
         pending.put(result(number))
     await asyncio.sleep(0)
-    assert [[f.id for f in message] for message in wire.messages] == [[0, 1, 2]]
+    assert [[f.id for f in message] for message in transport.messages] == [[0, 1, 2]]
 
 
-async def test_nothing_is_sent_when_nothing_waits() -> None:
-    pending, wire = queue(), Wire()
-    pending.resume(wire.write)
-    assert wire.messages == []
+async def test_sends_nothing_if_queue_is_empty() -> None:
+    pending, transport = queue(), FakeTransport()
+    pending.resume(transport.write)
+    assert transport.messages == []
 
 
 @pytest.mark.parametrize("kind", ["result", "page"])
-async def test_a_message_stays_of_a_size_that_the_client_takes(
+async def test_splits_batches_at_message_size_limit(
     monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    monkeypatch.setattr(responses, "MESSAGE_BYTES_MAX", 250)
-    pending, wire = queue(), Wire()
+    monkeypatch.setattr(responses, "MAX_MESSAGE_BYTES", 250)
+    pending, transport = queue(), FakeTransport()
     rows = msgspec.Raw(encode([["x" * 80]]))
     for number in range(5):
         frame = result(number, 80) if kind == "result" else frames.Page(number, None, rows)
         pending.put(frame, 100)
     pending.put(result(5, 400), 420)
-    pending.resume(wire.write)
-    assert [[f.id for f in message] for message in wire.messages] == [[0, 1], [2, 3], [4], [5]]
+    pending.resume(transport.write)
+    assert [[f.id for f in message] for message in transport.messages] == [[0, 1], [2, 3], [4], [5]]
 
 
-async def test_a_client_that_does_not_read_is_asked_nothing_more(
+async def test_wait_for_reader_blocks_until_client_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(responses, "PAUSE_READING_BYTES", 100)
-    pending, wire = queue(), Wire()
+    pending, transport = queue(), FakeTransport()
 
     def write_and_fill_buffer(message: bytes) -> None:
-        wire.write(message)
+        transport.write(message)
         pending.pause()
 
     pending.put(result(1), 150)
     pending.resume(write_and_fill_buffer)
     pending.put(result(2), 10)
-    room = asyncio.create_task(pending.wait_for_reader())
+    waiting = asyncio.create_task(pending.wait_for_reader())
     for _ in range(20):
         await asyncio.sleep(0)
-    assert not room.done()
-    assert len(wire.messages) == 1
-    pending.resume(wire.write)
-    await room
-    assert (len(wire.messages), pending.size) == (2, 0)
+    assert not waiting.done()
+    assert len(transport.messages) == 1
+    pending.resume(transport.write)
+    await waiting
+    assert (len(transport.messages), pending.size) == (2, 0)
 
 
-async def test_a_client_that_lets_too_much_wait_is_cut_off_and_costs_nothing_more(
+async def test_drops_queue_that_exceeds_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(responses, "WAITING_BYTES_MAX", 100)
-    pending, wire = queue(), Wire()
+    monkeypatch.setattr(responses, "MAX_QUEUED_BYTES", 100)
+    pending, transport = queue(), FakeTransport()
     for number in range(5):
         pending.put(result(number), 60)
     assert pending.is_lost
-    pending.resume(wire.write)
-    assert wire.messages == []
+    pending.resume(transport.write)
+    assert transport.messages == []
 
 
-class Holder:
-    """Keeps nothing."""
+class FakeOpenRequests:
+    """The parts of `OpenRequests` that a `Responder` uses."""
 
     def __init__(self) -> None:
         self.responses = queue()
@@ -115,30 +115,30 @@ class Holder:
         return "n3:1"
 
 
-async def test_a_refusal_says_where_the_leader_is() -> None:
-    holder = Holder()
-    Responder(holder, 5).refused(ErrorCode.NOT_LEADER, "not here")
-    wire = Wire()
-    holder.responses.resume(wire.write)
-    ((frame,),) = wire.messages
+async def test_error_response_includes_leader_address() -> None:
+    requests = FakeOpenRequests()
+    Responder(requests, 5).rejected(ErrorCode.NOT_LEADER, "not here")
+    transport = FakeTransport()
+    requests.responses.resume(transport.write)
+    ((frame,),) = transport.messages
     assert frame == frames.ErrorResponse(5, ErrorCode.NOT_LEADER, "not here", "n3:1")
-    assert holder.closed == [5]
+    assert requests.closed == [5]
 
 
-async def test_rows_that_can_not_wait_are_refused_and_the_stream_lives(
+async def test_page_that_overflows_queue_fails_without_disconnect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As when many requests of one message are answered at once, however fast the client reads."""
-    monkeypatch.setattr(responses, "WAITING_BYTES_MAX", 1_000)
-    holder, wire = Holder(), Wire()
+    """Even a fast client can fill the queue, if many of its reads finish at the same time."""
+    monkeypatch.setattr(responses, "MAX_QUEUED_BYTES", 1_000)
+    requests, transport = FakeOpenRequests(), FakeTransport()
     for number in range(3):
-        Responder(holder, number).page(Page([], encode([["x" * 600]]), 1, None), 0, 0)
-    Responder(holder, 3).page(Page([], encode([["x" * 2_000]]), 1, None), 0, 0)
-    assert not holder.responses.is_lost
-    holder.responses.resume(wire.write)
-    ((first, second, third, large),) = wire.messages
+        Responder(requests, number).page(Page([], encode([["x" * 600]]), 1, None), 0, 0)
+    Responder(requests, 3).page(Page([], encode([["x" * 2_000]]), 1, None), 0, 0)
+    assert not requests.responses.is_lost
+    requests.responses.resume(transport.write)
+    ((first, second, third, large),) = transport.messages
     assert isinstance(first, frames.Page)
     assert [second.error_code, third.error_code] == [ErrorCode.OVERLOADED, ErrorCode.OVERLOADED]
-    failed = decode_answer(large.answer)
+    failed = decode_result(large.payload)
     assert isinstance(failed, Failed)
     assert failed.code == apsw.SQLITE_TOOBIG

@@ -1,4 +1,4 @@
-"""A node that the leader's log does not reach any more fetches a snapshot, and goes on from it."""
+"""Tests of sending a snapshot to a node that needs log entries that the leader has compacted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftsql.net.file_transfer import Bandwidth, FileTransfer
 from raftsql.raft.config import Config
 from raftsql.raft.membership import AddMember
 from raftsql.replica import file_store
-from raftsql.replica.compaction import LogBounds
+from raftsql.replica.compaction import LogLimits
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.repair import Divergence
 from raftsql.replica.stores import open_stores
@@ -35,13 +35,13 @@ from tests.replica.running import until
 
 
 @dataclass
-class World:
-    """A leader with a database, and a new node without one. Each listens to the other."""
+class LeaderAndFollower:
+    """A leader with a database and a new, empty node, connected in both directions."""
 
     leader: Solo
-    late: ReplicaLoop
-    gives: FileTransfer
-    takes: FileTransfer
+    follower: ReplicaLoop
+    sender: FileTransfer
+    receiver: FileTransfer
     address: str
 
     @property
@@ -53,25 +53,25 @@ class World:
         return self.leader.replica_loop.node.term
 
     async def installed(self) -> None:
-        await until(lambda: self.late.node_metrics.snapshots_installed > 0)
+        await until(lambda: self.follower.node_metrics.snapshots_installed > 0)
 
     async def sent(self) -> None:
-        await until(lambda: self.gives.snapshots_sending == 0)
+        await until(lambda: self.sender.snapshots_sending == 0)
 
-    async def install(self, head: wire.SnapshotHead, *, term: int = 0) -> str:
-        return await self.gives.install(2, self.address, head, term=term or self.term)
+    async def install(self, metadata: wire.SnapshotMetadata, *, term: int = 0) -> str:
+        return await self.sender.install(2, self.address, metadata, term=term or self.term)
 
     def kept(self) -> list[str]:
-        """The files of snapshots on both nodes."""
+        """Return the names of the snapshot files on both nodes."""
         return [
             path.name
-            for one in (self.leader.replica_loop, self.late)
-            for path in one.stores.datadir.snapshots.glob("*")
+            for loop in (self.leader.replica_loop, self.follower)
+            for path in loop.stores.datadir.snapshots.glob("*")
         ]
 
 
 @pytest.fixture
-async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LeaderAndFollower]:
     monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 0.0)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(Solo(tmp_path / "leader"))
@@ -79,209 +79,209 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         await leader.sql("INSERT INTO t VALUES (41)")
         files = Files()
         datadir = DataDir.create(tmp_path / "late", files, Identity(1, 2, "2"))
-        late = ReplicaLoop(Config(node=2, cluster=1), open_stores(datadir, files), leader)
-        late.start()
-        stack.push_async_callback(late.close)
-        gives, at_leader = await stack.enter_async_context(served(leader.replica_loop))
-        takes, address = await stack.enter_async_context(served(late, 2))
-        gives._me = me(1, address=at_leader)
+        follower = ReplicaLoop(Config(node=2, cluster=1), open_stores(datadir, files), leader)
+        follower.start()
+        stack.push_async_callback(follower.close)
+        sender, leader_address = await stack.enter_async_context(served(leader.replica_loop))
+        receiver, address = await stack.enter_async_context(served(follower, 2))
+        sender._me = me(1, address=leader_address)
         assert (
             await change_membership(leader.replica_loop, AddMember(2, address, "2", promote=False))
             is None
         )
-        yield World(leader, late, gives, takes, address)
-        await gives.stop_sending()
+        yield LeaderAndFollower(leader, follower, sender, receiver, address)
+        await sender.stop_sending()
 
 
-async def test_a_node_goes_on_from_the_snapshot_that_it_is_offered(world: World) -> None:
-    applied = world.leader.replica_loop.node.log.applied
-    world.gives.send_snapshot(2)
-    await world.installed()
-    assert world.late.machine.applied.index == applied
-    assert rows(world.late.stores.database, "SELECT v FROM t") == [(41,)]
-    await world.sent()
-    assert (world.metrics.snapshots_shipped, world.metrics.snapshots_taken) == (1, 1)
+async def test_follower_installs_snapshot(pair: LeaderAndFollower) -> None:
+    applied = pair.leader.replica_loop.node.log.applied
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    assert pair.follower.machine.applied.index == applied
+    assert rows(pair.follower.stores.database, "SELECT v FROM t") == [(41,)]
+    await pair.sent()
+    assert (pair.metrics.snapshots_sent, pair.metrics.snapshots_taken) == (1, 1)
 
 
-async def test_a_copy_serves_several_nodes_and_is_removed_when_none_has_used_it_for_long(
-    world: World,
+async def test_reuses_snapshot_and_removes_it_when_unused(
+    pair: LeaderAndFollower,
 ) -> None:
-    assert await world.gives.copy() == await world.gives.copy()
-    world.gives.send_snapshot(2)
-    await world.installed()
-    await world.sent()
-    assert world.metrics.snapshots_taken == 1
-    snapshots = world.leader.replica_loop.installer.snapshots
+    assert await pair.sender.copy() == await pair.sender.copy()
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    await pair.sent()
+    assert pair.metrics.snapshots_taken == 1
+    snapshots = pair.leader.replica_loop.installer.snapshots
     snapshots.remove_unused()
-    assert len(world.kept()) == 1
+    assert len(pair.kept()) == 1
     snapshots._unused_seconds = 0.0
     snapshots.remove_unused()
-    assert world.kept() == []
+    assert pair.kept() == []
 
 
-async def test_a_copy_from_before_a_repair_is_not_given_away(world: World) -> None:
-    before = await world.gives.copy()
-    await world.leader.replica_loop.database.run(
-        world.leader.replica_loop.installer.reopen_database
-    )
-    assert await world.gives.copy() is not before
-    assert world.metrics.snapshots_taken == 2
+async def test_does_not_reuse_snapshot_from_before_repair(pair: LeaderAndFollower) -> None:
+    before = await pair.sender.copy()
+    await pair.leader.replica_loop.database.run(pair.leader.replica_loop.installer.reopen_database)
+    assert await pair.sender.copy() is not before
+    assert pair.metrics.snapshots_taken == 2
 
 
-async def test_install_discards_checksums_of_old_database(world: World) -> None:
-    checksums = world.late.installer.checksums
-    checksums.begin(world.late.stores.database, 0)
+async def test_install_discards_checksums_of_old_database(pair: LeaderAndFollower) -> None:
+    checksums = pair.follower.installer.checksums
+    checksums.begin(pair.follower.stores.database, 0)
     await checksums.of(0)
-    world.gives.send_snapshot(2)
-    await world.installed()
+    pair.sender.send_snapshot(2)
+    await pair.installed()
     assert not checksums.known(0)
 
 
-async def test_node_that_awaits_majority_rejects_snapshot_from_leader(world: World) -> None:
-    world.late.repair.fault = Divergence("injected", index=1, term=1)
-    assert await world.install(await world.gives.copy())
-    assert world.late.node.installing is None
-    assert world.late.machine.applied.index == 0
-
-
-async def test_a_node_that_needs_one_twice_gets_it_once(world: World) -> None:
-    world.gives.send_snapshot(2)
-    world.gives.send_snapshot(2)
-    await world.installed()
-    await world.sent()
-    assert world.metrics.snapshots_shipped == 1
-
-
-async def test_a_file_that_is_not_what_was_offered_is_not_installed(world: World) -> None:
-    head = await world.gives.copy()
-    path = next(world.leader.replica_loop.stores.datadir.snapshots.glob("*.db"))
-    path.write_bytes(bytes(head.size_bytes))
-    assert "its digest differs" in await world.install(head)
-    assert world.late.node.installing is None
-    assert world.kept() == [path.name]
-
-
-async def test_a_snapshot_of_what_is_here_already_or_of_an_old_leader_is_not_wanted(
-    world: World,
+async def test_node_that_awaits_majority_rejects_snapshot_from_leader(
+    pair: LeaderAndFollower,
 ) -> None:
-    head = await world.gives.copy()
-    assert await world.install(head, term=7) == ""
-    await world.installed()
-    assert "holds everything up to" in await world.install(head, term=7)
-    assert "term 6 is over" in await world.install(head, term=6)
+    pair.follower.repair.fault = Divergence("injected", index=1, term=1)
+    assert await pair.install(await pair.sender.copy())
+    assert pair.follower.node.installing is None
+    assert pair.follower.machine.applied.index == 0
 
 
-async def test_a_newer_leader_takes_the_place_of_an_older_one(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_sends_one_snapshot_for_duplicate_requests(pair: LeaderAndFollower) -> None:
+    pair.sender.send_snapshot(2)
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    await pair.sent()
+    assert pair.metrics.snapshots_sent == 1
+
+
+async def test_rejects_snapshot_with_wrong_digest(pair: LeaderAndFollower) -> None:
+    metadata = await pair.sender.copy()
+    path = next(pair.leader.replica_loop.stores.datadir.snapshots.glob("*.db"))
+    path.write_bytes(bytes(metadata.size_bytes))
+    assert "digest" in await pair.install(metadata)
+    assert pair.follower.node.installing is None
+    assert pair.kept() == [path.name]
+
+
+async def test_rejects_snapshot_that_is_outdated_or_from_stale_term(
+    pair: LeaderAndFollower,
 ) -> None:
-    began, go_on, piece = threading.Event(), threading.Event(), FileTransfer._read_part
+    metadata = await pair.sender.copy()
+    assert await pair.install(metadata, term=7) == ""
+    await pair.installed()
+    assert "already committed" in await pair.install(metadata, term=7)
+    assert "stale term" in await pair.install(metadata, term=6)
+
+
+async def test_snapshot_from_newer_leader_replaces_transfer_in_progress(
+    pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    began, resume, read_part = threading.Event(), threading.Event(), FileTransfer._read_part
 
     def slow(service: FileTransfer, *rest: Any) -> bytes:
         began.set()
-        go_on.wait(20)
-        return piece(service, *rest)
+        resume.wait(20)
+        return read_part(service, *rest)
 
     monkeypatch.setattr(FileTransfer, "_read_part", slow)
-    head = await world.gives.copy()
-    older = asyncio.ensure_future(world.install(head, term=8))
+    metadata = await pair.sender.copy()
+    older = asyncio.ensure_future(pair.install(metadata, term=8))
     await asyncio.to_thread(began.wait)
-    assert "newer leader" in await world.install(head, term=7)
-    newer = asyncio.ensure_future(world.install(head, term=9))
+    assert "newer leader" in await pair.install(metadata, term=7)
+    newer = asyncio.ensure_future(pair.install(metadata, term=9))
     with pytest.raises(Unreachable):
         await older
-    go_on.set()
+    resume.set()
     assert await newer == ""
-    await world.installed()
+    await pair.installed()
 
 
-async def test_a_node_that_is_no_member_gets_nothing(
-    world: World, caplog: pytest.LogCaptureFixture
+async def test_does_not_send_snapshot_to_non_member(
+    pair: LeaderAndFollower, caplog: pytest.LogCaptureFixture
 ) -> None:
-    world.gives.send_snapshot(7)
-    await world.sent()
-    assert "the peer or the leadership is gone" in caplog.text
+    pair.sender.send_snapshot(7)
+    await pair.sent()
+    assert "cannot send a snapshot to node 7" in caplog.text
 
 
-async def test_what_failed_is_not_tried_again_at_once(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_waits_before_retrying_failed_transfer(
+    pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A full disk had the database copied and sent thirteen times a second, each time in vain."""
+    """Otherwise a follower with a full disk would be sent the database many times per second."""
     monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 3600.0)
-    told: list[int] = []
-    monkeypatch.setattr(world.leader.replica_loop.node, "report_snapshot", told.append)
+    reports: list[int] = []
+    monkeypatch.setattr(pair.leader.replica_loop.node, "report_snapshot", reports.append)
     monkeypatch.setattr(file_store, "SPARE_BYTES", 1 << 60)
-    world.gives.send_snapshot(2)
-    await until(lambda: world.metrics.snapshots_failed > 0)
-    world.gives.send_snapshot(2)
-    assert (told, world.gives.snapshots_sending) == ([], 1)
+    pair.sender.send_snapshot(2)
+    await until(lambda: pair.metrics.snapshots_failed > 0)
+    pair.sender.send_snapshot(2)
+    assert (reports, pair.sender.snapshots_sending) == ([], 1)
 
 
-async def test_what_fails_again_and_again_is_tried_less_often(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_retry_delay_doubles_and_resets_after_success(
+    pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader would copy its database all the time, for as long as the other disk is full."""
+    """Otherwise the leader would keep copying its database while the follower's disk is full."""
     monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 1.0)
-    assert [world.gives._pause(2) for _ in range(8)] == [1, 2, 4, 8, 15, 15, 15, 15]
-    world.gives.send_snapshot(2)
-    await world.installed()
-    await world.sent()
-    assert world.gives._pause(2) == 1
+    assert [pair.sender._next_backoff(2) for _ in range(8)] == [1, 2, 4, 8, 15, 15, 15, 15]
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    await pair.sent()
+    assert pair.sender._next_backoff(2) == 1
 
 
-async def test_the_log_stays_that_a_node_goes_on_from_with_its_snapshot(world: World) -> None:
-    """Else it would need another snapshot, and so on for as long as others write."""
-    replica_loop = world.leader.replica_loop
-    replica_loop.log_compaction.bounds = LogBounds(entries_max=5, tail_entries=2)
-    world.gives.send_snapshot(2)
-    await world.installed()
-    await world.sent()
-    received = world.late.machine.applied.index
+async def test_keeps_log_entries_that_follow_sent_snapshot(pair: LeaderAndFollower) -> None:
+    """Otherwise the follower would keep needing new snapshots for as long as clients write."""
+    replica_loop = pair.leader.replica_loop
+    replica_loop.log_compaction.limits = LogLimits(max_entries=5, tail_entries=2)
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    await pair.sent()
+    received = pair.follower.machine.applied.index
     for _ in range(20):
-        await world.leader.sql("INSERT INTO t VALUES (1)")
-    for gone in (False, True):
-        if gone:
-            replica_loop.log_compaction.shipped.clear()
+        await pair.leader.sql("INSERT INTO t VALUES (1)")
+    for is_unpinned in (False, True):
+        if is_unpinned:
+            replica_loop.log_compaction.sent_snapshots.clear()
         compacting = replica_loop.log_compaction.compact()
         assert compacting is not None
         await compacting
-        await world.leader.sql("INSERT INTO t VALUES (2)")
-        assert (replica_loop.node.log.base.index > received) == gone
+        await pair.leader.sql("INSERT INTO t VALUES (2)")
+        assert (replica_loop.node.log.base.index > received) == is_unpinned
 
 
-@pytest.mark.parametrize("trouble", ["little room", "an error of SQLite"])
-async def test_a_copy_that_can_not_be_made_has_failed_and_may_be_asked_for_again(
-    world: World, monkeypatch: pytest.MonkeyPatch, trouble: str
+@pytest.mark.parametrize("failure", ["low disk space", "SQLite error"])
+async def test_can_retry_after_snapshot_creation_fails(
+    pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch, failure: str
 ) -> None:
     def full(*_: object) -> None:
         raise apsw.FullError("database or disk is full")
 
     with monkeypatch.context() as patched:
-        if trouble == "little room":
+        if failure == "low disk space":
             patched.setattr(file_store, "SPARE_BYTES", 1 << 60)
         else:
             patched.setattr(snapshot, "_enable_checksums", full)
-        world.gives.send_snapshot(2)
-        await world.sent()
-        assert world.metrics.snapshots_failed == 1
-    world.gives.send_snapshot(2)
-    await world.installed()
+        pair.sender.send_snapshot(2)
+        await pair.sent()
+        assert pair.metrics.snapshots_failed == 1
+    pair.sender.send_snapshot(2)
+    await pair.installed()
 
 
-# The bound on bandwidth, without time.
+# The bandwidth limit.
 
 
-def test_bytes_are_spread_over_time() -> None:
+def test_bandwidth_spreads_chunks_over_time() -> None:
     bandwidth = Bandwidth(1000)
     assert [bandwidth.wait(500, now=10.0) for _ in range(3)] == [0.0, 0.5, 1.0]
 
 
-def test_an_idle_time_is_not_saved_up() -> None:
+def test_bandwidth_does_not_accumulate_while_idle() -> None:
     bandwidth = Bandwidth(1000)
     assert bandwidth.wait(500, now=10.0) == 0.0
     assert [bandwidth.wait(500, now=99.0) for _ in range(2)] == [0.0, 0.5]
 
 
-def test_no_bound_means_no_wait() -> None:
+def test_unlimited_bandwidth_never_waits() -> None:
     assert [Bandwidth(0).wait(10**9, now=1.0) for _ in range(2)] == [0.0, 0.0]
 
 
@@ -289,5 +289,5 @@ def test_no_bound_means_no_wait() -> None:
     ("bytes_per_second", "chunk_bytes"),
     [(0, 512 << 10), (100 << 20, 512 << 10), (1 << 20, 256 << 10), (1000, 16 << 10)],
 )
-def test_chunks_are_small_where_the_bandwidth_is(bytes_per_second: int, chunk_bytes: int) -> None:
+def test_chunk_size_shrinks_with_bandwidth(bytes_per_second: int, chunk_bytes: int) -> None:
     assert Bandwidth(bytes_per_second).chunk_bytes == chunk_bytes

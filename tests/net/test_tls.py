@@ -1,4 +1,4 @@
-"""Expiry dates of certificates."""
+"""Tests of certificate expiry dates and warnings."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def timestamp(until: datetime | None) -> float:
 
 
 @pytest.mark.parametrize("days", [1, 20_000, -1])
-def test_the_end_of_a_certificate_is_read(tmp_path: Path, days: int) -> None:
+def test_reads_expiry_date(tmp_path: Path, days: int) -> None:
     certificate, _ = Authority(tmp_path, "authority").sign("node", days)
     assert timestamp(valid_until(certificate.read_bytes())) == in_days(days)
 
 
-def test_of_a_chain_the_first_counts_whatever_stands_before_it(tmp_path: Path) -> None:
+def test_reads_expiry_date_of_first_certificate_in_chain(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "authority")
     certificate, key = authority.sign("node", 5)
     chain = b"about it\n" + b"".join(
@@ -39,22 +39,22 @@ def test_of_a_chain_the_first_counts_whatever_stands_before_it(tmp_path: Path) -
     assert timestamp(valid_until(chain)) == in_days(5)
 
 
-def test_where_there_is_no_certificate_nothing_is_said() -> None:
+def test_no_expiry_date_or_warning_without_certificate() -> None:
     assert valid_until(b"nothing") is None
     assert expiry_warning(None, NOW) == ""
 
 
-def test_what_ends_soon_is_spoken_of_and_what_has_ended_differently() -> None:
+def test_warns_about_expiring_and_expired_certificates() -> None:
     assert expiry_warning(NOW + timedelta(days=WARNING_DAYS), NOW) == ""
     assert "expires on 2026-11-22 00:00" in expiry_warning(NOW + timedelta(days=1), NOW)
     assert "expired on 2026-11-20 00:00" in expiry_warning(NOW - timedelta(days=1), NOW)
 
 
-def test_a_node_says_that_what_it_shows_has_expired(
+def test_logs_warning_when_loading_expired_certificate(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     certificate, key = Authority(tmp_path, "authority").sign("node", -1)
     with caplog.at_level(logging.WARNING):
-        read = Certificates(certificate, key)
+        certificates = Certificates(certificate, key)
     assert f"the certificate in {certificate} expired on" in caplog.text
-    assert timestamp(read.valid_until) == in_days(-1)
+    assert timestamp(certificates.valid_until) == in_days(-1)

@@ -19,8 +19,11 @@ class Authority:
         self._pair.write_certificate(self.certificate)
 
     def sign(self, name: str, days: int = 30) -> tuple[Path, Path]:
-        """Return the files of a new certificate for this machine and of its key. They replace
-        earlier ones with the same name. If `days` is negative, the certificate has expired."""
+        """Issue a certificate for localhost, and return the paths of the certificate and its key.
+
+        Existing files with the same name are replaced. A negative `days` gives an expired
+        certificate.
+        """
         certificate, key = self.folder / f"{name}.crt", self.folder / f"{name}.key"
         new_certificate, new_key = certificate.with_suffix(".new-crt"), key.with_suffix(".new-key")
         pair = issue_for_localhost(self._pair, name, _in_days(days))

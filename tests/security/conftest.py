@@ -1,4 +1,4 @@
-"""One secured node for the tests that leave it as it was."""
+"""A secured node that the tests of one module share."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.security.secured import Secured
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     """A node with certificates and users."""
-    made = Secured(tmp_path_factory.mktemp("secured"))
+    cluster = Secured(tmp_path_factory.mktemp("secured"))
     try:
-        yield made.start().people()
+        yield cluster.start().with_users()
     finally:
-        made.stop()
+        cluster.stop()

@@ -1,4 +1,4 @@
-"""A cluster with certificates and users, as real processes."""
+"""A cluster of real processes with TLS certificates and users."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ PASSWORDS = {"root": "root's own word", "ann": "ann's own word", "eva": "eva's o
 OFFSET = 1_000
 
 
-def pair_of_ports() -> int:
-    """A port that is free, and so is the one for peers."""
+def free_port_pair() -> int:
+    """Return a free client port whose peer port is free too."""
     while True:
         port = free_port()
         if port + OFFSET > 65_535:
@@ -35,7 +35,8 @@ def pair_of_ports() -> int:
 
 
 class Secured:
-    """Some nodes; `root` is admin, `ann` may write to one table and read another, `eva` nothing."""
+    """A cluster with three users. `root` is an admin, `ann` can write to `orders` and read
+    `prices`, and `eva` has no permissions."""
 
     def __init__(self, folder: Path, count: int = 1, *, tls: bool = True) -> None:
         self.folder = folder
@@ -43,7 +44,7 @@ class Secured:
         self.clients = Authority(folder, "for-clients")
         self.peers = Authority(folder, "for-peers")
         self.strangers = Authority(folder, "of-strangers")
-        ports = [pair_of_ports() for _ in range(count)]
+        ports = [free_port_pair() for _ in range(count)]
         joins = ",".join(f"127.0.0.1:{port}" for port in ports)
         self.nodes = []
         for number, port in enumerate(ports, start=1):
@@ -54,7 +55,7 @@ class Secured:
             self.nodes.append(Node(folder / f"node{number}", *flags, address=address, url=url))
 
     def flags(self, number: int) -> list[str]:
-        """What makes a node a secured one."""
+        """Return a node's command-line flags for TLS and the audit log."""
         common = ["--node-id", str(number), "--audit-log", str(self.audit(number))]
         if not self.has_tls:
             return common
@@ -67,34 +68,33 @@ class Secured:
         ]  # fmt: skip
 
     def audit(self, number: int = 1) -> Path:
-        """A node's audit log."""
+        """Return the path of a node's audit log."""
         return self.folder / f"audit{number}.log"
 
     def url(self, port: int, user: str = "", password: str | None = None) -> str:
-        """Where a node is, for a user."""
-        word = PASSWORDS.get(user, "") if password is None else password
-        login = f"{user}:{word.replace(' ', '%20')}@" if user else ""
+        """Return the URL with which a user connects to a port."""
+        secret = PASSWORDS.get(user, "") if password is None else password
+        login = f"{user}:{secret.replace(' ', '%20')}@" if user else ""
         options = f"?sslrootcert={self.clients.certificate}" if self.has_tls else ""
         return f"raftsql://{login}127.0.0.1:{port}/{options}"
 
     @property
     def port(self) -> int:
-        """The first node's."""
+        """The client port of the first node."""
         return int(self.nodes[0].address.rpartition(":")[2])
 
     def start(self) -> Secured:
-        """Run the nodes, and wait until they are one cluster."""
+        """Start the nodes, and wait until all of them are voters."""
         for node in self.nodes:
             node.start().serves()
-        until(lambda: len(self.voters()) == len(self.nodes), "a vote for every node")
+        until(lambda: len(self.voters()) == len(self.nodes), "every node to become a voter")
         return self
 
     def voters(self) -> list[Any]:
-        """The members with a vote."""
         return [m for m in self.nodes[0].status().get("members", []) if m["voter"]]
 
-    def people(self) -> Secured:
-        """Add the users, two tables, and what `ann` may do to them."""
+    def with_users(self) -> Secured:
+        """Create the users, the tables and ann's permissions."""
         self.change("root", add=users_pb2.AddUser(password=PASSWORDS["root"], role="ROLE_ADMIN"))
         for name in ("ann", "eva"):
             self.change(name, add=users_pb2.AddUser(password=PASSWORDS[name]))
@@ -105,29 +105,29 @@ class Secured:
             "CREATE TABLE secrets(what); INSERT INTO secrets VALUES ('hidden')"
         )
         root.close()
-        self.change("ann", grant=users_pb2.GrantRight(right="ROLE_WRITE", table="orders"))
-        self.change("ann", grant=users_pb2.GrantRight(right="ROLE_READ", table="Prices"))
+        self.change("ann", grant=users_pb2.GrantPermission(role="ROLE_WRITE", table="orders"))
+        self.change("ann", grant=users_pb2.GrantPermission(role="ROLE_READ", table="Prices"))
         return self
 
-    def change(self, whom: str, asking: str = "root", port: int = 0, **what: Any) -> None:
-        """Change a user, as `asking`."""
-        request = users_pb2.ChangeRequest(user=whom, **what)
-        ask(self.url(port or self.port, asking), "Change", request)
+    def change(self, name: str, actor: str = "root", port: int = 0, **fields: Any) -> None:
+        """Change the user `name`, logged in as `actor`."""
+        request = users_pb2.ChangeRequest(user=name, **fields)
+        ask(self.url(port or self.port, actor), "Change", request)
 
     def token(self, user: str, password: str | None = None) -> str:
-        """What a login gives."""
+        """Log in and return the token."""
         address = parse(self.url(self.port, user, password))
         return str(AdminClient(address).log_in(address.nodes[0]).token)
 
     def connect(
         self, user: str, password: str | None = None, *, port: int = 0, **options: Any
     ) -> Any:
-        """A connection in autocommit mode."""
+        """Return a driver connection in autocommit mode."""
         options = {"autocommit": True, "timeout": 20, "connect_timeout": 10} | options
         return raftsql.connect(self.url(port or self.port, user, password), **options)
 
     def channel(self, *, port: int = 0, certificate: tuple[Path, Path] | None = None) -> Any:
-        """A bare channel: to the clients' port, or another."""
+        """Return a TLS channel without user credentials. `port` defaults to the client port."""
         root = self.clients if port in (0, self.port) else self.peers
         pair = certificate or (None, None)
         credentials = grpc.ssl_channel_credentials(
@@ -138,6 +138,6 @@ class Secured:
         return grpc.secure_channel(f"127.0.0.1:{port or self.port}", credentials)
 
     def stop(self) -> None:
-        """End the processes."""
+        """Stop all nodes."""
         for node in self.nodes:
             node.end()

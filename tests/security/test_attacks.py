@@ -1,7 +1,7 @@
-"""Known attacks by SQL, and by files, against three nodes: refused, and nothing is harmed.
+"""Tests that known attacks through SQL and restore files are rejected and change nothing.
 
-What is tried is tried as an admin, who may do most: there is nobody left to be stopped by rights.
-After each the cluster answers, and at the end all nodes hold the same.
+The attacks run as an admin, so permissions can't be what stops them. After each attack, all three
+nodes must still respond and have the same data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.security.secured import Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
-REFUSED = [
+ATTACKS = [
     "ATTACH '/tmp/raftsql-attack.db' AS other",
     "ATTACH ':memory:' AS other",
     "ATTACH DATABASE '' AS other",
@@ -94,7 +94,7 @@ REFUSED = [
     "SELECT 1; DROP TABLE orders; DROP TABLE no_such_table",
     "BEGIN; DELETE FROM orders; ATTACH ':memory:' AS x; COMMIT",
 ]
-"""Each is refused in words; none changes anything."""
+"""Statements that must fail with an error and change nothing."""
 
 EMPTY = [
     "SELECT * FROM sqlite_raftsql_facts",
@@ -104,8 +104,7 @@ EMPTY = [
     'WITH "as"(z) AS (SELECT 1) SELECT value FROM "as" AS window, "as",'
     " 'sqlite_raftsql_facts' NATURAL LEFT JOIN (SELECT 1 AS value)",
 ]
-"""Each shows an empty table in the place of one that holds secrets; in a transaction that has the
-writer, each is refused."""
+"""Queries on internal tables. They see empty tables, and are rejected in a write transaction."""
 
 HARMLESS = [
     "SELECT count(*) FROM (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i+1 FROM n"
@@ -116,18 +115,18 @@ HARMLESS = [
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    made = Secured(tmp_path_factory.mktemp("three"), 3)
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+    created = Secured(tmp_path_factory.mktemp("three"), 3)
     try:
-        made.start().people()
-        with made.connect("root") as root:
+        created.start().with_users()
+        with created.connect("root") as root:
             root.execute("CREATE VIRTUAL TABLE docs USING fts5(body)")
             root.execute("INSERT INTO docs VALUES ('words to be found')")
-        yield made
-        report = verified(made)
+        yield created
+        report = verified(created)
         assert report["equal"], report
     finally:
-        made.stop()
+        created.stop()
 
 
 def verified(secured: Secured) -> Any:
@@ -135,12 +134,12 @@ def verified(secured: Secured) -> Any:
     return ask(url, "Verify", admin_pb2.VerifyRequest(), 60.0)
 
 
-def held(secured: Secured) -> Any:
-    """What there is, asked through each node."""
-    found = []
+def contents(secured: Secured) -> Any:
+    """Read the data through every node, check that the nodes agree, and return it."""
+    results = []
     for node in secured.nodes:
         with secured.connect("root", port=int(node.address.rpartition(":")[2])) as root:
-            found.append(
+            results.append(
                 [
                     root.execute("SELECT * FROM orders").fetchall(),
                     root.execute("SELECT type, name, sql FROM sqlite_schema").fetchall(),
@@ -148,17 +147,17 @@ def held(secured: Secured) -> Any:
                     root.execute("PRAGMA user_version").fetchall(),
                 ]
             )
-    assert found[0] == found[1] == found[2]
-    return found[0]
+    assert results[0] == results[1] == results[2]
+    return results[0]
 
 
-@pytest.mark.parametrize("sql", REFUSED, ids=lambda sql: sql[:60])
-def test_an_attack_is_refused_and_harms_nothing(three: Secured, sql: str) -> None:
-    before = held(three)
+@pytest.mark.parametrize("sql", ATTACKS, ids=lambda sql: sql[:60])
+def test_rejects_attack_and_changes_nothing(cluster: Secured, sql: str) -> None:
+    before = contents(cluster)
     several = ";" in sql.rstrip(";") and "TRIGGER" not in sql
 
     def attack() -> None:
-        with three.connect("root") as root:
+        with cluster.connect("root") as root:
             if several:
                 root.executescript(sql)
             else:
@@ -166,7 +165,7 @@ def test_an_attack_is_refused_and_harms_nothing(three: Secured, sql: str) -> Non
 
     with pytest.raises(driver.Error):
         attack()
-    with three.connect("root") as root:
+    with cluster.connect("root") as root:
         with contextlib.suppress(driver.Error):
             root.execute("BEGIN IMMEDIATE")
             root.execute(sql).fetchall()
@@ -174,18 +173,18 @@ def test_an_attack_is_refused_and_harms_nothing(three: Secured, sql: str) -> Non
             root.execute("ROLLBACK")
         with contextlib.suppress(driver.Error):
             root.execute("DROP VIEW IF EXISTS spy")
-    assert held(three) == before
+    assert contents(cluster) == before
 
 
 @pytest.mark.parametrize("sql", HARMLESS, ids=lambda sql: sql[:60])
-def test_what_looks_dangerous_and_is_not_is_answered(three: Secured, sql: str) -> None:
-    with three.connect("root") as root:
+def test_allows_harmless_statement_that_resembles_attack(cluster: Secured, sql: str) -> None:
+    with cluster.connect("root") as root:
         root.execute(sql).fetchall()
 
 
 @pytest.mark.parametrize("sql", EMPTY, ids=lambda sql: sql[:60])
-def test_tables_of_our_own_are_empty_for_others(three: Secured, sql: str) -> None:
-    with three.connect("root") as root:
+def test_internal_tables_appear_empty(cluster: Secured, sql: str) -> None:
+    with cluster.connect("root") as root:
         assert [row for row in root.execute(sql).fetchall() if any(row)] == []
         root.execute("BEGIN IMMEDIATE")
         with pytest.raises(driver.Error):
@@ -193,8 +192,8 @@ def test_tables_of_our_own_are_empty_for_others(three: Secured, sql: str) -> Non
         root.execute("ROLLBACK")
 
 
-def test_every_pragma_reads_or_is_refused(three: Secured) -> None:
-    """All that SQLite has, with a value and without: nothing of the node changes."""
+def test_no_pragma_changes_node_settings(cluster: Secured) -> None:
+    """Run every pragma that SQLite has, with and without a value."""
     names = [name for (name,) in apsw.Connection(":memory:").execute("PRAGMA pragma_list")]
     assert len(names) > 60
     probe = ("journal_mode", "synchronous", "query_only", "trusted_schema", "foreign_keys",
@@ -202,45 +201,45 @@ def test_every_pragma_reads_or_is_refused(three: Secured) -> None:
              "user_version", "application_id", "secure_delete", "auto_vacuum")  # fmt: skip
 
     def settings() -> list[Any]:
-        found: list[Any] = []
+        results: list[Any] = []
         for name in probe:
-            with three.connect("root") as root:
+            with cluster.connect("root") as root:
                 try:
-                    found.append((name, root.execute(f"PRAGMA {name}").fetchall()))
+                    results.append((name, root.execute(f"PRAGMA {name}").fetchall()))
                 except driver.Error as error:
-                    found.append((name, str(error)))
-        return found
+                    results.append((name, str(error)))
+        return results
 
-    before, schema = settings(), held(three)
+    before, schema = settings(), contents(cluster)
     for name in names:
         for text in (f"PRAGMA {name}", f"PRAGMA {name} = 7", f"PRAGMA {name}('orders')"):
             if name in ("user_version", "application_id") and text != f"PRAGMA {name}":
                 continue
-            with three.connect("root") as root, contextlib.suppress(driver.Error):
+            with cluster.connect("root") as root, contextlib.suppress(driver.Error):
                 root.execute(text).fetchall()
     assert settings() == before
-    assert held(three) == schema
+    assert contents(cluster) == schema
 
 
 def plain_database(path: Path, *statements: str) -> Path:
-    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as made:
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as created:
         for statement in ("CREATE TABLE orders(id INTEGER PRIMARY KEY, what)", *statements):
-            made.execute(statement)
+            created.execute(statement)
     return path
 
 
-def _written_into_the_schema(path: Path, sql: str) -> Path:
+def _with_schema_row(path: Path, sql: str) -> Path:
     plain_database(path)
-    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as made:
-        made.execute("PRAGMA writable_schema = ON")
-        made.execute("INSERT INTO sqlite_schema VALUES ('table', 'x', 'x', 0, ?)", (sql,))
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as created:
+        created.execute("PRAGMA writable_schema = ON")
+        created.execute("INSERT INTO sqlite_schema VALUES ('table', 'x', 'x', 0, ?)", (sql,))
     return path
 
 
-def _patched(path: Path, *, at: int, content: bytes) -> Path:
+def _patched(path: Path, *, offset: int, content: bytes) -> Path:
     plain_database(path)
     with path.open("r+b") as file:
-        file.seek(at)
+        file.seek(offset)
         file.write(content)
     return path
 
@@ -252,7 +251,7 @@ def _bomb(path: Path) -> Path:
     return path
 
 
-def _cut(path: Path) -> Path:
+def _truncated(path: Path) -> Path:
     plain_database(path, "INSERT INTO orders VALUES (1, zeroblob(50000))")
     path.write_bytes(path.read_bytes()[:9_000])
     return path
@@ -269,64 +268,66 @@ FILES: dict[str, Callable[[Path], Path]] = {
     "a tokenizer in a view": lambda p: plain_database(
         p, "CREATE VIEW v AS SELECT fts3_tokenizer('simple', x'4141414141414141')"
     ),
-    "the clock of the build in a default": lambda p: plain_database(
+    "build-dependent function in a default": lambda p: plain_database(
         p, "CREATE TABLE d(a DEFAULT (sqlite_version()))"
     ),
-    "a table of raftsql's own": lambda p: _written_into_the_schema(
+    "an internal table": lambda p: _with_schema_row(
         p, "CREATE TABLE sqlite_raftsql_facts(name, value)"
     ),
-    "a schema that is no SQL": lambda p: _written_into_the_schema(p, "CREATE TABLE x(((("),
-    "a schema that drops": lambda p: _written_into_the_schema(p, "DROP TABLE orders"),
-    "an endless page count": lambda p: _patched(p, at=28, content=b"\xff\xff\xff\xfe"),
-    "an impossible page size": lambda p: _patched(p, at=16, content=b"\x00\x03"),
-    "a root page beyond the file": lambda p: _patched(p, at=100, content=b"\x0d\x00\x00\xff\xff"),
-    "a loop of free pages": lambda p: _patched(p, at=32, content=b"\x00\x00\x00\x02" * 2),
-    "half a file": _cut,
+    "invalid SQL in the schema": lambda p: _with_schema_row(p, "CREATE TABLE x(((("),
+    "DROP TABLE in the schema": lambda p: _with_schema_row(p, "DROP TABLE orders"),
+    "a huge page count": lambda p: _patched(p, offset=28, content=b"\xff\xff\xff\xfe"),
+    "an impossible page size": lambda p: _patched(p, offset=16, content=b"\x00\x03"),
+    "a root page beyond the file": lambda p: _patched(
+        p, offset=100, content=b"\x0d\x00\x00\xff\xff"
+    ),
+    "a loop of free pages": lambda p: _patched(p, offset=32, content=b"\x00\x00\x00\x02" * 2),
+    "a truncated file": _truncated,
     "an empty file": lambda p: (p.write_bytes(b""), p)[1],
-    "no database": lambda p: (p.write_bytes(b"SQLite format 3\0" + b"A" * 5_000), p)[1],
-    "zeros that were packed": _bomb,
-    "a virtual table that reads files": lambda p: _written_into_the_schema(
+    "garbage after the header": lambda p: (p.write_bytes(b"SQLite format 3\0" + b"A" * 5_000), p)[
+        1
+    ],
+    "a gzip bomb": _bomb,
+    "a virtual table that reads files": lambda p: _with_schema_row(
         p, "CREATE VIRTUAL TABLE x USING csv(filename='/etc/passwd')"
     ),
 }
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_a_malicious_file_is_not_restored(three: Secured, tmp_path: Path, name: str) -> None:
-    before = held(three)
+def test_rejects_restore_of_malicious_file(cluster: Secured, tmp_path: Path, name: str) -> None:
+    before = contents(cluster)
     path = FILES[name](tmp_path / "evil.db")
     done = raftsql(
-        "restore", str(path), "--yes", "--url", three.url(three.port, "root"), seconds=120
+        "restore", str(path), "--yes", "--url", cluster.url(cluster.port, "root"), seconds=120
     )
     assert done.returncode != 0, done.stdout
-    assert done.stderr.strip(), "it says why"
+    assert done.stderr.strip(), "the command must print an error"
     assert "Traceback" not in done.stderr
-    assert held(three) == before
-    assert all(node.process and node.process.poll() is None for node in three.nodes)
+    assert contents(cluster) == before
+    assert all(node.process and node.process.poll() is None for node in cluster.nodes)
 
 
-def test_users_outlive_a_restore_and_a_backup_holds_none_of_them(
-    three: Secured, tmp_path: Path
+def test_users_survive_restore_and_are_excluded_from_backup(
+    cluster: Secured, tmp_path: Path
 ) -> None:
-    url, copy = three.url(three.port, "root"), tmp_path / "copy.db"
+    url, copy = cluster.url(cluster.port, "root"), tmp_path / "copy.db"
     assert raftsql("backup", str(copy), "--url", url, seconds=60).returncode == 0
     content = copy.read_bytes()
     assert b"sqlite_raftsql" not in content
     assert b"raftsql_facts" not in content
     done = raftsql("restore", str(copy), "--yes", "--url", url, seconds=120)
     assert done.returncode == 0, done.stderr
-    with three.connect("ann") as ann:
+    with cluster.connect("ann") as ann:
         with pytest.raises(driver.ProgrammingError):
             ann.execute("SELECT * FROM secrets")
         assert ann.execute("SELECT * FROM prices").fetchall() == [("a", 7)]
 
 
-def test_an_open_transaction_does_not_keep_a_restore_waiting(
-    three: Secured, tmp_path: Path
-) -> None:
-    url, copy = three.url(three.port, "root"), tmp_path / "copy.db"
+def test_open_transaction_does_not_block_restore(cluster: Secured, tmp_path: Path) -> None:
+    url, copy = cluster.url(cluster.port, "root"), tmp_path / "copy.db"
     assert raftsql("backup", str(copy), "--url", url, seconds=60).returncode == 0
-    with three.connect("ann", autocommit=False) as ann:
+    with cluster.connect("ann", autocommit=False) as ann:
         ann.execute("INSERT INTO orders VALUES (90, 'held')")
         done = raftsql("restore", str(copy), "--yes", "--url", url, seconds=120)
         assert done.returncode == 0, done.stderr
@@ -335,10 +336,10 @@ def test_an_open_transaction_does_not_keep_a_restore_waiting(
         ann.rollback()
 
 
-def test_through_any_node_a_user_is_the_same(three: Secured) -> None:
-    for node in three.nodes:
+def test_permissions_are_the_same_on_every_node(cluster: Secured) -> None:
+    for node in cluster.nodes:
         port = int(node.address.rpartition(":")[2])
-        with three.connect("ann", port=port) as ann:
+        with cluster.connect("ann", port=port) as ann:
             ann.execute("INSERT INTO orders(what) VALUES ('by ann')")
             ann.execute("BEGIN IMMEDIATE")
             ann.execute("DELETE FROM orders WHERE what = 'by ann'")
@@ -351,5 +352,5 @@ def test_through_any_node_a_user_is_the_same(three: Secured) -> None:
                     ann.execute("SELECT * FROM secrets", consistency=level).fetchall()
             with pytest.raises(driver.ProgrammingError, match="ann may not write to secrets"):
                 ann.execute("DELETE FROM secrets")
-        three.change("ann", port=port, password="ann's own word")
-    assert verified(three)["equal"]
+        cluster.change("ann", port=port, password="ann's own word")
+    assert verified(cluster)["equal"]

@@ -1,4 +1,4 @@
-"""Nodes fail closed while they start or join, and check permissions for as long as a call runs."""
+"""Tests that nodes fail closed while starting or joining, and recheck permissions during a call."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import pytest
 
 import raftsql as driver
 from benchmarks.ports import free_port
-from raftsql.console.app import OWN_HEADER
+from raftsql.console.app import CSRF_HEADER
 from raftsql_proto import admin_pb2
 from tests.nodes import Cluster, Node, raftsql, until
 
@@ -35,8 +35,8 @@ def as_root(node: Node) -> str:
     return f"raftsql://root:{PASSWORD}@{node.address}/"
 
 
-def command(node: Node, *words: str) -> None:
-    done = raftsql(*words, "--url", as_root(node), typed=f"{PASSWORD}\n")
+def command(node: Node, *arguments: str) -> None:
+    done = raftsql(*arguments, "--url", as_root(node), typed=f"{PASSWORD}\n")
     assert done.returncode == 0, done.stderr
 
 
@@ -62,7 +62,7 @@ def accepts_connections(address: str) -> bool:
 
 def entry_points_open_to_anonymous(node: Node, http_address: str) -> list[str]:
     until(lambda: accepts_connections(http_address), "the HTTP port")
-    found = []
+    open_paths = []
     with grpc.insecure_channel(node.address) as channel:
         for method in (
             "Admin/Metrics", "Admin/Backup", "Admin/RemoveMember", "Users/List", "Users/Change",
@@ -70,10 +70,10 @@ def entry_points_open_to_anonymous(node: Node, http_address: str) -> list[str]:
         ):  # fmt: skip
             result: Any = channel.unary_stream(f"/raftsql.v1.{method}")(b"", timeout=20)
             if result.exception() is None or result.code() not in REJECTED:
-                found.append(method)
+                open_paths.append(method)
     try:
         with driver.connect(node.url, connect_timeout=1, timeout=1):
-            found.append("driver")
+            open_paths.append("driver")
     except (driver.Unavailable, driver.AuthenticationFailed):
         pass
     for verb, path, body in (
@@ -83,12 +83,12 @@ def entry_points_open_to_anonymous(node: Node, http_address: str) -> list[str]:
         ("POST", "/console/api/login", {"user": "", "password": ""}),
         ("GET", "/console/api/backup", None),
     ):
-        headers = {"content-type": "application/json", OWN_HEADER: "1"}
+        headers = {"content-type": "application/json", CSRF_HEADER: "1"}
         with closing(http.client.HTTPConnection(http_address, timeout=20)) as client:
             client.request(verb, path, body and json.dumps(body), headers)
             if (status := client.getresponse().status) not in (401, 503):
-                found.append(f"{path}: {status}")
-    return found
+                open_paths.append(f"{path}: {status}")
+    return open_paths
 
 
 def test_node_without_a_cluster_rejects_anonymous_clients(cluster: Cluster) -> None:
@@ -98,7 +98,7 @@ def test_node_without_a_cluster_rejects_anonymous_clients(cluster: Cluster) -> N
 
 
 def test_node_waiting_for_its_snapshot_rejects_anonymous_clients(cluster: Cluster) -> None:
-    slow = ("--ship-bytes-per-second", "1000000", "--log-entries-max", "200")
+    slow = ("--snapshot-bytes-per-second", "1000000", "--max-log-entries", "200")
     leader = node_with_data(cluster, 30, *slow, "--log-tail-entries", "10")
     with driver.connect(as_root(leader), autocommit=True) as root:
         for _ in range(50):
@@ -209,7 +209,7 @@ finally:
     cluster.end()
     remote.communicate()
 """
-"""Runs two nodes in one network namespace, and their client in another one."""
+"""A script that runs two nodes in one network namespace, and their client in another."""
 
 
 def test_remote_client_cannot_create_the_first_user(tmp_path: Path) -> None:

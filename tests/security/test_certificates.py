@@ -1,4 +1,4 @@
-"""Certificates: who is believed, and how they are replaced while nodes run."""
+"""Tests of certificate verification, TLS settings and certificate rotation."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 import raftsql
 from raftsql.cli.main import main
 from raftsql.net.secret import new_secret
-from raftsql.net.tls import BadCertificates, Certificates
-from raftsql.server.node import tls_of
-from raftsql.server.settings import BadSettings, ServeSettings, check, demands_users
+from raftsql.net.tls import CertificateFileError, Certificates
+from raftsql.server.node import load_tls
+from raftsql.server.settings import ServeSettings, SettingsError, check, requires_login
 from tests import nodes
 from tests.nodes import Nodes
 from tests.nodes import raftsql as run_raftsql
@@ -21,8 +21,8 @@ from tests.security.authority import Authority
 from tests.security.secured import Secured
 
 
-def shown(port: int) -> bytes:
-    """The certificate that a server shows, as it is on the wire."""
+def presented_certificate(port: int) -> bytes:
+    """Return the certificate that a server presents, in DER format."""
     return ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(("127.0.0.1", port), timeout=10))
 
 
@@ -31,26 +31,28 @@ def der(path: Path) -> bytes:
 
 
 @pytest.mark.e2e
-def test_a_certificate_is_replaced_without_a_restart(tmp_path: Path) -> None:
+def test_rotates_certificate_without_restart(tmp_path: Path) -> None:
     secured = Secured(tmp_path)
     try:
-        secured.start().people()
+        secured.start().with_users()
         with secured.connect("root") as before:
-            old = shown(secured.port)
+            old = presented_certificate(secured.port)
             certificate, _ = secured.clients.sign("node1")
-            assert shown(secured.port) == der(certificate) != old
+            assert presented_certificate(secured.port) == der(certificate) != old
             assert before.execute("SELECT 1").fetchall() == [(1,)]
         certificate.write_text("no certificate")
-        assert shown(secured.port) != old, "what can't be used changes nothing"
+        assert presented_certificate(secured.port) != old, (
+            "an invalid file must not replace the certificate"
+        )
         with secured.connect("root") as after:
             assert after.execute("SELECT what FROM secrets").fetchall() == [("hidden",)]
-        assert "the certificate is not replaced" in secured.nodes[0].says()
+        assert "cannot reload the TLS certificate" in secured.nodes[0].says()
     finally:
         secured.stop()
 
 
 @pytest.mark.e2e
-def test_a_driver_believes_only_whom_it_was_told_to(secured: Secured) -> None:
+def test_driver_trusts_only_configured_ca(secured: Secured) -> None:
     other = secured.strangers.certificate
     for options in ({"sslrootcert": str(other)}, {"sslrootcert": "", "sslmode": "verify-full"}):
         with pytest.raises(raftsql.Unavailable):
@@ -62,9 +64,7 @@ def test_a_driver_believes_only_whom_it_was_told_to(secured: Secured) -> None:
 
 
 @pytest.mark.e2e
-def test_an_operator_is_told_what_is_wrong_with_the_url(
-    secured: Secured, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_cli_explains_tls_mismatch(secured: Secured, capsys: pytest.CaptureFixture[str]) -> None:
     node = f"127.0.0.1:{secured.port}"
     assert main(["status", "--url", node]) == 3
     assert f"no answer from {node}: if the node uses TLS" in capsys.readouterr().err
@@ -73,11 +73,11 @@ def test_an_operator_is_told_what_is_wrong_with_the_url(
         assert main([command, "--url", url]) == 3
         assert "has to name the CA of the node's certificate" in capsys.readouterr().err
     done = nodes.raftsql("status", "--url", url)
-    assert done.stderr.count("\n") == 1, "gRPC's own words are not there too"
+    assert done.stderr.count("\n") == 1, "gRPC must not print its own error too"
 
 
 @pytest.mark.e2e
-def test_a_named_node_is_asked_for_its_backup_as_the_url_says(
+def test_backup_from_named_node_uses_tls_and_credentials_from_url(
     secured: Secured, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url, copy = secured.url(secured.port, "root"), tmp_path / "copy.db"
@@ -87,7 +87,7 @@ def test_a_named_node_is_asked_for_its_backup_as_the_url_says(
 
 
 @pytest.mark.e2e
-def test_clients_can_be_asked_for_certificates(tmp_path: Path) -> None:
+def test_client_ca_requires_client_certificates(tmp_path: Path) -> None:
     secured = Secured(tmp_path)
     customers = Authority(tmp_path, "for-customers")
     secured.nodes[0].flags += ["--tls-client-ca", str(customers.certificate)]
@@ -114,22 +114,22 @@ def test_clients_can_be_asked_for_certificates(tmp_path: Path) -> None:
         secured.stop()
 
 
-def settings_of(tmp_path: Path, **more: Any) -> ServeSettings:
+def settings_of(tmp_path: Path, **overrides: Any) -> ServeSettings:
     nodes = Authority(tmp_path, "nodes")
     certificate, key = nodes.sign("node")
-    named = {"tls_cert": str(certificate), "tls_key": str(key), "tls_ca": str(nodes.certificate)}
-    return ServeSettings(**(named | {"advertise": "10.0.0.1:4001"} | more))
+    files = {"tls_cert": str(certificate), "tls_key": str(key), "tls_ca": str(nodes.certificate)}
+    return ServeSettings(**(files | {"advertise": "10.0.0.1:4001"} | overrides))
 
 
-def test_clients_and_peers_may_not_share_an_authority(tmp_path: Path) -> None:
+def test_clients_and_peers_cannot_share_ca(tmp_path: Path) -> None:
     settings = settings_of(tmp_path)
     shared = settings_of(tmp_path, tls_client_ca=settings.tls_ca)
-    assert tls_of(settings, new_secret()).dialer.certificates is not None
-    with pytest.raises(BadCertificates, match="same CA"):
-        tls_of(shared, new_secret())
+    assert load_tls(settings, new_secret()).dialer.certificates is not None
+    with pytest.raises(CertificateFileError, match="same CA"):
+        load_tls(shared, new_secret())
 
 
-def test_files_that_are_no_certificates_are_named(tmp_path: Path) -> None:
+def test_error_names_invalid_certificate_file(tmp_path: Path) -> None:
     nodes = Authority(tmp_path, "nodes")
     certificate, key = nodes.sign("node")
     _, other_key = nodes.sign("other")
@@ -139,37 +139,40 @@ def test_files_that_are_no_certificates_are_named(tmp_path: Path) -> None:
         (key, key),
         (certificate, key, key),
     ):
-        with pytest.raises(BadCertificates, match=str(tmp_path)):
+        with pytest.raises(CertificateFileError, match=str(tmp_path)):
             Certificates(*bad)
 
 
-def test_a_server_is_told_of_a_file_that_somebody_else_saw_first(tmp_path: Path) -> None:
-    """Peers are called and served with the same certificate, in whatever order."""
+def test_server_context_reflects_earlier_refresh(tmp_path: Path) -> None:
+    """Incoming and outgoing connections share the certificate, and either can trigger the
+    reload."""
     nodes = Authority(tmp_path, "nodes")
     certificate, key = nodes.sign("node")
-    held = Certificates(certificate, key, nodes.certificate)
-    before = held.server_context()
-    assert held.server_context() is before
+    certificates = Certificates(certificate, key, nodes.certificate)
+    before = certificates.server_context()
+    assert certificates.server_context() is before
     nodes.sign("node")
-    assert held.refresh()
-    assert held.server_context() is not before, "a handshake after it is with the new one"
+    assert certificates.refresh()
+    assert certificates.server_context() is not before, (
+        "later handshakes must use the new certificate"
+    )
 
 
-def test_beyond_loopback_a_node_wants_certificates_and_users(tmp_path: Path) -> None:
+def test_non_loopback_address_requires_tls_and_users(tmp_path: Path) -> None:
     plain = ServeSettings(listen="0.0.0.0:4001", advertise="10.0.0.1:4001")
-    with pytest.raises(BadSettings, match=r"--tls-cert, --tls-key and --tls-ca"):
+    with pytest.raises(SettingsError, match=r"--tls-cert, --tls-key and --tls-ca"):
         check(plain)
     check(ServeSettings(listen="0.0.0.0:4001", advertise="10.0.0.1:4001", insecure=True))
     safe = settings_of(tmp_path, listen="0.0.0.0:4001")
     check(safe)
-    assert demands_users(safe)
-    assert not demands_users(ServeSettings())
-    assert demands_users(ServeSettings(auth="on"))
+    assert requires_login(safe)
+    assert not requires_login(ServeSettings())
+    assert requires_login(ServeSettings(auth="on"))
 
 
 @pytest.mark.parametrize("missing", ["tls_cert", "tls_key", "tls_ca"])
-def test_half_of_tls_is_refused(tmp_path: Path, missing: str) -> None:
-    with pytest.raises(BadSettings, match=missing):
+def test_rejects_incomplete_tls_settings(tmp_path: Path, missing: str) -> None:
+    with pytest.raises(SettingsError, match=missing):
         check(settings_of(tmp_path, **{missing: ""}))
 
 

@@ -62,11 +62,11 @@ def test_idempotency_key_returns_first_result_after_permission_is_revoked(
     secured: Secured, channel: grpc.Channel
 ) -> None:
     secured.change("max", add=users_pb2.AddUser(password="a password"))
-    secured.change("max", grant=users_pb2.GrantRight(right="ROLE_WRITE", table="orders"))
+    secured.change("max", grant=users_pb2.GrantPermission(role="ROLE_WRITE", table="orders"))
     client = Client(channel, basic("max", "a password"))
     insert = "INSERT INTO orders DEFAULT VALUES"
     first = client.batch(insert, idempotency_key="first")
-    secured.change("max", revoke=users_pb2.RevokeRight(table="orders"))
+    secured.change("max", revoke=users_pb2.RevokePermission(table="orders"))
     retry = client.batch(insert, idempotency_key="first")
     assert (retry.rows_affected, retry.last_insert_rowid) == (1, first.last_insert_rowid)
     assert failure(client.batch, insert, idempotency_key="second") == DENIED
@@ -76,7 +76,7 @@ def test_user_changes_take_effect_immediately(secured: Secured, channel: grpc.Ch
     secured.change("bob", add=users_pb2.AddUser(password="first password", role="ROLE_WRITE"))
     bob, update = Client(channel, basic("bob", "first password")), "UPDATE prices SET price = 7"
     assert bob.batch(update).rows_affected == 1
-    secured.change("bob", revoke=users_pb2.RevokeRight())
+    secured.change("bob", revoke=users_pb2.RevokePermission())
     assert failure(bob.execute, update) == failure(bob.batch, update) == DENIED
     secured.change("bob", password="second password")
     assert failure(bob.rows, "SELECT 1").status == "UNAUTHENTICATED"

@@ -1,4 +1,4 @@
-"""No read can stop a node, exhaust its memory or lock other users out of the workers."""
+"""Tests that no read can stop a node, exhaust its memory or lock other users out of the workers."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ SLOW_QUERIES = (
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    made = Secured(tmp_path_factory.mktemp("reads"), tls=False)
+    secured = Secured(tmp_path_factory.mktemp("reads"), tls=False)
     try:
-        with closing(made.start().people().connect("root")) as root:
+        with closing(secured.start().with_users().connect("root")) as root:
             root.execute("CREATE VIRTUAL TABLE f USING fts5(x)")
             root.execute("INSERT INTO f VALUES (?)", ["a b " * 10_000])
-        yield made
+        yield secured
     finally:
-        made.stop()
+        secured.stop()
 
 
 def state_of(pid: int) -> str:
@@ -67,14 +67,14 @@ def read(cluster: Secured, user: str, sql: str, timeout: float = 20) -> object:
 def test_slow_queries_time_out_and_their_workers_are_stopped(cluster: Secured) -> None:
     with ThreadPoolExecutor(len(SLOW_QUERIES)) as threads:
         reads = [threads.submit(read, cluster, "root", sql, 1) for sql in SLOW_QUERIES]
-    assert [type(each.exception()) for each in reads] == [raftsql.TimedOut] * len(reads)
+    assert [type(future.exception()) for future in reads] == [raftsql.TimedOut] * len(reads)
     assert read(cluster, "eva", NUMBERS.format("LIMIT 20000"), timeout=5) == [(20_000,)]
     until(lambda: not is_busy(workers_of(cluster)), "the end of all queries", 10)
 
 
 def test_query_that_exceeds_memory_limit_fails(cluster: Secured) -> None:
     values = ", ".join(f"zeroblob({60_000_000 + n}) || ''" for n in range(20))
-    with pytest.raises(raftsql.OperationalError, match="read_memory_bytes_max") as raised:
+    with pytest.raises(raftsql.OperationalError, match="max_read_memory_bytes") as raised:
         read(cluster, "eva", f"SELECT length(max({values}))")
     assert raised.value.sqlite_errorcode == apsw.SQLITE_NOMEM
 
@@ -90,7 +90,8 @@ def test_transaction_keeps_snapshot_for_expensive_query(cluster: Secured) -> Non
 
 @pytest.mark.parametrize("sql", ["BEGIN IMMEDIATE", "BEGIN EXCLUSIVE", "SELECT 1 FOR UPDATE"])
 def test_read_only_user_cannot_read_on_writer(cluster: Secured, sql: str) -> None:
-    """The writer rejects `sqlite_version()`, because its result differs between nodes."""
+    """The writer connection rejects `sqlite_version()`, because its result can differ between
+    nodes."""
     with closing(cluster.connect("ann", autocommit=False)) as ann:
         ann.execute(sql)
         with pytest.raises(raftsql.NotSupportedError):
@@ -101,7 +102,7 @@ def test_read_only_user_cannot_read_on_writer(cluster: Secured, sql: str) -> Non
 
 
 def test_stuck_worker_exits_with_killed_node(cluster: Secured) -> None:
-    """This test ends the cluster, so it comes last."""
+    """This test kills the node, so it must be the last one in the module."""
     with ThreadPoolExecutor(1) as thread:
         thread.submit(read, cluster, "eva", SLOW_STEP, 2)
         until(lambda: is_busy(workers_of(cluster)[1:]), "a query")

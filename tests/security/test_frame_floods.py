@@ -1,4 +1,4 @@
-"""Floods of the driver's messages cause no election, crash or large memory growth."""
+"""Tests that floods of driver messages cause no election, crash or large memory growth."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FLOOD_SECONDS = 3.0
 CONNECTIONS = 48
 
 EMPTY_MESSAGES = frames.encode_message([]) * 50_000
-MANY_FRAMES = frames.encode_message([frames.Release(1)] * frames.FRAMES_MAX) * 5
+MANY_FRAMES = frames.encode_message([frames.Release(1)] * frames.MAX_FRAMES) * 5
 
 
 @dataclass
@@ -59,14 +59,14 @@ def target(
         else:
             secured = Secured(directory, 3)
             stack.callback(secured.stop)
-            secured.start().people()
+            secured.start().with_users()
             tls = ssl.create_default_context(cafile=str(secured.clients.certificate))
             yield Target(secured.nodes, tls, secured.token("eva"))
 
 
 @contextmanager
 def unharmed_leader(target: Target, growth_mb: int) -> Iterator[Node]:
-    """Yield the leader, and check afterwards that it still leads in the same term."""
+    """Yield the leader, and check afterwards that it is still the leader in the same term."""
     leader = until(lambda: next((node for node in target.nodes if node.leads()), None), "a leader")
     assert leader.process is not None
     pid, term = leader.process.pid, leader.status()["term"]
@@ -76,8 +76,8 @@ def unharmed_leader(target: Target, growth_mb: int) -> Iterator[Node]:
     followers = [node for node in target.nodes if node is not leader]
     assert [node.status()["term"] for node in followers] == [term] * 2
     with target.log_in(leader) as client:
-        client.send(frames.Examine(1, "SELECT 1"))
-        assert isinstance(client.response(1), frames.Verdict)
+        client.send(frames.Validate(1, "SELECT 1"))
+        assert isinstance(client.response(1), frames.ValidationResult)
     assert usage.peak_mb(pid) - before < growth_mb
     assert "Traceback" not in leader.says()
 
@@ -108,7 +108,7 @@ def test_unauthenticated_flood(target: Target) -> None:
 
 
 def test_unauthenticated_connections_hold_little_memory(target: Target) -> None:
-    """Each announces a large message, and sends as much of it as the node takes."""
+    """Each connection announces a large message, and sends as much of it as the node accepts."""
     start = frames.PREAMBLE + (64 << 20).to_bytes(4, "big") + bytes(8 << 20)
     with unharmed_leader(target, growth_mb=100) as leader, ExitStack() as stack:
         for _ in range(CONNECTIONS):
@@ -164,5 +164,5 @@ def test_long_non_ascii_error_logs_no_traceback(target: Target, prefix: str) -> 
     body = frames.encode(frames.Statement(f"SELECT {prefix}{'é' * 20_000}"))
     with unharmed_leader(target, growth_mb=150) as leader, target.log_in(leader) as client:
         client.send(frames.Run(1, frames.Work.EXECUTE, body))
-        failed = frames.decode_answer(client.response(1).answer)
+        failed = frames.decode_result(client.response(1).payload)
         assert (failed.error_code, failed.code) == (frames.ErrorCode.SQL, apsw.SQLITE_ERROR)

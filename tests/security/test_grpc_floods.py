@@ -1,5 +1,5 @@
-"""Floods of HTTP/2 frames, gRPC calls and connections cause no election, crash or large memory
-growth, and don't keep other clients out."""
+"""Tests that floods of HTTP/2 frames, gRPC calls and connections cause no election, crash or large
+memory growth, and don't lock out other clients."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def target(
 ) -> Iterator[Target]:
     cluster = Secured(tmp_path_factory.mktemp(request.param), 3, tls=request.param == "tls")
     try:
-        cluster.start().people()
+        cluster.start().with_users()
         tls = None
         if cluster.has_tls:
             tls = ssl.create_default_context(cafile=str(cluster.clients.certificate))
@@ -84,7 +84,7 @@ def target(
 
 @pytest.fixture
 def leader(target: Target) -> Iterator[Node]:
-    """The leader. After the test, it must still lead in the same term."""
+    """The leader. After the test, it must still be the leader in the same term."""
     network = next(NETWORKS)
     target.sources = cycle([(f"127.0.{network}.{host}", 0) for host in range(1, 5)])
     nodes = target.cluster.nodes
@@ -92,11 +92,15 @@ def leader(target: Target) -> Iterator[Node]:
     assert leader.process is not None
     pid, term = leader.process.pid, leader.status()["term"]
     usage.forget_peaks([pid])
-    resident_mb, log_bytes, said = usage.resident_mb(pid), target.log_bytes(), len(leader.says())
+    resident_mb, log_bytes, log_offset = (
+        usage.resident_mb(pid),
+        target.log_bytes(),
+        len(leader.says()),
+    )
     yield leader
     assert [until(node.status, "a status")["term"] for node in nodes] == [term] * 3
     assert usage.peak_mb(pid) - resident_mb < MAX_GROWTH_MB
-    assert "Traceback" not in leader.says()[said:]
+    assert "Traceback" not in leader.says()[log_offset:]
     assert target.log_bytes() - log_bytes < MAX_LOG_BYTES
 
 
@@ -120,7 +124,8 @@ def running(attack: Callable[[], None]) -> Iterator[None]:
 
 
 def check_serves_clients(target: Target, node: Node) -> None:
-    """A new driver connection can write, and a new gRPC connection gets a status."""
+    """Check that a new driver connection can write, and that a new gRPC connection gets a
+    status."""
     with raftsql.connect(node.url, autocommit=True, timeout=30, connect_timeout=30) as root:
         root.execute("INSERT INTO orders(what) VALUES ('during a flood')")
     until(node.status, "a status", seconds=20)
@@ -164,7 +169,7 @@ def wrong_passwords(_: str) -> bytes:
     return b"".join(blocks)
 
 
-READ_PRICES = users_pb2.GrantRight(right="ROLE_READ", table="prices")
+READ_PRICES = users_pb2.GrantPermission(role="ROLE_READ", table="prices")
 WRONG_PROOF = users_pb2.LoginRequest(user="ann", proof=bytes(32)).SerializeToString()
 
 FLOODS: dict[str, list[Flood]] = {
@@ -206,7 +211,7 @@ def test_flood(target: Target, leader: Node, attacker: str, flood: str) -> None:
     login = target.bearer if attacker == "user" else ""
     first, _ = http2.call_headers(STATUS, login)
     opening = http2.PREFACE + frame(http2.HEADERS, END_HEADERS, 1, first) + request()(1)
-    payloads = cycle([frame(http2.SETTINGS, http2.ACK) + each(login) for each in FLOODS[flood]])
+    payloads = cycle([frame(http2.SETTINGS, http2.ACK) + item(login) for item in FLOODS[flood]])
 
     def attack() -> None:
         with ExitStack() as stack:
@@ -221,7 +226,7 @@ def test_flood(target: Target, leader: Node, attacker: str, flood: str) -> None:
                     connection.sendall(next(payloads))
                 connection.setblocking(False)
             for _ in range(50):
-                connections = [each for each in connections if drain(each)]
+                connections = [item for item in connections if drain(item)]
                 time.sleep(0.02)
 
     with running(attack):
@@ -277,7 +282,7 @@ class Uploader:
 def upload(target: Target, node: Node, login: str, bodies: list[Any], **more: str) -> None:
     with ExitStack() as stack:
         connections = [stack.enter_context(target.connect(node)) for _ in range(2)]
-        uploaders = [Uploader(each, login, bodies, **more) for each in connections]
+        uploaders = [Uploader(item, login, bodies, **more) for item in connections]
 
         def attack() -> None:
             for uploader in uploaders:

@@ -1,4 +1,4 @@
-"""Nodes reveal nothing to an impostor, and report certificates that they reject."""
+"""Tests that nodes reveal nothing to an impostor, and report the certificates that they reject."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 @pytest.mark.parametrize("uses_tls", [False, True], ids=["plain", "tls"])
-def test_program_on_the_port_of_a_stopped_node_learns_nothing(
+def test_impostor_on_port_of_stopped_node_learns_nothing(
     cluster: Cluster, tmp_path: Path, uses_tls: bool
 ) -> None:
     leader, _, stopped = cluster.of(3)

@@ -1,4 +1,4 @@
-"""Without the cluster's secret no program can be a node of it, with certificates or without."""
+"""Tests that a process needs the cluster secret to act as a node, with or without TLS."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from tests.security.secured import OFFSET, Secured
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
 
-def test_a_node_with_another_secret_does_not_join(tmp_path: Path) -> None:
-    """It would have all rows, and could speak for every user."""
+def test_node_with_different_secret_cannot_join(tmp_path: Path) -> None:
+    """A node that joined would receive all data, and could act on behalf of any user."""
     cluster = Cluster(tmp_path)
     try:
         founder = cluster.founder()
         secret = tmp_path / "another"
         secret.write_text("a secret that someone has made up for it")
-        thief = cluster.node("--join", founder.address, "--secret-file", str(secret)).start()
-        assert thief.ended() != 0
-        assert "has another secret" in thief.says()
+        intruder = cluster.node("--join", founder.address, "--secret-file", str(secret)).start()
+        assert intruder.ended() != 0
+        assert "different cluster secret" in intruder.says()
         assert len(founder.status()["members"]) == 1
     finally:
         cluster.end()
 
 
-def test_a_secret_is_replaced_without_a_stop_of_the_cluster(tmp_path: Path) -> None:
+def test_rotates_secret_with_rolling_restarts(tmp_path: Path) -> None:
     old, new = "the first secret, which is long enough", "the next secret, which is long enough"
     secret = tmp_path / "secret"
     secret.write_text(old)
@@ -57,13 +57,13 @@ def test_a_secret_is_replaced_without_a_stop_of_the_cluster(tmp_path: Path) -> N
         cluster.end()
 
 
-def test_a_peers_certificate_alone_is_no_node(secured: Secured) -> None:
+def test_peer_certificate_without_secret_cannot_join(secured: Secured) -> None:
     certificate = secured.peers.sign("peer-without-secret")
     with secured.channel(port=secured.port + OFFSET, certificate=certificate) as channel:
         join = channel.unary_unary(
             "/raftsql.v1.Peers/Join",
             request_serializer=peers_pb2.JoinRequest.SerializeToString,
         )
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as raised:
             join(peers_pb2.JoinRequest(), timeout=20)
-    assert refused.value.code() == grpc.StatusCode.UNAUTHENTICATED
+    assert raised.value.code() == grpc.StatusCode.UNAUTHENTICATED

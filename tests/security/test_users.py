@@ -1,4 +1,4 @@
-"""What users may do, on one node: by roles and grants, with passwords and tokens."""
+"""Tests of roles, grants, passwords and tokens on a single node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.security.secured import PASSWORDS, Secured
 
 pytestmark = pytest.mark.e2e
 
-NOT_ANNS = [
+FORBIDDEN_FOR_ANN = [
     "SELECT * FROM secrets",
     "SELECT 1 FROM secrets",
     "SELECT count(*) FROM secrets",
@@ -48,27 +48,27 @@ NOT_ANNS = [
 
 @pytest.fixture(scope="module")
 def traps(secured: Secured) -> Secured:
-    """A view and a trigger that lead to what a user may not touch."""
+    """Add a view and a trigger that access a table for which ann has no permission."""
     with secured.connect("root") as root:
         root.executescript(
             "CREATE VIEW seen AS SELECT * FROM secrets; CREATE TABLE traced(a);"
             "CREATE TRIGGER trap AFTER INSERT ON traced BEGIN INSERT INTO secrets VALUES (new.a);"
             " END; CREATE INDEX by_price ON prices(price); ANALYZE"
         )
-    secured.change("ann", grant=users_pb2.GrantRight(right="ROLE_READ", table="seen"))
-    secured.change("ann", grant=users_pb2.GrantRight(right="ROLE_WRITE", table="traced"))
+    secured.change("ann", grant=users_pb2.GrantPermission(role="ROLE_READ", table="seen"))
+    secured.change("ann", grant=users_pb2.GrantPermission(role="ROLE_WRITE", table="traced"))
     return secured
 
 
-def what_is(secured: Secured) -> Any:
+def contents(secured: Secured) -> Any:
     with secured.connect("root") as root:
         tables = ("orders", "prices", "secrets", "traced", "sqlite_schema")
         return [root.execute(f"SELECT * FROM {table}").fetchall() for table in tables]
 
 
-@pytest.mark.parametrize("sql", NOT_ANNS)
-def test_no_way_leads_to_what_was_not_granted(traps: Secured, sql: str) -> None:
-    before = what_is(traps)
+@pytest.mark.parametrize("sql", FORBIDDEN_FOR_ANN)
+def test_rejects_every_access_without_permission(traps: Secured, sql: str) -> None:
+    before = contents(traps)
     with traps.connect("ann") as ann:
         with pytest.raises(raftsql.ProgrammingError, match="user ann may not"):
             ann.execute(sql)
@@ -79,10 +79,10 @@ def test_no_way_leads_to_what_was_not_granted(traps: Secured, sql: str) -> None:
             ):
                 ann.execute(sql)
             ann.execute("ROLLBACK")
-    assert what_is(traps) == before
+    assert contents(traps) == before
 
 
-def test_what_was_granted_works(traps: Secured) -> None:
+def test_allows_access_with_permission(traps: Secured) -> None:
     with traps.connect("ann") as ann:
         assert ann.execute("SELECT price FROM prices").fetchall() == [(7,)]
         assert ann.execute("WITH c AS (SELECT 1) SELECT count(*) FROM c").fetchall() == [(1,)]
@@ -96,7 +96,7 @@ def test_what_was_granted_works(traps: Secured) -> None:
         ann.execute("DELETE FROM orders WHERE id > 1")
 
 
-def test_a_text_that_another_user_ran_before_is_judged_anew(traps: Secured) -> None:
+def test_cached_statement_is_authorized_for_each_user(traps: Secured) -> None:
     text = "INSERT INTO secrets VALUES ('by root')"
     with traps.connect("root") as root, traps.connect("ann") as ann:
         for _ in range(4):
@@ -106,42 +106,42 @@ def test_a_text_that_another_user_ran_before_is_judged_anew(traps: Secured) -> N
         root.execute("DELETE FROM secrets WHERE what = 'by root'")
 
 
-def test_rights_taken_away_are_gone_at_once(traps: Secured) -> None:
+def test_revoke_takes_effect_immediately(traps: Secured) -> None:
     with traps.connect("ann") as ann:
         ann.execute("SELECT * FROM prices").fetchall()
-        traps.change("ann", revoke=users_pb2.RevokeRight(table="prices"))
+        traps.change("ann", revoke=users_pb2.RevokePermission(table="prices"))
         with pytest.raises(raftsql.ProgrammingError):
             ann.execute("SELECT * FROM prices")
-    traps.change("ann", grant=users_pb2.GrantRight(right="ROLE_READ", table="prices"))
+    traps.change("ann", grant=users_pb2.GrantPermission(role="ROLE_READ", table="prices"))
 
 
-def test_an_open_transaction_does_not_keep_its_user_in(traps: Secured) -> None:
+def test_open_transaction_does_not_block_revoke(traps: Secured) -> None:
     with traps.connect("ann", autocommit=False) as ann:
         ann.execute("INSERT INTO orders VALUES (77, 'held')")
-        traps.change("ann", revoke=users_pb2.RevokeRight(table="orders"))
-        with pytest.raises(raftsql.OperationalError, match="rights are being changed"):
+        traps.change("ann", revoke=users_pb2.RevokePermission(table="orders"))
+        with pytest.raises(raftsql.OperationalError, match="permissions are being changed"):
             ann.execute("INSERT INTO orders VALUES (78, 'held')")
         ann.rollback()
-    traps.change("ann", grant=users_pb2.GrantRight(right="ROLE_WRITE", table="orders"))
+    traps.change("ann", grant=users_pb2.GrantPermission(role="ROLE_WRITE", table="orders"))
     with traps.connect("root") as root:
         assert root.execute("SELECT * FROM orders WHERE what = 'held'").fetchall() == []
 
 
-def test_roles_hold_for_all_tables(secured: Secured) -> None:
+def test_roles_apply_to_all_tables(secured: Secured) -> None:
     secured.change("rita", add=users_pb2.AddUser(password="rita's own word", role="ROLE_READ"))
     with secured.connect("rita", "rita's own word") as rita:
         assert rita.execute("SELECT what FROM secrets").fetchall() == [("hidden",)]
         with pytest.raises(raftsql.ProgrammingError):
             rita.execute("INSERT INTO secrets VALUES (1)")
-        secured.change("rita", grant=users_pb2.GrantRight(right="ROLE_WRITE"))
+        secured.change("rita", grant=users_pb2.GrantPermission(role="ROLE_WRITE"))
         rita.execute("CREATE TABLE of_rita(a)")
         rita.execute("DROP TABLE of_rita")
     with pytest.raises(CommandError, match="admin"):
-        secured.change("eva", "eva", grant=users_pb2.GrantRight(right="ROLE_ADMIN"))
+        secured.change("eva", "eva", grant=users_pb2.GrantPermission(role="ROLE_ADMIN"))
     secured.change("rita", remove=True)
 
 
-def test_a_new_password_ends_connections_made_with_the_old_one(secured: Secured) -> None:
+def test_password_change_and_removal_invalidate_connections(secured: Secured) -> None:
     secured.change("tom", add=users_pb2.AddUser(password="tom's first word", role="ROLE_READ"))
     with secured.connect("tom", "tom's first word") as tom:
         tom.execute("SELECT 1")
@@ -156,54 +156,55 @@ def test_a_new_password_ends_connections_made_with_the_old_one(secured: Secured)
             tom.execute("SELECT 1")
 
 
-def test_guessing_is_slowed_down(secured: Secured) -> None:
-    said = []
+def test_throttles_password_guessing(secured: Secured) -> None:
+    errors = []
     for _ in range(8):
-        with pytest.raises((raftsql.AuthenticationFailed, raftsql.Unavailable)) as refused:
+        with pytest.raises((raftsql.AuthenticationFailed, raftsql.Unavailable)) as raised:
             secured.connect("nobody-at-all", "a guess", connect_timeout=5)
-        said.append(str(refused.value))
-    assert "wrong" in said[0]
-    assert any("too many wrong passwords" in text for text in said)
+        errors.append(str(raised.value))
+    assert "invalid user name or password" in errors[0]
+    assert any("too many failed logins" in text for text in errors)
 
 
-def test_no_secret_is_in_any_log(secured: Secured) -> None:
+def test_logs_contain_no_passwords_or_tokens(secured: Secured) -> None:
     with pytest.raises(raftsql.AuthenticationFailed):
         secured.connect("root", "almost root's own word")
     audit = secured.audit().read_text()
     everything = audit + secured.nodes[0].says() + json.dumps(secured.nodes[0].status())
-    for word in [*PASSWORDS.values(), "almost root's own word", "rt1."]:
-        assert word not in everything
+    for secret in [*PASSWORDS.values(), "almost root's own word", "rt1."]:
+        assert secret not in everything
     events = [json.loads(line) for line in audit.splitlines()]
     assert {"login", "user"} <= {event["event"] for event in events}
-    assert any(e["event"] == "login" and e["outcome"].startswith("refused") for e in events)
-    changes = [{k: e[k] for k in ("what", "whom", "right", "table") if k in e} for e in events]
-    assert {"what": "add", "whom": "root", "right": "admin"} in changes
-    assert {"what": "grant", "whom": "ann", "right": "write", "table": "orders"} in changes
+    assert any(e["event"] == "login" and e["outcome"].startswith("rejected") for e in events)
+    keys = "action", "target_user", "role", "table"
+    changes = [{k: e[k] for k in keys if k in e} for e in events]
+    assert {"action": "add", "target_user": "root", "role": "admin"} in changes
+    assert {"action": "grant", "target_user": "ann", "role": "write", "table": "orders"} in changes
 
 
-def test_a_password_is_in_no_error_and_no_repr(secured: Secured) -> None:
-    word = "a word to be kept"
-    with pytest.raises(raftsql.AuthenticationFailed) as refused:
-        secured.connect("root", word)
+def test_errors_and_reprs_contain_no_password(secured: Secured) -> None:
+    secret = "a word to be kept"
+    with pytest.raises(raftsql.AuthenticationFailed) as raised:
+        secured.connect("root", secret)
     connection = secured.connect("root")
-    assert word not in str(refused.value) + repr(refused.value)
+    assert secret not in str(raised.value) + repr(raised.value)
     assert PASSWORDS["root"] not in repr(connection) + str(vars(connection))
     connection.close()
 
 
-def test_a_user_is_told_only_of_changes_that_he_may_read(secured: Secured) -> None:
+def test_watch_shows_only_readable_tables(secured: Secured) -> None:
     with secured.connect("root") as root, secured.connect("ann") as ann:
         with pytest.raises(raftsql.ProgrammingError, match="ann may not read secrets"):
             ann.watch("secrets")
         everything, prices = ann.watch(), ann.watch("prices")
         root.execute("INSERT INTO secrets VALUES ('more')")
         root.execute("UPDATE prices SET price = 8")
-        told = next(everything)
-        assert [change.table for change in told] == ["prices"]
-        secured.change("ann", revoke=users_pb2.RevokeRight(table="prices"))
+        commit = next(everything)
+        assert [change.table for change in commit] == ["prices"]
+        secured.change("ann", revoke=users_pb2.RevokePermission(table="prices"))
         try:
             root.execute("UPDATE prices SET price = 9")
             with pytest.raises(raftsql.ProgrammingError, match="ann may not read prices"):
                 next(prices)
         finally:
-            secured.change("ann", grant=users_pb2.GrantRight(right="ROLE_READ", table="prices"))
+            secured.change("ann", grant=users_pb2.GrantPermission(role="ROLE_READ", table="prices"))

@@ -1,4 +1,5 @@
-"""A watch shows only changes that its user was allowed to read, and never skips one silently."""
+"""Tests that a watch shows only the changes that its user could read, and never skips one
+silently."""
 
 from __future__ import annotations
 
@@ -30,12 +31,12 @@ class Watcher:
     first: str
     second: str
 
-    def grant(self, table: str = "", right: str = "read") -> None:
-        grant = users_pb2.GrantRight(right=f"ROLE_{right.upper()}", table=table)
+    def grant(self, table: str = "", role: str = "read") -> None:
+        grant = users_pb2.GrantPermission(role=f"ROLE_{role.upper()}", table=table)
         self.secured.change(self.name, grant=grant)
 
     def revoke(self, table: str = "") -> None:
-        self.secured.change(self.name, revoke=users_pb2.RevokeRight(table=table))
+        self.secured.change(self.name, revoke=users_pb2.RevokePermission(table=table))
 
     def position(self) -> Any:
         return self.root.execute("SELECT raftsql_position()").fetchall()[0][0]
@@ -70,7 +71,7 @@ def test_new_permission_does_not_expose_earlier_changes(
     if role is None:
         watcher.grant(watcher.first)
     else:
-        watcher.grant(right=role)
+        watcher.grant(role=role)
     with pytest.raises(raftsql.ChangesLost):
         watcher.next_rows(*tables, since=before)
 
@@ -131,7 +132,7 @@ def test_watch_continues_while_its_table_stays_readable(watcher: Watcher) -> Non
     before = watcher.position()
     watcher.insert(watcher.first, "kept")
     watcher.grant(watcher.first)
-    watcher.grant(right="write")
+    watcher.grant(role="write")
     assert watcher.next_rows(since=before) == [{"x": "kept"}]
     watcher.revoke()
     watcher.grant(watcher.first, "write")

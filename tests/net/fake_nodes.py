@@ -1,6 +1,6 @@
-"""Nodes that are nothing but their connections, on loopback ports, for tests.
+"""Fake nodes that have real peer connections on loopback ports, but no Raft core or database.
 
-What happens to a node is written down as it happens; `until` waits for it without sleeping.
+Each node records the messages and events that it receives. Tests wait for them with `until`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 CLUSTER = 0xC1
 
 DIALER = Dialer(new_secret())
-"""All nodes of these tests share its secret."""
+"""The dialer whose secret all nodes in these tests share."""
 
 
 @asynccontextmanager
@@ -67,17 +67,17 @@ def me(node: int, port: int) -> NodeInfo:
 
 @dataclass
 class Node:
-    """One node's half of each connection, and what it has seen."""
+    """A node's end of its peer connections, with the messages and events that it has recorded."""
 
     me: NodeInfo
     members: Membership
     allow_fingerprint: str = ""
     received: list[m.Message] = field(default_factory=list)
     events: list[tuple[object, ...]] = field(default_factory=list)
-    _happened: asyncio.Condition = field(default_factory=asyncio.Condition)
+    _changed: asyncio.Condition = field(default_factory=asyncio.Condition)
     _serving: AsyncExitStack = field(default_factory=AsyncExitStack)
 
-    # What the links and the service call.
+    # Callbacks from `PeerLinks` and `PeerService`.
 
     def membership(self) -> Membership:
         return self.members
@@ -90,7 +90,7 @@ class Node:
         return True
 
     def peer_connected(self, hello: wire.PeerHello) -> None:
-        self._note("greeted", hello.node, hello.version)
+        self._note("connected", hello.node, hello.version)
 
     def unreachable(self, node: int) -> None:
         self._note("unreachable", node)
@@ -98,8 +98,8 @@ class Node:
     def process_ended(self, node: int) -> None:
         self._note("process ended", node)
 
-    def refused(self, node: int, reason: str, *, removed: bool) -> None:
-        self._note("refused", node, reason, removed)
+    def rejected(self, node: int, reason: str, *, removed: bool) -> None:
+        self._note("rejected", node, reason, removed)
 
     def introduce(self) -> wire.Introduction:
         me = self.me
@@ -108,23 +108,23 @@ class Node:
             fingerprint=me.fingerprint, expects=3, leader="somewhere:1",
         )  # fmt: skip
 
-    async def join(self, asked: wire.JoinRequest) -> wire.JoinReply:
-        self._note("asked", asked)
-        return wire.JoinReply(accepted=True, cluster=self.me.cluster, node=9)
+    async def join(self, request: wire.JoinRequest) -> wire.JoinResponse:
+        self._note("join", request)
+        return wire.JoinResponse(accepted=True, cluster=self.me.cluster, node=9)
 
     def _note(self, *event: object) -> None:
         self.events.append(event)
-        asyncio.ensure_future(self._tell())  # noqa: RUF006 - it ends at once
+        asyncio.ensure_future(self._notify())  # noqa: RUF006 - the task finishes immediately
 
-    async def _tell(self) -> None:
-        async with self._happened:
-            self._happened.notify_all()
+    async def _notify(self) -> None:
+        async with self._changed:
+            self._changed.notify_all()
 
-    # What tests call.
+    # Methods for tests.
 
-    async def until(self, happened: Callable[[], bool]) -> None:
-        async with asyncio.timeout(20), self._happened:
-            await self._happened.wait_for(happened)
+    async def until(self, condition: Callable[[], bool]) -> None:
+        async with asyncio.timeout(20), self._changed:
+            await self._changed.wait_for(condition)
 
     async def until_event(self, *event: object) -> None:
         await self.until(lambda: any(seen[: len(event)] == event for seen in self.events))
@@ -147,16 +147,16 @@ class Node:
 
 
 def pair() -> tuple[Node, Node]:
-    """Two members of one cluster; neither listens yet."""
+    """Return two members of one cluster. Neither is listening yet."""
     known = {n: me(n, free_port()) for n in (1, 2)}
     members = Membership({n: Member(k.address, k.identity) for n, k in known.items()})
     return Node(known[1], members), Node(known[2], members)
 
 
-def pose(posing: Node, /, **changes: object) -> None:
-    """Let a node introduce itself as another."""
-    posing.me = replace(posing.me, **changes)  # type: ignore[arg-type]
+def set_identity(fake: Node, /, **changes: object) -> None:
+    """Change the identity that a node presents in its handshakes."""
+    fake.me = replace(fake.me, **changes)  # type: ignore[arg-type]
 
 
-def to_2(*messages: m.Message) -> list[m.Envelope]:
+def to_node_2(*messages: m.Message) -> list[m.Envelope]:
     return [m.Envelope(CLUSTER, 1, 2, message) for message in messages]

@@ -1,4 +1,4 @@
-"""A client's stream over a staged replica: frames go in, and what the client gets is read back."""
+"""A test harness that runs one `ClientStream` against a replica without sockets or threads."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from raftsql.net.metrics import RequestMetrics
 from raftsql.replica.disk_space import DiskSpace
 from raftsql.replica.timeouts import TimeoutPolicy
 from raftsql.sql.admission import StatementCache
-from raftsql.sql.commands import Done, Failed, Opened, decode_answer
+from raftsql.sql.commands import Done, Failed, SessionOpened, decode_result
 from raftsql_common import frames
 from raftsql_common.frames import Run, Statement, Work, encode
 from tests.calling import without_users
 from tests.replica.stage import Stage
 
 
-class Querying:
-    """Pages, run at once."""
+class FakeReadExecutor:
+    """A read executor that fetches pages synchronously."""
 
     def __init__(self, stage: Stage) -> None:
         self.stage = stage
@@ -36,8 +36,8 @@ class Querying:
         read.reply.page(page, 0, 0)
 
 
-class Runner:
-    """As much of a runner as a stream asks for."""
+class FakeReplicaLoop:
+    """The parts of `ReplicaLoop` that a stream uses."""
 
     def __init__(self, stage: Stage) -> None:
         self.stage = stage
@@ -45,7 +45,7 @@ class Runner:
         self.node = stage.node
         self.machine = stage.world.machine
         self.timeout_policy = TimeoutPolicy()
-        self.read_executor = Querying(stage)
+        self.read_executor = FakeReadExecutor(stage)
         path = self.machine.path
         self.disk_space = DiskSpace(path, self.node, lambda: live_bytes(path))
         self.disk_space.refresh()
@@ -60,18 +60,18 @@ class Runner:
         asyncio.get_running_loop().call_soon(call)
 
 
-class Service:
-    """As much of the client service as a stream asks for; what is passed on is only noted."""
+class FakeClientService:
+    """The parts of `ClientService` that a stream uses. Forwarded frames are only recorded."""
 
     def __init__(self, stage: Stage) -> None:
-        self.replica_loop = Runner(stage)
+        self.replica_loop = FakeReplicaLoop(stage)
         self.admission = Admission(StatementCache())
         self.request_metrics = RequestMetrics()
         self.tracing = None
         self.is_leaving = False
         self.authenticator = without_users()
         self.leader = ""
-        self.passed_on: list[Any] = []
+        self.forwarded: list[Any] = []
 
     def leader_address(self) -> str:
         return self.leader
@@ -79,73 +79,74 @@ class Service:
     def forward(self, frame: Any, client: ClientStream) -> bool:
         if not self.leader:
             return False
-        self.passed_on.append(frame)
+        self.forwarded.append(frame)
         return True
 
     def cancel_forwarded(self, frame: Any, client: ClientStream) -> None:
-        self.passed_on.append(frame)
+        self.forwarded.append(frame)
 
 
-class Desk:
-    """One client at one node."""
+class StreamHarness:
+    """One client connected to one node."""
 
     def __init__(self, stage: Stage) -> None:
         self.stage = stage
-        self.service = Service(stage)
+        self.service = FakeClientService(stage)
         self.stream = ClientStream(self.service)  # type: ignore[arg-type]
         self._id = 0
 
     def send(self, *batch: Any) -> list[Any]:
-        """Send frames in one message; what comes back when all has settled."""
+        """Send frames in one message, run the replica until it is idle, and return the
+        responses."""
         self.stream.identity.check()
         self.stream.receive(frames.decode_client_frames(encode(list(batch))))
         self.stage.settle()
         return self.received()
 
     def received(self) -> list[Any]:
-        """Everything that left for the client since this was last asked, as it reads it."""
+        """Return the frames sent to the client since the last call, as the client decodes them."""
         responses = self.stream.responses
         waiting, responses._frames, responses._sizes, responses.size = responses._frames, [], [], 0
         return frames.decode_server_frames(encode(waiting))
 
-    def ask(self, frame: Any) -> Any:
-        """Send one frame that has one answer."""
-        (answer,) = self.send(frame)
-        assert answer.id == frame.id
-        return answer
+    def request(self, frame: Any) -> Any:
+        """Send one frame and return its only response."""
+        (response,) = self.send(frame)
+        assert response.id == frame.id
+        return response
 
     def next_id(self) -> int:
-        """A number for a request."""
+        """Return an unused request ID."""
         self._id += 1
         return self._id
 
     def run(self, sql: str, *parameters: Any, **fields: Any) -> Run:
-        """The frame of one statement."""
+        """Build the Run frame for a statement."""
         body = encode(Statement(sql, list(parameters)))
         return Run(self.next_id(), Work.EXECUTE, body, **fields)
 
     def execute(self, sql: str, *parameters: Any, **fields: Any) -> Any:
-        """Run one statement: Done, Failed, rows, or a refusal."""
-        return understood(self.ask(self.run(sql, *parameters, **fields)))
+        """Run one statement and return its decoded response."""
+        return decode_response(self.request(self.run(sql, *parameters, **fields)))
 
 
-def understood(frame: Any) -> Done | Failed | Opened | list[Any] | frames.ErrorResponse:
-    """What an answer means to a client."""
+def decode_response(frame: Any) -> Done | Failed | SessionOpened | list[Any] | frames.ErrorResponse:
+    """Decode a response frame into a result, a list of rows or an error."""
     if isinstance(frame, frames.Result):
-        return decode_answer(frame.answer)
+        return decode_result(frame.payload)
     if isinstance(frame, frames.Page):
         return frames.decode_rows(frame.rows)
-    assert isinstance(frame, frames.ErrorResponse), f"no answer: {frame}"
+    assert isinstance(frame, frames.ErrorResponse), f"not a response: {frame}"
     return frame
 
 
 def raw(*batch: list[Any]) -> bytes:
-    """A message as a client of any language could pack it."""
+    """Encode frames from plain lists, which bypasses the validation of the frame classes."""
     return msgspec.msgpack.encode(list(batch))
 
 
-def staged_alone(folder: Path) -> Stage:
-    """The only node of its cluster, with a table."""
+def single_node_stage(folder: Path) -> Stage:
+    """Return the leader of a single-node cluster that has a table `t`."""
     stage = Stage(folder, 1).lead()
     stage.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
     return stage

@@ -1,4 +1,4 @@
-"""No user takes what all others need: each has a share."""
+"""Tests that users can't exhaust the cluster's client sessions."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
 
 def sessions(secured: Secured) -> int:
-    """How many client processes the cluster keeps answers for."""
+    """Return the number of open client sessions."""
     return int(secured.nodes[0].status()["sessions"])
 
 
-def test_a_user_who_may_write_nothing_gets_no_session(secured: Secured) -> None:
+def test_read_only_user_gets_no_session(secured: Secured) -> None:
     before = sessions(secured)
     with secured.connect("eva") as eva:
-        with pytest.raises(driver.ProgrammingError, match="may not write"):
+        with pytest.raises(driver.ProgrammingError, match="permission denied"):
             eva.execute("DELETE FROM orders")
         eva.execute("BEGIN IMMEDIATE")
         assert eva.execute("SELECT 1").fetchall() == [(1,)]
@@ -30,16 +30,16 @@ def test_a_user_who_may_write_nothing_gets_no_session(secured: Secured) -> None:
     assert sessions(secured) == before
 
 
-def test_a_program_that_ends_leaves_no_session(secured: Secured) -> None:
+def test_application_closes_its_session_on_exit(secured: Secured) -> None:
     before = sessions(secured)
-    program = (
+    script = (
         "import sys, raftsql\n"
         "connection = raftsql.connect(sys.argv[1], autocommit=True)\n"
         "connection.execute('UPDATE orders SET what = what')\n"
         "print('written', flush=True)\n"
         "sys.stdin.read()\n"
     )
-    command = [sys.executable, "-P", "-c", program, secured.url(secured.port, "ann")]
+    command = [sys.executable, "-P", "-c", script, secured.url(secured.port, "ann")]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as running:
         assert running.stdout is not None
         assert running.stdout.readline() == b"written\n"

@@ -1,7 +1,7 @@
-"""Every call of every service, by nobody and by somebody who may nothing.
+"""Calls every gRPC method anonymously and as a user without permissions.
 
-The calls are found in the services' own descriptions: one that is new is called here before anybody
-has thought about it, and has to be refused.
+The methods come from the service descriptors, so a new method is tested automatically, and must
+reject these callers unless it is listed here.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ METHODS = [
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 ]
-OPEN = {
+PUBLIC_METHODS = {
     "grpc.health.v1.Health.Check", "grpc.health.v1.Health.Watch", "grpc.health.v1.Health.List",
     "raftsql.v1.Users.Challenge",
 }  # fmt: skip
-"""What probes and logins ask, and gives nothing away."""
-OF_PEERS = "raftsql.v1.Peers"
-FOR_ANY_USER = {
+"""Methods for health checks and logins, which need no authentication."""
+PEERS_SERVICE = "raftsql.v1.Peers"
+USER_METHODS = {
     "raftsql.v1.Admin.Status",
     "raftsql.v1.Users.Login",
 }
-"""What a user without any right may ask."""
-BY_SQL = {"raftsql.v1.Database.Execute", "raftsql.v1.Database.Query"}
+"""Methods that a user without permissions may call."""
+SQL_METHODS = {"raftsql.v1.Database.Execute", "raftsql.v1.Database.Query"}
 
 
 def requests_of(method: MethodDescriptor) -> Any:
-    """A request that would do something, where there is one."""
+    """Return a request for a method. Where possible, the request would have an effect."""
     kind = message_factory.GetMessageClass(method.input_type)
     match method.full_name:
         case "raftsql.v1.Database.Execute":
@@ -53,7 +53,7 @@ def requests_of(method: MethodDescriptor) -> Any:
         case "raftsql.v1.Database.Query":
             return kind(sql="SELECT * FROM secrets")
         case "raftsql.v1.Users.Change":
-            return kind(user="eva", grant=users_pb2.GrantRight(right="ROLE_ADMIN"))
+            return kind(user="eva", grant=users_pb2.GrantPermission(role="ROLE_ADMIN"))
         case "raftsql.v1.Users.Login":
             return kind(user="eva", proof=b"a guess")
         case "raftsql.v1.Admin.RemoveMember":
@@ -65,7 +65,7 @@ def requests_of(method: MethodDescriptor) -> Any:
 
 
 def ask(channel: grpc.Channel, method: MethodDescriptor, metadata: Any = ()) -> Any:
-    """Make a call; its first answer."""
+    """Call a method and return its first response."""
     service = method.containing_service.full_name
     streams = (method.client_streaming, method.server_streaming)
     make: Any = {
@@ -74,21 +74,21 @@ def ask(channel: grpc.Channel, method: MethodDescriptor, metadata: Any = ()) -> 
         (True, False): channel.stream_unary,
         (True, True): channel.stream_stream,
     }[streams]
-    reply = message_factory.GetMessageClass(method.output_type)
+    response_type = message_factory.GetMessageClass(method.output_type)
     stub = make(
         f"/{service}/{method.name}",
         request_serializer=lambda request: request.SerializeToString(),
-        response_deserializer=reply.FromString,
+        response_deserializer=response_type.FromString,
     )
     request = requests_of(method)
     if method.client_streaming:
         request = iter([request])
-    answer = stub(request, metadata=metadata, timeout=20)
-    return next(answer) if method.server_streaming else answer
+    response = stub(request, metadata=metadata, timeout=20)
+    return next(response) if method.server_streaming else response
 
 
-def refused(channel: grpc.Channel, method: MethodDescriptor, metadata: Any = ()) -> Any:
-    """How a call is refused."""
+def rejection_code(channel: grpc.Channel, method: MethodDescriptor, metadata: Any = ()) -> Any:
+    """Make a call that must fail, and return its status code."""
     with pytest.raises(grpc.RpcError) as caught:
         ask(channel, method, metadata)
     error: Any = caught.value
@@ -96,7 +96,7 @@ def refused(channel: grpc.Channel, method: MethodDescriptor, metadata: Any = ())
 
 
 def state(secured: Secured) -> Any:
-    """What a call could have changed."""
+    """Return the rows, users and members, which a call could have changed."""
     with secured.connect("root") as root:
         rows = [root.execute(f"SELECT * FROM {t}").fetchall() for t in ("orders", "secrets")]
     url = secured.url(secured.port, "root")
@@ -107,7 +107,7 @@ def state(secured: Secured) -> Any:
 
 @pytest.fixture
 def unchanged(secured: Secured) -> Iterator[None]:
-    """Whatever the test tries, nothing happens."""
+    """Check that the test changes nothing in the cluster."""
     before = state(secured)
     yield
     assert state(secured) == before
@@ -117,36 +117,36 @@ def names(method: MethodDescriptor) -> str:
     return str(method.full_name)
 
 
-def test_all_services_are_walked() -> None:
-    found = {method.containing_service.full_name for method in METHODS}
-    assert {"raftsql.v1.Admin", OF_PEERS, "raftsql.v1.Users"} <= found
+def test_covers_all_services() -> None:
+    services = {method.containing_service.full_name for method in METHODS}
+    assert {"raftsql.v1.Admin", PEERS_SERVICE, "raftsql.v1.Users"} <= services
     assert len(METHODS) >= 24
 
 
 @pytest.mark.usefixtures("unchanged")
-def test_nobody_may_call_anything(secured: Secured) -> None:
+def test_rejects_anonymous_calls(secured: Secured) -> None:
     with secured.channel() as channel:
         for method in METHODS:
-            if method.full_name in OPEN:
+            if method.full_name in PUBLIC_METHODS:
                 continue
-            of_peers = method.containing_service.full_name == OF_PEERS
-            expected = grpc.StatusCode.UNIMPLEMENTED if of_peers else None
-            code = refused(channel, method)
+            is_peer_method = method.containing_service.full_name == PEERS_SERVICE
+            expected = grpc.StatusCode.UNIMPLEMENTED if is_peer_method else None
+            code = rejection_code(channel, method)
             assert code == (expected or grpc.StatusCode.UNAUTHENTICATED), method.full_name
 
 
 @pytest.mark.usefixtures("unchanged")
-def test_who_has_no_rights_may_do_nothing(secured: Secured) -> None:
+def test_rejects_calls_from_user_without_permissions(secured: Secured) -> None:
     metadata = [("authorization", f"Bearer {secured.token('eva')}")]
     with secured.channel() as channel:
         for method in METHODS:
             name = method.full_name
-            if name in OPEN | FOR_ANY_USER:
+            if name in PUBLIC_METHODS | USER_METHODS:
                 continue
-            code = refused(channel, method, metadata)
-            if method.containing_service.full_name == OF_PEERS:
+            code = rejection_code(channel, method, metadata)
+            if method.containing_service.full_name == PEERS_SERVICE:
                 assert code == grpc.StatusCode.UNIMPLEMENTED, name
-            elif name in BY_SQL:
+            elif name in SQL_METHODS:
                 assert code in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT)
             else:
                 assert code == grpc.StatusCode.PERMISSION_DENIED, name
@@ -154,41 +154,41 @@ def test_who_has_no_rights_may_do_nothing(secured: Secured) -> None:
 
 @pytest.mark.usefixtures("unchanged")
 @pytest.mark.parametrize("token", ["", "rt1.", "rt1.AAAA.AAAA", "Bearer", "x" * 4000])
-def test_a_token_that_nobody_gave_is_worth_nothing(secured: Secured, token: str) -> None:
+def test_rejects_forged_token(secured: Secured, token: str) -> None:
     for method in METHODS:
         if method.full_name.startswith("raftsql.v1.Admin"):
             with secured.channel() as channel:  # A connection may send only a few such tokens.
-                code = refused(channel, method, [("authorization", f"Bearer {token}")])
+                code = rejection_code(channel, method, [("authorization", f"Bearer {token}")])
                 assert code == grpc.StatusCode.UNAUTHENTICATED, method.full_name
 
 
 @pytest.mark.usefixtures("unchanged")
-@pytest.mark.parametrize("who", ["nobody", "a client", "a stranger"])
-def test_the_peers_port_is_for_certificates_of_peers(secured: Secured, who: str) -> None:
+@pytest.mark.parametrize("issuer", ["none", "client CA", "unknown CA"])
+def test_peer_port_requires_peer_certificate(secured: Secured, issuer: str) -> None:
     certificate = {
-        "nobody": lambda: None,
-        "a client": lambda: secured.clients.sign("somebody"),
-        "a stranger": lambda: secured.strangers.sign("stranger"),
-    }[who]()
+        "none": lambda: None,
+        "client CA": lambda: secured.clients.sign("client"),
+        "unknown CA": lambda: secured.strangers.sign("stranger"),
+    }[issuer]()
     with secured.channel(port=secured.port + OFFSET, certificate=certificate) as channel:
         for method in METHODS:
-            assert refused(channel, method) == grpc.StatusCode.UNAVAILABLE, method.full_name
+            assert rejection_code(channel, method) == grpc.StatusCode.UNAVAILABLE, method.full_name
 
 
 @pytest.mark.usefixtures("unchanged")
-def test_a_peers_certificate_alone_opens_no_admins_call(secured: Secured) -> None:
+def test_peer_certificate_alone_authorizes_no_call(secured: Secured) -> None:
     certificate = secured.peers.sign("peer-without-keys")
     with secured.channel(port=secured.port + OFFSET, certificate=certificate) as channel:
         for method in METHODS:
             is_served = method.containing_service.name in ("Admin", "Users", "Peers")
-            if is_served and method.full_name not in OPEN:
-                code = refused(channel, method)
+            if is_served and method.full_name not in PUBLIC_METHODS:
+                code = rejection_code(channel, method)
                 assert code == grpc.StatusCode.UNAUTHENTICATED, method.full_name
 
 
 @pytest.mark.usefixtures("unchanged")
-def test_callers_that_leave_at_once_do_no_harm(secured: Secured) -> None:
-    """Each call is begun, and cancelled before anybody can have answered it."""
+def test_survives_calls_that_are_canceled_immediately(secured: Secured) -> None:
+    """Each call is canceled before the node can respond."""
     login = users_pb2.LoginRequest(user="someone", proof=b"a guess at it")
     pid = secured.nodes[0].status()["pid"]
     for _ in range(40):
@@ -199,6 +199,6 @@ def test_callers_that_leave_at_once_do_no_harm(secured: Secured) -> None:
                 users.Change.future(users_pb2.ChangeRequest(user="eva", remove=True)),
                 AdminStub(channel).Backup(admin_pb2.BackupRequest()),
             ]
-            for one in calls:
-                one.cancel()
+            for call in calls:
+                call.cancel()
     assert secured.nodes[0].status()["pid"] == pid
