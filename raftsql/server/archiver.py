@@ -234,7 +234,7 @@ class Archiver:
             payloads=[entry.payload for entry in entries],
             users={user.number: user.name for user in users},
         )
-        directory = replica_loop.stores.datadir.folder
+        directory = replica_loop.stores.datadir.directory
         # This name pattern makes the node delete the file on restart, like an unfinished backup.
         with NamedTemporaryFile(dir=directory, prefix="backup-", suffix=".copy") as file:
             size = file.write(encode_archive_segment(content))

@@ -70,7 +70,7 @@ class Directory:
         return str(self.path.absolute())
 
     def put(self, file: Path, name: str) -> None:
-        Files().make_folder(self.path)
+        Files().make_directory(self.path)
         for leftover in self.path.glob(f"{TEMPORARY_PREFIX}*"):
             if time.time() - leftover.stat().st_mtime > ABANDONED_SECONDS:
                 leftover.unlink(missing_ok=True)

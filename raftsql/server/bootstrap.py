@@ -19,11 +19,11 @@ from raftsql.net.dialer import Dialer, SecretRejected
 from raftsql.net.handshake import NodeInfo, introduce, join
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import NodeId
-from raftsql.replica.stores import Stores, found_cluster
+from raftsql.replica.stores import Stores, bootstrap_cluster
 from raftsql.server.settings import ServeSettings
 from raftsql.storage.datadir import DataDir, Identity, check_free, is_data_dir
 from raftsql.storage.errors import DataDirError
-from raftsql.storage.files import Files, NoteDamaged, read_note, write_note
+from raftsql.storage.files import CorruptMetadata, Files, read_metadata, write_metadata
 from raftsql_proto import peers_pb2 as wire
 
 log = logging.getLogger("raftsql.server")
@@ -99,7 +99,7 @@ class Bootstrap:
         marker, me = self._read_marker(), self.me
         if marker.get("bootstraps") and stores.journal.last.index == 0:
             first = Member(me.address, me.identity, priority=self._settings.priority)
-            found_cluster(stores, Membership({me.node: first}))
+            bootstrap_cluster(stores, Membership({me.node: first}))
         if marker:
             self._files.unlink(self._marker)
 
@@ -109,7 +109,7 @@ class Bootstrap:
         Two nodes with one identity would keep displacing each other, and a recovered copy would
         make the other members follow it.
         """
-        recorded_address = datadir.noted_address()
+        recorded_address = datadir.read_address()
         if recorded_address == self.me.address:
             return
         reachable = None
@@ -121,16 +121,16 @@ class Bootstrap:
         if reachable is not None and (reachable.identity, reachable.address) == original:
             datadir.close()
             raise JoinError(
-                f"{datadir.folder} is a copy of the data directory of the node running at"
+                f"{datadir.directory} is a copy of the data directory of the node running at"
                 f" {recorded_address}. Stop that node first, or join with an empty directory. To"
                 " inspect old data, use `raftsql branch`, or restore a backup into a new cluster"
             )
-        datadir.note_address(self.me.address)
+        datadir.write_address(self.me.address)
 
     def _create_directory(self) -> None:
         directory = self._settings.data_dir
         try:
-            self._files.make_folder(directory)
+            self._files.make_directory(directory)
         except OSError as error:
             raise DataDirError(
                 f"cannot create the data directory {directory}: {error.strerror}."
@@ -144,21 +144,23 @@ class Bootstrap:
     def _read_marker(self) -> dict[str, Any]:
         """Return the contents of the marker file, or an empty dict if there is none."""
         try:
-            return read_note(self._files, self._marker) if self._files.exists(self._marker) else {}
-        except NoteDamaged as error:
+            return (
+                read_metadata(self._files, self._marker) if self._files.exists(self._marker) else {}
+            )
+        except CorruptMetadata as error:
             raise DataDirError(f"{error}. Empty {self._marker.parent} and start again") from error
 
     def _write_marker(self, *, bootstraps: bool) -> None:
         """Durably record this node's identity, and whether it is bootstrapping or joining."""
         values = {"identity": self.me.identity, "bootstraps": bootstraps}
         if self._read_marker() != values:
-            write_note(self._files, self._marker, values)
+            write_metadata(self._files, self._marker, values)
 
     def _create_data_dir(self, cluster: int, node: NodeId) -> DataDir:
         self.me = replace(self.me, cluster=cluster, node=node)
         identity = Identity(cluster, node, self.me.identity)
         datadir = DataDir.create(self._settings.data_dir, self._files, identity)
-        datadir.note_address(self.me.address)
+        datadir.write_address(self.me.address)
         return datadir
 
     async def _join_or_bootstrap(self, others: list[str]) -> DataDir:

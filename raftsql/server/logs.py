@@ -125,8 +125,8 @@ def exit_message(failure: BaseException, context: ExitContext) -> str:
     except OSError:
         free = 0
     return (
-        f"{failure}. The disk of {context.directory} is full ({free:,} bytes free). Free some space,"
-        " and restart the node with the same settings. No acknowledged write was lost"
+        f"{failure}. The disk of {context.directory} is full ({free:,} bytes free). Free some"
+        " space, and restart the node with the same settings. No acknowledged write was lost"
         + (", and the node will catch up from the other nodes" if context.others else "")
     )
 

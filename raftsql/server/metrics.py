@@ -195,7 +195,7 @@ def _family(spec: Spec, samples: dict[Any, Any]) -> Metric:
     for label, value in samples.items():
         labels = label if isinstance(label, tuple) else (str(label),)
         if isinstance(value, Histogram):
-            buckets = [(str(bound), count) for bound, count in value.cumulated()]
+            buckets = [(str(bound), count) for bound, count in value.cumulative()]
             family.add_metric(labels, [*buckets, ("+Inf", value.count)], value.total_us / 1e6)
         else:
             family.add_metric(labels, float(value))
@@ -260,12 +260,12 @@ def _replica_values(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, 
         "database_apply_duration_seconds": node_metrics.apply,
         "database_wal_size_bytes": status.wal_bytes,
         "snapshots_created": node_metrics.snapshots_taken,
-        "snapshots_sent": node_metrics.snapshots_shipped,
+        "snapshots_sent": node_metrics.snapshots_sent,
         "snapshots_failed": node_metrics.snapshots_failed,
         "snapshots_installed": node_metrics.snapshots_installed,
         "repairing": replica_loop.repair.fault is not None,
         "repairs": replica_loop.repair.count,
-        "clock_offset_seconds": replica_loop.clock.off_ms / 1000,
+        "clock_offset_seconds": replica_loop.clock.offset_ms / 1000,
         "log_clock_ahead_seconds": max(
             0, (replica_loop.machine.clock_ms - replica_loop.clock.now_ms()) / 1000
         ),

@@ -40,7 +40,7 @@ from raftsql.net.users_service import UsersService
 from raftsql.raft import membership
 from raftsql.raft.config import Config
 from raftsql.raft.messages import NodeId
-from raftsql.replica.compaction import LogBounds
+from raftsql.replica.compaction import LogLimits
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.stores import open_stores
 from raftsql.replica.timeouts import TimeoutPolicy
@@ -162,7 +162,7 @@ class NodeServer:
 
     def start(self, datadir: DataDir, files: Files) -> ReplicaLoop:
         """Open the stores, start the replica, and attach it to the network services."""
-        _restrict(datadir.folder)
+        _restrict(datadir.directory)
         stores = open_stores(datadir, files)
         self.bootstrap.finish(stores)
         settings, me = self.settings, self.bootstrap.me
@@ -231,7 +231,7 @@ class NodeServer:
                 continue
             attempts += 1
             try:
-                report = await self.admin.verify(VERIFY_TIMEOUT_SECONDS, gently=True)
+                report = await self.admin.verify(VERIFY_TIMEOUT_SECONDS, throttled=True)
             except ProposalFailed as error:
                 log.info("periodic verification did not run: %s", error)
                 continue
@@ -255,7 +255,7 @@ class NodeServer:
 
     def _configure(self, replica_loop: ReplicaLoop) -> None:
         settings = self.settings
-        replica_loop.log_compaction.bounds = LogBounds(
+        replica_loop.log_compaction.limits = LogLimits(
             settings.max_log_entries, settings.log_tail_entries, settings.max_log_bytes
         )
         timeouts = Timeouts(

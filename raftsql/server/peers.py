@@ -118,7 +118,7 @@ class Peers:
             responses = await asyncio.gather(*map(_unless_rejected, requests))
             for node, peer in zip(others, responses, strict=True):
                 if peer is not None and peer.node == node:
-                    self._replica_loop.clock.heard(node, peer.clock_ms)
+                    self._replica_loop.clock.observe(node, peer.clock_ms)
                 else:
                     self._replica_loop.clock.forget(node)
 
@@ -259,7 +259,7 @@ class Peers:
         """Record that a peer is alive, and link to it even if it is not in the log yet."""
         self._node.report_max_lease(hello.node, hello.max_lease_ms)
         self.versions[hello.node] = hello.version
-        self._replica_loop.clock.heard(hello.node, hello.clock_ms)
+        self._replica_loop.clock.observe(hello.node, hello.clock_ms)
         self._record_address(hello.node, Member(hello.address, hello.identity))
         self.links.reconnect(hello.node)
 

@@ -170,12 +170,12 @@ async def _open_data_dir(bootstrap: Bootstrap, lease_ms: int) -> DataDir:
     difference first.
     """
     datadir = await bootstrap.data_dir()
-    previous_ms = datadir.noted_lease_ms()
+    previous_ms = datadir.read_lease_ms()
     if previous_ms > lease_ms:
         log.info("lease_ms was lowered: waiting %d ms for old leases", previous_ms - lease_ms)
         await asyncio.sleep((previous_ms - lease_ms) / 1000)
     if previous_ms != lease_ms:
-        datadir.note_lease_ms(lease_ms)
+        datadir.write_lease_ms(lease_ms)
     return datadir
 
 

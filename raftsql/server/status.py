@@ -208,7 +208,7 @@ def holder_status(replica_loop: ReplicaLoop, holder: Holder) -> WriteLockHolder:
         user=user.name if user else None,
         client=transaction.client,
         held_seconds=round(held_ms / 1000, 1),
-        blocked_writers=replica_loop.replica.scheduler.kept_waiting,
+        blocked_writers=replica_loop.replica.scheduler.blocked_writers,
         blocked_seconds=round(hold.waited_ms / 1000, 1),
         statement=printable_line(shortened(transaction.statement, MAX_STATUS_CHARACTERS)),
     )

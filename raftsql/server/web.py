@@ -26,7 +26,7 @@ from raftsql.server.node import NodeServer, client_certificates
 from raftsql.server.status import failure, unready_reason
 
 if TYPE_CHECKING:
-    from raftsql.console.app import Console
+    from raftsql.console.service import Console
     from raftsql.http.api import Api
 
 log = logging.getLogger("raftsql.server")
@@ -61,12 +61,17 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
     async def metrics(_: Request) -> Response:
         return PlainTextResponse(node.metrics(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
+    console_routes = []
+    if console is not None:
+        from raftsql.console.app import mount
+
+        console_routes.append(mount(console))
     routes = Starlette(
         routes=[
             Route("/livez", livez),
             Route("/readyz", readyz),
             Route("/metrics", metrics),
-            *([console.mount()] if console is not None else []),
+            *console_routes,
             *(sql.routes() if sql is not None else []),
         ]
     )
@@ -171,7 +176,7 @@ def _services(node: NodeServer) -> tuple[Console | None, Api | None]:
     """Create the console and the SQL API. Each is imported and created only if it is enabled."""
     console = sql = None
     if node.settings.console:
-        from raftsql.console.app import Console
+        from raftsql.console.service import Console
 
         console = Console(node)
     if node.settings.http_sql:

@@ -1,4 +1,4 @@
-"""The certificates of a cluster that was made to try things on."""
+"""The development certificates that `raftsql up --tls` generates."""
 
 from __future__ import annotations
 
@@ -13,32 +13,28 @@ from raftsql.cli import certificates
 from raftsql.cli.certificates import certificates_in
 
 
-def test_they_are_made_once_and_found_again(tmp_path: Path) -> None:
-    papers = certificates_in(tmp_path / "certificates")
-    made = [path.read_bytes() for path in papers]
-    assert [path.read_bytes() for path in certificates_in(tmp_path / "certificates")] == made
-    ssl.create_default_context(cafile=papers.authority).load_cert_chain(
-        papers.certificate, papers.key
-    )
+def test_reuses_existing_certificates(tmp_path: Path) -> None:
+    files = certificates_in(tmp_path / "certificates")
+    original = [path.read_bytes() for path in files]
+    assert [path.read_bytes() for path in certificates_in(tmp_path / "certificates")] == original
+    ssl.create_default_context(cafile=files.authority).load_cert_chain(files.certificate, files.key)
 
 
-def test_the_authoritys_key_is_nowhere_and_the_nodes_key_is_its_own(tmp_path: Path) -> None:
-    papers = certificates_in(tmp_path / "certificates")
-    assert sorted(path.name for path in papers.key.parent.iterdir()) == [
+def test_keeps_node_key_private_and_discards_ca_key(tmp_path: Path) -> None:
+    files = certificates_in(tmp_path / "certificates")
+    assert sorted(path.name for path in files.key.parent.iterdir()) == [
         "ca.crt", "node.crt", "node.key",
     ]  # fmt: skip
-    assert papers.key.parent.stat().st_mode & 0o077 == 0
-    assert papers.key.stat().st_mode & 0o077 == 0
+    assert files.key.parent.stat().st_mode & 0o077 == 0
+    assert files.key.stat().st_mode & 0o077 == 0
 
 
-def test_what_ends_soon_is_made_anew_all_of_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    papers = certificates_in(tmp_path)
-    made = [path.read_bytes() for path in papers]
+def test_renews_all_files_before_expiry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = certificates_in(tmp_path)
+    original = [path.read_bytes() for path in files]
     monkeypatch.setattr(certificates, "RENEW_BEFORE", timedelta(days=400))
-    again = [path.read_bytes() for path in certificates_in(tmp_path)]
-    assert all(old != new for old, new in zip(made, again, strict=True))
+    renewed = [path.read_bytes() for path in certificates_in(tmp_path)]
+    assert all(old != new for old, new in zip(original, renewed, strict=True))
 
 
 def test_replaces_unreadable_certificate(tmp_path: Path) -> None:
@@ -63,25 +59,27 @@ def test_certificate_passes_strict_verification(tmp_path: Path, host: str) -> No
     connecting.do_handshake()
 
 
-def test_a_renewal_that_is_cut_off_leaves_no_key_of_another_certificate(
+def test_key_matches_certificate_after_interrupted_renewal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certificates_in(tmp_path)
     replace = Path.replace
     for steps in (1, 2):
-        left = iter(range(steps))
+        remaining = iter(range(steps))
 
-        def cut(path: Path, target: Path, left: Iterator[int] = left) -> Path:
-            if next(left, None) is None:
+        def interrupted_replace(
+            path: Path, target: Path, remaining: Iterator[int] = remaining
+        ) -> Path:
+            if next(remaining, None) is None:
                 raise KeyboardInterrupt
             return replace(path, target)
 
         with monkeypatch.context() as renewing:
             renewing.setattr(certificates, "RENEW_BEFORE", timedelta(days=400))
-            renewing.setattr(Path, "replace", cut)
+            renewing.setattr(Path, "replace", interrupted_replace)
             with pytest.raises(KeyboardInterrupt):
                 certificates_in(tmp_path)
-        papers = certificates_in(tmp_path)
-        ssl.create_default_context(cafile=papers.authority).load_cert_chain(
-            papers.certificate, papers.key
+        files = certificates_in(tmp_path)
+        ssl.create_default_context(cafile=files.authority).load_cert_chain(
+            files.certificate, files.key
         )

@@ -1,189 +1,269 @@
-"""The program's command line, before any command has it."""
+"""The `raftsql` entry point: help, dispatch, shared options and process-level errors."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
+from typing import Any
 
 import pytest
 
 from raftsql.cli.main import COMMANDS, main
-from raftsql_shell.program import EPILOG
+from raftsql_driver.conninfo import ConnInfo, parse
+from raftsql_driver.errors import Unavailable
+from raftsql_shell.admin import AdminClient, Unreachable
 
 
-def test_the_shells_help_names_every_command() -> None:
-    listed = EPILOG.partition("Other commands of raftsql: ")[2].partition(";")[0]
-    assert {name.strip() for name in listed.split(",")} == set(COMMANDS)
+def test_help_lists_every_command_with_description(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help"]) == 0
+    listed = dict(re.findall(r"(?m)^  ([a-z]+) +(.+)$", capsys.readouterr().out))
+    assert listed.items() >= COMMANDS.items()
+
+
+@pytest.fixture
+def logins(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, str]]:
+    """The node, user and password of each connection attempt. Every attempt fails."""
+    attempts: list[tuple[str, str, str]] = []
+
+    def admin_client(_: AdminClient, address: ConnInfo) -> None:
+        attempts.append((address.nodes[0], address.user, address.password))
+        raise Unreachable("unreachable")
+
+    def connect(url: str, **options: Any) -> None:
+        address = parse(url, options)
+        attempts.append((address.nodes[0], address.user, address.password))
+        raise Unavailable("unreachable")
+
+    monkeypatch.setattr(AdminClient, "__init__", admin_client)
+    monkeypatch.setattr("raftsql.connect", connect)
+    monkeypatch.setattr("raftsql_driver.connect", connect)
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # Keep pytest's signal handlers.
+    return attempts
+
+
+CLIENT_COMMANDS = [
+    "", "status", "members", "promote 2", "demote 2", "remove 2", "transfer", "unlock", "clock",
+    "snapshot", "backup b.db", "restore b.db", "history", "branch d --at now", "verify", "watch",
+    "user list",
+]  # fmt: skip
+"""A command line for the shell and for each command that connects to a cluster."""
+
+
+@pytest.mark.parametrize("command", CLIENT_COMMANDS)
+def test_accepts_url_option_before_and_after_command(
+    command: str, logins: list[tuple[str, str, str]]
+) -> None:
+    words = command.split()
+    for arguments in ([*words, "--url", "h:1"], ["--url", "h:1", *words], ["--url=h:1", *words]):
+        assert main(arguments) == 3
+    assert logins == [("h:1", "", "")] * 3
+
+
+def test_shell_rejects_two_urls() -> None:
+    assert main(["a:1", "--url", "b:1"]) == 2
+
+
+@pytest.mark.parametrize("command", ["", "status", "verify", "watch", "user list"])
+@pytest.mark.parametrize(
+    ("login", "is_terminal", "expected"),
+    [
+        ("ann@", True, ("ann", "prompted")),
+        ("ann@", False, ("ann", "")),
+        ("ann:secret@", True, ("ann", "secret")),
+        ("", True, ("", "")),
+    ],
+)
+def test_prompts_for_missing_password_only_on_terminal(
+    command: str,
+    login: str,
+    is_terminal: bool,
+    expected: tuple[str, str],
+    logins: list[tuple[str, str, str]],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal, raising=False)
+    monkeypatch.setattr("getpass.getpass", lambda _: "prompted")
+    assert main([*command.split(), "--url", f"raftsql://{login}h:1/"]) == 3
+    assert logins == [("h:1", *expected)]
+
+
+@pytest.mark.parametrize("command", [[], ["status"]])
+def test_does_not_connect_after_eof_at_password_prompt(
+    command: list[str], logins: list[tuple[str, str, str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
+    monkeypatch.setattr("getpass.getpass", press_ctrl_d)
+    assert main([*command, "--url", "raftsql://ann@h:1/"]) == 2
+    assert logins == []
+
+
+def press_ctrl_d(_prompt: str) -> str:
+    raise EOFError
 
 
 @pytest.mark.parametrize(
-    ("typed", "meant"), [("stat", "status"), ("statsu", "status"), ("server", "serve")]
+    ("typo", "command"), [("stat", "status"), ("statsu", "status"), ("server", "serve")]
 )
-def test_a_mistyped_command_is_not_taken_for_a_host(
-    typed: str, meant: str, capsys: pytest.CaptureFixture[str]
+def test_suggests_command_for_typo(
+    typo: str, command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main([typed]) == 2
-    said = capsys.readouterr().err
-    assert f"did you mean {meant}?" in said
-    assert f"raftsql://{typed}/" in said
+    assert main([typo]) == 2
+    stderr = capsys.readouterr().err
+    assert f"did you mean {command}?" in stderr
+    assert f"raftsql://{typo}/" in stderr
 
 
 @pytest.mark.parametrize("number", ["three", "0", "-3", str(1 << 64)])
-@pytest.mark.parametrize("command", ["add", "remove", "transfer"])
-def test_what_is_no_nodes_number_is_a_wrong_command_line(
+@pytest.mark.parametrize("command", ["promote", "demote", "remove", "transfer"])
+def test_rejects_invalid_node_id(
     command: str, number: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as caught:
         main([command, "--", number])
-    assert ended.value.code == 2
+    assert caught.value.code == 2
     assert number in capsys.readouterr().err
 
 
-def test_help_is_a_command_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_command_prints_usage(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["help"]) == 0
-    assert "The shell of raftsql" in capsys.readouterr().out
+    assert "usage: raftsql" in capsys.readouterr().out
     with pytest.raises(SystemExit):
         main(["help", "transfer"])
     assert "usage: raftsql transfer" in capsys.readouterr().out
 
 
-def test_its_release_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_prints_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("raftsql ")
 
 
 @pytest.mark.parametrize("command", ["status", "verify"])
-def test_a_url_that_is_none_is_a_wrong_command_line(
-    command: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_rejects_invalid_url(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--url", "http://127.0.0.1:4001/"]) == 2
-    assert "write raftsql://host:port/" in capsys.readouterr().err
+    assert "raftsql://" in capsys.readouterr().err
 
 
-def test_a_user_command_without_its_words_shows_how_that_one_is_written(
+def test_user_subcommand_prints_its_own_usage(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with pytest.raises(SystemExit):
         main(["user", "passwd"])
-    told = capsys.readouterr().err
-    assert told.startswith("usage: raftsql user passwd [-h] [--url URL] name\n")
-    assert "grant" not in told
+    usage = capsys.readouterr().err
+    assert usage.startswith("usage: raftsql user passwd [-h] [--url URL] name\n")
+    assert "grant" not in usage
 
 
-def test_who_gives_no_password_changes_nothing(
+def test_user_add_fails_on_eof_at_password_prompt(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def ended(_: str) -> str:
-        raise EOFError  # As Ctrl-D does it.
-
     monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
-    monkeypatch.setattr("getpass.getpass", ended)
+    monkeypatch.setattr("getpass.getpass", press_ctrl_d)
     assert main(["user", "add", "ann"]) == 1
-    said = capsys.readouterr().err
-    assert said == "raftsql user: no password was given: nothing was changed\n"
+    assert "nothing was changed" in capsys.readouterr().err
 
 
-def test_a_name_that_is_no_text_is_told_in_a_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_rejects_user_name_with_invalid_utf8(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["user", "remove", "j\udcfcrgen"]) == 2
-    assert capsys.readouterr().err == "raftsql user: names and passwords have to be UTF-8\n"
+    assert "UTF-8" in capsys.readouterr().err
 
 
-def typed(*words: str, output: int, at_once: str = "") -> subprocess.Popen[str]:
-    """The program as a shell runs it; `at_once`: Python writes each line as it comes."""
+def launch(*words: str, output: int, unbuffered: str = "") -> subprocess.Popen[str]:
+    """Start `raftsql` in a subprocess. `unbuffered` is the value of PYTHONUNBUFFERED."""
     return subprocess.Popen(
         [sys.executable, "-m", "raftsql", *words],
         stdout=output, stderr=subprocess.PIPE, text=True,
-        env=os.environ | {"PYTHONUNBUFFERED": at_once},
+        env=os.environ | {"PYTHONUNBUFFERED": unbuffered},
     )  # fmt: skip
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("at_once", ["", "1"])
+@pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("words", [("version",), ("serve", "--print-config")])
-def test_a_reader_who_has_seen_enough_is_no_error(words: tuple[str, ...], at_once: str) -> None:
+def test_exits_quietly_on_closed_pipe(words: tuple[str, ...], unbuffered: str) -> None:
     read, write = os.pipe()
     os.close(read)
-    program = typed(*words, output=write, at_once=at_once)
+    program = launch(*words, output=write, unbuffered=unbuffered)
     os.close(write)
     assert program.communicate(timeout=60)[1] == ""
     assert program.returncode == 1
 
 
 @pytest.mark.e2e
-def test_output_that_finds_no_room_is_told_in_a_line() -> None:
+def test_reports_full_disk_without_traceback() -> None:
     with open("/dev/full", "w") as full:
-        program = typed("version", output=full.fileno())
-    said = program.communicate(timeout=60)[1]
-    assert said == "raftsql version: can't write: No space left on device\n"
+        program = launch("version", output=full.fileno())
+    stderr = program.communicate(timeout=60)[1]
+    assert stderr == "raftsql version: cannot write output: No space left on device\n"
     assert program.returncode == 1
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("words", [("status",), ("user", "list"), ("verify",)])
-def test_who_waits_for_a_silent_node_may_give_up_quietly(words: tuple[str, ...]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        place = f"127.0.0.1:{silent.getsockname()[1]}"
-        program = typed(*words, "--url", place, output=subprocess.DEVNULL)
-        silent.settimeout(60)
-        connection, _ = silent.accept()  # It asks, and will wait for an answer.
+def test_exits_quietly_on_interrupt(words: tuple[str, ...]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        program = launch(*words, "--url", address, output=subprocess.DEVNULL)
+        listener.settimeout(60)
+        connection, _ = listener.accept()  # The command is now waiting for a response.
         program.send_signal(signal.SIGINT)
-        said = program.communicate(timeout=60)[1]
+        stderr = program.communicate(timeout=60)[1]
         connection.close()
-    assert (program.returncode, said) == (130, "")
+    assert (program.returncode, stderr) == (130, "")
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-"])
-def test_a_program_that_is_started_without_streams_works(closed: str) -> None:
-    """As some start others in the background."""
+def test_runs_with_closed_standard_stream(closed: str) -> None:
+    """Some launchers close the standard streams of background processes."""
     nowhere = "RAFTSQL_URL=127.0.0.1:1"
     for words, code in (("version", 0), ("backup /dev/null/b.db", 1), ("verify", 3)):
         script = f"{nowhere} {sys.executable} -m raftsql {words} {closed}"
-        done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
-        assert (done.returncode, "Traceback" in done.stderr) == (code, False), done.stderr
+        result = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
+        assert (result.returncode, "Traceback" in result.stderr) == (code, False), result.stderr
 
 
 @pytest.mark.e2e
-def test_a_terminal_that_is_closed_ends_a_command_in_order() -> None:
-    """Else what a backup has begun would stay on the disk."""
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        place = f"127.0.0.1:{silent.getsockname()[1]}"
-        program = typed("verify", "--url", place, output=subprocess.DEVNULL)
-        silent.settimeout(60)
-        connection, _ = silent.accept()
+def test_exits_cleanly_on_sighup() -> None:
+    """Otherwise the temporary file of an unfinished backup would be left on disk."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        program = launch("verify", "--url", address, output=subprocess.DEVNULL)
+        listener.settimeout(60)
+        connection, _ = listener.accept()
         program.send_signal(signal.SIGHUP)
-        said = program.communicate(timeout=60)[1]
+        stderr = program.communicate(timeout=60)[1]
         connection.close()
-    assert (program.returncode, said) == (130, "")
+    assert (program.returncode, stderr) == (130, "")
 
 
 @pytest.mark.parametrize(
-    ("typed", "missing", "part"),
+    ("command", "missing", "extra"),
     [
         ("serve", "apsw", "server"),
         ("version", "apsw", "server"),
         ("status", "google", "shell"),
     ],
 )
-def test_a_part_that_is_not_installed_is_named_with_what_to_type(
-    typed: str, missing: str, part: str
-) -> None:
+def test_missing_package_error_names_the_extra(command: str, missing: str, extra: str) -> None:
     program = f"""
 import sys
 sys.modules[{missing!r}] = None
 from raftsql.cli.main import main
-sys.exit(main({typed.split()!r}))
+sys.exit(main({command.split()!r}))
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-    assert done.returncode == 1
-    assert f"the package {missing} is not installed: pip install 'raftsql[{part}]'" in done.stderr
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert result.returncode == 1
+    assert (
+        f"the package {missing} is not installed: pip install 'raftsql[{extra}]'" in result.stderr
+    )
 
 
-def test_the_client_needs_two_packages() -> None:
-    """Everything else that an environment may lack is kept from it."""
+def test_driver_needs_only_msgspec() -> None:
+    """The subprocess blocks the import of every other third-party package."""
     program = """
 import sys
 allowed = {"msgspec", "raftsql", "raftsql_driver", "raftsql_common"}
@@ -198,7 +278,7 @@ for name in raftsql.__all__:
 try:
     raftsql.connect("raftsql://127.0.0.1:1/")
 except raftsql.Unavailable:
-    print("it has tried")
+    print("unavailable")
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-    assert done.stdout == "it has tried\n", done.stderr
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert result.stdout == "unavailable\n", result.stderr

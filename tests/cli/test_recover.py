@@ -1,4 +1,4 @@
-"""What `raftsql recover` is told and reads from a survivor; test_members.py does it all."""
+"""Argument checks and log changes of `raftsql recover`. test_members.py has the end-to-end test."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftsql.cli.main import main
-from raftsql.cli.recover import _members, _recover, newest_membership
+from raftsql.cli.recover import _parse_members, _recover, newest_membership
 from raftsql.engine.headers import header_of
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, EntryKind, HardState
@@ -17,24 +17,24 @@ from tests.replica.running import opened
 
 
 @pytest.mark.parametrize("text", ["", "1", "1=", "=h:1", "x=h:1", "0=h:1", "1=h", "1=h:1,2"])
-def test_members_that_can_not_be_read_are_refused(text: str) -> None:
-    with pytest.raises(CommandError, match="is not N=HOST:PORT"):
-        _members(text)
+def test_rejects_malformed_members(text: str) -> None:
+    with pytest.raises(CommandError, match="expected N=HOST:PORT"):
+        _parse_members(text)
 
 
-def test_a_folder_that_can_not_be_looked_at_is_told_in_a_line(
+def test_reports_inaccessible_directory_without_traceback(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    name = "x" * 300  # As one that this user may not read, which root may.
+    name = "x" * 300  # Unlike a permission error, an overlong name also fails for root.
     assert main(["recover", "--data-dir", str(tmp_path / name), "--members", "1=h:1"]) == 1
     assert name in capsys.readouterr().err
 
 
-def test_members_are_numbers_and_addresses() -> None:
-    assert _members("1=a:1, 3=b:2") == {1: "a:1", 3: "b:2"}
+def test_parses_members() -> None:
+    assert _parse_members("1=a:1, 3=b:2") == {1: "a:1", 3: "b:2"}
 
 
-def test_the_newest_membership_counts_committed_or_not(tmp_path: Path) -> None:
+def test_uses_uncommitted_membership(tmp_path: Path) -> None:
     stores = opened(tmp_path / "d")
     newer = Membership({1: Member("n1:1", "d1"), 2: Member("n2:1", "d2")})
     entry = Entry(1, 2, EntryKind.MEMBERSHIP, newer.encode())
@@ -46,26 +46,24 @@ def test_the_newest_membership_counts_committed_or_not(tmp_path: Path) -> None:
     stores.datadir.close()
 
 
-@pytest.mark.parametrize("sure", [False, True])
-def test_what_would_be_refused_is_refused_before_it_is_asked_for(
-    tmp_path: Path, *, sure: bool
-) -> None:
+@pytest.mark.parametrize("confirmed", [False, True])
+def test_rejects_majority_even_in_dry_run(tmp_path: Path, *, confirmed: bool) -> None:
     stores = opened(tmp_path / "d")
     members = Membership({number: Member(f"n{number}:1", f"d{number}") for number in (1, 2, 3)})
     entry = Entry(1, 2, EntryKind.MEMBERSHIP, members.encode())
     stores.journal.save(HardState(1, 0), [entry])
-    with pytest.raises(CommandError, match="are a majority already"):
-        _recover(stores, {1: "n1:1", 2: "n2:1"}, sure=sure)
+    with pytest.raises(CommandError, match="already a majority"):
+        _recover(stores, {1: "n1:1", 2: "n2:1"}, confirmed=confirmed)
     stores.readers.close()
     stores.machine.close()
     stores.journal.close()
     stores.datadir.close()
 
 
-def test_a_restore_that_is_not_done_yet_is_told_and_where_its_file_has_to_be(
+def test_warns_about_unapplied_restore_and_its_missing_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Without it the node would wait for others that are gone, and apply nothing any more."""
+    """Without the file, the node would wait forever to fetch it from the lost members."""
     stores = opened(tmp_path / "d")
     payload = encode_command(
         CommandKind.RESTORE, encode(Restore(b"\xab" * 32, 4)), clock_ms=0, seed=0
@@ -73,36 +71,36 @@ def test_a_restore_that_is_not_done_yet_is_told_and_where_its_file_has_to_be(
     entry = Entry(1, 2, EntryKind.COMMAND, payload)
     stores.journal.save(HardState(1, 0), [entry])
     file = tmp_path / "d" / "restores" / f"{'ab' * 32}.db"
-    for is_here in (False, True):
-        if is_here:
+    for file_exists in (False, True):
+        if file_exists:
             file.parent.mkdir()
             file.write_bytes(b"file")
-        with pytest.raises(CommandError, match="a majority already"):
-            _recover(stores, {1: "n1:1"}, sure=False)
-        said = capsys.readouterr().out
-        assert "whose log ends in the highest term; of several such" in said
-        assert "entry 2 replaces the whole database" in said
-        assert (str(file) in said) is not is_here
+        with pytest.raises(CommandError, match="already a majority"):
+            _recover(stores, {1: "n1:1"}, confirmed=False)
+        output = capsys.readouterr().out
+        assert "highest term" in output
+        assert "entry 2 restores" in output
+        assert (str(file) in output) is not file_exists
     stores.readers.close()
     stores.machine.close()
     stores.journal.close()
     stores.datadir.close()
 
 
-def test_what_old_members_append_is_not_taken_for_what_recovery_did(tmp_path: Path) -> None:
-    """They come back, elect one of them, and its first entry is at the same place."""
+def test_recovery_skips_terms_that_lost_members_could_use(tmp_path: Path) -> None:
+    """If the lost members return and elect a leader, its first entry has the same index."""
     stores = opened(tmp_path / "d")
     members = Membership({number: Member(f"n{number}:1", f"d{number}") for number in (1, 2, 3)})
     last = encode_command(CommandKind.SET_CLOCK, encode(5_000), clock_ms=5_000, seed=0)
     kinds, payloads = (EntryKind.MEMBERSHIP, EntryKind.COMMAND), (members.encode(), last)
     entries = list(map(Entry, (1, 1), (2, 3), kinds, payloads))
     stores.journal.save(HardState(1, 0), entries)
-    assert _recover(stores, {1: "n1:1"}, sure=True) == 0
+    assert _recover(stores, {1: "n1:1"}, confirmed=True) == 0
     assert newest_membership(stores).voters == [1]
     assert stores.journal.last.index == 5
-    [told] = stores.journal.read(5, 5, 1)
-    assert header_of(told.payload).clock_ms == 5_000, "an archive finds times by it"
-    assert stores.journal.last.term not in range(1000), "elections of the others"
+    [marker] = stores.journal.read(5, 5, 1)
+    assert header_of(marker.payload).clock_ms == 5_000, "the archive relies on this timestamp"
+    assert stores.journal.last.term not in range(1000), "the lost members could reach this term"
     stores.readers.close()
     stores.machine.close()
     stores.journal.close()

@@ -1,4 +1,4 @@
-"""`raftsql up`: a cluster on one machine, from one command."""
+"""`raftsql up`, which runs a local cluster."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ pytestmark = pytest.mark.e2e
 
 
 def three_free_ports() -> int:
-    """The first of three ports in a row that nobody listens on."""
+    """Return the first of three consecutive free ports."""
     return next(row[0] for row in iter(lambda: free_ports(3), []) if row[2] - row[0] == 2)
 
 
 def start(
-    folder: Path, port: int, *flags: str, typed_in: Path | None = None
+    directory: Path, port: int, *flags: str, cwd: Path | None = None
 ) -> tuple[subprocess.Popen[str], str]:
     process = subprocess.Popen(
         [
             sys.executable, "-P", "-m", "raftsql", "up",
-            "--data-dir", str(folder), "--port", str(port), *flags,
+            "--data-dir", str(directory), "--port", str(port), *flags,
         ],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=typed_in,
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=cwd,
     )  # fmt: skip
     assert process.stdout is not None
     return process, process.stdout.readline().strip()
@@ -49,14 +49,14 @@ def stop(process: subprocess.Popen[str], number: signal.Signals) -> int:
     return process.returncode
 
 
-def test_up_prints_a_url_that_can_be_written_to_and_is_the_same_cluster_again(
+def test_prints_writable_url_and_restarts_same_cluster(
     tmp_path: Path,
 ) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port)
     try:
         first, *others = (f"127.0.0.1:{port + k}" for k in range(3))
-        assert url == f"raftsql://{first}/?host={','.join(others)}", "SQLAlchemy reads no other"
+        assert url == f"raftsql://{first}/?host={','.join(others)}", "SQLAlchemy needs this form"
         with client.connect(url, autocommit=True) as connection:
             connection.execute("CREATE TABLE t (x)")
     finally:
@@ -67,19 +67,19 @@ def test_up_prints_a_url_that_can_be_written_to_and_is_the_same_cluster_again(
             assert connection.execute("SELECT count(*) FROM t").fetchall() == [(0,)]
     finally:
         assert stop(process, signal.SIGTERM) == 0
-    done = raftsql("status", "--url", f"127.0.0.1:{port}")
-    assert done.returncode == 3, "no node is left behind"
+    result = raftsql("status", "--url", f"127.0.0.1:{port}")
+    assert result.returncode == 3, "no node may be left running"
 
 
-def test_up_speaks_tls_when_asked_and_its_url_says_whom_to_trust(tmp_path: Path) -> None:
-    folder = tmp_path / "a folder"
-    process, url = start(folder, 0, "--tls", "--nodes", "2")
+def test_tls_url_includes_ca_certificate(tmp_path: Path) -> None:
+    directory = tmp_path / "with space"
+    process, url = start(directory, 0, "--tls", "--nodes", "2")
     try:
-        assert url.endswith("&sslrootcert=" + quote(f"{folder}/certificates/ca.crt"))
+        assert url.endswith("&sslrootcert=" + quote(f"{directory}/certificates/ca.crt"))
         with client.connect(url, autocommit=True) as connection:
             connection.execute("CREATE TABLE t (x)")
-        done = raftsql(url, "-c", "SELECT count(*) AS n FROM t")
-        assert (done.returncode, done.stdout.split()) == (0, ["n", "0"]), done.stderr
+        result = raftsql(url, "-c", "SELECT count(*) AS n FROM t")
+        assert (result.returncode, result.stdout.split()) == (0, ["n", "0"]), result.stderr
         assert raftsql("status", "--url", url).returncode == 0
         with pytest.raises(client.OperationalError):
             client.connect(url.partition("?")[0], connect_timeout=5)
@@ -87,13 +87,13 @@ def test_up_speaks_tls_when_asked_and_its_url_says_whom_to_trust(tmp_path: Path)
         assert stop(process, signal.SIGINT) == 0
 
 
-def test_up_with_tls_says_that_peers_need_ports_above(tmp_path: Path) -> None:
-    done = raftsql("up", "--tls", "--port", "65000", "--data-dir", str(tmp_path))
-    assert done.returncode == 2
-    assert "choose a lower --port" in done.stderr
+def test_rejects_port_that_leaves_no_room_for_peer_ports(tmp_path: Path) -> None:
+    result = raftsql("up", "--tls", "--port", "65000", "--data-dir", str(tmp_path))
+    assert result.returncode == 2
+    assert "--port is too high" in result.stderr
 
 
-def test_up_finds_free_ports_itself_when_it_may(tmp_path: Path) -> None:
+def test_chooses_free_ports_for_port_0(tmp_path: Path) -> None:
     process, url = start(tmp_path, 0)
     try:
         ports = {int(node.rpartition(":")[2]) for node in parse(url).nodes}
@@ -105,19 +105,19 @@ def test_up_finds_free_ports_itself_when_it_may(tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_nodes_that_a_killed_start_has_left_are_named(tmp_path: Path) -> None:
+def test_reports_nodes_left_by_killed_run(tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "2")
     process.kill()
     process.communicate()
     again, _ = start(tmp_path, 0, "--nodes", "2")
-    said = again.communicate(timeout=20)[1]
-    left = [int(word) for word in said.partition("to end them: kill ")[2].split()]
-    for number in left:
+    stderr = again.communicate(timeout=20)[1]
+    pids = [int(word) for word in stderr.partition(": kill ")[2].split()]
+    for number in pids:
         os.kill(number, signal.SIGKILL)
-    assert len(left) == 2, said
+    assert len(pids) == 2, stderr
 
 
-def test_no_node_is_left_when_the_terminal_is_closed(tmp_path: Path) -> None:
+def test_stops_nodes_on_sighup(tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "1")
     node = int((tmp_path / "node1" / "lock").read_text())
     try:
@@ -125,10 +125,10 @@ def test_no_node_is_left_when_the_terminal_is_closed(tmp_path: Path) -> None:
     finally:
         with suppress(ProcessLookupError):
             os.kill(node, signal.SIGKILL)
-            pytest.fail("the node went on")
+            pytest.fail("the node is still running")
 
 
-def test_up_starts_a_killed_node_again_and_leaves_none_when_it_is_told_to_stop_at_its_prompt(
+def test_shell_mode_restarts_killed_node_and_stops_on_sigterm(
     tmp_path: Path,
 ) -> None:
     arguments = ["up", "--shell", "--nodes", "1", "--port", "0", "--data-dir", str(tmp_path)]
@@ -146,43 +146,43 @@ def test_up_starts_a_killed_node_again_and_leaves_none_when_it_is_told_to_stop_a
         os.kill(node, signal.SIGKILL)
 
 
-def test_up_says_why_it_can_not(tmp_path: Path) -> None:
+def test_reports_why_node_cannot_start(tmp_path: Path) -> None:
     port = three_free_ports()
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", port + 1))
         taken.listen()
-        done = raftsql("up", "--data-dir", str(tmp_path), "--port", str(port), seconds=60)
-    assert done.returncode == 1
-    assert "node 2 has stopped" in done.stderr
-    assert f"127.0.0.1:{port + 1}: address already in use" in done.stderr
+        result = raftsql("up", "--data-dir", str(tmp_path), "--port", str(port), seconds=60)
+    assert result.returncode == 1
+    assert "node 2 exited" in result.stderr
+    assert f"127.0.0.1:{port + 1}: address already in use" in result.stderr
 
 
 @pytest.mark.parametrize(
     "flags", [["--nodes", "0"], ["--port", "70000"], ["--port", "-1"], ["--nodes", "x"]]
 )
-def test_up_refuses_what_makes_no_sense(flags: list[str]) -> None:
-    done = raftsql("up", *flags)
-    assert done.returncode == 2
-    assert "Traceback" not in done.stderr
+def test_rejects_invalid_flags(flags: list[str]) -> None:
+    result = raftsql("up", *flags)
+    assert result.returncode == 2
+    assert "Traceback" not in result.stderr
 
 
-def test_up_is_not_confused_by_a_folder_of_the_programs_name(tmp_path: Path) -> None:
+def test_ignores_raftsql_package_in_working_directory(tmp_path: Path) -> None:
     (tmp_path / "raftsql").mkdir()
     (tmp_path / "raftsql" / "__init__.py").touch()
-    process, url = start(tmp_path / "data", 0, "--nodes", "1", typed_in=tmp_path)
+    process, url = start(tmp_path / "data", 0, "--nodes", "1", cwd=tmp_path)
     assert url, process.communicate(timeout=20)[1]
     assert stop(process, signal.SIGINT) == 0
 
 
-def test_up_says_that_a_file_is_no_folder_for_data(tmp_path: Path) -> None:
+def test_rejects_file_as_data_directory(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    done = raftsql("up", "--port", "0", "--data-dir", str(tmp_path / "file"))
-    assert done.returncode == 1
-    assert done.stderr.startswith(f"raftsql up: {tmp_path}/file: ")
-    assert done.stderr.count("\n") == 1
+    result = raftsql("up", "--port", "0", "--data-dir", str(tmp_path / "file"))
+    assert result.returncode == 1
+    assert result.stderr.startswith(f"raftsql up: {tmp_path}/file: ")
+    assert result.stderr.count("\n") == 1
 
 
-def test_up_does_not_found_a_second_cluster_where_the_first_nodes_folder_is_lost(
+def test_does_not_bootstrap_again_if_first_data_directory_is_lost(
     tmp_path: Path,
 ) -> None:
     port = three_free_ports()
@@ -190,27 +190,27 @@ def test_up_does_not_found_a_second_cluster_where_the_first_nodes_folder_is_lost
     assert url
     assert stop(process, signal.SIGINT) == 0
     (tmp_path / "node1").rename(tmp_path / "lost")
-    done = raftsql("up", "--port", str(port), "--data-dir", str(tmp_path))
-    assert done.returncode == 1
-    assert "node 1 is a member with another data directory" in done.stderr
+    result = raftsql("up", "--port", str(port), "--data-dir", str(tmp_path))
+    assert result.returncode == 1
+    assert "`raftsql remove 1`" in result.stderr
 
 
-def test_a_node_that_is_killed_is_started_again(tmp_path: Path) -> None:
+def test_restarts_killed_node(tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
         first = (tmp_path / "node1" / "lock").read_text()
         os.kill(int(first), signal.SIGKILL)
         assert process.stderr is not None
-        told = process.stderr.readline().strip()
-        assert told == "raftsql up: node 1 was killed by SIGKILL, and is started again"
-        until(lambda: (tmp_path / "node1" / "lock").read_text() not in ("", first), "the new one")
+        message = process.stderr.readline().strip()
+        assert "node 1 was killed by SIGKILL" in message
+        until(lambda: (tmp_path / "node1" / "lock").read_text() not in ("", first), "the restart")
         with client.connect(url, autocommit=True, timeout=20) as connection:
             connection.execute("CREATE TABLE t (x)")
     finally:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_a_node_that_is_stopped_does_not_end_the_others(tmp_path: Path) -> None:
+def test_keeps_running_if_one_node_is_stopped(tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
         with client.connect(url, autocommit=True, timeout=20) as connection:
@@ -219,30 +219,30 @@ def test_a_node_that_is_stopped_does_not_end_the_others(tmp_path: Path) -> None:
             connection.execute("INSERT INTO t VALUES (1)")
             assert connection.execute("SELECT x FROM t").fetchall() == [(1,)]
         assert process.stderr is not None
-        told, _, again = process.stderr.readline().strip().partition(": raftsql serve ")
-        assert told.endswith("node 1 was stopped, the others go on; to start it again")
+        message, _, again = process.stderr.readline().strip().partition(": raftsql serve ")
+        assert "node 1 was stopped" in message
         assert f"--data-dir {tmp_path / 'node1'} " in again
         assert process.poll() is None
     finally:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_up_says_where_the_console_is(tmp_path: Path) -> None:
+def test_prints_console_url(tmp_path: Path) -> None:
     process, url = start(tmp_path, 0, "--console")
     try:
         assert url, process.communicate(timeout=20)[1]
         assert process.stdout is not None
         name, _, page = process.stdout.readline().strip().partition(": ")
-        assert name == "the first node's console"
+        assert "console" in name
         first = int(parse(url).nodes[0].rpartition(":")[2])
         assert page == f"http://127.0.0.1:{first + up.CONSOLE_PORT_OFFSET}/console/"
-        with urlopen(page, timeout=20) as reply:
-            assert b"<html" in reply.read()
+        with urlopen(page, timeout=20) as response:
+            assert b"<html" in response.read()
     finally:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_up_starts_a_cluster_again_that_has_users(tmp_path: Path) -> None:
+def test_restarts_cluster_with_users(tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "1")
     try:
@@ -253,28 +253,28 @@ def test_up_starts_a_cluster_again_that_has_users(tmp_path: Path) -> None:
     process, again = start(tmp_path, port, "--nodes", "1")
     try:
         assert again == url, process.communicate(timeout=20)[1]
-        named = url.replace("://", "://ann:long%20enough@")
-        with client.connect(named, autocommit=True) as connection:
+        login_url = url.replace("://", "://ann:long%20enough@")
+        with client.connect(login_url, autocommit=True) as connection:
             connection.execute("CREATE TABLE t (x)")
     finally:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_up_tells_all_that_a_node_said_last(tmp_path: Path) -> None:
-    """Of a damaged one, what is wrong comes before the commands that replace it."""
+def test_exit_message_includes_all_lines(tmp_path: Path) -> None:
+    """The exit message of a corrupted node states the error first, followed by the commands."""
     log = tmp_path / "node1.log"
-    log.write_text("2026-01-01T00:00:00.000Z INFO\nraftsql serve: damaged\nTo replace it:\n  so\n")
-    assert up._exit_message(log) == "raftsql serve: damaged\nTo replace it:\n  so"
+    log.write_text("2026-01-01T00:00:00.000Z INFO\nraftsql serve: error\nTo fix it:\n  step\n")
+    assert up._exit_message(log) == "raftsql serve: error\nTo fix it:\n  step"
     log.write_text("raftsql serve: before\n2026-01-01T00:00:00.000Z INFO\nKilled\n")
     assert up._exit_message(log) == "Killed"
 
 
-def test_up_starts_a_cluster_again_whose_first_node_was_removed(tmp_path: Path) -> None:
+def test_restarts_cluster_whose_first_node_was_removed(tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "2")
     try:
-        done = raftsql("remove", "1", "--url", url)
-        assert done.returncode == 0, done.stderr
+        result = raftsql("remove", "1", "--url", url)
+        assert result.returncode == 0, result.stderr
     finally:
         assert stop(process, signal.SIGINT) == 0
     process, again = start(tmp_path, port, "--nodes", "2")

@@ -1,4 +1,4 @@
-"""A client of SQL over HTTP that sends just what a test says."""
+"""A minimal HTTP client and Hrana request builders for the tests."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ SECONDS = 60.0
 
 
 class Client:
-    """Sends each request on a connection of its own."""
+    """A client that opens a new connection for each request."""
 
     def __init__(self, address: str, authorization: str = "") -> None:
         self.address = address
         self.headers = {"authorization": authorization} if authorization else {}
 
     def send(self, path: str, body: Any = None, **headers: str) -> tuple[int, bytes]:
-        """Return the status and the content; the names of headers have _ for -."""
-        given = {name.replace("_", "-"): value for name, value in headers.items()}
+        """Send a request, and return its status and body. Write _ for - in header names."""
+        extra_headers = {name.replace("_", "-"): value for name, value in headers.items()}
         connection = http.client.HTTPConnection(self.address, timeout=SECONDS)
         try:
             content = body if isinstance(body, bytes | None) else json.dumps(body).encode()
             method = "GET" if body is None else "POST"
-            connection.request(method, path, content, self.headers | given)
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            connection.request(method, path, content, self.headers | extra_headers)
+            response = connection.getresponse()
+            return response.status, response.read()
         finally:
             connection.close()
 
@@ -34,40 +34,40 @@ class Client:
         return status, json.loads(content)
 
     def query(self, sql: str, *params: Any, **headers: str) -> Any:
-        """Return what /query answers to one statement that works."""
-        status, found = self.post("/query", {"sql": sql, "params": params}, **headers)
-        assert status == 200, found
-        return found
+        """Run one statement with /query, assert that it succeeds, and return its result."""
+        status, result = self.post("/query", {"sql": sql, "params": params}, **headers)
+        assert status == 200, result
+        return result
 
     def rows(self, sql: str, *params: Any) -> Any:
         return self.query(sql, *params)["rows"]
 
     def pipeline(self, *requests: Any, baton: str | None = None) -> tuple[str | None, list[Any]]:
         """Return the new baton, and each request's response or error."""
-        status, found = self.post("/v3/pipeline", {"baton": baton, "requests": requests})
-        assert status == 200, found
-        results = [one.get("response") or one["error"] for one in found["results"]]
-        return found["baton"], results
+        status, result = self.post("/v3/pipeline", {"baton": baton, "requests": requests})
+        assert status == 200, result
+        results = [item.get("response") or item["error"] for item in result["results"]]
+        return result["baton"], results
 
-    def refused(self, path: str, body: Any, **headers: str) -> tuple[int, str]:
+    def rejected(self, path: str, body: Any, **headers: str) -> tuple[int, str]:
         """Return the status and the code of a request that fails as a whole."""
-        status, found = self.post(path, body, **headers)
-        assert status != 200, found
-        assert found["message"]
-        return status, found["code"]
+        status, result = self.post(path, body, **headers)
+        assert status != 200, result
+        assert result["message"]
+        return status, result["code"]
 
 
-def execute(sql: str, *values: Any, **more: Any) -> Any:
-    """A request to run a statement with these values."""
-    return {"type": "execute", "stmt": statement(sql, *values, **more)}
+def execute(sql: str, *values: Any, **fields: Any) -> Any:
+    """Build a Hrana request that executes a statement with the given parameters."""
+    return {"type": "execute", "stmt": statement(sql, *values, **fields)}
 
 
-def statement(sql: str, *values: Any, **more: Any) -> Any:
-    return {"sql": sql, "args": [value(one) for one in values]} | more
+def statement(sql: str, *values: Any, **fields: Any) -> Any:
+    return {"sql": sql, "args": [value(item) for item in values]} | fields
 
 
 def value(plain: Any) -> Any:
-    """A value as the protocol has it."""
+    """Convert a Python value to its Hrana representation."""
     match plain:
         case None:
             return {"type": "null"}
@@ -77,11 +77,12 @@ def value(plain: Any) -> Any:
             return {"type": "float", "value": plain}
         case str():
             return {"type": "text", "value": plain}
-    raise AssertionError(f"no value for {plain!r}")
+    raise AssertionError(f"unsupported value: {plain!r}")
 
 
 def rows(response: Any) -> list[list[Any]]:
-    """The rows of a response, without their types."""
+    """Return the rows of a Hrana response, without the type tags."""
     return [
-        [one.get("value", one.get("base64")) for one in row] for row in response["result"]["rows"]
+        [item.get("value", item.get("base64")) for item in row]
+        for row in response["result"]["rows"]
     ]

@@ -1,4 +1,4 @@
-"""SQL over HTTP on three nodes, of which the leader dies."""
+"""SQL over HTTP during a leader failure in a three-node cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.nodes import Nodes
 
 
 class HttpNodes(Nodes):
-    """Nodes that serve SQL over HTTP, each on a port of its own."""
+    """A cluster in which every node serves SQL over HTTP."""
 
     def __init__(self, folder: Path, count: int) -> None:
         super().__init__(count, folder=folder)
@@ -27,39 +27,39 @@ class HttpNodes(Nodes):
         super().start(number)
 
 
-class Writing(threading.Thread):
-    """Inserts rows on one connection, without keys. The node tries each until it is done."""
+class WriterThread(threading.Thread):
+    """A thread that inserts rows without idempotency keys, relying on the node to retry them."""
 
     def __init__(self, client: Client) -> None:
         super().__init__()
         self._connection = http.client.HTTPConnection(client.address, timeout=SECONDS)
-        self._ends = False
+        self._stopping = False
         self.done = 0
         self.start()
 
     def run(self) -> None:
-        while not self._ends:
+        while not self._stopping:
             body = json.dumps({"sql": "INSERT INTO u VALUES (?)", "params": [self.done]})
             self._connection.request("POST", "/query", body)
-            answer = self._connection.getresponse()
-            assert (answer.status, answer.read()[:12]) == (200, b'{"changes":1')
+            response = self._connection.getresponse()
+            assert (response.status, response.read()[:12]) == (200, b'{"changes":1')
             self.done += 1
 
     def end(self) -> None:
-        """Stop after the next answer."""
-        self._ends = True
+        """Stop after the current request."""
+        self._stopping = True
         self.join()
         self._connection.close()
 
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[HttpNodes]:
-    with HttpNodes(tmp_path / "nodes", 3) as found:
-        yield found
+    with HttpNodes(tmp_path / "nodes", 3) as counted:
+        yield counted
 
 
-def test_a_program_goes_on_when_the_leader_dies(nodes: HttpNodes) -> None:
-    """Each write has a key, is sent until it is answered, and then once more to another node."""
+def test_writes_apply_exactly_once_when_leader_is_killed(nodes: HttpNodes) -> None:
+    """Each write is retried with its key until it succeeds, and then repeated on another node."""
     leader = nodes.wait_for_leader(voters=3)
     dying = nodes.clients[leader - 1]
     first, second = (client for client in nodes.clients if client is not dying)
@@ -67,25 +67,25 @@ def test_a_program_goes_on_when_the_leader_dies(nodes: HttpNodes) -> None:
     baton, _ = first.pipeline(execute("BEGIN"), execute("INSERT INTO t VALUES (-1)"))
     killing = threading.Thread(target=nodes.kill, args=(leader,))
     second.query("CREATE TABLE u(x)")
-    writing = Writing(second)
+    writer = WriterThread(second)
     for number in range(30):
         if number == 10:
-            killing.start()  # Some write may be on its way.
+            killing.start()  # A write may be in flight at this point.
         key = f"write {number}"
         insert = "INSERT INTO t VALUES (?) RETURNING rowid"
-        tried = dying if number < 13 else first
+        target = dying if number < 13 else first
         try:
-            told = tried.query(insert, number, idempotency_key=key)
+            result = target.query(insert, number, idempotency_key=key)
         except (OSError, http.client.HTTPException):
             assert number >= 10
-            told = first.query(insert, number, idempotency_key=key)
-        assert second.query(insert, number, idempotency_key=key) == told
+            result = first.query(insert, number, idempotency_key=key)
+        assert second.query(insert, number, idempotency_key=key) == result
     killing.join()
-    writing.end()
-    assert [x for [x] in second.rows("SELECT x FROM u ORDER BY x")] == list(range(writing.done))
+    writer.end()
+    assert [x for [x] in second.rows("SELECT x FROM u ORDER BY x")] == list(range(writer.done))
     assert second.rows("SELECT x FROM t ORDER BY x") == [[number] for number in range(30)]
-    _, (lost, _, found) = first.pipeline(
+    _, (lost, _, counted) = first.pipeline(
         execute("COMMIT"), execute("ROLLBACK"), execute("SELECT count(*) FROM t"), baton=baton
     )
     assert lost["extended_code"] == "SQLITE_ABORT_ROLLBACK"
-    assert found["result"]["rows"] == [[{"type": "integer", "value": "30"}]]
+    assert counted["result"]["rows"] == [[{"type": "integer", "value": "30"}]]

@@ -1,4 +1,4 @@
-"""SQL over HTTP with users, and clients that don't finish what they began."""
+"""Authentication and resource limits of SQL over HTTP, including clients that stall or leave."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import pytest
 from raftsql.http import exchange
 from raftsql.http.api import Api
 from raftsql.server import http_connections
-from raftsql.server.settings import BadSettings
+from raftsql.server.settings import SettingsError
 from raftsql_common import tokens
 from tests.console.browsing import PASSWORD, Served, served, until
 from tests.http.client import Client, execute
-from tests.security.test_attacks import REFUSED
-from tests.server.test_settings import decided
+from tests.security.test_attacks import ATTACKS
+from tests.server.test_settings import parse_settings
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
 
@@ -30,12 +30,12 @@ def sql_of(node: Served) -> Api:
 
 
 async def post(client: Client, path: str, body: Any, **headers: str) -> tuple[int, Any]:
-    """Ask a node that runs in this event loop."""
+    """Send a request from a thread, because the node runs on the test's event loop."""
     return await asyncio.to_thread(client.post, path, body, **headers)
 
 
 def request_of(node: Served, path: str, body: Any) -> bytes:
-    """A whole request, for clients that don't stay for the answer."""
+    """Encode a complete HTTP request, for tests that write directly to a socket."""
     text = json.dumps(body)
     head = f"POST {path} HTTP/1.1\r\nhost: {node.address}\r\ncontent-length: {len(text)}"
     return f"{head}\r\n\r\n{text}".encode()
@@ -45,16 +45,16 @@ def basic(user: str, password: str = PASSWORD) -> str:
     return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
 
 
-async def test_users_have_the_rights_that_they_have_everywhere(tmp_path: Path) -> None:
+async def test_enforces_authentication_and_permissions(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         await node.add("root", role="admin")
         await node.add("rea", role="read")
-        root, rea = Client(node.address, basic("root")), Client(node.address, basic("rea"))
+        root, viewer = Client(node.address, basic("root")), Client(node.address, basic("rea"))
         create = {"sql": "CREATE TABLE t(x)"}
         assert await post(root, "/query", create) == (200, {})
-        assert (await post(rea, "/query", {"sql": "SELECT * FROM t"}))[1]["rows"] == []
-        status, found = await post(rea, "/query", {"sql": "DROP TABLE t"})
-        assert status == 400, found
+        assert (await post(viewer, "/query", {"sql": "SELECT * FROM t"}))[1]["rows"] == []
+        status, payload = await post(viewer, "/query", {"sql": "DROP TABLE t"})
+        assert status == 400, payload
         for authorization in (
             "",
             basic("rea", "a guess"),
@@ -64,42 +64,42 @@ async def test_users_have_the_rights_that_they_have_everywhere(tmp_path: Path) -
             "Digest x",
             "rea",
         ):
-            stranger = Client(node.address, authorization)
-            status, found = await post(stranger, "/query", create)
-            assert (status, found["code"]) == (401, "UNAUTHORIZED")
-            assert (await post(stranger, "/v3/pipeline", {"requests": []}))[0] == 401
+            intruder = Client(node.address, authorization)
+            status, payload = await post(intruder, "/query", create)
+            assert (status, payload["code"]) == (401, "UNAUTHORIZED")
+            assert (await post(intruder, "/v3/pipeline", {"requests": []}))[0] == 401
         by_token = Client(node.address, f"Bearer root:{PASSWORD}")
         assert (await post(by_token, "/query", {"sql": "SELECT 1"}))[0] == 200
 
 
-async def test_a_password_is_checked_once_and_forgotten_when_it_changes(tmp_path: Path) -> None:
+async def test_caches_password_check_until_password_changes(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         await node.add("root", role="admin")
         client = Client(node.address, basic("root"))
-        noted: list[str] = []
+        events: list[str] = []
         node.host.authenticator.audit.record = (  # type: ignore[method-assign]
-            lambda event, **_: noted.append(event)
+            lambda event, **_: events.append(event)
         )
         select = {"sql": "SELECT 1"}
-        together = await asyncio.gather(*(post(client, "/query", select) for _ in range(8)))
-        assert {status for status, _ in together} == {200}
-        assert noted == ["login"]
+        responses = await asyncio.gather(*(post(client, "/query", select) for _ in range(8)))
+        assert {status for status, _ in responses} == {200}
+        assert events == ["login"]
         await node.change("root", password="another word")
         assert (await post(client, "/query", select))[0] == 401
 
 
-async def test_a_baton_is_its_users(tmp_path: Path) -> None:
+async def test_rejects_baton_of_another_user(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         await node.add("root", role="admin")
         await node.add("ann", role="admin")
         root, ann = Client(node.address, basic("root")), Client(node.address, basic("ann"))
-        _, found = await post(root, "/v3/pipeline", {"requests": [execute("BEGIN")]})
-        body = {"baton": found["baton"], "requests": [execute("SELECT 1")]}
+        _, payload = await post(root, "/v3/pipeline", {"requests": [execute("BEGIN")]})
+        body = {"baton": payload["baton"], "requests": [execute("SELECT 1")]}
         assert (await post(ann, "/v3/pipeline", body))[0] == 404
         assert (await post(root, "/v3/pipeline", body))[0] == 200
 
 
-async def test_a_client_that_leaves_ends_its_cursor(tmp_path: Path) -> None:
+async def test_disconnect_closes_cursor(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         api = sql_of(node)
         reader, writer = await asyncio.open_connection(*node.address.split(":"))
@@ -114,7 +114,7 @@ async def test_a_client_that_leaves_ends_its_cursor(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_a_client_that_leaves_ends_its_statement(tmp_path: Path) -> None:
+async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         streams = node.host.clients.streams
         count = ENDLESS.replace("i + 1", "1").replace("SELECT i FROM", "SELECT count(*) FROM")
@@ -131,30 +131,26 @@ async def test_a_client_that_leaves_ends_its_statement(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_an_abandoned_stream_is_closed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_closes_idle_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftsql.http.pipeline.TRANSACTION_IDLE_SECONDS", 0.0)
     async with served(tmp_path, "--http-sql") as node:
         client, streams = Client(node.address), sql_of(node).streams
         begin = {"requests": [execute("BEGIN IMMEDIATE")]}
-        _, found = await post(client, "/v3/pipeline", begin)
+        _, payload = await post(client, "/v3/pipeline", begin)
         await until(lambda: not len(streams))
-        body = {"baton": found["baton"], "requests": []}
+        body = {"baton": payload["baton"], "requests": []}
         assert (await post(client, "/v3/pipeline", body))[1]["code"] == "STREAM_EXPIRED"
         assert (await post(client, "/query", {"sql": "CREATE TABLE t(x)"}))[0] == 200
 
 
-async def test_streams_are_bounded_for_each_user(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftsql.http.pipeline.STREAMS_OF_ONE_MAX", 1)
+async def test_limits_streams_per_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftsql.http.pipeline.MAX_STREAMS_PER_USER", 1)
     async with served(tmp_path, "--http-sql") as node:
         client = Client(node.address)
-        _, found = await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]})
-        status, refused = await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]})
-        assert (status, refused["code"]) == (429, "BUSY")
-        close = {"baton": found["baton"], "requests": [{"type": "close"}]}
+        _, payload = await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]})
+        status, error = await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]})
+        assert (status, error["code"]) == (429, "BUSY")
+        close = {"baton": payload["baton"], "requests": [{"type": "close"}]}
         assert (await post(client, "/v3/pipeline", close))[0] == 200
         assert (await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]}))[0] == 200
 
@@ -174,9 +170,7 @@ async def test_one_user_cannot_exhaust_the_idempotency_keys_of_another(
 
 
 @pytest.mark.long
-async def test_a_half_sent_body_has_its_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_times_out_incomplete_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange, "BODY_SECONDS", 0.1)
     async with served(tmp_path, "--http-sql") as node:
         reader, writer = await asyncio.open_connection(*node.address.split(":"))
@@ -187,21 +181,21 @@ async def test_a_half_sent_body_has_its_time(
         writer.close()
 
 
-async def test_large_requests_share_one_bound_of_memory(
+async def test_requests_and_results_share_memory_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchange, "MEMORY_BYTES_MAX", 10_000)
+    monkeypatch.setattr(exchange, "MAX_MEMORY_BYTES", 10_000)
     async with served(tmp_path, "--http-sql") as node:
         client = Client(node.address)
-        status, found = await post(client, "/query", {"sql": f"SELECT '{'x' * 10_000}'"})
-        assert (status, found["code"]) == (503, "BUSY")
-        status, found = await post(client, "/query", {"sql": "SELECT hex(zeroblob(10000))"})
-        assert (status, found["code"]) == (503, "BUSY")
+        status, payload = await post(client, "/query", {"sql": f"SELECT '{'x' * 10_000}'"})
+        assert (status, payload["code"]) == (503, "BUSY")
+        status, payload = await post(client, "/query", {"sql": "SELECT hex(zeroblob(10000))"})
+        assert (status, payload["code"]) == (503, "BUSY")
         assert (await post(client, "/query", {"sql": "SELECT 1"}))[0] == 200
         assert sql_of(node).held_bytes == 0
 
 
-async def test_a_client_that_does_not_read_is_cut_off(
+async def test_disconnects_client_that_never_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_connections, "SEND_TIMEOUT_SECONDS", 0.2)
@@ -217,20 +211,20 @@ async def test_a_client_that_does_not_read_is_cut_off(
         writer.close()
 
 
-async def test_attacks_by_sql_are_refused_at_this_door_too(tmp_path: Path) -> None:
+async def test_rejects_malicious_sql(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         client = Client(node.address)
         await post(client, "/query", {"sql": "CREATE TABLE orders(id INTEGER PRIMARY KEY)"})
-        for sql in REFUSED[::4]:  # The rest of the way is that of other clients.
-            status, found = await post(client, "/query", {"sql": sql})
-            assert (status not in (200, 500), "message" in found) == (True, True), sql[:99]
+        for sql in ATTACKS[::4]:  # A sample suffices, because all clients share the validation.
+            status, payload = await post(client, "/query", {"sql": sql})
+            assert (status not in (200, 500), "message" in payload) == (True, True), sql[:99]
         assert (await post(client, "/query", {"sql": "SELECT count(*) FROM orders"}))[0] == 200
 
 
-def test_sql_needs_an_address_that_others_cannot_listen_to() -> None:
+def test_http_sql_requires_loopback_address_or_tls() -> None:
     for flags in ([], ["--http", "0.0.0.0:8001"]):
-        with pytest.raises(BadSettings, match="--http-sql"):
-            decided("--http-sql", *flags)
+        with pytest.raises(SettingsError, match="--http-sql"):
+            parse_settings("--http-sql", *flags)
 
 
 async def test_limits_json_values_but_not_text(tmp_path: Path) -> None:
@@ -239,8 +233,10 @@ async def test_limits_json_values_but_not_text(tmp_path: Path) -> None:
         nested = {"sql": "SELECT ? -- \\", "params": [[]] * 500_000}
         assert (await post(client, "/query", nested))[0] == 413
         text = '\\",[{' * 500_000
-        status, found = await post(client, "/query", {"sql": "SELECT length(?)", "params": [text]})
-        assert (status, found["rows"]) == (200, [[len(text)]])
+        status, payload = await post(
+            client, "/query", {"sql": "SELECT length(?)", "params": [text]}
+        )
+        assert (status, payload["rows"]) == (200, [[len(text)]])
 
 
 async def test_idempotency_key_returns_first_result_when_write_would_be_rejected(
@@ -265,21 +261,21 @@ async def test_long_sql_is_not_tokenized_on_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sql = f"SELECT :a, '{'x' * 20_000};'"
-    threads, tokens_of = set[threading.Thread](), tokens.tokens_of
+    threads, iter_tokens = set[threading.Thread](), tokens.iter_tokens
 
     def recording(text: str) -> Any:
         if len(text) >= len(sql):
             threads.add(threading.current_thread())
-        return tokens_of(text)
+        return iter_tokens(text)
 
-    monkeypatch.setattr(tokens, "tokens_of", recording)
+    monkeypatch.setattr(tokens, "iter_tokens", recording)
     query = {"sql": sql, "params": {"a": 1}}
     requests = [execute(sql, 1), {"type": "describe", "sql": sql}]
     async with served(tmp_path, "--http-sql") as node:
         client = Client(node.address)
         assert (await post(client, "/query", query))[0] == 200
         assert (await post(client, "/query", [query, query]))[0] == 200
-        _, found = await post(client, "/v3/pipeline", {"requests": requests})
-        assert [result["type"] for result in found["results"]] == ["ok", "ok"]
+        _, payload = await post(client, "/v3/pipeline", {"requests": requests})
+        assert [result["type"] for result in payload["results"]] == ["ok", "ok"]
     assert threads
     assert threading.current_thread() not in threads

@@ -1,4 +1,4 @@
-"""The programs in docs/guides/http.md, run where their language is installed and its packages are had."""
+"""Run the examples in docs/guides/http.md, for each language whose tools are available."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from tests.nodes import Node
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 
 ADDRESS = "127.0.0.1:8001"
-"""Of the node on the page."""
+"""The node address that the examples use."""
 
 
 class Language(NamedTuple):
-    """How a program is run."""
+    """The source file and the commands for running an example in one language."""
 
     file: str
     prepare: tuple[str, ...]
-    """Commands that get its packages."""
+    """The commands that install the example's dependencies."""
     run: str
 
 
@@ -48,30 +48,32 @@ LANGUAGES = {
 
 
 @pytest.mark.parametrize("kind", LANGUAGES)
-def test_a_quickstart_does_what_it_says(kind: str, tmp_path: Path) -> None:
+def test_example_writes_expected_row(kind: str, tmp_path: Path) -> None:
     language = LANGUAGES[kind]
     tool = language.run.partition(" ")[0]
     if kind in ("go", "rust") and "QUICKSTARTS" not in os.environ:
-        pytest.skip("building its packages takes minutes: make test-quickstarts")
+        pytest.skip("building the dependencies takes minutes; run make test-quickstarts")
     if shutil.which(tool) is None:
         pytest.skip(f"{tool} is not installed")
-    program = next(one.text for one in blocks(ROOT / "docs/guides/http.md") if one.kind == kind)
-    folder, address = tmp_path / "program", f"127.0.0.1:{free_port()}"
-    folder.mkdir()
+    program = next(
+        block.text for block in blocks(ROOT / "docs/guides/http.md") if block.kind == kind
+    )
+    directory, address = tmp_path / "program", f"127.0.0.1:{free_port()}"
+    directory.mkdir()
     for command in language.prepare:
-        # `go mod tidy` reads the program, and `cargo init` brings one of its own.
-        _write(folder / language.file, program.replace(ADDRESS, address))
-        done = _run(command, folder)
-        if done.returncode:
-            pytest.skip(f"{command}: {done.stderr[-500:]}")
-    _write(folder / language.file, program.replace(ADDRESS, address))
+        # Write it each time, because `go mod tidy` reads the file and `cargo init` creates one.
+        _write(directory / language.file, program.replace(ADDRESS, address))
+        result = _run(command, directory)
+        if result.returncode:
+            pytest.skip(f"{command}: {result.stderr[-500:]}")
+    _write(directory / language.file, program.replace(ADDRESS, address))
     node = Node(tmp_path / "node", "--http", address, "--http-sql").start()
     try:
         node.serves()
         client = Client(address)
         client.query("CREATE TABLE book(id INTEGER PRIMARY KEY, title TEXT, price REAL)")
-        done = _run(language.run, folder)
-        assert done.returncode == 0, done.stderr
+        result = _run(language.run, directory)
+        assert result.returncode == 0, result.stderr
         assert client.rows("SELECT title, price FROM book") == [["Kindred", 8.0]]
     finally:
         node.end()
@@ -82,7 +84,7 @@ def _write(file: Path, program: str) -> None:
     file.write_text(program)
 
 
-def _run(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
+def _run(command: str, directory: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        command.split(), cwd=folder, env=os.environ, capture_output=True, text=True, check=False
+        command.split(), cwd=directory, env=os.environ, capture_output=True, text=True, check=False
     )

@@ -1,4 +1,4 @@
-"""SQL over HTTP on one node: plain JSON, the protocol, and what neither takes."""
+"""SQL over HTTP on one node: /query, the Hrana protocol, and invalid requests."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ import pytest
 
 from benchmarks.ports import free_port
 from raftsql.http.api import ENDPOINTS
-from raftsql.http.exchange import BODY_BYTES_MAX
+from raftsql.http.exchange import MAX_BODY_BYTES
 from raftsql.http.pipeline import STATELESS
 from raftsql.net import idempotency
-from raftsql.net.auth import CallRefused
+from raftsql.net.auth import CallRejected
 from raftsql_driver.statements import numbered_parameters
 from tests.http.client import Client, execute, rows, statement
 from tests.nodes import Node
 
 LARGEST, SMALLEST = (1 << 63) - 1, -(1 << 63)
 CLOSE = {"type": "close"}
-SPOILED = int(os.environ.get("SPOILED", "200"))
-"""Requests with mistakes that are tried."""
+FUZZ_REQUESTS = int(os.environ.get("FUZZ_REQUESTS", "200"))
+"""The number of randomly mutated requests to send."""
 
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
     address = f"127.0.0.1:{free_port()}"
-    folder = tmp_path_factory.mktemp("http") / "node"
-    node = Node(folder, "--http", address, "--http-sql").start()
+    directory = tmp_path_factory.mktemp("http") / "node"
+    node = Node(directory, "--http", address, "--http-sql").start()
     try:
         node.serves()
         yield Client(address)
@@ -44,7 +44,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
 
 @pytest.fixture
 def client(served: Client) -> Client:
-    """The node with an empty table t."""
+    """A client of the shared node, with an empty table t."""
     served.query("DROP TABLE IF EXISTS t")
     served.query("CREATE TABLE t(id INTEGER PRIMARY KEY, x UNIQUE)")
     return served
@@ -53,40 +53,44 @@ def client(served: Client) -> Client:
 # Plain JSON.
 
 
-def test_a_statement_is_answered_with_its_rows_or_its_changes(client: Client) -> None:
+def test_query_returns_rows_or_changes(client: Client) -> None:
     values = [LARGEST, SMALLEST, 1.5, None, "é\0", {"blob": "AAE="}]
     added = client.query("INSERT INTO t(x) VALUES (?), (?), (?), (?), (?), (?)", *values)
     assert added == {"changes": 6, "last_insert_rowid": 6}
-    found = client.query("SELECT x, id AS x FROM t ORDER BY id")
-    assert found == {"columns": ["x", "x"], "rows": [[v, i] for i, v in enumerate(values, 1)]}
-    body = {"sql": "SELECT :a + @b", "params": {"a": 1, "b": True}, "level": "stale"}
+    actual = client.query("SELECT x, id AS x FROM t ORDER BY id")
+    assert actual == {"columns": ["x", "x"], "rows": [[v, i] for i, v in enumerate(values, 1)]}
+    body = {"sql": "SELECT :a + @b", "params": {"a": 1, "b": True}, "consistency": "stale"}
     assert client.post("/query", body)[1]["rows"] == [[2]]
 
 
-def test_a_list_is_one_transaction(client: Client) -> None:
-    def of(*texts: str) -> Any:
+def test_list_runs_as_one_transaction(client: Client) -> None:
+    def run_list(*texts: str) -> Any:
         return client.post("/query", [{"sql": text} for text in texts])
 
-    status, found = of("INSERT INTO t(x) VALUES (1)", "CREATE TABLE u(a)", "SELECT count(*) FROM t")
-    assert (status, found["results"][2]["rows"]) == (200, [[1]])
-    status, found = of("DROP TABLE u", "INSERT INTO t(x) VALUES (2)", "INSERT INTO t(x) VALUES (1)")
-    assert (status, found["extended_code"]) == (409, "SQLITE_CONSTRAINT_UNIQUE")
+    status, actual = run_list(
+        "INSERT INTO t(x) VALUES (1)", "CREATE TABLE u(a)", "SELECT count(*) FROM t"
+    )
+    assert (status, actual["results"][2]["rows"]) == (200, [[1]])
+    status, actual = run_list(
+        "DROP TABLE u", "INSERT INTO t(x) VALUES (2)", "INSERT INTO t(x) VALUES (1)"
+    )
+    assert (status, actual["extended_code"]) == (409, "SQLITE_CONSTRAINT_UNIQUE")
     assert client.rows("SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM u)") == [[1, 0]]
     client.query("DROP TABLE u")
 
 
-def test_large_results_come_whole_or_not_at_all(client: Client) -> None:
+def test_large_result_is_complete_or_rejected(client: Client) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) "
-    found = client.rows(numbers.format(30_000) + "SELECT i, 'abc' FROM n")
-    assert found == [[i, "abc"] for i in range(1, 30_001)]
+    actual = client.rows(numbers.format(30_000) + "SELECT i, 'abc' FROM n")
+    assert actual == [[i, "abc"] for i in range(1, 30_001)]
     body = [{"sql": numbers.format(20_000) + "SELECT i FROM n"}, {"sql": "SELECT 1"}]
     assert len(client.post("/query", body)[1]["results"][0]["rows"]) == 20_000
     endless = {"sql": numbers.format(10**9) + "SELECT i, hex(zeroblob(1000)) FROM n"}
-    assert client.refused("/query", endless) == (413, "ANSWER_TOO_LARGE")
+    assert client.rejected("/query", endless) == (413, "RESULT_TOO_LARGE")
 
 
-def test_a_request_with_a_key_happens_once(client: Client) -> None:
-    """A retry gets the first answer, also where the same statement would now fail."""
+def test_idempotency_key_applies_write_once(client: Client) -> None:
+    """A retry gets the original result, even if the statement would now fail."""
     insert = "INSERT INTO t VALUES (?, ?) RETURNING id"
     for _ in range(2):
         assert client.query(insert, 7, 1, idempotency_key="a")["rows"] == [[7]]
@@ -94,12 +98,12 @@ def test_a_request_with_a_key_happens_once(client: Client) -> None:
         {"sql": "INSERT INTO t(x) VALUES (?)", "params": [2]}, {"sql": "UPDATE t SET x = x + 10"},
     ]  # fmt: skip
     for _ in range(2):
-        _, found = client.post("/query", together, idempotency_key="b")
-        assert found == {"changes": 3}
+        _, actual = client.post("/query", together, idempotency_key="b")
+        assert actual == {"changes": 3}
     assert client.rows("SELECT * FROM t") == [[7, 11], [8, 12]]
-    assert client.refused("/query", {"sql": "SELECT 1"}, idempotency_key="k" * 256)[0] == 400
+    assert client.rejected("/query", {"sql": "SELECT 1"}, idempotency_key="k" * 256)[0] == 400
     pragma = [{"sql": "PRAGMA defer_foreign_keys = ON"}, {"sql": "DELETE FROM t"}]
-    assert client.refused("/query", pragma, idempotency_key="c") == (400, "BAD_REQUEST")
+    assert client.rejected("/query", pragma, idempotency_key="c") == (400, "BAD_REQUEST")
 
 
 @pytest.mark.parametrize(
@@ -112,36 +116,36 @@ def test_a_request_with_a_key_happens_once(client: Client) -> None:
         ({"sql": "SELECT ?", "params": [[1]]}, 400, "BAD_REQUEST"),
         ({"sql": "SELECT 1; SELECT 2"}, 400, "SQL_MANY_STATEMENTS"),
         ({"sql": "-- nothing"}, 400, "SQL_PARSE_ERROR"),
-        ({"sql": "SELECT 1", "level": "newest"}, 400, "BAD_REQUEST"),
-        ([{"sql": "SELECT 1", "level": "stale"}], 400, "BAD_REQUEST"),
+        ({"sql": "SELECT 1", "consistency": "newest"}, 400, "BAD_REQUEST"),
+        ([{"sql": "SELECT 1", "consistency": "stale"}], 400, "BAD_REQUEST"),
         ({"query": "SELECT 1"}, 400, "BAD_REQUEST"),
         (b"[" * 100_000, 400, "BAD_REQUEST"),
         (b"\xff", 400, "BAD_REQUEST"),
         (b"", 400, "BAD_REQUEST"),
     ],
 )
-def test_an_error_has_a_code_and_a_sentence(
+def test_error_has_status_code_and_message(
     client: Client, body: Any, status: int, code: str
 ) -> None:
-    assert client.refused("/query", body) == (status, code)
+    assert client.rejected("/query", body) == (status, code)
 
 
-# The protocol.
+# Hrana.
 
 
-def test_values_keep_their_type_and_all_their_digits(client: Client) -> None:
+def test_values_keep_type_and_precision(client: Client) -> None:
     values = [LARGEST, SMALLEST, 1.5, 2.0, None, "é\0"]
     sql = f"SELECT {', '.join('?' * len(values))}, 9e999, x'deadbeef'"
-    _, (found,) = client.pipeline(execute(sql, *values))
-    assert found["result"]["rows"][0] == [
+    _, (actual,) = client.pipeline(execute(sql, *values))
+    assert actual["result"]["rows"][0] == [
         *statement(sql, *values)["args"],
         {"type": "float", "value": None},
         {"type": "blob", "base64": "3q2+7w"},
     ]
     for text in ("3q2+7w", "3q2+7w=="):
         blob = {"type": "blob", "base64": text}
-        _, (found,) = client.pipeline(execute("SELECT hex(?)", args=[blob]))
-        assert rows(found) == [["DEADBEEF"]]
+        _, (actual,) = client.pipeline(execute("SELECT hex(?)", args=[blob]))
+        assert rows(actual) == [["DEADBEEF"]]
 
 
 @pytest.mark.parametrize(
@@ -152,7 +156,7 @@ def test_values_keep_their_type_and_all_their_digits(client: Client) -> None:
         "INSERT INTO t VALUES (:x, 1, 1), (?, 1, 1), (:x, 1, 1)",
     ],
 )  # fmt: skip
-def test_parameters_have_the_numbers_that_sqlite_gives_them(sql: str) -> None:
+def test_parameter_numbering_matches_sqlite(sql: str) -> None:
     connection = apsw.Connection(":memory:")
     connection.execute('CREATE TABLE t("?", ":b", c)')
     seen: list[Any] = []
@@ -163,19 +167,19 @@ def test_parameters_have_the_numbers_that_sqlite_gives_them(sql: str) -> None:
     assert [name[1:] or None for name in numbered_parameters(sql)] == named
 
 
-def test_named_values_are_found_with_and_without_their_sign(client: Client) -> None:
+def test_named_arguments_match_with_or_without_prefix(client: Client) -> None:
     named = [
         {"name": "a", "value": {"type": "text", "value": "one"}},
         {"name": "$b", "value": {"type": "text", "value": "two"}},
     ]
     request = {"type": "execute", "stmt": {"sql": "SELECT $b, :a, ?1", "named_args": named}}
     missing = {"type": "execute", "stmt": {"sql": "SELECT :a, :c", "named_args": named}}
-    _, (found, refused) = client.pipeline(request, missing)
-    assert rows(found) == [["two", "one", "two"]]
-    assert ":c" in refused["message"]
+    _, (actual, rejected) = client.pipeline(request, missing)
+    assert rows(actual) == [["two", "one", "two"]]
+    assert ":c" in rejected["message"]
 
 
-def test_a_batch_runs_the_steps_whose_conditions_hold(client: Client) -> None:
+def test_batch_runs_steps_whose_conditions_hold(client: Client) -> None:
     def step(sql: str, kind: str = "", number: int = 0) -> Any:
         return {"stmt": {"sql": sql}} | (
             {"condition": {"type": kind, "step": number}} if kind else {}
@@ -192,16 +196,16 @@ def test_a_batch_runs_the_steps_whose_conditions_hold(client: Client) -> None:
             {"type": "error", "step": 2}, {"type": "or", "conds": [{"type": "is_autocommit"}]},
         ]}},
     ]  # fmt: skip
-    _, (found,) = client.pipeline({"type": "batch", "batch": {"steps": steps}})
-    result = found["result"]
-    assert [one is not None for one in result["step_results"]] == [1, 1, 0, 0, 0, 1, 1]
-    assert [one and one["code"] for one in result["step_errors"]] == [
+    _, (actual,) = client.pipeline({"type": "batch", "batch": {"steps": steps}})
+    result = actual["result"]
+    assert [item is not None for item in result["step_results"]] == [1, 1, 0, 0, 0, 1, 1]
+    assert [item and item["code"] for item in result["step_errors"]] == [
         None, None, "SQLITE_CONSTRAINT", None, None, None, None,
     ]  # fmt: skip
     assert result["step_results"][6]["rows"] == [[{"type": "integer", "value": "0"}]]
 
 
-def test_a_sequence_ends_at_its_first_error(client: Client) -> None:
+def test_sequence_stops_at_first_error(client: Client) -> None:
     texts = "INSERT INTO t VALUES (1, 1); INSERT INTO nowhere VALUES (1); DELETE FROM t;"
     _, (failed, done) = client.pipeline(
         {"type": "sequence", "sql": texts}, {"type": "sequence", "sql": "SELECT 1; SELECT 2"}
@@ -210,7 +214,7 @@ def test_a_sequence_ends_at_its_first_error(client: Client) -> None:
     assert client.rows("SELECT id FROM t") == [[1]]
 
 
-def test_a_statement_is_described_and_not_run(client: Client) -> None:
+def test_describe_does_not_execute_statement(client: Client) -> None:
     _, (read, write, wrong) = client.pipeline(
         {"type": "describe", "sql": "SELECT id, 1 FROM t WHERE id = :id OR ?; -- so"},
         {
@@ -238,26 +242,26 @@ def test_describes_write_with_blob_literal(client: Client) -> None:
 COUNTERS = "SELECT last_insert_rowid(), changes(), total_changes()"
 
 
-def test_a_transaction_goes_on_by_its_baton(client: Client) -> None:
+def test_baton_continues_transaction(client: Client) -> None:
     first, _ = client.pipeline(execute("BEGIN"), execute("INSERT INTO t VALUES (1, 1)"))
     assert first is not None
     assert client.rows("SELECT * FROM t") == []
-    second, (found, state) = client.pipeline(
+    second, (actual, state) = client.pipeline(
         execute("SELECT id FROM t"), {"type": "get_autocommit"}, baton=first
     )
-    assert (rows(found), state["is_autocommit"]) == ([["1"]], False)
+    assert (rows(actual), state["is_autocommit"]) == ([["1"]], False)
     used = {"baton": first, "requests": [execute("COMMIT")]}
-    assert client.refused("/v3/pipeline", used) == (404, "STREAM_NOT_FOUND")
+    assert client.rejected("/v3/pipeline", used) == (404, "STREAM_NOT_FOUND")
     last, _ = client.pipeline(execute("COMMIT"), baton=second)
     assert client.rows("SELECT id FROM t") == [[1]]
     used["baton"] = second
-    _, found = client.post("/v3/pipeline", used)
-    assert "may have happened" in found["message"]
+    _, actual = client.post("/v3/pipeline", used)
+    assert "may have been committed" in actual["message"]
     _, (counters,) = client.pipeline(execute(COUNTERS), baton=last)
     assert rows(counters) == [["1", "1", "1"]]
 
 
-def test_a_stream_remembers_its_connections_counters(client: Client) -> None:
+def test_baton_preserves_connection_counters(client: Client) -> None:
     for number in (1, 2, 3):
         insert = execute("INSERT INTO t(id) VALUES (?)", number)
         first, _ = client.pipeline(insert)
@@ -268,7 +272,7 @@ def test_a_stream_remembers_its_connections_counters(client: Client) -> None:
     assert rows(counters) == [["3", "3", "4"]]
 
 
-def test_a_wrong_baton_is_refused_before_anything_runs(client: Client) -> None:
+def test_rejects_invalid_baton_before_executing(client: Client) -> None:
     insert = execute("INSERT INTO t(x) VALUES (?)", None)
     for last, status in (("1", 200), ("x", 400)):
         body = {"baton": f"{STATELESS}.1.1.{last}", "requests": [insert]}
@@ -276,12 +280,12 @@ def test_a_wrong_baton_is_refused_before_anything_runs(client: Client) -> None:
     assert client.rows("SELECT count(*) FROM t") == [[1]]
 
 
-def test_a_stream_goes_on_though_nothing_is_kept_for_it(client: Client) -> None:
+def test_stream_continues_with_stateless_baton(client: Client) -> None:
     baton = None
     for number in range(3):
-        baton, (found,) = client.pipeline(execute("SELECT count(*) FROM t"), baton=baton)
+        baton, (actual,) = client.pipeline(execute("SELECT count(*) FROM t"), baton=baton)
         assert baton is not None
-        assert (baton.startswith(STATELESS), rows(found)) == (True, [[str(number)]])
+        assert (baton.startswith(STATELESS), rows(actual)) == (True, [[str(number)]])
         baton, _ = client.pipeline(
             execute("BEGIN"), execute("INSERT INTO t(x) VALUES (NULL)"), baton=baton
         )
@@ -290,12 +294,12 @@ def test_a_stream_goes_on_though_nothing_is_kept_for_it(client: Client) -> None:
     assert client.pipeline(CLOSE, baton=baton) == (None, [CLOSE])
 
 
-def test_a_repeated_key_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_idempotency_key_counts_once_toward_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
     keys = idempotency.IdempotencyKeys()
     for nonce in (b"a", b"a", b"b", b"a"):
         keys.take(1, nonce)
-    with pytest.raises(CallRefused):
+    with pytest.raises(CallRejected):
         keys.take(1, b"c")
     monkeypatch.setattr(idempotency, "KEEP_MS", -1)  # The earlier keys have expired.
     keys.take(1, b"c")
@@ -318,7 +322,7 @@ PRISMA_DB_PUSH = (
 
 @pytest.fixture
 def blog(served: Client) -> Client:
-    """The node with one user, who has one post."""
+    """A client of the shared node, with a row in User and a child row in Post."""
     script = """
         DROP TABLE IF EXISTS Post; DROP TABLE IF EXISTS new_User; DROP TABLE IF EXISTS User;
         CREATE TABLE User(id INTEGER PRIMARY KEY AUTOINCREMENT, email TEXT NOT NULL);
@@ -362,32 +366,32 @@ def test_closing_a_stream_rolls_back(client: Client) -> None:
     assert client.rows("SELECT * FROM t") == []
 
 
-def test_a_baton_of_another_node_says_where_the_stream_is(client: Client) -> None:
-    _, found = client.post("/v2/pipeline", {"baton": "9.abc", "requests": []})
-    assert found["code"] == "STREAM_NOT_FOUND"
-    assert "node 9" in found["error"]
+def test_baton_of_another_node_names_that_node(client: Client) -> None:
+    _, actual = client.post("/v2/pipeline", {"baton": "9.abc", "requests": []})
+    assert actual["code"] == "STREAM_NOT_FOUND"
+    assert "node 9" in actual["error"]
 
 
-def test_stored_texts_belong_to_their_stream(client: Client) -> None:
+def test_stored_sql_lives_in_stream_until_closed(client: Client) -> None:
     stored = {"type": "store_sql", "sql_id": 1, "sql": "SELECT 42"}
     by_number = {"type": "execute", "stmt": {"sql_id": 1}}
     baton, _ = client.pipeline(stored)
-    baton, (found, _, gone) = client.pipeline(
+    baton, (actual, _, missing) = client.pipeline(
         by_number, {"type": "close_sql", "sql_id": 1}, by_number, baton=baton
     )
-    assert (rows(found), gone["code"], baton) == ([["42"]], "SQL_NOT_FOUND", STATELESS)
+    assert (rows(actual), missing["code"], baton) == ([["42"]], "SQL_NOT_FOUND", STATELESS)
     long = stored | {"sql": "x" * 600_000}
     assert client.pipeline(long)[1][0]["code"] == "SQL_STORE_FULL"
 
 
-def test_a_cursor_sends_rows_line_by_line(client: Client) -> None:
+def test_cursor_streams_one_row_per_line(client: Client) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000)"
     steps = [
         statement(f"{numbers} SELECT i FROM n"),
         statement("SELECT foo"),
         statement("INSERT INTO t VALUES (5, 5)"),
     ]
-    body = {"batch": {"steps": [{"stmt": one} for one in steps]}}
+    body = {"batch": {"steps": [{"stmt": item} for item in steps]}}
     status, content = client.send("/v3/cursor", body)
     first, *lines, last = [json.loads(line) for line in content.splitlines()]
     assert (status, last["type"]) == (200, "replication_index")
@@ -427,17 +431,17 @@ def batch(condition: Any) -> Any:
         "nothing",
     ],
 )  # fmt: skip
-def test_of_a_wrong_request_nothing_is_done(client: Client, requests: Any) -> None:
-    assert client.refused("/v3/pipeline", {"requests": requests}) == (400, "BAD_REQUEST")
+def test_malformed_pipeline_executes_nothing(client: Client, requests: Any) -> None:
+    assert client.rejected("/v3/pipeline", {"requests": requests}) == (400, "BAD_REQUEST")
     assert client.rows("SELECT * FROM t") == []
 
 
-# Strangers.
+# Untrusted clients.
 
 
-def spoiled(chance: random.Random) -> tuple[str, bytes]:
-    """A request of which some parts are not what they should be."""
-    odd = [
+def mutated_request(rng: random.Random) -> tuple[str, bytes]:
+    """Return the path and body of a valid request with random mutations."""
+    unusual = [
         None, True, -1, 0, 1.5, 1 << 64, "", "\0", "é\U0001f600", [], {}, [[]], "SELECT 1", "BEGIN",
         "COMMIT", "ROLLBACK", "SELECT ?", "SELECT :a; SELECT 2", "INSERT INTO t(x) VALUES (?1)",
         "SAVEPOINT a", "PRAGMA foreign_keys = 0", "EXPLAIN SELECT 1", "VALUES (1), (2", "SELECT x'",
@@ -445,61 +449,64 @@ def spoiled(chance: random.Random) -> tuple[str, bytes]:
     ]  # fmt: skip
     names = [
         "type", "stmt", "sql", "sql_id", "args", "named_args", "name", "value", "base64", "batch",
-        "steps", "condition", "cond", "conds", "step", "want_rows", "params", "level",
+        "steps", "condition", "cond", "conds", "step", "want_rows", "params", "consistency",
     ]  # fmt: skip
     kinds = [
         "execute", "batch", "sequence", "describe", "store_sql", "close_sql", "get_autocommit",
         "close", "integer", "text", "blob", "float", "ok", "error", "not", "and", "or",
     ]  # fmt: skip
 
-    def changed(part: Any) -> Any:
-        if chance.random() < 0.08:
-            return chance.choice([*odd, *kinds])
+    def mutate(part: Any) -> Any:
+        if rng.random() < 0.08:
+            return rng.choice([*unusual, *kinds])
         if isinstance(part, dict):
-            found = {key: changed(value) for key, value in part.items()}
-            if chance.random() < 0.1:
-                found[chance.choice(names)] = chance.choice([*odd, *kinds])
-            return found
-        return [changed(one) for one in part] if isinstance(part, list) else part
+            actual = {key: mutate(value) for key, value in part.items()}
+            if rng.random() < 0.1:
+                actual[rng.choice(names)] = rng.choice([*unusual, *kinds])
+            return actual
+        return [mutate(item) for item in part] if isinstance(part, list) else part
 
     requests = [
-        execute("INSERT INTO t(x) VALUES (?) RETURNING *", chance.randrange(9)),
+        execute("INSERT INTO t(x) VALUES (?) RETURNING *", rng.randrange(9)),
         execute("SELECT :a", named_args=[{"name": "a", "value": {"type": "blob", "base64": "AA"}}]),
         {"type": "store_sql", "sql_id": 1, "sql": "SELECT 1"},
         {"type": "describe", "sql_id": 1},
         {"type": "sequence", "sql": "BEGIN; SELECT 1; COMMIT"},
         batch({"type": "not", "cond": {"type": "and", "conds": [{"type": "is_autocommit"}]}}),
     ]
-    path, body = chance.choice(
+    path, body = rng.choice(
         [
-            ("/v3/pipeline", {"requests": chance.sample(requests, 4), "baton": None}),
+            ("/v3/pipeline", {"requests": rng.sample(requests, 4), "baton": None}),
             ("/v3/cursor", requests[-1]),
             ("/query", [{"sql": "SELECT :a", "params": {"a": 1}}, {"sql": "DELETE FROM t"}]),
-            ("/query", {"sql": "SELECT ?", "params": [1], "level": "stale"}),
+            ("/query", {"sql": "SELECT ?", "params": [1], "consistency": "stale"}),
         ]
     )
-    text = bytearray(json.dumps(changed(body)).encode())
-    if chance.random() < 0.1 and text:
-        text[chance.randrange(len(text))] = chance.randrange(256)
+    text = bytearray(json.dumps(mutate(body)).encode())
+    if rng.random() < 0.1 and text:
+        text[rng.randrange(len(text))] = rng.randrange(256)
     return path, bytes(text)
 
 
-def test_whatever_is_sent_has_an_answer_of_the_protocol(client: Client) -> None:
-    kept = http.client.HTTPConnection(client.address, timeout=60)
-    for seed in range(SPOILED):
-        path, body = spoiled(random.Random(seed))
-        kept.request("POST", path, body)
-        answer = kept.getresponse()
-        status, found = answer.status, [json.loads(line) for line in answer.read().splitlines()]
-        assert status in (200, 400, 404, 409, 413, 429, 503), (seed, status, found)
-        assert status == 200 or found[0]["message"], seed
-        if isinstance(found[0], dict) and found[0].get("baton"):
-            client.send("/v3/pipeline", {"baton": found[0]["baton"], "requests": [CLOSE]})
-    kept.close()
+def test_mutated_requests_get_well_formed_responses(client: Client) -> None:
+    connection = http.client.HTTPConnection(client.address, timeout=60)
+    for seed in range(FUZZ_REQUESTS):
+        path, body = mutated_request(random.Random(seed))
+        connection.request("POST", path, body)
+        response = connection.getresponse()
+        status, actual = (
+            response.status,
+            [json.loads(line) for line in response.read().splitlines()],
+        )
+        assert status in (200, 400, 404, 409, 413, 429, 503), (seed, status, actual)
+        assert status == 200 or actual[0]["message"], seed
+        if isinstance(actual[0], dict) and actual[0].get("baton"):
+            client.send("/v3/pipeline", {"baton": actual[0]["baton"], "requests": [CLOSE]})
+    connection.close()
     assert client.rows("SELECT 1") == [[1]]
 
 
-def test_a_huge_body_is_refused_before_it_is_read(client: Client) -> None:
+def test_rejects_oversized_body(client: Client) -> None:
     host, _, port = client.address.rpartition(":")
     for length in (f"content-length: {1 << 30}", "transfer-encoding: chunked"):
         with socket.create_connection((host, int(port)), 60) as connection:
@@ -507,7 +514,7 @@ def test_a_huge_body_is_refused_before_it_is_read(client: Client) -> None:
             connection.sendall(head.encode())
             if "chunked" in length:
                 size = 1 << 20
-                for _ in range(BODY_BYTES_MAX // size + 1):
+                for _ in range(MAX_BODY_BYTES // size + 1):
                     connection.sendall(b"%x\r\n%b\r\n" % (size, b" " * size))
             assert connection.recv(1000).startswith(b"HTTP/1.1 413 ")
     assert client.rows("SELECT 1") == [[1]]
@@ -520,30 +527,30 @@ def test_a_huge_body_is_refused_before_it_is_read(client: Client) -> None:
         {"host": "example.com"},
     ],
 )  # fmt: skip
-def test_pages_of_other_sites_are_refused(client: Client, headers: dict[str, str]) -> None:
-    assert client.refused("/query", {"sql": "DROP TABLE t"}, **headers)[0] == 403
+def test_rejects_cross_site_requests(client: Client, headers: dict[str, str]) -> None:
+    assert client.rejected("/query", {"sql": "DROP TABLE t"}, **headers)[0] == 403
     assert client.rows("SELECT * FROM t") == []
 
 
-def test_the_description_has_every_endpoint_and_what_it_sends(client: Client) -> None:
-    found = json.loads(client.send("/openapi.json")[1])
-    for path, methods in found["paths"].items():
+def test_openapi_describes_endpoints_and_responses(client: Client) -> None:
+    actual = json.loads(client.send("/openapi.json")[1])
+    for path, methods in actual["paths"].items():
         assert client.send(path, None if "post" in methods else {})[0] == 405
-    schemas = found["components"]["schemas"]
-    missing = set(re.findall('"#/components/schemas/([^"]+)"', json.dumps(found))) - set(schemas)
-    assert (len(found["paths"]), missing) == (len(ENDPOINTS), set())
+    schemas = actual["components"]["schemas"]
+    missing = set(re.findall('"#/components/schemas/([^"]+)"', json.dumps(actual))) - set(schemas)
+    assert (len(actual["paths"]), missing) == (len(ENDPOINTS), set())
     assert schemas["Integer"]["properties"]["value"]["type"] == "string"
-    answers = [
+    examples = [
         ("QueryResult", client.query("INSERT INTO t VALUES (1, 1) RETURNING id")),
-        ("ErrorAnswer", client.post("/query", {"sql": "INSERT INTO t VALUES (1, 1)"})[1]),
-        ("PipelineAnswer", client.post("/v3/pipeline", {"requests": []})[1]),
+        ("ErrorResponse", client.post("/query", {"sql": "INSERT INTO t VALUES (1, 1)"})[1]),
+        ("PipelineResponse", client.post("/v3/pipeline", {"requests": []})[1]),
     ]
-    for name, answer in answers:
-        assert answer.keys() <= schemas[name]["properties"].keys()
-        assert answer.keys() >= set(schemas[name].get("required", ()))
+    for name, response in examples:
+        assert response.keys() <= schemas[name]["properties"].keys()
+        assert response.keys() >= set(schemas[name].get("required", ()))
 
 
-def test_the_first_page_says_what_is_here(client: Client) -> None:
+def test_index_lists_endpoints(client: Client) -> None:
     status, content = client.send("/")
     assert (status, b"POST /query" in content) == (200, True)
     assert [client.send(path)[0] for path in ("/v2", "/v3", "/v3-protobuf")] == [200, 200, 404]

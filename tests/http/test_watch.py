@@ -1,4 +1,4 @@
-"""Changes as server-sent events."""
+"""GET /watch, which streams changes as server-sent events."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ def client(tmp_path: Path) -> Iterator[Client]:
 
 @contextmanager
 def events(client: Client, path: str, last: str = "") -> Iterator[Iterator[dict[str, str]]]:
-    """What a browser hears of a page that it has open."""
+    """Open an event stream as a browser would, and yield an iterator over its events."""
     connection = http.client.HTTPConnection(client.address, timeout=SECONDS)
     connection.request("GET", path, headers={"last-event-id": last} if last else {})
-    with closing(connection), connection.getresponse() as answer:
-        assert answer.status == 200
-        assert answer.headers["content-type"].startswith("text/event-stream")
-        yield fields(answer)
+    with closing(connection), connection.getresponse() as response:
+        assert response.status == 200
+        assert response.headers["content-type"].startswith("text/event-stream")
+        yield fields(response)
 
 
-def fields(answer: http.client.HTTPResponse) -> Iterator[dict[str, str]]:
-    """Each event, as its fields."""
+def fields(response: http.client.HTTPResponse) -> Iterator[dict[str, str]]:
+    """Yield each event in a response as a dict of its fields."""
     event: dict[str, str] = {}
-    for line in iter(answer.readline, b""):
+    for line in iter(response.readline, b""):
         name, _, value = line.decode().rstrip("\n").partition(": ")
         if name:
             event[name] = value
@@ -51,29 +51,29 @@ def fields(answer: http.client.HTTPResponse) -> Iterator[dict[str, str]]:
             event = {}
 
 
-def test_a_page_goes_on_after_the_last_event_that_it_saw(client: Client) -> None:
-    with events(client, "/watch?table=t&column=x") as page:
-        begun = next(page)
+def test_resumes_after_last_event_id(client: Client) -> None:
+    with events(client, "/watch?table=t&column=x") as stream:
+        initial = next(stream)
         client.query("INSERT INTO t VALUES (1, ?)", {"blob": "AAE="})
         client.query("INSERT INTO t VALUES (2, 'b')")
-        first = next(page)
-    told = json.loads(first["data"])
-    assert told["changes"] == [
+        first = next(stream)
+    data = json.loads(first["data"])
+    assert data["changes"] == [
         {"kind": "insert", "table": "t", "old": None, "new": {"x": {"blob": "AAE="}}}
     ]
-    assert told["position"] == first["id"]
-    assert begun["id"] != first["id"]
-    with events(client, "/watch?table=t", first["id"]) as again:
-        assert next(again) == {"id": first["id"]}
-        assert json.loads(next(again)["data"])["changes"][0]["new"] == {"id": 2, "x": "b"}
+    assert data["position"] == first["id"]
+    assert initial["id"] != first["id"]
+    with events(client, "/watch?table=t", first["id"]) as resumed:
+        assert next(resumed) == {"id": first["id"]}
+        assert json.loads(next(resumed)["data"])["changes"][0]["new"] == {"id": 2, "x": "b"}
 
 
-def test_what_can_not_be_watched_is_told(client: Client) -> None:
-    for query, told in (("table=u", b"no such table: u"), ("tabel=t", b"tabel: expected table")):
+def test_reports_invalid_table_parameter_and_position(client: Client) -> None:
+    for query, data in (("table=u", b"no such table: u"), ("tabel=t", b"parameter: tabel")):
         status, content = client.send(f"/watch?{query}")
         assert status == 400
-        assert told in content
-    with events(client, "/watch?table=t&since=") as page:
-        lost = next(page)
+        assert data in content
+    with events(client, "/watch?table=t&since=") as stream:
+        lost = next(stream)
     assert lost["event"] == "problem"
     assert json.loads(lost["data"])["code"] == "CHANGES_LOST"

@@ -1,4 +1,4 @@
-"""Who founds a cluster that several wait for: exactly one of them, once all are there."""
+"""Bootstrap: exactly one of the waiting nodes creates the cluster, once all of them are present."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from typing import Any
 
 import pytest
 
-from raftsql.net.handshake import HandshakeRefused
+from raftsql.net.handshake import HandshakeRejected
 from raftsql.net.peer_service import PeerService
 from raftsql.raft.membership import Member, Membership
-from raftsql.server.bootstrap import Bootstrap, CannotJoin
+from raftsql.server.bootstrap import Bootstrap, JoinError
 from raftsql.server.node import NodeServer, Tls
 from raftsql.server.settings import ServeSettings
 from raftsql.storage.datadir import DataDir, Identity, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql_proto.peers_pb2 import Introduction
-from tests.net.net import DIALER, Node, me
+from tests.net.fake_nodes import DIALER, Node, me
 from tests.server.test_node import running
-from tests.server.test_settings import decided
+from tests.server.test_settings import parse_settings
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
 
 
-def forming(folder: Path, number: int, *flags: str) -> Bootstrap:
+def waiting_node(directory: Path, number: int, *flags: str) -> Bootstrap:
     address = f"h{number}:1"
     others = ",".join(f"h{n}:1" for n in (1, 2, 3))
-    settings: ServeSettings = decided(
-        "--data-dir", str(folder / str(number)), "--listen", f"127.0.0.1:{number}",
+    settings: ServeSettings = parse_settings(
+        "--data-dir", str(directory / str(number)), "--listen", f"127.0.0.1:{number}",
         "--advertise", address, "--bootstrap-expect", "3", "--join", others, *flags,
     )  # fmt: skip
     return Bootstrap(settings, Files(), "same", DIALER)
 
 
-def introduced(node: Bootstrap, **fields: Any) -> Introduction:
-    given: dict[str, Any] = {
+def introduction(node: Bootstrap, **fields: Any) -> Introduction:
+    defaults: dict[str, Any] = {
         "cluster": 0,
         "node": node.me.node,
         "identity": node.me.identity,
@@ -46,199 +46,204 @@ def introduced(node: Bootstrap, **fields: Any) -> Introduction:
         "fingerprint": node.me.fingerprint,
         "expects": node.expects,
     }
-    return Introduction(**(given | fields))
+    return Introduction(**(defaults | fields))
 
 
 @pytest.mark.parametrize("numbers", [(), (1,), (1, 2, 3), (3, 2)])
-def test_exactly_one_of_those_that_wait_founds(tmp_path: Path, numbers: tuple[int, ...]) -> None:
+def test_exactly_one_waiting_node_bootstraps(tmp_path: Path, numbers: tuple[int, ...]) -> None:
     nodes = [
-        forming(tmp_path, place, *(["--node-id", str(number)] if number else []))
-        for place, number in itertools.zip_longest((1, 2, 3), numbers)
+        waiting_node(tmp_path, position, *(["--node-id", str(number)] if number else []))
+        for position, number in itertools.zip_longest((1, 2, 3), numbers)
     ]
-    founders = [
+    bootstrappers = [
         node
         for node in nodes
-        if node._may_found([introduced(other) for other in nodes if other is not node])
+        if node._may_bootstrap([introduction(other) for other in nodes if other is not node])
     ]
-    assert len(founders) == 1
+    assert len(bootstrappers) == 1
     if numbers:
-        assert founders[0].me.node == min(numbers)
+        assert bootstrappers[0].me.node == min(numbers)
 
 
-def test_nobody_founds_before_all_are_there(tmp_path: Path) -> None:
-    nodes = [forming(tmp_path, number) for number in (1, 2, 3)]
+def test_does_not_bootstrap_before_all_nodes_respond(tmp_path: Path) -> None:
+    nodes = [waiting_node(tmp_path, number) for number in (1, 2, 3)]
     for one, other in itertools.permutations(nodes, 2):
-        assert not one._may_found([introduced(other)])
-        assert not one._may_found([introduced(other), introduced(other)]), "one node, two places"
+        assert not one._may_bootstrap([introduction(other)])
+        assert not one._may_bootstrap([introduction(other), introduction(other)]), (
+            "a node counts once"
+        )
 
 
-def test_who_waits_for_another_number_does_not_count(tmp_path: Path) -> None:
-    nodes = [forming(tmp_path, number) for number in (1, 2, 3)]
+def test_ignores_nodes_that_expect_different_size(tmp_path: Path) -> None:
+    nodes = [waiting_node(tmp_path, number) for number in (1, 2, 3)]
     for node in nodes:
-        rest = [introduced(other, expects=5) for other in nodes if other is not node]
-        assert not node._may_found(rest)
+        rest = [introduction(other, expects=5) for other in nodes if other is not node]
+        assert not node._may_bootstrap(rest)
 
 
-def test_nobody_founds_beside_a_cluster_that_is_there(tmp_path: Path) -> None:
-    nodes = [forming(tmp_path, number) for number in (1, 2, 3, 4)]
-    founded = introduced(nodes[0], cluster=7, expects=0)
+def test_does_not_bootstrap_if_cluster_exists(tmp_path: Path) -> None:
+    nodes = [waiting_node(tmp_path, number) for number in (1, 2, 3, 4)]
+    existing = introduction(nodes[0], cluster=7, expects=0)
     for node in nodes[1:]:
-        rest = [introduced(other) for other in nodes[1:] if other is not node]
-        assert not node._may_found([founded, *rest])
+        rest = [introduction(other) for other in nodes[1:] if other is not node]
+        assert not node._may_bootstrap([existing, *rest])
 
 
-def test_one_founds_where_more_are_named_than_expected(tmp_path: Path) -> None:
-    """Three of five that see each other do not know what three others see."""
+def test_waits_for_all_join_addresses_beyond_expected_count(tmp_path: Path) -> None:
+    """Otherwise two different groups of three out of five could each bootstrap a cluster."""
     five = ("--join", ",".join(f"h{n}:1" for n in range(1, 6)))
-    nodes = [forming(tmp_path, number, "--node-id", str(number), *five) for number in range(1, 6)]
+    nodes = [
+        waiting_node(tmp_path, number, "--node-id", str(number), *five) for number in range(1, 6)
+    ]
     for some in itertools.combinations(nodes, 3):
-        assert not some[0]._may_found([introduced(other) for other in some[1:]])
-    assert nodes[0]._may_found([introduced(other) for other in nodes[1:]])
+        assert not some[0]._may_bootstrap([introduction(other) for other in some[1:]])
+    assert nodes[0]._may_bootstrap([introduction(other) for other in nodes[1:]])
 
 
-def test_one_founds_where_all_are_named_by_other_names_than_their_own(tmp_path: Path) -> None:
-    """`--join db1:1,db2:1,db3:1` on machines that advertise their numbers: each meets itself."""
+def test_bootstraps_if_join_uses_aliases_of_advertised_addresses(tmp_path: Path) -> None:
+    """If --join lists other host names than the nodes advertise, each node also contacts itself."""
     named = ("--join", "db1:1,db2:1,db3:1")
-    nodes = [forming(tmp_path, number, *named) for number in (1, 2, 3)]
+    nodes = [waiting_node(tmp_path, number, *named) for number in (1, 2, 3)]
     for some in itertools.combinations(nodes, 2):
-        assert not any(node._may_found([introduced(one) for one in some]) for node in some)
-    everybody = [introduced(node) for node in nodes]
-    assert [node._may_found(everybody) for node in nodes].count(True) == 1
+        assert not any(node._may_bootstrap([introduction(one) for one in some]) for node in some)
+    introductions = [introduction(node) for node in nodes]
+    assert [node._may_bootstrap(introductions) for node in nodes].count(True) == 1
 
 
-def test_who_is_not_looked_for_founds_nothing(tmp_path: Path) -> None:
-    """Nodes 1 to 3 know nothing of the fourth, which is the first by its number."""
-    nodes = [forming(tmp_path, n, "--node-id", str(5 - n)) for n in (1, 2, 3, 4)]
-    assert not nodes[3]._may_found([introduced(other) for other in nodes[:3]])
-    assert nodes[2]._may_found([introduced(other) for other in nodes[:2]])
+def test_node_missing_from_join_list_does_not_bootstrap(tmp_path: Path) -> None:
+    """The fourth node has the lowest ID, but the other three do not know about it."""
+    nodes = [waiting_node(tmp_path, n, "--node-id", str(5 - n)) for n in (1, 2, 3, 4)]
+    assert not nodes[3]._may_bootstrap([introduction(other) for other in nodes[:3]])
+    assert nodes[2]._may_bootstrap([introduction(other) for other in nodes[:2]])
 
 
-async def test_nobody_founds_anew_with_members_that_only_start(tmp_path: Path) -> None:
-    """All are started again, and one of them has lost its disk."""
+async def test_does_not_bootstrap_again_while_existing_members_restart(tmp_path: Path) -> None:
+    """All nodes restart together, and one of them has lost its disk."""
     for number in (2, 3):
         (tmp_path / str(number)).mkdir()
-        forming(tmp_path, number)._found().close()
+        waiting_node(tmp_path, number)._bootstrap().close()
     members = [
         NodeServer(node._settings, node, Tls(DIALER))
-        for node in (forming(tmp_path, n) for n in (2, 3))
+        for node in (waiting_node(tmp_path, n) for n in (2, 3))
     ]
-    lost = forming(tmp_path, 1, "--node-id", "1")
-    assert not lost._may_found([host.peers.introduce() for host in members])
-    for host in members:
-        datadir = await host.bootstrap.data_dir()
-        assert host.peers.introduce().cluster == datadir.identity.cluster
+    lost = waiting_node(tmp_path, 1, "--node-id", "1")
+    assert not lost._may_bootstrap([server.peers.introduce() for server in members])
+    for server in members:
+        datadir = await server.bootstrap.data_dir()
+        assert server.peers.introduce().cluster == datadir.identity.cluster
         datadir.close()
-    assert not lost._may_found([host.peers.introduce() for host in members])
+    assert not lost._may_bootstrap([server.peers.introduce() for server in members])
 
 
-def test_two_nodes_with_one_number_are_told(tmp_path: Path) -> None:
-    one, two, three = (forming(tmp_path, n, "--node-id", "4") for n in (1, 2, 3))
-    with pytest.raises(CannotJoin, match="two nodes are started with --node-id 4"):
-        one._may_found([introduced(two), introduced(three)])
+def test_rejects_duplicate_node_id(tmp_path: Path) -> None:
+    one, two, three = (waiting_node(tmp_path, n, "--node-id", "4") for n in (1, 2, 3))
+    with pytest.raises(JoinError, match="--node-id 4"):
+        one._may_bootstrap([introduction(two), introduction(three)])
 
 
-def test_a_node_that_was_killed_on_its_way_is_the_same_node_again(tmp_path: Path) -> None:
-    first = forming(tmp_path, 1)
+def test_keeps_identity_after_crash_while_joining(tmp_path: Path) -> None:
+    first = waiting_node(tmp_path, 1)
     (tmp_path / "1").mkdir()
-    first._write_note(founds=False)
-    assert forming(tmp_path, 1).me.identity == first.me.identity
-    assert forming(tmp_path, 2).me.identity != first.me.identity
+    first._write_marker(bootstraps=False)
+    assert waiting_node(tmp_path, 1).me.identity == first.me.identity
+    assert waiting_node(tmp_path, 2).me.identity != first.me.identity
 
 
-async def test_a_data_directory_that_can_not_be_made_is_named(tmp_path: Path) -> None:
+async def test_reports_data_directory_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
-    with pytest.raises(DataDirError, match=r"file/1 can't be made: .*--data-dir"):
-        await forming(tmp_path / "file", 1).data_dir()
+    with pytest.raises(DataDirError, match=r"cannot create .*file/1: .*--data-dir"):
+        await waiting_node(tmp_path / "file", 1).data_dir()
 
 
-FOLDER = Path("/d")
+DIRECTORY = Path("/d")
 
 
-def noting(files: MemoryFiles) -> Bootstrap:
-    """A start of the node whose directory is in these files."""
-    return Bootstrap(decided("--data-dir", str(FOLDER)), files, "same", DIALER)
+def start_on(files: MemoryFiles) -> Bootstrap:
+    """Simulate a start of the node whose data directory is in `files`."""
+    return Bootstrap(parse_settings("--data-dir", str(DIRECTORY)), files, "same", DIALER)
 
 
 @pytest.fixture
 def files() -> MemoryFiles:
-    made = MemoryFiles()
-    made.make_folder(FOLDER)
-    return made
+    memory = MemoryFiles()
+    memory.make_directory(DIRECTORY)
+    return memory
 
 
-async def test_a_founder_that_was_killed_before_its_journal_founds_once(tmp_path: Path) -> None:
-    settings = decided("--data-dir", str(tmp_path / "node"))
+async def test_finishes_bootstrap_after_crash_before_journal_exists(tmp_path: Path) -> None:
+    settings = parse_settings("--data-dir", str(tmp_path / "node"))
     (await Bootstrap(settings, Files(), "same", DIALER).data_dir()).close()
-    assert (tmp_path / "node" / "beginning").exists()
+    assert (tmp_path / "node" / "bootstrap").exists()
     for _ in range(2):
-        async with running(tmp_path) as host:
-            assert host.peers.membership().voters == [1]
-        assert not (tmp_path / "node" / "beginning").exists()
+        async with running(tmp_path) as server:
+            assert server.peers.membership().voters == [1]
+        assert not (tmp_path / "node" / "bootstrap").exists()
 
 
-def test_the_identity_survives_a_crash_once_it_was_noted(files: MemoryFiles) -> None:
-    first = noting(files)
-    first._write_note(founds=True)
+def test_marker_survives_power_loss(files: MemoryFiles) -> None:
+    first = start_on(files)
+    first._write_marker(bootstraps=True)
     files.crash(Random(1))
-    assert noting(files)._read_note() == {"identity": first.me.identity, "founds": True}
+    assert start_on(files)._read_marker() == {"identity": first.me.identity, "bootstraps": True}
 
 
 @pytest.mark.parametrize("call", range(1, 8))
 @pytest.mark.parametrize("seed", range(5))
-def test_a_crash_while_it_is_noted_leaves_it_whole_or_away(
-    files: MemoryFiles, call: int, seed: int
-) -> None:
-    first = noting(files)
+def test_marker_write_is_atomic(files: MemoryFiles, call: int, seed: int) -> None:
+    first = start_on(files)
     files.fail_at(call, Fault.POWER)
     try:
-        first._write_note(founds=True)
+        first._write_marker(bootstraps=True)
     except PowerLoss:
         files.crash(Random(seed))
     files.forget_faults()
-    assert noting(files)._read_note() in ({}, {"identity": first.me.identity, "founds": True})
+    assert start_on(files)._read_marker() in (
+        {},
+        {"identity": first.me.identity, "bootstraps": True},
+    )
 
 
-def test_a_damaged_note_is_no_guess(files: MemoryFiles) -> None:
-    noting(files)._write_note(founds=True)
-    files.flip(FOLDER / "beginning", 5, 0)
+def test_rejects_corrupted_marker(files: MemoryFiles) -> None:
+    start_on(files)._write_marker(bootstraps=True)
+    files.flip(DIRECTORY / "bootstrap", 5, 0)
     with pytest.raises(DataDirError, match="Empty"):
-        noting(files)
+        start_on(files)
 
 
-def test_a_folder_that_only_holds_a_beginning_is_free(files: MemoryFiles) -> None:
-    noting(files)._write_note(founds=True)
-    check_free(FOLDER, files)
-    DataDir.create(FOLDER, files, Identity(1, 1, "identity")).close()
+def test_directory_with_only_marker_counts_as_empty(files: MemoryFiles) -> None:
+    start_on(files)._write_marker(bootstraps=True)
+    check_free(DIRECTORY, files)
+    DataDir.create(DIRECTORY, files, Identity(1, 1, "identity")).close()
 
 
 def peer_service(members: int) -> PeerService:
-    """That of node 1, in a cluster of so many."""
+    """Return the peer service of node 1 in a cluster with `members` nodes."""
     known = {n: Member(f"127.0.0.1:{n}", f"id{n}") for n in range(1, members + 1)}
     node = Node(me(1, 5001), Membership(known))
     return PeerService(node.me, node, Path("/data"), allow_fingerprint="")
 
 
-def called(asked: PeerService, cluster: int) -> str:
-    """What node 1 says of itself after a call of node 2 of some cluster."""
-    with suppress(HandshakeRefused):
-        asked.check(replace(me(2, 5002), cluster=cluster).hello(1))
-    return asked.foreign_cluster_warning
+def warning_after_handshake(service: PeerService, cluster: int) -> str:
+    """Simulate a handshake from node 2 of `cluster`, and return node 1's resulting warning."""
+    with suppress(HandshakeRejected):
+        service.check(replace(me(2, 5002), cluster=cluster).hello(1))
+    return service.foreign_cluster_warning
 
 
-def test_a_node_alone_that_another_cluster_calls_says_how_to_mend_it(
+def test_single_node_warns_when_contacted_by_another_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     alone = peer_service(1)
-    assert called(alone, alone.me.cluster) == ""
+    assert warning_after_handshake(alone, alone.me.cluster) == ""
     for _ in range(3):
-        claim = called(alone, 0xBAD)
-        assert "raftsql remove 1 --url 127.0.0.1:5002." in claim
-        assert claim.endswith("move /data away, and start it with --join 127.0.0.1:5002")
-    assert len(caplog.records) == 1, "it is logged once"
+        warning = warning_after_handshake(alone, 0xBAD)
+        assert "raftsql remove 1 --url 127.0.0.1:5002" in warning
+        assert warning.endswith("--join 127.0.0.1:5002")
+    assert len(caplog.records) == 1, "the warning must be logged only once"
 
 
-def test_a_cluster_of_several_is_not_put_out_of_work_by_a_stranger(
+def test_multi_node_cluster_ignores_contact_from_another_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert called(peer_service(3), 0xBAD) == ""
+    assert warning_after_handshake(peer_service(3), 0xBAD) == ""
     assert not caplog.records

@@ -10,16 +10,16 @@ from tests.nodes import Cluster, until
 
 pytestmark = pytest.mark.e2e
 
-ONE_HOUR_LEASE = ("--lease-ms", "3600000", "--election-ms", "3600000")
+ONE_HOUR_LEASE = ("--lease-ms", "3600000", "--election-timeout-ms", "3600000")
 
 
 def test_leader_uses_the_shorter_lease_of_a_follower(cluster: Cluster) -> None:
     leader = cluster.founder(*ONE_HOUR_LEASE)
     follower = cluster.node("--join", leader.address).start().serves()
     leader.wait_for(lambda s: sum(m["voter"] for m in s["members"]) == 2, "two voters")
-    leader.wait_for(lambda s: s["lease"], "a lease")
+    leader.wait_for(lambda s: s["lease_valid"], "a lease")
     follower.pause()
-    status = leader.wait_for(lambda s: not s["lease"], "the end of the lease")
+    status = leader.wait_for(lambda s: not s["lease_valid"], "the end of the lease")
     follower.resume()
     assert status["role"] == "leader"
 

@@ -1,4 +1,4 @@
-"""What a line of the log says, for people and for machines, and the last line of a node."""
+"""Log formats, and the messages and exit codes of fatal errors."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raftsql.engine.errors import DatabaseDamaged, Diverged, MachineStopped
+from raftsql.engine.errors import DatabaseCorrupted, Diverged, StateMachineStopped
 from raftsql.raft.follower import LogLost
 from raftsql.replica.stores import DatabaseBehind
 from raftsql.server.logs import (
     FAILED,
-    TO_BE_REPLACED,
+    NEEDS_REPLACEMENT,
     ExitContext,
     LogContext,
     LogFormatter,
@@ -28,25 +28,25 @@ from raftsql.server.logs import (
 from raftsql.storage.errors import CorruptJournal, JournalLost, JournalPoisoned
 
 
-def record(message: str, *arguments: object, **more: object) -> logging.LogRecord:
-    found = logging.LogRecord("raftsql.x", logging.INFO, "f.py", 1, message, arguments, None)
-    found.created = 1_700_000_000.25
-    for name, value in more.items():
-        setattr(found, name, value)
-    return found
+def record(message: str, *arguments: object, **attributes: object) -> logging.LogRecord:
+    entry = logging.LogRecord("raftsql.x", logging.INFO, "f.py", 1, message, arguments, None)
+    entry.created = 1_700_000_000.25
+    for name, value in attributes.items():
+        setattr(entry, name, value)
+    return entry
 
 
-def test_a_line_says_when_who_in_which_term_and_what() -> None:
-    line = LogFormatter("text", lambda: LogContext(2, 7)).format(record("%d are here", 3))
-    assert line == "2023-11-14T22:13:20.250Z INFO     n2@7 raftsql.x: 3 are here"
+def test_text_line_has_time_level_node_and_term() -> None:
+    line = LogFormatter("text", lambda: LogContext(2, 7)).format(record("%d nodes", 3))
+    assert line == "2023-11-14T22:13:20.250Z INFO     n2@7 raftsql.x: 3 nodes"
 
 
-def test_a_node_without_a_number_yet_still_logs() -> None:
+def test_logs_before_node_id_is_known() -> None:
     assert " - raftsql.x: up" in LogFormatter("text", LogContext).format(record("up"))
     assert json.loads(LogFormatter("json", LogContext).format(record("up")))["node"] is None
 
 
-def test_json_has_a_field_for_each_thing() -> None:
+def test_json_line_has_all_fields() -> None:
     about = {"request": 9, "milliseconds": 12.5}
     line = LogFormatter("json", lambda: LogContext(2, 7)).format(record("slow\nline", about=about))
     assert "\n" not in line
@@ -56,39 +56,39 @@ def test_json_has_a_field_for_each_thing() -> None:
     }  # fmt: skip
 
 
-def test_what_a_line_is_about_is_in_the_text_too() -> None:
+def test_text_line_includes_extra_fields() -> None:
     line = LogFormatter("text", LogContext).format(record("slow", about={"request": 9}))
     assert line.endswith("slow (request=9)")
 
 
-def test_a_traceback_is_kept() -> None:
+def test_includes_traceback() -> None:
     try:
         raise ValueError("broken")
     except ValueError:
         info = sys.exc_info()
     line = LogFormatter("text", LogContext).format(record("x", exc_info=info))
     assert "ValueError: broken" in line
-    found = json.loads(LogFormatter("json", LogContext).format(record("x", exc_info=info)))
-    assert "ValueError: broken" in found["trace"]
+    entry = json.loads(LogFormatter("json", LogContext).format(record("x", exc_info=info)))
+    assert "ValueError: broken" in entry["trace"]
 
 
-def test_the_style_can_be_changed_while_running(capsys: pytest.CaptureFixture[str]) -> None:
+def test_reconfigures_level_and_format(capsys: pytest.CaptureFixture[str]) -> None:
     root = logging.getLogger()
-    kept, level = root.handlers[:], root.level
+    handlers, level = root.handlers[:], root.level
     try:
-        # Elsewhere than the tests' own handlers, which `configure` would close.
+        # Start without pytest's handlers, so that `configure` cannot affect them.
         root.handlers = []
         configure("warning", "text", LogContext)
         logging.getLogger("raftsql.x").info("unheard")
         configure("info", "json", LogContext)
         logging.getLogger("raftsql.x").info("heard")
     finally:
-        root.handlers = kept
+        root.handlers = handlers
         root.setLevel(level)
     assert json.loads(capsys.readouterr().err)["message"] == "heard"
 
 
-def test_lines_within_a_message_can_not_pass_for_lines_of_the_log() -> None:
+def test_multiline_message_cannot_forge_log_lines() -> None:
     forged = (
         "slow: SELECT 1\n2023-11-14T22:13:20.250Z CRITICAL n1@9 raftsql.replica: stops\r\u2028x"
     )
@@ -98,11 +98,11 @@ def test_lines_within_a_message_can_not_pass_for_lines_of_the_log() -> None:
     assert len(others) >= 2
 
 
-def translated(cause: Exception, error: type[Exception]) -> Exception:
+def wrapped(cause: Exception, error: type[Exception]) -> Exception:
     try:
         raise error(f"failed: {cause}") from cause
-    except error as found:
-        return found
+    except error as entry:
+        return entry
 
 
 @pytest.mark.parametrize(
@@ -110,19 +110,19 @@ def translated(cause: Exception, error: type[Exception]) -> Exception:
     [
         OSError(errno.ENOSPC, "No space left on device"),
         OSError(errno.EDQUOT, "Disk quota exceeded"),
-        translated(OSError(errno.ENOSPC, "No space left on device"), JournalPoisoned),
-        translated(apsw.FullError("database or disk is full"), MachineStopped),
+        wrapped(OSError(errno.ENOSPC, "No space left on device"), JournalPoisoned),
+        wrapped(apsw.FullError("database or disk is full"), StateMachineStopped),
     ],
 )
-def test_a_full_disk_is_told_with_what_to_do(failure: Exception, tmp_path: Path) -> None:
+def test_full_disk_message_has_hint(failure: Exception, tmp_path: Path) -> None:
     text = exit_message(failure, ExitContext(tmp_path))
     assert text.startswith(str(failure))
     assert str(tmp_path) in text
-    assert "make room, and start this node again" in text
+    assert "Free some space" in text
 
 
-def test_other_failures_are_told_as_they_are(tmp_path: Path) -> None:
-    failure = translated(OSError(errno.EIO, "Input/output error"), JournalPoisoned)
+def test_other_failures_have_no_hint(tmp_path: Path) -> None:
+    failure = wrapped(OSError(errno.EIO, "Input/output error"), JournalPoisoned)
     assert exit_message(failure, ExitContext(tmp_path)) == str(failure)
 
 
@@ -130,63 +130,64 @@ def test_other_failures_are_told_as_they_are(tmp_path: Path) -> None:
     "failure",
     [
         PermissionError(errno.EACCES, "Permission denied", "database.db"),
-        translated(PermissionError(errno.EACCES, "Permission denied"), JournalPoisoned),
-        translated(apsw.ReadOnlyError("attempt to write a readonly database"), MachineStopped),
+        wrapped(PermissionError(errno.EACCES, "Permission denied"), JournalPoisoned),
+        wrapped(apsw.ReadOnlyError("attempt to write a readonly database"), StateMachineStopped),
     ],
 )
-def test_a_file_of_another_user_is_named_with_what_to_do(
+def test_permission_error_names_unwritable_file(
     failure: Exception, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    theirs = tmp_path / "database.db"
-    theirs.touch()
-    monkeypatch.setattr(os, "access", lambda path, how: path != theirs or how == os.F_OK)
+    unwritable = tmp_path / "database.db"
+    unwritable.touch()
+    monkeypatch.setattr(os, "access", lambda path, mode: path != unwritable or mode == os.F_OK)
     text = exit_message(failure, ExitContext(tmp_path))
-    assert text.startswith(f"{failure}. {theirs} can't be written by the user who runs this node")
+    assert text.startswith(f"{failure}. {unwritable} is not writable")
     assert f"chown -R {os.geteuid()} {tmp_path}" in text
 
 
-def test_what_was_refused_elsewhere_is_no_matter_of_the_data_directory(tmp_path: Path) -> None:
+def test_permission_error_outside_data_directory_has_no_hint(tmp_path: Path) -> None:
     failure = PermissionError(errno.EACCES, "Permission denied", "/etc/raftsql/node.key")
     assert exit_message(failure, ExitContext(tmp_path)) == str(failure)
 
 
-def test_a_folder_that_is_gone_does_not_hide_the_reason(tmp_path: Path) -> None:
+def test_full_disk_message_survives_missing_directory(tmp_path: Path) -> None:
     failure = OSError(errno.ENOSPC, "No space left on device")
-    assert "0 bytes are free" in exit_message(failure, ExitContext(tmp_path / "gone"))
+    assert "0 bytes free" in exit_message(failure, ExitContext(tmp_path / "missing"))
 
 
-BEYOND_REPAIR = [
-    CorruptJournal(Path("/d/journal/1.segment"), 512, "a batch is damaged"),
-    JournalLost("the journal is gone"),
+UNRECOVERABLE_ERRORS = [
+    CorruptJournal(Path("/d/journal/1.segment"), 512, "a batch is corrupted"),
+    JournalLost("the journal is missing"),
     LogLost("the leader knows entries to be stored here"),
     DatabaseBehind("the database ends at 3"),
-    DatabaseDamaged(Path("/d/database.db"), apsw.CorruptError("malformed")),
+    DatabaseCorrupted(Path("/d/database.db"), apsw.CorruptError("malformed")),
     Diverged("3 rows here, 4 there"),
 ]
 
 
-@pytest.mark.parametrize("failure", BEYOND_REPAIR, ids=lambda f: type(f).__name__)
-def test_a_node_beyond_repair_names_the_commands_that_replace_it(failure: Exception) -> None:
-    assert exit_code(failure) == TO_BE_REPLACED
-    said = exit_message(failure, ExitContext(Path("/var/d"), 3, ["h1:4001", "h2:4001"]))
-    assert said.splitlines() == [
+@pytest.mark.parametrize("failure", UNRECOVERABLE_ERRORS, ids=lambda f: type(f).__name__)
+def test_unrecoverable_error_lists_replacement_commands(failure: Exception) -> None:
+    assert exit_code(failure) == NEEDS_REPLACEMENT
+    message = exit_message(failure, ExitContext(Path("/var/d"), 3, ["h1:4001", "h2:4001"]))
+    assert message.splitlines() == [
         str(failure),
         "To replace this node (docs/operations/runbooks/corrupted-node.md):",
         "    raftsql remove 3 --url h1:4001",
-        "    mv /var/d /var/d.damaged",
-        "then start it with the settings it had",
+        "    mv /var/d /var/d.corrupted",
+        "then start it with the same settings",
     ]
 
 
-def test_settings_with_which_an_emptied_node_could_not_join_are_named() -> None:
-    said = exit_message(BEYOND_REPAIR[0], ExitContext(Path("/d"), 3, ["h:1", "h:2"], False, True))
-    assert said.endswith(
-        "but without node_id: a number is not given twice, and with --join h:1,h:2"
+def test_replacement_steps_mention_settings_that_must_change() -> None:
+    message = exit_message(
+        UNRECOVERABLE_ERRORS[0], ExitContext(Path("/d"), 3, ["h:1", "h:2"], False, True)
     )
-    said = exit_message(BEYOND_REPAIR[0], ExitContext(Path("/d"), join=False))
-    assert "remove N --url HOST:PORT" in said
-    assert said.endswith("and with --join HOST:PORT")
+    assert "without node_id" in message
+    assert message.endswith("with --join h:1,h:2")
+    message = exit_message(UNRECOVERABLE_ERRORS[0], ExitContext(Path("/d"), join=False))
+    assert "remove N --url HOST:PORT" in message
+    assert message.endswith("and with --join HOST:PORT")
 
 
-def test_what_another_start_may_mend_has_another_exit_code() -> None:
-    assert exit_code(JournalPoisoned("EIO")) == exit_code(MachineStopped("x")) == FAILED
+def test_recoverable_error_allows_restart() -> None:
+    assert exit_code(JournalPoisoned("EIO")) == exit_code(StateMachineStopped("x")) == FAILED

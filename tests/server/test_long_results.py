@@ -1,4 +1,4 @@
-"""Results of many pages on a real node: several at a time, and written beside."""
+"""Multi-page results on a real cluster, interleaved with other reads and writes."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ ALL = "SELECT id, v FROM t ORDER BY id"
 
 @pytest.fixture
 def connection(nodes: Nodes) -> Iterator[client.Connection]:
-    made = client.connect(nodes.url)
-    made.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, v INTEGER NOT NULL)")
-    made.executemany("INSERT INTO t (v) VALUES (?)", [(0,) for _ in range(ROWS)])
-    made.commit()
-    yield made
-    made.close()
+    opened = client.connect(nodes.url)
+    opened.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, v INTEGER NOT NULL)")
+    opened.executemany("INSERT INTO t (v) VALUES (?)", [(0,) for _ in range(ROWS)])
+    opened.commit()
+    yield opened
+    opened.close()
 
 
-def test_two_results_of_one_transaction_are_read_side_by_side(
+def test_interleaves_two_results_in_one_transaction(
     connection: client.Connection,
 ) -> None:
     pairs = zip(connection.execute(ALL), connection.execute(ALL), strict=True)
     assert sum(one == other for one, other in pairs) == ROWS
 
 
-def test_what_is_asked_between_the_rows_of_a_result_is_answered(
+def test_runs_query_while_result_is_open(
     connection: client.Connection,
 ) -> None:
     for number, _ in connection.execute(ALL):
@@ -41,7 +41,7 @@ def test_what_is_asked_between_the_rows_of_a_result_is_answered(
             assert connection.execute("SELECT ?", (number,)).fetchone() == (number,)
 
 
-def test_what_is_written_between_the_rows_of_a_result_is_not_seen_in_it(
+def test_open_result_does_not_see_later_writes(
     connection: client.Connection,
 ) -> None:
     for number, value in connection.execute(ALL):
@@ -53,7 +53,7 @@ def test_what_is_written_between_the_rows_of_a_result_is_not_seen_in_it(
     assert changed == (ROWS - 999,)
 
 
-def test_results_that_are_left_half_read_keep_nothing_from_those_after_them(
+def test_abandoned_results_do_not_block_later_queries(
     connection: client.Connection,
 ) -> None:
     for _ in range(MAX_HELD + 2):

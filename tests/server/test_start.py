@@ -1,4 +1,4 @@
-"""How a node starts, starts again, and what it says when it can't."""
+"""Starting and restarting a node process, and the errors that prevent a start."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.nodes import Cluster, raftsql
 pytestmark = pytest.mark.e2e
 
 
-def test_a_single_node_serves_and_survives_kill_9_with_the_same_command_line(
+def test_single_node_survives_sigkill_and_restart(
     cluster: Cluster,
 ) -> None:
     node = cluster.founder()
@@ -34,24 +34,26 @@ def test_a_single_node_serves_and_survives_kill_9_with_the_same_command_line(
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (2,)
 
 
-def test_a_copy_of_a_running_nodes_directory_does_not_start(cluster: Cluster) -> None:
-    """Not even a recovered one, which the other nodes would follow."""
+def test_rejects_copy_of_running_nodes_directory(cluster: Cluster) -> None:
+    """If the copy had been recovered, the other members would follow it."""
     node, copy = cluster.founder(), cluster.node(name="copy")
     with client.connect(node.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t (x)")
         shutil.copytree(node.folder, copy.folder)
         assert copy.start().ended() == 1
-        assert f"is a copy: its node runs at {node.address}" in copy.says()
+        assert (
+            f"is a copy of the data directory of the node running at {node.address}" in copy.says()
+        )
         connection.execute("INSERT INTO t VALUES (1)")
     node.kill()
-    copy.start().serves()  # A node that has moved.
+    copy.start().serves()  # With the original stopped, the copy counts as a node that has moved.
     assert copy.stop() == 0
 
 
-def test_kill_9_while_it_starts_for_the_first_time_leaves_a_node_that_starts(
+def test_recovers_from_sigkill_during_first_start(
     cluster: Cluster,
 ) -> None:
-    """Wherever it was killed between its first file and its first entry."""
+    """The node is killed at some point between creating its first file and its first entry."""
     node = cluster.node()
     for _ in range(6):
         node.start()
@@ -63,99 +65,104 @@ def test_kill_9_while_it_starts_for_the_first_time_leaves_a_node_that_starts(
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "expected"),
     [
-        (["--listen", "nonsense"], "'nonsense' is not host:port"),
+        (["--listen", "nonsense"], "invalid address: 'nonsense'"),
         (["--port", "1"], "unrecognized arguments: --port"),
-        (["--election-ms", "-5"], "-5 is too little; write 1 or more"),
-        (["--lease-ms", "100"], "lease_ms must be more than two heartbeats"),
-        (["--mode", "loose"], "write pinned or strict"),
+        (["--election-timeout-ms", "-5"], "the minimum is 1"),
+        (["--lease-ms", "100"], "heartbeat_interval_ms"),
+        (["--mode", "loose"], "pinned or strict"),
         (["--listen", "0.0.0.0:4999"], "--insecure"),
         (["--bootstrap-expect", "3"], "--join"),
-        (["--config", "/nowhere/at/all.toml"], "can't be read"),
+        (["--config", "/nowhere/at/all.toml"], "cannot read"),
     ],
 )
-def test_a_bad_flag_is_named(flags: list[str], said: str) -> None:
-    done = raftsql("serve", *flags)
-    assert done.returncode == 2
-    assert said in done.stderr
-    assert "Traceback" not in done.stderr
+def test_reports_invalid_flag(flags: list[str], expected: str) -> None:
+    result = raftsql("serve", *flags)
+    assert result.returncode == 2
+    assert expected in result.stderr
+    assert "Traceback" not in result.stderr
 
 
-def test_a_taken_port_is_named(tmp_path: Path) -> None:
+def test_reports_port_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        done = raftsql("serve", "--data-dir", str(tmp_path / "d"), "--listen", f"127.0.0.1:{port}")
-    assert done.returncode == 1
-    assert str(port) in done.stderr
-    assert "address already in use" in done.stderr
-    assert "Traceback" not in done.stderr
-    assert not (tmp_path / "d").exists(), "nothing was begun"
+        result = raftsql(
+            "serve", "--data-dir", str(tmp_path / "d"), "--listen", f"127.0.0.1:{port}"
+        )
+    assert result.returncode == 1
+    assert str(port) in result.stderr
+    assert "address already in use" in result.stderr
+    assert "Traceback" not in result.stderr
+    assert not (tmp_path / "d").exists(), "the data directory must not be created"
 
 
-def test_a_directory_in_use_is_named(cluster: Cluster) -> None:
+def test_reports_directory_in_use(cluster: Cluster) -> None:
     node = cluster.founder()
-    done = raftsql("serve", "--data-dir", str(node.folder), "--listen", f"127.0.0.1:{free_port()}")
-    assert done.returncode == 1
-    assert "used by another process" in done.stderr
-    assert "Traceback" not in done.stderr
+    result = raftsql(
+        "serve", "--data-dir", str(node.folder), "--listen", f"127.0.0.1:{free_port()}"
+    )
+    assert result.returncode == 1
+    assert "used by another process" in result.stderr
+    assert "Traceback" not in result.stderr
 
 
-def test_a_directory_of_another_node_is_named(cluster: Cluster) -> None:
+def test_reports_directory_of_another_node(cluster: Cluster) -> None:
     node = cluster.founder()
     node.kill()
-    done = raftsql(
+    result = raftsql(
         "serve", "--data-dir", str(node.folder), "--listen", node.address, "--node-id", "7"
     )
-    assert done.returncode == 1
-    assert "belongs to node 1, not to node 7" in done.stderr
-    assert "Traceback" not in done.stderr
+    assert result.returncode == 1
+    assert "belongs to node 1, not to node 7" in result.stderr
+    assert "Traceback" not in result.stderr
 
 
-def test_a_directory_that_holds_something_else_is_left_alone(tmp_path: Path) -> None:
+def test_does_not_modify_directory_with_unrelated_files(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("years of work")
-    done = raftsql("serve", "--data-dir", str(tmp_path), "--listen", f"127.0.0.1:{free_port()}")
-    assert done.returncode == 1
-    assert "not empty" in done.stderr
-    assert "Traceback" not in done.stderr
+    result = raftsql("serve", "--data-dir", str(tmp_path), "--listen", f"127.0.0.1:{free_port()}")
+    assert result.returncode == 1
+    assert "not empty" in result.stderr
+    assert "Traceback" not in result.stderr
     assert [path.name for path in tmp_path.iterdir() if path.name != "lock"] == ["thesis.txt"]
 
 
-def test_a_directory_that_can_not_be_made_is_named(tmp_path: Path) -> None:
+def test_reports_directory_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    done = raftsql(
+    result = raftsql(
         "serve", "--data-dir", str(tmp_path / "file" / "d"),
         "--listen", f"127.0.0.1:{free_port()}",
     )  # fmt: skip
-    assert done.returncode == 1
-    assert "file" in done.stderr
-    assert "Traceback" not in done.stderr
+    assert result.returncode == 1
+    assert "file" in result.stderr
+    assert "Traceback" not in result.stderr
 
 
-def test_whom_a_joining_node_waits_for_is_said(cluster: Cluster) -> None:
-    nobody = f"127.0.0.1:{free_port()}"
-    node = cluster.node("--join", nobody).start()
-    status = node.wait_for(lambda s: nobody in s["waits_for"], "what it waits for")
+def test_joining_node_reports_what_it_is_waiting_for(cluster: Cluster) -> None:
+    unused_address = f"127.0.0.1:{free_port()}"
+    node = cluster.node("--join", unused_address).start()
+    status = node.wait_for(lambda s: unused_address in s["waiting_for"], "the join attempt")
     assert status["node_id"] is None
     assert status["members"] == []
-    assert nobody in node.says()
-    done = raftsql("status", "--json", "--url", node.url)
-    assert done.returncode == 0
-    assert nobody in json.loads(done.stdout)["waits_for"]
-    with pytest.raises(client.Error, match="belongs to no cluster yet"):
+    assert unused_address in node.says()
+    result = raftsql("status", "--json", "--url", node.url)
+    assert result.returncode == 0
+    assert unused_address in json.loads(result.stdout)["waiting_for"]
+    with pytest.raises(client.Error, match="not joined a cluster"):
         client.connect(node.url, timeout=5).execute("SELECT 1")
     assert node.stop() == 0
 
 
-def test_an_operators_command_to_nobody_says_so() -> None:
-    done = raftsql("status", "--url", f"127.0.0.1:{free_port()}")
-    assert done.returncode == 3
-    assert "is a node running there?" in done.stderr
+def test_status_reports_unreachable_node() -> None:
+    address = f"127.0.0.1:{free_port()}"
+    result = raftsql("status", "--url", address)
+    assert result.returncode == 3
+    assert address in result.stderr
 
 
-def test_settings_come_from_file_environment_and_flags(cluster: Cluster, tmp_path: Path) -> None:
+def test_node_uses_settings_from_file_and_flags(cluster: Cluster, tmp_path: Path) -> None:
     config = tmp_path / "node.toml"
     config.write_text("priority = 3\nnode_id = 9\n")
     node = cluster.founder("--config", str(config), "--node-id", "4")

@@ -1,4 +1,4 @@
-"""The state of a node, with and without a place in a cluster."""
+"""The status of a node before and after it joins a cluster, and its protobuf encoding."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.net.admin_service import without_names
+from raftsql.net.admin_service import redact_status
 from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName
 from raftsql.replica.scheduler import Hold
 from raftsql.server.status import (
-    STATEMENT_MAX,
+    MAX_STATUS_CHARACTERS,
     MemberStatus,
     NodeStatus,
-    WriterHolder,
+    WriteLockHolder,
     holder_status,
-    status_of,
+    replica_status,
 )
 from raftsql.sql.commands import Settings
 from raftsql_proto import admin_pb2
@@ -30,16 +30,16 @@ from tests.replica.running import running
 
 def received(status: NodeStatus) -> dict[str, Any]:
     """Return a status as a client sees it."""
-    sent = to_message(admin_pb2.StatusReply, status).SerializeToString()
-    return to_dict(admin_pb2.StatusReply.FromString(sent))
+    sent = to_message(admin_pb2.StatusResponse, status).SerializeToString()
+    return to_dict(admin_pb2.StatusResponse.FromString(sent))
 
 
 @pytest.mark.parametrize(
     ("struct", "message"),
     [
-        (NodeStatus, admin_pb2.StatusReply),
+        (NodeStatus, admin_pb2.StatusResponse),
         (MemberStatus, admin_pb2.MemberStatus),
-        (WriterHolder, admin_pb2.WriteLockHolder),
+        (WriteLockHolder, admin_pb2.WriteLockHolder),
     ],
 )
 def test_struct_and_message_have_same_fields(struct: Any, message: Any) -> None:
@@ -48,20 +48,23 @@ def test_struct_and_message_have_same_fields(struct: Any, message: Any) -> None:
 
 @pytest.mark.parametrize("role", RoleName)
 def test_status_survives_round_trip(role: RoleName) -> None:
-    flows = (None, StateProbe.name, StateReplicate.name, StateSnapshot.name)
+    states = (None, StateProbe.name, StateReplicate.name, StateSnapshot.name)
     differences = [{"table": None, "nodes": [2]}, {"table": "", "nodes": [2, 3]}]
     status = NodeStatus(
         address="n1:1",
         role=str(role),
         applied_index=2**63 + 1,
         age_ms=0,
-        members=[MemberStatus(2, "n2:1", True, -1, False, 0, flow, None, "1") for flow in flows],
-        writer_held_by=WriterHolder(3, None, "", 0.1, 2, 7.3, "DELETE FROM t"),
+        members=[MemberStatus(2, "n2:1", True, -1, False, 0, state, None, "1") for state in states],
+        write_lock_holder=WriteLockHolder(3, None, "", 0.1, 2, 7.3, "DELETE FROM t"),
         statements={"writes": 3, "reads": 0, "write_buckets": [0, 3]},
         certificates_valid_until={"client": datetime(2051, 1, 2, 3, 4, 5, tzinfo=UTC)},
-        archive={"to": "/a", "index": 9, "copy_index": None, "age_seconds": -1, "failure": None},
-        verified={
-            "index": 9, "equal": False, "complete": True, "differences": differences, "damaged": [],
+        archive={
+            "destination": "/a", "index": 9, "base_index": None, "age_seconds": -1, "failure": None,
+        },
+        last_verify={
+            "index": 9, "equal": False, "complete": True, "differences": differences,
+            "corrupted": [],
         },
     )  # fmt: skip
     assert received(status) == msgspec.to_builtins(status)
@@ -74,46 +77,46 @@ def test_field_without_message_counterpart_is_an_error() -> None:
 
 
 def test_role_from_newer_release_is_unknown() -> None:
-    assert to_dict(admin_pb2.StatusReply(role=99))["role"] == "unknown"
+    assert to_dict(admin_pb2.StatusResponse(role=99))["role"] == "unknown"
 
 
-async def test_a_running_node_tells_what_scripts_rely_on(tmp_path: Path) -> None:
+async def test_running_node_reports_stable_fields(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
-        found = received(status_of(node.replica_loop, "n1:1"))
-        assert (found["role"], found["node_id"], found["leader"]) == ("leader", 1, 1)
-        assert found["term"] >= 1
-        assert found["applied_index"] == node.replica_loop.node.log.last.index
-        (member,) = found["members"]
+        status = received(replica_status(node.replica_loop, "n1:1"))
+        assert (status["role"], status["node_id"], status["leader"]) == ("leader", 1, 1)
+        assert status["term"] >= 1
+        assert status["applied_index"] == node.replica_loop.node.log.last.index
+        (member,) = status["members"]
         assert (member["address"], member["voter"], member["leader"]) == ("n1:1", True, True)
-        assert found["failure"] is None
+        assert status["failure"] is None
 
 
-def test_a_node_without_a_place_has_the_same_fields_and_says_what_it_waits_for() -> None:
-    found = received(NodeStatus(address="n1:1", waits_for="waits for an answer"))
-    assert set(found) == set(NodeStatus.__struct_fields__)
-    assert (found["role"], found["term"], found["node_id"]) == ("learner", 0, None)
-    assert (found["applied_index"], found["leader"], found["members"]) == (0, None, [])
-    assert found["waits_for"] == "waits for an answer"
+def test_node_without_cluster_reports_all_fields() -> None:
+    status = received(NodeStatus(address="n1:1", waiting_for="a response"))
+    assert set(status) == set(NodeStatus.__struct_fields__)
+    assert (status["role"], status["term"], status["node_id"]) == ("learner", 0, None)
+    assert (status["applied_index"], status["leader"], status["members"]) == (0, None, [])
+    assert status["waiting_for"] == "a response"
 
 
-def test_users_are_not_told_who_has_the_writer_and_with_which_statement() -> None:
-    held = {"transaction": 3, "user": "ann", "client": "home", "statement": "SELECT 1"}
-    assert without_names({"term": 1, "writer_held_by": held}) == {
-        "term": 1, "writer_held_by": {"transaction": 3},
+def test_redacts_user_client_and_statement_of_lock_holder() -> None:
+    holder = {"transaction": 3, "user": "ann", "client": "home", "statement": "SELECT 1"}
+    assert redact_status({"term": 1, "write_lock_holder": holder}) == {
+        "term": 1, "write_lock_holder": {"transaction": 3},
     }  # fmt: skip
-    assert without_names({"writer_held_by": None}) == {"writer_held_by": None}
+    assert redact_status({"write_lock_holder": None}) == {"write_lock_holder": None}
 
 
-async def test_a_statement_is_told_on_one_line_and_shortened(tmp_path: Path) -> None:
+async def test_lock_holder_statement_is_sanitized_and_shortened(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
-        text = "DELETE\n FROM \x1b[2J" + "x" * STATEMENT_MAX
+        text = "DELETE\n FROM \x1b[2J" + "x" * MAX_STATUS_CHARACTERS
         loop = node.replica_loop
-        transaction = loop.replica.scheduler.begin(Settings(0), immediate=False, client="a program")
+        transaction = loop.replica.scheduler.begin(Settings(0), immediate=False, client="app")
         transaction.statement = text
         hold = Hold(3, since_ms=loop.node.now - 1_234, waited_ms=999)
-        told = holder_status(loop, (transaction, hold))
-        assert told.client == "a program"
-        assert told.statement.startswith("DELETE FROM ?[2Jxxx")
-        assert len(told.statement) <= STATEMENT_MAX + 1
-        assert (told.user, told.held_seconds) == (None, 1.2)
+        holder = holder_status(loop, (transaction, hold))
+        assert holder.client == "app"
+        assert holder.statement.startswith("DELETE FROM ?[2Jxxx")
+        assert len(holder.statement) <= MAX_STATUS_CHARACTERS + 1
+        assert (holder.user, holder.held_seconds) == (None, 1.2)

@@ -1,4 +1,4 @@
-"""The pages of a running node, and visitors that do not come to the point."""
+"""A node's health and metrics endpoints, and the limits on slow or malformed HTTP clients."""
 
 from __future__ import annotations
 
@@ -21,33 +21,31 @@ from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import http_connections, web
 from raftsql.server.metrics import METRICS
 from raftsql.server.node import NodeServer
-from raftsql.server.settings import after_reload
+from raftsql.server.settings import merge_reloaded
 from raftsql.server.status import failure, unready_reason
-from raftsql.server.web import Web
+from raftsql.server.web import HttpServer
 from raftsql.sql.commands import CommandKind
 from raftsql_proto import admin_pb2
 from tests.calling import call_method
-from tests.server.test_node import led, made, running
-from tests.server.test_settings import decided
+from tests.server.test_node import create_server, join_request, running, wait_until_leader
+from tests.server.test_settings import parse_settings
 
 
-async def fetched(address: str, path: str) -> tuple[int, str]:
-    import asyncio
-
+async def fetch(address: str, path: str) -> tuple[int, str]:
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
-    answer = (await asyncio.wait_for(reader.read(), 20)).decode()
+    response = (await asyncio.wait_for(reader.read(), 20)).decode()
     writer.close()
     await writer.wait_closed()
-    head, _, body = answer.partition("\r\n\r\n")
+    head, _, body = response.partition("\r\n\r\n")
     return int(head.split()[1]), body
 
 
 @asynccontextmanager
 async def served(host: NodeServer) -> AsyncIterator[str]:
     address = f"127.0.0.1:{free_port()}"
-    web = Web(host, address)
+    web = HttpServer(host, address)
     web.start()
     try:
         yield address
@@ -55,85 +53,87 @@ async def served(host: NodeServer) -> AsyncIterator[str]:
         await web.close()
 
 
-async def test_a_node_with_a_leader_is_alive_and_ready(tmp_path: Path) -> None:
+async def test_node_with_leader_is_alive_and_ready(tmp_path: Path) -> None:
     async with running(tmp_path) as host, served(host) as address:
-        await led(host)
-        assert await fetched(address, "/livez") == (200, "alive\n")
-        assert await fetched(address, "/readyz") == (200, "ready\n")
-        assert (await fetched(address, "/"))[0] == 404
+        await wait_until_leader(host)
+        assert await fetch(address, "/livez") == (200, "alive\n")
+        assert await fetch(address, "/readyz") == (200, "ready\n")
+        assert (await fetch(address, "/"))[0] == 404
 
 
-async def test_a_node_that_waits_for_its_cluster_is_alive_and_not_ready(tmp_path: Path) -> None:
-    host = made(tmp_path)
+async def test_node_without_cluster_is_alive_but_not_ready(tmp_path: Path) -> None:
+    host = create_server(tmp_path)
     async with served(host) as address:
-        assert (await fetched(address, "/livez"))[0] == 200
-        code, text = await fetched(address, "/readyz")
+        assert (await fetch(address, "/livez"))[0] == 200
+        code, text = await fetch(address, "/readyz")
         assert code == 503
-        assert "belongs to no cluster yet" in text
-        assert "raftsql_up 0.0" in (await fetched(address, "/metrics"))[1]
+        assert "not joined a cluster" in text
+        assert "raftsql_up 0.0" in (await fetch(address, "/metrics"))[1]
     await host.close()
 
 
-async def test_a_node_that_can_not_be_right_is_dead(tmp_path: Path) -> None:
+async def test_failed_node_is_not_alive(tmp_path: Path) -> None:
     async with running(tmp_path) as host, served(host) as address:
-        await led(host)
+        await wait_until_leader(host)
         assert host.replica_loop is not None
-        host.replica_loop.fail(OSError("the disk is gone"))
-        assert await fetched(address, "/livez") == (503, "the node has stopped: the disk is gone\n")
-        assert (await fetched(address, "/readyz"))[0] == 503
-        assert "raftsql_up 0.0" in (await fetched(address, "/metrics"))[1]
+        host.replica_loop.fail(OSError("disk failure"))
+        assert await fetch(address, "/livez") == (503, "the node has stopped: disk failure\n")
+        assert (await fetch(address, "/readyz"))[0] == 503
+        assert "raftsql_up 0.0" in (await fetch(address, "/metrics"))[1]
 
 
-async def test_a_node_that_stops_or_lags_or_has_no_leader_is_not_ready(tmp_path: Path) -> None:
+async def test_not_ready_while_leaderless_lagging_or_stopping(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         assert host.replica_loop is not None
         if not host.replica_loop.replica.leads:
             assert unready_reason(host) == "no leader is known"
-        await led(host)
+        await wait_until_leader(host)
         assert unready_reason(host) == failure(host) == ""
         node = host.replica_loop.node
         node.log.committed += 5
-        host.settings, _, _ = after_reload(host.settings, decided("--ready-lag-entries", "4"))
-        assert unready_reason(host) == "the database is 5 entries behind what is committed"
+        host.settings, _, _ = merge_reloaded(
+            host.settings, parse_settings("--max-ready-lag-entries", "4")
+        )
+        assert "5 entries behind" in unready_reason(host)
         node.log.committed -= 5
         await host.transfer_leadership()
         assert unready_reason(host) == "the node is stopping"
 
 
-async def test_every_number_of_the_table_is_told_by_a_leader_that_has_worked(
+async def test_leader_reports_every_declared_metric(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kept = "--archive-to", str(tmp_path / "archive")
-    async with running(tmp_path, *kept) as host, served(host) as at:
-        await led(host)
+    flags = "--archive-to", str(tmp_path / "archive")
+    async with running(tmp_path, *flags) as host, served(host) as at:
+        await wait_until_leader(host)
         await call_method(host.authenticator, host.admin.Verify, admin_pb2.VerifyRequest())
         monkeypatch.setattr(host.archiver, "status", lambda: {"age_seconds": 3, "failure": None})
-        ends = {"clients": datetime(2026, 11, 21, tzinfo=UTC)}
-        host.tls = SimpleNamespace(valid_until=lambda: ends)  # type: ignore[assignment]
+        expiries = {"clients": datetime(2026, 11, 21, tzinfo=UTC)}
+        host.tls = SimpleNamespace(valid_until=lambda: expiries)  # type: ignore[assignment]
         host.clients.request_metrics.cells[0][0].add(250e-6)
-        code, text = await fetched(at, "/metrics")
+        code, text = await fetch(at, "/metrics")
         assert code == 200
-        families = {one.name: one for one in text_string_to_metric_families(text)}
+        families = {family.name: family for family in text_string_to_metric_families(text)}
         absent = [
-            named.name
-            for named in METRICS
-            if "raftsql_" + named.name.removesuffix("_total") not in families
+            spec.name
+            for spec in METRICS
+            if "raftsql_" + spec.name.removesuffix("_total") not in families
         ]
         # These need a second member.
-        assert absent == ["raft_peer_lag_entries", "raft_peer_heard_seconds"]
+        assert absent == ["raft_peer_lag_entries", "raft_peer_last_contact_seconds"]
         assert families["raftsql_raft_is_leader"].samples[0].value == 1
-        assert families["raftsql_journal_sync_seconds"].type == "histogram"
+        assert families["raftsql_journal_sync_duration_seconds"].type == "histogram"
         assert families["raftsql_archive_age_seconds"].samples[0].value == 3
         assert "raftsql_raft_members" in families
-        (end,) = families["raftsql_certificate_expires_time_seconds"].samples
+        (end,) = families["raftsql_certificate_expiry_timestamp_seconds"].samples
         assert (end.labels, end.value) == ({"side": "clients"}, 1795219200.0)
         assert "process_resident_memory_bytes" in families
 
 
-async def test_a_difference_is_an_alarm_until_somebody_verifies_again(tmp_path: Path) -> None:
-    """Whoever led the first time: another node may have taken over since, and would not end it."""
+async def test_verify_metric_is_cleared_by_later_verification(tmp_path: Path) -> None:
+    """If another leader ran the later verification, this node would otherwise alert forever."""
     async with running(tmp_path) as host:
-        await led(host)
+        await wait_until_leader(host)
         await call_method(host.authenticator, host.admin.Verify, admin_pb2.VerifyRequest())
         assert "raftsql_verify_equal 1.0" in host.metrics()
         assert host.replica_loop is not None
@@ -141,27 +141,25 @@ async def test_a_difference_is_an_alarm_until_somebody_verifies_again(tmp_path: 
         assert "raftsql_verify_equal " not in host.metrics()
 
 
-async def test_a_members_lag_is_told_by_the_leader(tmp_path: Path) -> None:
-    from tests.server.test_node import asked
-
+async def test_leader_reports_member_lag(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
-        await led(host)
-        await host.peers.join(asked())
+        await wait_until_leader(host)
+        await host.peers.join(join_request())
         text = host.metrics()
         (line,) = [x for x in text.splitlines() if x.startswith("raftsql_raft_peer_lag_entries{")]
         assert 'peer="2"' in line
         assert float(line.split()[-1]) > 0
 
 
-def test_each_name_is_lawful_and_has_help() -> None:
-    names = [named.name for named in METRICS]
+def test_metric_names_are_unique_and_have_help() -> None:
+    names = [spec.name for spec in METRICS]
     assert len(set(names)) == len(names)
-    assert all(named.help for named in METRICS)
+    assert all(spec.help for spec in METRICS)
 
 
-async def test_elections_are_counted(tmp_path: Path) -> None:
+async def test_counts_elections(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
-        await led(host)
+        await wait_until_leader(host)
         assert host.replica_loop is not None
         before = host.replica_loop.node_metrics.elections
         assert before >= 1
@@ -169,28 +167,30 @@ async def test_elections_are_counted(tmp_path: Path) -> None:
         assert f"raftsql_raft_elections_total {before + 1}.0" in host.metrics()
 
 
-def test_a_port_that_is_taken_is_said_at_once(tmp_path: Path) -> None:
+def test_reports_port_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        host = made(tmp_path)
-        with pytest.raises(OSError, match=f"--http {address} can't be had"):
-            Web(host, address)
+        host = create_server(tmp_path)
+        with pytest.raises(OSError, match=f"cannot listen on {address}"):
+            HttpServer(host, address)
 
 
-HALF = b"GET /livez HTTP/1.1\r\nHost: x\r\n"
-PATIENCE = 20.0
+PARTIAL_REQUEST = b"GET /livez HTTP/1.1\r\nHost: x\r\n"
+TIMEOUT_SECONDS = 20.0
 CREATE_SERVER = socket.create_server
 
 
 @asynccontextmanager
-async def visitor(folder: Path) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """A connection to a node's pages on which nothing was said yet."""
-    host = made(folder)
+async def http_client(
+    directory: Path,
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Yield a new connection to a node's HTTP port."""
+    host = create_server(directory)
     async with served(host) as address:
-        place, _, port = address.rpartition(":")
-        reader, writer = await asyncio.open_connection(place, int(port))
+        hostname, _, port = address.rpartition(":")
+        reader, writer = await asyncio.open_connection(hostname, int(port))
         yield reader, writer
         writer.close()
     await host.close()
@@ -199,53 +199,53 @@ async def visitor(folder: Path) -> AsyncIterator[tuple[asyncio.StreamReader, asy
 async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
     received = b""
     with suppress(ConnectionError):
-        while chunk := await asyncio.wait_for(reader.read(1 << 16), PATIENCE):
+        while chunk := await asyncio.wait_for(reader.read(1 << 16), TIMEOUT_SECONDS):
             received += chunk
     return received
 
 
-@pytest.mark.parametrize("begun", [b"", HALF])
-async def test_a_head_that_does_not_end_is_not_waited_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begun: bytes
+@pytest.mark.parametrize("sent", [b"", PARTIAL_REQUEST])
+async def test_times_out_incomplete_headers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 0.05)
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(begun)
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(sent)
         assert await read_until_closed(reader) == b""
 
 
-@pytest.mark.parametrize("pipelined", [b"", HALF])
+@pytest.mark.parametrize("pipelined", [b"", PARTIAL_REQUEST])
 async def test_closes_idle_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pipelined: bytes
 ) -> None:
     monkeypatch.setattr(web, "KEEP_ALIVE_SECONDS", 0.05)
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(HALF + b"\r\n" + pipelined)
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(PARTIAL_REQUEST + b"\r\n" + pipelined)
         assert (await read_until_closed(reader)).count(b"200 OK") == 1
 
 
 async def test_header_timeout_applies_to_later_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(HALF + b"\r\n")
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(PARTIAL_REQUEST + b"\r\n")
         await reader.readuntil(b"alive\n")
         monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 0.05)
-        writer.write(HALF)
+        writer.write(PARTIAL_REQUEST)
         assert await read_until_closed(reader) == b""
 
 
-async def test_a_head_that_comes_in_pieces_has_no_more_time_for_it(
+async def test_trickled_headers_do_not_extend_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 0.2)
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(HALF)
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(PARTIAL_REQUEST)
         ended = asyncio.ensure_future(reader.read())
-        pieces = 0
-        while not ended.done() and pieces < 1_000:
-            writer.write(b"X-%d: y\r\n" % pieces)
-            pieces += 1
+        headers = 0
+        while not ended.done() and headers < 1_000:
+            writer.write(b"X-%d: y\r\n" % headers)
+            headers += 1
             await asyncio.wait([ended], timeout=0.02)
         assert ended.done()
         with suppress(ConnectionError):
@@ -253,34 +253,36 @@ async def test_a_head_that_comes_in_pieces_has_no_more_time_for_it(
 
 
 async def test_responds_to_probe_that_half_closes(tmp_path: Path) -> None:
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(HALF + b"\r\n")
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(PARTIAL_REQUEST + b"\r\n")
         writer.write_eof()
         assert (await read_until_closed(reader)).endswith(b"alive\n")
 
 
 async def test_rejects_oversized_headers(tmp_path: Path) -> None:
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(HALF + b"X: " + b"y" * 2 * web.MAX_HEADER_BYTES + b"\r\n\r\n")
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(PARTIAL_REQUEST + b"X: " + b"y" * 2 * web.MAX_HEADER_BYTES + b"\r\n\r\n")
         assert b"200 OK" not in await read_until_closed(reader)
 
 
 async def test_rejects_content_length_with_transfer_encoding(tmp_path: Path) -> None:
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(HALF + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n")
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(
+            PARTIAL_REQUEST + b"Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
+        )
         assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 400 ")
 
 
 async def test_closes_connections_beyond_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(web, "CONNECTIONS_MAX", 1)
-    monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 10 * PATIENCE)
-    async with visitor(tmp_path) as (reader, writer):
+    monkeypatch.setattr(web, "MAX_PROBE_CONNECTIONS", 1)
+    monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 10 * TIMEOUT_SECONDS)
+    async with http_client(tmp_path) as (reader, writer):
         extra, extra_writer = await asyncio.open_connection(*writer.get_extra_info("peername"))
         assert await read_until_closed(extra) == b""
         extra_writer.close()
-        writer.write(HALF + b"\r\n")
+        writer.write(PARTIAL_REQUEST + b"\r\n")
         assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
 
 
@@ -290,9 +292,9 @@ async def test_parses_a_flood_of_tiny_chunks_over_many_loop_iterations(
     """Parsing everything that has arrived in one step would delay heartbeats."""
     monkeypatch.setattr(http_connections, "PARSE_BYTES", 100)
     body = b"1\r\nx\r\n" * 2_000 + b"0\r\n\r\n"
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(HALF + b"Transfer-Encoding: chunked\r\n\r\n" + body)
-        writer.write(HALF + b"Connection: close\r\n\r\n")
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(PARTIAL_REQUEST + b"Transfer-Encoding: chunked\r\n\r\n" + body)
+        writer.write(PARTIAL_REQUEST + b"Connection: close\r\n\r\n")
         responses, iterations = asyncio.ensure_future(read_until_closed(reader)), 0
         while not responses.done():
             await asyncio.sleep(0)
@@ -303,55 +305,57 @@ async def test_parses_a_flood_of_tiny_chunks_over_many_loop_iterations(
 
 async def test_http_server_leaves_signal_handlers_to_the_node(tmp_path: Path) -> None:
     before = signal.getsignal(signal.SIGTERM)
-    async with visitor(tmp_path) as (reader, writer):
-        writer.write(HALF + b"\r\n")
+    async with http_client(tmp_path) as (reader, writer):
+        writer.write(PARTIAL_REQUEST + b"\r\n")
         await reader.readline()
         assert signal.getsignal(signal.SIGTERM) is before
 
 
-async def test_who_does_not_read_the_answer_is_not_waited_for(
+async def test_disconnects_client_that_never_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_connections, "SEND_TIMEOUT_SECONDS", 0.05)
-    gone = asyncio.Event()
+    disconnected = asyncio.Event()
 
     class Watched(http_connections._Connection):
         def connection_lost(self, exc: Exception | None) -> None:
             super().connection_lost(exc)
-            gone.set()
+            disconnected.set()
 
     monkeypatch.setattr(http_connections, "_Connection", Watched)
-    monkeypatch.setattr(socket, "create_server", with_little_room)
-    host = made(tmp_path)
+    monkeypatch.setattr(socket, "create_server", create_server_with_tiny_buffer)
+    host = create_server(tmp_path)
     async with served(host) as address:
-        place, _, port = address.rpartition(":")
-        with socket.socket() as visitor:
-            visitor.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-            visitor.connect((place, int(port)))
-            visitor.sendall(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n" * 20)
-            await asyncio.wait_for(gone.wait(), PATIENCE)
+        hostname, _, port = address.rpartition(":")
+        with socket.socket() as http_client:
+            http_client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+            http_client.connect((hostname, int(port)))
+            http_client.sendall(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n" * 20)
+            await asyncio.wait_for(disconnected.wait(), TIMEOUT_SECONDS)
     await host.close()
 
 
-def with_little_room(place: tuple[str, int], **how: Any) -> socket.socket:
-    """A port whose answers wait in the process, and not in the system."""
-    found = CREATE_SERVER(place, **how)
-    found.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
-    return found
+def create_server_with_tiny_buffer(hostname: tuple[str, int], **options: Any) -> socket.socket:
+    """Create a listener with a tiny kernel send buffer, so responses queue in the process."""
+    listener = CREATE_SERVER(hostname, **options)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
+    return listener
 
 
-async def test_nonsense_fills_no_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Whether it is the first thing that is said, or comes behind a request that was answered."""
+async def test_malformed_requests_are_not_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """This applies both to the first bytes of a connection and to a body after the response."""
     chunked = b"POST /livez HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
     for before in (b"", chunked):
-        async with visitor(tmp_path) as (reader, writer):
+        async with http_client(tmp_path) as (reader, writer):
             if before:
                 writer.write(before)
-                await asyncio.wait_for(reader.readuntil(b"Method Not Allowed"), PATIENCE)
+                await asyncio.wait_for(reader.readuntil(b"Method Not Allowed"), TIMEOUT_SECONDS)
             writer.write(b"no HTTP\r\n\r\n")
             await read_until_closed(reader)
-    async with visitor(tmp_path) as (reader, writer):
+    async with http_client(tmp_path) as (reader, writer):
         writer.write(chunked + b"no HTTP\r\n\r\n")
         await read_until_closed(reader)
-    # Only asyncio tells of what an earlier test has left behind.
-    assert [it.getMessage() for it in caplog.records if it.name != "asyncio"] == []
+    # asyncio may log about objects that earlier tests left behind.
+    assert [record.getMessage() for record in caplog.records if record.name != "asyncio"] == []

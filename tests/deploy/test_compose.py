@@ -1,5 +1,8 @@
-"""The composed nodes, started as the files say but on loopback ports: the same variables form a
-cluster, the image's health check passes, and a pod's last command hands leadership over."""
+"""Run the Docker and Kubernetes configuration with local processes on loopback ports.
+
+The tests use the environment of the compose file, the image's health check, and the pod's preStop
+hook, without needing Docker or Kubernetes.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,11 @@ DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 PROGRAM = [sys.executable, "-m", "raftsql"]
 
 
-class Composed:
+class ComposeCluster:
     """Three processes with the environment of the compose file."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         services = yaml.safe_load((DEPLOY / "docker-compose.yml").read_text())["services"]
         ports = free_ports(2 * len(services))
         self.sql = {name: f"127.0.0.1:{port}" for name, port in zip(services, ports, strict=False)}
@@ -39,25 +42,25 @@ class Composed:
             for name, service in services.items()
         }
 
-    def _placed(self, text: str) -> str:
+    def _localize(self, text: str) -> str:
         for name, address in self.sql.items():
             text = text.replace(f"{name}:4001", address)
         return text
 
     def environment(self, name: str) -> dict[str, str]:
-        """What the container would have, with this machine's places in it."""
-        given = {key: self._placed(value) for key, value in self._environments[name].items()}
+        """Return the container's environment, with local paths and addresses substituted."""
+        variables = {key: self._localize(value) for key, value in self._environments[name].items()}
         plain = {k: v for k, v in os.environ.items() if not k.startswith("RAFTSQL_")}
         return {
             **plain,
-            **given,
-            "RAFTSQL_DATA_DIR": str(self._folder / name),
+            **variables,
+            "RAFTSQL_DATA_DIR": str(self._directory / name),
             "RAFTSQL_LISTEN": self.sql[name],
             "RAFTSQL_HTTP": f"127.0.0.1:{self.http[name]}",
         }
 
     def start(self, name: str) -> subprocess.Popen[bytes]:
-        with (self._folder / f"{name}.log").open("ab") as log:
+        with (self._directory / f"{name}.log").open("ab") as log:
             return subprocess.Popen(
                 [*PROGRAM, "serve"], env=self.environment(name), stdout=log, stderr=log
             )
@@ -67,7 +70,7 @@ class Composed:
 
 
 def image_environment() -> dict[str, str]:
-    """What the image sets, but for PATH."""
+    """Return the environment variables that the Dockerfile sets, except for PATH."""
     lines = (DEPLOY / "Dockerfile").read_text().replace("\\\n", " ").splitlines()
     (line,) = [line for line in lines if line.startswith("ENV ")]
     pairs = dict(pair.split("=", 1) for pair in shlex.split(line)[1:])
@@ -75,19 +78,19 @@ def image_environment() -> dict[str, str]:
 
 
 @pytest.fixture(scope="module")
-def composed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Composed]:
-    found = Composed(tmp_path_factory.mktemp("composed"))
-    with ExitStack() as ends:
-        for name in found.sql:
-            process = found.start(name)
-            ends.callback(process.wait, 15)
-            ends.callback(process.kill)
-        for name in found.sql:
-            until(lambda n=name: found.status(n).get("ready"), f"{name} to be ready")  # type: ignore[misc]
-        yield found
+def composed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeCluster]:
+    cluster = ComposeCluster(tmp_path_factory.mktemp("composed"))
+    with ExitStack() as cleanup:
+        for name in cluster.sql:
+            process = cluster.start(name)
+            cleanup.callback(process.wait, 15)
+            cleanup.callback(process.kill)
+        for name in cluster.sql:
+            until(lambda n=name: cluster.status(n).get("ready"), f"{name} to be ready")  # type: ignore[misc]
+        yield cluster
 
 
-def test_the_composed_nodes_form_one_cluster(composed: Composed) -> None:
+def test_compose_nodes_form_one_cluster(composed: ComposeCluster) -> None:
     clusters = {composed.status(name)["cluster"] for name in composed.sql}
     assert len(clusters) == 1
     members = composed.status("n1")["members"]
@@ -97,33 +100,33 @@ def test_the_composed_nodes_form_one_cluster(composed: Composed) -> None:
         connection.commit()
 
 
-def test_the_images_health_check_passes_and_would_fail(composed: Composed) -> None:
+def test_health_check_passes_only_for_running_node(composed: ComposeCluster) -> None:
     text = (DEPLOY / "Dockerfile").read_text().replace("\\\n", " ")
     (line,) = [line for line in text.splitlines() if line.startswith("HEALTHCHECK")]
     command = json.loads(line.partition("CMD")[2])
     for port, code in ((composed.http["n1"], 0), (1, 1)):
         words = [word.replace(":4080", f":{port}") for word in command]
         assert words[0] == "python"
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, *words[1:]], capture_output=True, timeout=30, check=False
         )
-        assert done.returncode == code
+        assert result.returncode == code
 
 
 class Pod:
-    """What Kubernetes runs before it stops a container, at one of the nodes."""
+    """The preStop hook of the Kubernetes pod, adapted to run against a local node."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         documents = yaml.safe_load_all((DEPLOY / "kubernetes" / "raftsql.yaml").read_text())
-        (stateful,) = [one for one in documents if one["kind"] == "StatefulSet"]
+        (stateful,) = [document for document in documents if document["kind"] == "StatefulSet"]
         (container,) = stateful["spec"]["template"]["spec"]["containers"]
         self._command = container["lifecycle"]["preStop"]["exec"]["command"]
-        self.secret = folder / "url"
-        programs = folder / "bin"
+        self.secret = directory / "url"
+        programs = directory / "bin"
         put_program(programs)
         self._environment = {**environment(), "PATH": f"{programs}:{os.environ['PATH']}"}
 
-    def stops(self, address: str) -> subprocess.CompletedProcess[str]:
+    def run_prestop(self, address: str) -> subprocess.CompletedProcess[str]:
         script = [
             word.replace("/etc/raftsql/operator/url", str(self.secret))
             .replace("127.0.0.1:4001", address)
@@ -134,7 +137,7 @@ class Pod:
         )
 
 
-def test_a_pods_last_command_hands_the_lead_over(composed: Composed, tmp_path: Path) -> None:
+def test_prestop_hook_transfers_leadership(composed: ComposeCluster, tmp_path: Path) -> None:
     pod = Pod(tmp_path)
 
     def leader() -> str:
@@ -144,23 +147,23 @@ def test_a_pods_last_command_hands_the_lead_over(composed: Composed, tmp_path: P
         )
 
     before = leader()
-    done = pod.stops(composed.sql[before])
-    assert done.returncode == 0, done.stderr
+    result = pod.run_prestop(composed.sql[before])
+    assert result.returncode == 0, result.stderr
     assert leader() != before
-    again = pod.stops(composed.sql[before])
-    assert again.returncode == 0, "where it does not lead there is nothing to do"
+    again = pod.run_prestop(composed.sql[before])
+    assert again.returncode == 0, "the hook must succeed on a follower"
 
 
-def test_a_pod_of_a_cluster_with_users_hands_over_with_its_secret(tmp_path: Path) -> None:
+def test_prestop_hook_logs_in_with_mounted_url(tmp_path: Path) -> None:
     pod, cluster = Pod(tmp_path), Cluster(tmp_path)
     try:
         nodes = cluster.of(3)
         added = subprocess.run(
             [*typed(), "user", "add", "operator", "--role", "admin", "--url", cluster.url],
-            input="a word of its own\n", capture_output=True, text=True, timeout=60, check=False,
+            input="an admin password\n", capture_output=True, text=True, timeout=60, check=False,
         )  # fmt: skip
         assert added.returncode == 0, added.stderr
-        login = f"raftsql://operator:a%20word%20of%20its%20own@{cluster.nodes[0].address}/"
+        login = f"raftsql://operator:an%20admin%20password@{cluster.nodes[0].address}/"
 
         def leads(number: int) -> bool:
             url = login.replace(nodes[0].address, nodes[number].address)
@@ -168,13 +171,13 @@ def test_a_pod_of_a_cluster_with_users_hands_over_with_its_secret(tmp_path: Path
 
         until(lambda: any(leads(number) for number in range(3)), "a leader")
         (before,) = [number for number in range(3) if leads(number)]
-        refused = pod.stops(nodes[before].address)
-        assert refused.returncode == 1
-        assert "give a user and a password" in refused.stderr
+        rejected = pod.run_prestop(nodes[before].address)
+        assert rejected.returncode == 1
+        assert "authentication required" in rejected.stderr
         pod.secret.write_text(login.replace(nodes[0].address, nodes[before].address) + "\n")
-        done = pod.stops(nodes[before].address)
-        assert done.returncode == 0, done.stderr
+        result = pod.run_prestop(nodes[before].address)
+        assert result.returncode == 0, result.stderr
         until(lambda: any(leads(n) for n in range(3) if n != before), "another leader")
-        assert "a word of its own" not in done.stdout + done.stderr
+        assert "an admin password" not in result.stdout + result.stderr
     finally:
         cluster.end()

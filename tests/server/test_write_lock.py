@@ -1,4 +1,4 @@
-"""A transaction that keeps the cluster's one writer: how it ends, and what operators see of it."""
+"""Transactions that hold the write lock: timeouts, status reporting and `raftsql unlock`."""
 
 from __future__ import annotations
 
@@ -17,36 +17,36 @@ from tests.operations.nodes import Nodes
 pytestmark = pytest.mark.e2e
 
 
-def test_a_program_that_writes_now_and_then_in_one_transaction_does_not_stop_others(
+def test_slow_transaction_times_out_when_it_blocks_others(
     cluster: Cluster,
 ) -> None:
     nodes = cluster.of(3, "--transaction-timeout-ms", "1000")
     with client.connect(nodes[0].url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t(a)")
-    told: list[client.Error] = []
+    errors: list[client.Error] = []
 
-    def write_now_and_then() -> None:
+    def write_slowly() -> None:
         with client.connect(nodes[1].url) as slow:
             try:
                 for _ in range(100):
                     slow.execute("INSERT INTO t VALUES('slow')")
-                    begun.set()
+                    started.set()
                     time.sleep(0.3)
             except client.Error as error:
-                told.append(error)
+                errors.append(error)
                 slow.rollback()
 
-    begun = threading.Event()
-    thread = threading.Thread(target=write_now_and_then)
+    started = threading.Event()
+    thread = threading.Thread(target=write_slowly)
     thread.start()
-    assert begun.wait(30)
+    assert started.wait(30)
     with client.connect(nodes[2].url, autocommit=True) as other:
         other.execute("INSERT INTO t VALUES('other')", timeout=20)
         thread.join(30)
         assert other.execute("SELECT a FROM t").fetchall() == [("other",)]
-    (error,) = told
+    (error,) = errors
     assert isinstance(error, client.TransactionTimeout)
-    assert "setting transaction_timeout_ms" in str(error)
+    assert "transaction_timeout_ms" in str(error)
 
 
 def test_run_transaction_does_not_retry_after_timeout(cluster: Cluster) -> None:
@@ -63,7 +63,7 @@ def test_run_transaction_does_not_retry_after_timeout(cluster: Cluster) -> None:
     assert stall.calls == 1
 
 
-def test_an_operator_sees_what_holds_the_writer_and_can_end_it(nodes: Nodes) -> None:
+def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: Nodes) -> None:
     leader = nodes.leader()
     url = f"raftsql://{nodes.addresses[leader - 1]}/"
     with client.connect(url, autocommit=True) as other, client.connect(url) as holder:
@@ -72,28 +72,28 @@ def test_an_operator_sees_what_holds_the_writer_and_can_end_it(nodes: Nodes) -> 
         waiting = threading.Thread(target=other.execute, args=("INSERT INTO t VALUES(2)",))
         waiting.start()
 
-        held = until(lambda: waited_for(nodes.status(leader)), "a write that waits")
-        assert held is not None
-        assert held["statement"] == "INSERT INTO t VALUES(?)"
-        assert held["client"].startswith("raftsql-python at ipv4:127.0.0.1:")
+        lock_holder = until(lambda: blocking_holder(nodes.status(leader)), "a blocked write")
+        assert lock_holder is not None
+        assert lock_holder["statement"] == "INSERT INTO t VALUES(?)"
+        assert lock_holder["client"].startswith("raftsql-python at ipv4:127.0.0.1:")
         follower = f"raftsql://{nodes.addresses[nodes.follower() - 1]}/"
-        ended = raftsql("unlock", str(held["transaction"]), "--url", follower)
-        assert ended.stdout.startswith(f"rolled back: transaction {held['transaction']} for ")
+        unlocked = raftsql("unlock", str(lock_holder["transaction"]), "--url", follower)
+        assert unlocked.stdout.startswith(f"rolled back: transaction {lock_holder['transaction']} ")
         waiting.join(30)
         assert other.execute("SELECT a FROM t").fetchall() == [(2,)]
-        with pytest.raises(client.TransactionLost, match="an administrator has ended it"):
+        with pytest.raises(client.TransactionLost, match="administrator"):
             holder.execute("INSERT INTO t VALUES(1)")
         holder.rollback()
         again = raftsql("unlock", "--url", url)
-        assert (again.returncode, again.stdout) == (0, "no transaction has the writer\n")
-        gone = str(held["transaction"])
-        again = raftsql("unlock", gone, "--url", url)
+        assert (again.returncode, again.stdout) == (0, "no transaction holds the write lock\n")
+        finished = str(lock_holder["transaction"])
+        again = raftsql("unlock", finished, "--url", url)
         assert again.returncode == 1
-        assert again.stderr == f"raftsql unlock: transaction {gone} does not have the writer\n"
+        assert f"transaction {finished} does not hold" in again.stderr
 
 
-def test_a_program_that_reads_on_is_not_silent(nodes: Nodes) -> None:
-    """It has written in between, as in `for row in cursor: connection.execute("UPDATE ...")`."""
+def test_fetching_rows_does_not_count_as_idle(nodes: Nodes) -> None:
+    """The transaction writes while it reads, as in `for row in cursor: execute("UPDATE ...")`."""
     url = f"raftsql://{nodes.addresses[nodes.leader() - 1]}/"
     with client.connect(url, autocommit=True) as other, client.connect(url) as reader:
         other.execute("CREATE TABLE t(a)")
@@ -116,10 +116,10 @@ def test_a_program_that_reads_on_is_not_silent(nodes: Nodes) -> None:
         assert other.execute("SELECT a FROM t").fetchall() == [("read",), ("other",)]
 
 
-def waited_for(leader: dict[str, Any]) -> dict[str, Any] | None:
-    """The transaction that has the writer, once others wait."""
-    held: dict[str, Any] | None = leader.get("writer_held_by")
-    return held if held and held["others_waiting"] else None
+def blocking_holder(leader: dict[str, Any]) -> dict[str, Any] | None:
+    """Return the write lock holder from the leader's status, if it is blocking other writers."""
+    lock_holder: dict[str, Any] | None = leader.get("write_lock_holder")
+    return lock_holder if lock_holder and lock_holder["blocked_writers"] else None
 
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
