@@ -41,7 +41,7 @@ from raftsql.replica.repair import (
 from raftsql.replica.repair import Fault as RepairFault
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import Read
-from raftsql.replica.stores import found_cluster, open_node, settle
+from raftsql.replica.stores import bootstrap_cluster, open_node, settle
 from raftsql.sql.commands import Failed, encode
 from raftsql.storage.journal import Journal
 from tests.copies import take_snapshot
@@ -69,7 +69,7 @@ class Process:
         self.folder = folder
         self.database = folder / "database.db"
         self.files = MemoryFiles()
-        self.files.make_folder(Path("/journal"))
+        self.files.make_directory(Path("/journal"))
         self.replica: Replica | None = None
         self.node: Node | None = None
         self.incarnation = 0
@@ -105,14 +105,14 @@ class Process:
         self._noted = None
         stores: Any = SimpleNamespace(journal=self.journal, machine=self.machine)
         if self.founding is not None and self.journal.last.index == 0:
-            found_cluster(stores, self.founding)
+            bootstrap_cluster(stores, self.founding)
         config = self.world.config(self.id)
         self.node = open_node(
             config, stores, now=self.clock.now(), random_below=self.chance.randrange
         )
         self.replica = Replica(self.node, self)
         self.repair = Repair(self.replica)
-        self.replica.scheduler.gather_max = 2  # There are few clients.
+        self.replica.scheduler.commit_batch_size = 2  # There are few clients.
         self.world.note("start", self.id, self.machine.applied.index)
         self._later(SWEEP_US, self._sweep)
         self.pump()
@@ -144,9 +144,12 @@ class Process:
         """Go on with what waits."""
         self.paused = False
         mail, self._mail = self._mail, []
-        for call in mail:
-            if self.replica is not None:
-                call()
+        try:
+            for call in mail:
+                if self.replica is not None:
+                    call()
+        except PowerLoss:
+            self.world.crashed(self)
         if self.replica is not None:
             self.pump()
 
@@ -469,9 +472,9 @@ class Process:
         assert self.replica is not None
         for read in reads:
             try:
-                page = read.early_answer() or self.readers.run(read)
+                page = read.early_result() or self.readers.run(read)
             except Rejected as error:
-                read.reply.refused(error.error_code, str(error))
+                read.reply.rejected(error.error_code, str(error))
             else:
                 if isinstance(page, Failed):
                     read.reply.result(encode(page), 0)
