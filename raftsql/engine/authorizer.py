@@ -6,8 +6,8 @@ expanded. So a view or trigger that passed validation unparsed is rejected when 
 
 SQLite does not call the authorizer everywhere:
 
-- For column defaults, and for checks that already exist, the writer replaces the rejected functions
-  with ones that raise an error (`engine/connection.py`).
+- For column defaults, and for checks that already exist, the writer connection replaces the
+  rejected functions with ones that raise an error (`engine/connection.py`).
 - For NATURAL and USING joins, `sql/references.py` finds the tables.
 """
 

@@ -26,7 +26,7 @@ from raftsql.sql.commands import ErrorCode, Failed, encode
 from raftsql_common.tokens import quoted
 
 RETENTION_MS: Final = 3_600_000
-"""How long changes are retained. Recording also continues for this long after the last watch."""
+"""The retention time of changes. Recording also continues for this long after the last watch."""
 
 MAX_RETAINED_BYTES: Final = 64 << 20
 """Maximum total size of the retained changes. The oldest changes are dropped first."""
@@ -89,8 +89,8 @@ class Watched(msgspec.Struct, array_like=True, frozen=True):
 
 
 def watched(connection: apsw.Connection) -> Watched:
-    found = system_tables.get_fact(connection, system_tables.WATCHED)
-    return Watched() if found is None else msgspec.msgpack.decode(found, type=Watched)
+    packed = system_tables.get_fact(connection, system_tables.WATCHED)
+    return Watched() if packed is None else msgspec.msgpack.decode(packed, type=Watched)
 
 
 def _store(connection: apsw.Connection, state: Watched) -> Watched:
@@ -163,8 +163,8 @@ def parse_position(position: str) -> tuple[str, int] | None:
     """Return the history ID and the index of a position, or None if it is invalid."""
     if not position:
         return "", 0
-    found = _POSITION.fullmatch(position)
-    return None if found is None else (found[1], int(found[2]))
+    match = _POSITION.fullmatch(position)
+    return None if match is None else (match[1], int(match[2]))
 
 
 def changes_lost(reason: str) -> Failed:
@@ -214,7 +214,7 @@ def changes_since(
         )
     tables = frozenset(map(fold_name, wanted.tables))
     is_visible: dict[str, bool] = {}
-    found = ChangePage(since, [])
+    page = ChangePage(since, [])
     size = 0
     newer = f"SELECT log_index, clock_ms, content {history} WHERE log_index > ? ORDER BY log_index"
     for index, clock_ms, packed in connection.execute(newer, (since,), can_cache=False):
@@ -226,19 +226,19 @@ def changes_since(
             if not is_visible[table]:
                 continue
             if kind == "lost":
-                if found.commits:
-                    return found
+                if page.commits:
+                    return page
                 return changes_lost(f"{table}, entry {index}: {msgspec.msgpack.decode(old)}")
             projected = _project(change, wanted.columns) if wanted.columns else change
             if projected is not None:
                 selected.append(projected)
-        found = found._replace(upto=index)
+        page = page._replace(upto=index)
         if selected:
-            found.commits.append((index, clock_ms, selected))
+            page.commits.append((index, clock_ms, selected))
         size += len(packed)
         if size > PAGE_BYTES:
             break
-    return found
+    return page
 
 
 def _is_visible(table: str, tables: frozenset[str], permissions: Permissions | None) -> bool:
@@ -263,18 +263,18 @@ def _project(change: Any, columns: tuple[str, ...]) -> Any:
 def filter_error(connection: apsw.Connection, wanted: ChangeFilter) -> Failed | None:
     """Return an error if the filter names a table or column that cannot be watched."""
     for name, table in {fold_name(table): table for table in wanted.tables}.items():
-        found: list[Any] = connection.execute(_COLUMNS_SQL, (table,), can_cache=False).fetchall()
-        if not found:
+        rows: list[Any] = connection.execute(_COLUMNS_SQL, (table,), can_cache=False).fetchall()
+        if not rows:
             return _sql_error(f"no such table: {table}")
-        kind, rootpage = found[0][:2]
+        kind, rootpage = rows[0][:2]
         if kind == "view" or not rootpage or name.startswith("sqlite_"):
             return _sql_error(
                 f"cannot watch {table}: it is a view, a virtual table or an internal table; watch"
                 " the underlying tables instead"
             )
-        if any(hidden == _VIRTUAL_COLUMN for *_, hidden in found):
+        if any(hidden == _VIRTUAL_COLUMN for *_, hidden in rows):
             return _sql_error(f"cannot watch {table}: {HAS_VIRTUAL_COLUMN}")
-        missing = set(wanted.columns).difference(column for _, _, column, _ in found)
+        missing = set(wanted.columns).difference(column for _, _, column, _ in rows)
         if missing:
             return _sql_error(f"no such column: {table}.{min(missing)}")
     return None
@@ -378,9 +378,9 @@ class Recorder:
             if self._statements.schema.kinds.get(name) == "table" and not name.startswith(
                 "sqlite_"
             ):
-                found = [(column, hidden) for _, _, column, hidden in columns]
-                is_readable = all(hidden != _VIRTUAL_COLUMN for _, hidden in found)
-                tables[name] = Table(sql, [column for column, _ in found], is_readable)
+                info = [(column, hidden) for _, _, column, hidden in columns]
+                is_readable = all(hidden != _VIRTUAL_COLUMN for _, hidden in info)
+                tables[name] = Table(sql, [column for column, _ in info], is_readable)
         return tables
 
     def _add(self, kind: str, table: str, old: Any, new: Any) -> None:

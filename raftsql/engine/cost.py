@@ -39,8 +39,8 @@ _CHEAP_OPCODES: Final = frozenset({
     "MakeRecord", "Insert", "IdxInsert", "Delete", "IdxDelete", "FkCounter", "FkIfZero", "FkCheck",
 })
 
-# This is stricter than the list for reads in `sql/cost.py`. The writer has no small limit on the
-# size of values, so functions that make a value longer are left out.
+# This is stricter than the list for reads in `sql/cost.py`. The writer connection has no small
+# limit on the size of values, so functions that make a value longer are left out.
 _CHEAP_FUNCTIONS: Final = frozenset({
     "abs", "current_date", "current_time", "current_timestamp", "date", "datetime", "julianday",
     "length", "max", "min", "nullif", "random", "round", "time", "typeof", "unixepoch",

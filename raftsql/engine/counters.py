@@ -1,8 +1,8 @@
 """Gives each client its own last_insert_rowid(), changes() and total_changes().
 
-SQLite keeps these counters per connection, but all clients share the writer's connection. A client
+SQLite keeps these counters per connection, but all clients share the writer connection. A client
 therefore sends its counters with each write that may read them, and they are logged with the write.
-The writer loads them before the write, and the result tells the client their new values.
+The engine loads them before the write, and the result tells the client their new values.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Applies a client's foreign key settings on the writer's shared connection.
+"""Applies a client's foreign key settings on the shared writer connection.
 
 Writes from several clients share one SQLite transaction, so a deferred violation cannot wait for
 COMMIT: it is checked after each write. `drop_table.py` explains the rules for DROP TABLE.

@@ -40,7 +40,8 @@ SHOWN_CHARACTERS: Final = 200
 
 LARGE_BODY_BYTES: Final = 8 << 20
 PAUSE_SECONDS: Final = 0.1
-"""How long the writer thread pauses after decoding a body larger than `LARGE_BODY_BYTES`."""
+"""The time for which the writer thread pauses after decoding a body larger than
+`LARGE_BODY_BYTES`."""
 
 T = TypeVar("T")
 

@@ -115,11 +115,11 @@ def inspect(
         return [RestoreProblem("file", f"cannot open the file: {error}")]
     try:
         # Validate the schema first, because the integrity check evaluates its expressions.
-        found = list(_schema_problems(connection, mode)) or list(_quoting_problems(connection))
-        if on_schema_valid is not None and not found:
+        problems = list(_schema_problems(connection, mode)) or list(_quoting_problems(connection))
+        if on_schema_valid is not None and not problems:
             on_schema_valid()
-        found = found or list(_page_problems(connection))
-        return found or list(_rowid_problems(connection))
+        problems = problems or list(_page_problems(connection))
+        return problems or list(_rowid_problems(connection))
     except apsw.InterruptError as error:
         raise InspectionTimeout(f"timed out while checking {path.name}") from error
     except (apsw.Error, UnicodeError) as error:
@@ -216,9 +216,11 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
             is_readable = False
             yield RestoreProblem(f"{_truncate(kind)} {_truncate(name)}", reason)
     if is_readable:
-        found = Schema(connection.execute(OBJECTS_SQL).fetchall()).misplaced
-        if found is not None:
-            yield RestoreProblem(_truncate(found[0]), MISPLACED.format(*map(_truncate, found)))
+        misplaced = Schema(connection.execute(OBJECTS_SQL).fetchall()).misplaced
+        if misplaced is not None:
+            yield RestoreProblem(
+                _truncate(misplaced[0]), MISPLACED.format(*map(_truncate, misplaced))
+            )
 
 
 def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str | None:

@@ -35,7 +35,7 @@ QUOTA_THRESHOLD_BYTES: Final = MAX_RETAINED_BYTES // 2
 
 MAX_SESSION_BYTES: Final = 4 << 20
 """Maximum size of one session's stored results. Beyond this limit, a write is still applied exactly
-once, but a retry gets `RESULT_DROPPED`."""
+once, but a retry gets `DISCARDED_RESULT`."""
 
 RECORD_BYTES: Final = 256
 """The memory overhead of one stored result, in bytes."""
@@ -48,7 +48,7 @@ MAX_UNACKNOWLEDGED: Final = 4_096
 
 MAX_STORED_RESULT_BYTES: Final = 64 * 1024
 """Maximum size of a stored result. A retry of a write with a larger result gets
-`RESULT_DROPPED`."""
+`DISCARDED_RESULT`."""
 
 MAX_UNSAVED_BYTES: Final = 16 << 20
 """The total size of results at which a batch must end, because they are stored as one value."""
@@ -78,7 +78,7 @@ ALREADY_ACKNOWLEDGED: Final = encode(
     )
 )
 
-RESULT_DROPPED: Final = encode(
+DISCARDED_RESULT: Final = encode(
     Failed(
         ErrorCode.RESULT_DISCARDED,
         0,
@@ -290,8 +290,10 @@ class Sessions:
         if acknowledged > client.acknowledged:
             released = _acknowledged_bytes(client, acknowledged)
             client.acknowledged = acknowledged
-        if len(result) > len(RESULT_DROPPED) and not self._can_store(client, len(result), released):
-            result = RESULT_DROPPED
+        if len(result) > len(DISCARDED_RESULT) and not self._can_store(
+            client, len(result), released
+        ):
+            result = DISCARDED_RESULT
         self._count(client, RECORD_BYTES + len(result) - released)
         if not client.results:
             client.usage.unused.discard(session)

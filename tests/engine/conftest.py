@@ -1,4 +1,4 @@
-"""A log to feed machines with, and the ways to look at what they made of it."""
+"""Fixtures for engine tests: a fake Raft log, a state machine, and helpers to inspect databases."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def request(body: object = None, **fields: Any) -> Write:
 
 
 def logged_write(sql: str, result: Done, *, clock_ms: int, **header: Any) -> bytes:
-    """Return the command of a statement that had this result on some leader."""
+    """Return the log payload for a statement that had the given result on the leader."""
     body = msgspec.Raw(commands.encode(Statement(sql)))
     digest = commands.digest_of(commands.encode(result))
     write = commands.WriteBody([commands.LoggedStatement(Work.EXECUTE, body, clock_ms, 1, digest)])
@@ -60,10 +60,10 @@ def logged_write(sql: str, result: Done, *, clock_ms: int, **header: Any) -> byt
 
 
 class Log:
-    """Builds entries as a leader would: each with an index, a clock and a seed.
+    """A fake Raft log that gives each entry an index, a clock and a seed, as a leader would.
 
-    A write has to be executed before it has an entry. Unless the caller names the machine that
-    does so, the log uses a database of its own.
+    A write must be executed before it can be logged. Unless the caller passes a state machine for
+    that, the log uses a private database.
     """
 
     def __init__(self) -> None:
@@ -99,7 +99,7 @@ class Log:
     def write(
         self, body: object, *, on: StateMachine | None = None, checks: int = 20_000, **header: Any
     ) -> Entry:
-        """Execute a write, and append its command. It times out after so many `checks`."""
+        """Execute a write and append its command. The write times out after `checks` checks."""
         if isinstance(body, Statement) and leading_word(body.sql) == "VACUUM":
             return self.append(CommandKind.VACUUM, body, **header)
         pinned, pipeline = self._pinned(header), (on or self._updated_leader()).pipeline
@@ -108,7 +108,7 @@ class Log:
         return self.plain(EntryKind.COMMAND, command.payload)
 
     def begin(self) -> OpenTransaction:
-        """Begin a transaction on the log's own database."""
+        """Begin a transaction on the log's private database."""
         return self._updated_leader().begin_transaction(commands.Settings.FOREIGN_KEYS)
 
     def commit(self, transaction: OpenTransaction, **header: Any) -> Entry:
@@ -137,9 +137,12 @@ class Log:
         return entry
 
 
-class Bench:
-    """One machine and its log. `sql`, `script` and `many` make it act as the leader, and `apply`
-    and `batch` as a follower. Each returns the decoded result."""
+class Harness:
+    """A state machine and its log.
+
+    `sql`, `script` and `many` make the machine act as the leader. `apply` and `batch` make it act
+    as a follower. All of them return decoded results.
+    """
 
     def __init__(self, path: Path, **settings: Any) -> None:
         self.path = path
@@ -148,7 +151,7 @@ class Bench:
 
     def apply(self, entry: Entry) -> Any:
         (packed,) = self.machine.apply([entry])
-        return None if packed is None else commands.decode_answer(packed)
+        return None if packed is None else commands.decode_result(packed)
 
     def write(self, body: object, **header: Any) -> Any:
         return self.apply(self.log.write(body, on=self.machine, **header))
@@ -166,14 +169,14 @@ class Bench:
         return self.apply(self.log.commit(transaction, **header))
 
     def batch(self, *entries: Entry) -> list[Any]:
-        """Apply entries, appended before, in one call."""
+        """Apply entries that are already in the log, as one batch."""
         return [
-            None if packed is None else commands.decode_answer(packed)
+            None if packed is None else commands.decode_result(packed)
             for packed in self.machine.apply(entries)
         ]
 
     def rows(self, sql: str) -> list[Any]:
-        """Look, through a connection of one's own."""
+        """Run a query on a separate connection."""
         return rows(self.path, sql)
 
     def reopen(self) -> None:
@@ -184,7 +187,7 @@ class Bench:
 def execute(
     transaction: OpenTransaction, statement: str | Statement | Batch, **options: Any
 ) -> Any:
-    """Execute a statement in a transaction. It times out after so many `checks`."""
+    """Execute a statement in a transaction. The statement times out after `checks` checks."""
     if isinstance(statement, str):
         statement = Statement(statement)
     check = timeout_after(options.pop("checks", 20_000))
@@ -202,7 +205,7 @@ def rows(path: Path, sql: str) -> list[Any]:
 
 
 def dump(path: Path) -> dict[str, list[Any]]:
-    """Schema and all rows of all tables, typed, in key order; rowids too where there are any."""
+    """Return the schema and all rows, with their types and rowids, in key order."""
     connection = open_connection(path, ConnectionKind.SERVICE)
     try:
         return _dump(connection)
@@ -210,8 +213,8 @@ def dump(path: Path) -> dict[str, list[Any]]:
         connection.close()
 
 
-PENDING = ("_data", "_idx", "_segments", "_segdir", "_stat")
-"""Below full-text tables: where words lie depends on where transactions ended."""
+SEGMENT_SUFFIXES = ("_data", "_idx", "_segments", "_segdir", "_stat")
+"""Suffixes of the full-text shadow tables whose layout depends on transaction boundaries."""
 
 
 _VISIBLE_COLUMNS = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
@@ -225,25 +228,27 @@ def _dump(connection: apsw.Connection) -> dict[str, list[Any]]:
     contents: dict[str, list[Any]] = {"schema": schema}
     virtual = [str(r[1]) for r in schema if "VIRTUAL TABLE" in str(r[3]).upper()]
     for kind, name, _, sql in schema:
-        pending = any(f"{owner}{suffix}" == name for owner in virtual for suffix in PENDING)
-        if kind != "table" or pending:
+        is_segment = any(
+            f"{owner}{suffix}" == name for owner in virtual for suffix in SEGMENT_SUFFIXES
+        )
+        if kind != "table" or is_segment:
             continue
         keyed = "WITHOUT ROWID" in str(sql).upper() or "vocab" in str(sql)
         info = connection.execute(_VISIBLE_COLUMNS, [name])
         columns = ["rowid"] * (not keyed) + [quoted(str(column)) for (column,) in info]
-        found = exact_rows(connection.execute, quoted(str(name)), columns)
-        contents[str(name)] = [[(type(v).__name__, repr(v)) for v in row] for row in found]
+        table_rows = exact_rows(connection.execute, quoted(str(name)), columns)
+        contents[str(name)] = [[(type(v).__name__, repr(v)) for v in row] for row in table_rows]
     return contents
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Iterator[Bench]:
-    made = Bench(tmp_path / "a.db")
-    yield made
-    made.machine.close()
+def harness(tmp_path: Path) -> Iterator[Harness]:
+    harness = Harness(tmp_path / "a.db")
+    yield harness
+    harness.machine.close()
 
 
-def keep_position(connection: apsw.Connection, index: int, term: int, clock_ms: int) -> None:
-    """Note that the log is applied so far, as the writer does with every batch."""
+def store_position(connection: apsw.Connection, index: int, term: int, clock_ms: int) -> None:
+    """Store the applied log position, as the state machine does after each batch."""
     connection.execute("DELETE FROM sqlite_raftsql_position WHERE answers = x''")
-    connection.execute(system_tables.KEEP_BATCH, (index, term, clock_ms, b""))
+    connection.execute(system_tables.INSERT_BATCH, (index, term, clock_ms, b""))

@@ -1,6 +1,6 @@
-"""The statements of the determinism matrix, each with the verdict it must get.
+"""The statements of the determinism matrix, each with its expected validation result.
 
-One database lives through all of them in order, so later ones work on what earlier ones made.
+The statements run in order on one database, so later ones depend on earlier ones.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from typing import NamedTuple
 
 
 class Case(NamedTuple):
-    verdict: str
+    validation: str
     sql: str
 
 
 PINNED = {
     "random": "random()",
     "random, spaced": "random ( )",
-    "random, shouted": "abs(RANDOM() % 1000)",
+    "random, uppercase": "abs(RANDOM() % 1000)",
     "rand": "rand()",
     "randomblob": "hex(randomblob(4*4))",
     "strftime": "strftime('%Y %j %f')",
@@ -50,9 +50,9 @@ CONTEXTS = {
 
 def _crossed() -> list[Case]:
     cases = []
-    for verdict, expressions in (("pinned", PINNED), ("pure", PURE)):
+    for validation, expressions in (("pinned", PINNED), ("pure", PURE)):
         for expression in expressions.values():
-            cases += [Case(verdict, text.format(e=expression)) for text in CONTEXTS.values()]
+            cases += [Case(validation, text.format(e=expression)) for text in CONTEXTS.values()]
             cases.append(Case("pure", "INSERT INTO many(v) VALUES (1), (2), (3), (4), (5)"))
     return cases
 
@@ -65,7 +65,7 @@ SCHEMA = [
     Case("pure", "INSERT INTO many(v) SELECT v FROM base, (VALUES (1), (2), (3))"),
 ]
 
-PLACES = [
+SCHEMA_CONTEXTS = [
     Case("pure", "CREATE TABLE d1(a, b DEFAULT 7, c DEFAULT 'x')"),
     Case("pinned", "CREATE TABLE d2(a, b DEFAULT CURRENT_TIMESTAMP, c DEFAULT CURRENT_DATE)"),
     Case("pinned", "CREATE TABLE d3(a, b DEFAULT (datetime('now')), c DEFAULT (random()))"),
@@ -162,7 +162,7 @@ TABLES = [
     Case("pure", "DELETE FROM parent"),
 ]
 
-UPKEEP = [
+MAINTENANCE = [
     Case("pure", "ANALYZE"),
     Case("pure", "UPDATE sqlite_stat1 SET stat = '1000 1' WHERE idx = 'i1'"),
     Case("pure", "INSERT INTO log(k, v) SELECT k, id FROM log WHERE lower(k) > 'a' LIMIT 9"),
@@ -196,24 +196,24 @@ UPKEEP = [
     Case("pure", "INSERT INTO base(v) VALUES (CAST(x'ff' AS TEXT)) RETURNING v"),
 ]
 
-REFUSED = [
-    Case("refused", "INSERT INTO log(k) VALUES (sqlite_version())"),
-    Case("refused", "INSERT INTO log(k) SELECT sqlite_source_id()"),
-    Case("refused", "INSERT INTO log(k) SELECT sqlite_compileoption_get(1)"),
-    Case("refused", "CREATE TEMP TABLE x(a)"),
-    Case("refused", "CREATE TABLE temp.x(a)"),
-    Case("refused", "ATTACH 'x' AS y"),
-    Case("refused", "DETACH y"),
-    Case("refused", "VACUUM INTO 'copy'"),
-    Case("refused", "SELECT load_extension('x')"),
-    Case("refused", "CREATE VIRTUAL TABLE x USING dbstat"),
-    Case("refused", "PRAGMA journal_mode = DELETE"),
-    Case("refused", "PRAGMA writable_schema = ON"),
-    Case("refused", "PRAGMA case_sensitive_like = ON"),
-    Case("refused", "INSERT INTO log(k) SELECT rootpage FROM sqlite_schema"),
-    Case("refused", "DELETE FROM sqlite_raftsql_position"),
-    Case("refused", "CREATE TRIGGER x AFTER INSERT ON base BEGIN SELECT sqlite_version(); END"),
-    Case("refused", "CREATE TABLE x(a DEFAULT (sqlite_version()))"),
+REJECTED = [
+    Case("rejected", "INSERT INTO log(k) VALUES (sqlite_version())"),
+    Case("rejected", "INSERT INTO log(k) SELECT sqlite_source_id()"),
+    Case("rejected", "INSERT INTO log(k) SELECT sqlite_compileoption_get(1)"),
+    Case("rejected", "CREATE TEMP TABLE x(a)"),
+    Case("rejected", "CREATE TABLE temp.x(a)"),
+    Case("rejected", "ATTACH 'x' AS y"),
+    Case("rejected", "DETACH y"),
+    Case("rejected", "VACUUM INTO 'copy'"),
+    Case("rejected", "SELECT load_extension('x')"),
+    Case("rejected", "CREATE VIRTUAL TABLE x USING dbstat"),
+    Case("rejected", "PRAGMA journal_mode = DELETE"),
+    Case("rejected", "PRAGMA writable_schema = ON"),
+    Case("rejected", "PRAGMA case_sensitive_like = ON"),
+    Case("rejected", "INSERT INTO log(k) SELECT rootpage FROM sqlite_schema"),
+    Case("rejected", "DELETE FROM sqlite_raftsql_position"),
+    Case("rejected", "CREATE TRIGGER x AFTER INSERT ON base BEGIN SELECT sqlite_version(); END"),
+    Case("rejected", "CREATE TABLE x(a DEFAULT (sqlite_version()))"),
 ]
 
-CASES = [*SCHEMA, *_crossed(), *PLACES, *TABLES, *UPKEEP, *REFUSED]
+CASES = [*SCHEMA, *_crossed(), *SCHEMA_CONTEXTS, *TABLES, *MAINTENANCE, *REJECTED]

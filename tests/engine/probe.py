@@ -1,7 +1,7 @@
-"""Apply every function and module that writes may use, and print what was stored.
+"""Runs every function and module that writes may use, and prints the stored results.
 
-`python -m tests.engine.probe [--history]`: with it, the process has searched, drawn and been
-opened anew before. What it prints may not depend on that, nor on the process.
+Usage: `python -m tests.engine.probe [--history]`. With `--history`, the process first runs
+searches, draws random numbers and reopens the database. The output must be the same either way.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import apsw
 
-from raftsql.engine.connection import add_functions
+from raftsql.engine.functions import add_functions
 from raftsql.sql.allowlist import (
     CLOCK_WORDS,
     DETERMINISTIC_FUNCTIONS,
@@ -22,12 +22,12 @@ from raftsql.sql.allowlist import (
     SCHEMA_PRAGMAS,
 )
 from raftsql.sql.commands import Done
-from tests.engine.conftest import Bench
+from tests.engine.conftest import Harness
 
 VALUES = ("NULL", "2", "'x'", "2.5", "x'00ff'", "'[1,2]'", "'$'", "'now'")
 DATES = ("'2024-03-31 01:30:00'", "'week'", "'hour'", "'Europe/Berlin'", "'+'", "'UTC'")
-CALLS_MAX = 24
-"""Of each function and number of arguments."""
+MAX_CALLS = 24
+"""Approximate maximum number of calls for each function and argument count."""
 MODULES = {
     "FTS3": ("fts3(a)", "INSERT INTO {}(a) VALUES ('x y'), ('y')"),
     "FTS4": ("fts4(a)", "INSERT INTO {}(a) VALUES ('x y'), ('y')"),
@@ -39,7 +39,7 @@ MODULES = {
     "FTS4AUX": ("fts4aux(m_fts4)", ""),
     "FTS5VOCAB": ("fts5vocab(m_fts5, instance)", ""),
 }
-"""What each module is made with, and its rows."""
+"""The definition of a table for each module, and the statement that fills it."""
 SEARCHES = (
     "SELECT rank FROM m_fts5('x')",
     "SELECT bm25(m_fts5) || highlight(m_fts5, 0, '<', '>') FROM m_fts5 WHERE m_fts5 MATCH 'x'",
@@ -52,51 +52,51 @@ SEARCHES = (
 
 
 def values_for(name: str) -> tuple[str, ...]:
-    """The arguments to try a function with."""
+    """Return the argument values to try for a function."""
     return (*VALUES, *DATES) if name.startswith("django_") else VALUES
 
 
 def calls() -> Iterator[str]:
-    """Each function that may stand in writes, with many arguments."""
+    """Yield calls of each function that writes may use, with many different arguments."""
     connection = add_functions(apsw.Connection(":memory:"))
-    told = connection.execute("SELECT name, narg FROM pragma_function_list")
+    functions = connection.execute("SELECT name, narg FROM pragma_function_list")
     allowed = DETERMINISTIC_FUNCTIONS | PINNED_FUNCTIONS
-    for name, count in sorted({(str(n), int(c)) for n, c in told}):
+    for name, count in sorted({(str(n), int(c)) for n, c in functions}):
         if name.upper() in allowed - CLOCK_WORDS:
             for width in range(4) if count < 0 else [count]:
-                given = list(product(values_for(name), repeat=width))
-                for values in islice(given, 0, None, max(1, len(given) // CALLS_MAX)):
+                combinations = list(product(values_for(name), repeat=width))
+                for values in islice(combinations, 0, None, max(1, len(combinations) // MAX_CALLS)):
                     yield f'"{name}"({", ".join(values)})'
 
 
-def stored(folder: Path, *, has_history: bool) -> Iterator[str]:
-    """What each write has left behind, or why it was refused."""
-    bench = Bench(folder / "a.db")
-    bench.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, v)")
-    for name, (made, filled) in MODULES.items():
-        bench.sql(f"CREATE VIRTUAL TABLE m_{name.lower()} USING {made}")
-        bench.sql(filled.format(f"m_{name.lower()}") or "SELECT 1")
+def stored(directory: Path, *, has_history: bool) -> Iterator[str]:
+    """Yield the stored result or the error of each write."""
+    harness = Harness(directory / "a.db")
+    harness.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, v)")
+    for name, (definition, insert) in MODULES.items():
+        harness.sql(f"CREATE VIRTUAL TABLE m_{name.lower()} USING {definition}")
+        harness.sql(insert.format(f"m_{name.lower()}") or "SELECT 1")
     for _ in range(3):
         if has_history:
-            bench.sql("SELECT count(*), random() FROM m_fts5('x')")
+            harness.sql("SELECT count(*), random() FROM m_fts5('x')")
         else:
-            bench.sql("SELECT 1")
+            harness.sql("SELECT 1")
     if has_history:
-        bench.reopen()
+        harness.reopen()
     for call in calls():
-        answer = bench.sql(f"INSERT INTO t(v) SELECT {call}")
-        yield f"{call} -> {answer!r}"
-    for row in bench.rows("SELECT id, typeof(v), hex(v) FROM t"):
+        result = harness.sql(f"INSERT INTO t(v) SELECT {call}")
+        yield f"{call} -> {result!r}"
+    for row in harness.rows("SELECT id, typeof(v), hex(v) FROM t"):
         yield repr(row)
     tables = [f"SELECT * FROM m_{name.lower()}" for name in MODULES]
     pragmas = [f"SELECT * FROM pragma_{name.lower()}('t')" for name in sorted(SCHEMA_PRAGMAS)]
     for number, query in enumerate([*SEARCHES, *tables, *pragmas]):
-        answer = bench.sql(f"CREATE TABLE made{number} AS {query}")
-        rows = bench.rows(f"SELECT * FROM made{number}") if isinstance(answer, Done) else answer
+        result = harness.sql(f"CREATE TABLE made{number} AS {query}")
+        rows = harness.rows(f"SELECT * FROM made{number}") if isinstance(result, Done) else result
         yield f"{query} -> {rows!r}"
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder:
-        for line in stored(Path(folder), has_history="--history" in sys.argv):
+    with tempfile.TemporaryDirectory() as directory:
+        for line in stored(Path(directory), has_history="--history" in sys.argv):
             print(line)

@@ -1,5 +1,4 @@
-"""SQLite itself asks the authorizer: what it lets through, refuses with which words, and
-notices."""
+"""The authorizer: what it allows, what it rejects, and what it observes about a statement."""
 
 from __future__ import annotations
 
@@ -8,8 +7,8 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.engine.authorizer import Authorizer, verdict_in_query
-from raftsql.sql.allowlist import REFUSED_FUNCTIONS
+from raftsql.engine.authorizer import Authorizer, authorize_query
+from raftsql.sql.allowlist import REJECTED_FUNCTIONS
 from raftsql.sql.commands import Done, ErrorCode, Failed
 
 SCHEMA = (
@@ -19,8 +18,8 @@ SCHEMA = (
 )
 
 
-def watched(sql: str) -> Authorizer:
-    """A guard that saw one statement compiled."""
+def observe(sql: str) -> Authorizer:
+    """Run a statement, and return the authorizer that observed it."""
     connection = apsw.Connection(":memory:")
     for text in SCHEMA:
         connection.execute(text)
@@ -39,71 +38,71 @@ def watched(sql: str) -> Authorizer:
         ("SELECT * FROM sqlite_raftsql_position", "system table"),
         ("UPDATE t SET a = (SELECT rootpage FROM sqlite_schema)", "page numbers"),
         ("INSERT INTO t(a) SELECT file FROM pragma_database_list", "differs between nodes"),
-        ("ATTACH ':memory:' AS other", "no other database"),
+        ("ATTACH ':memory:' AS other", "attached databases"),
         ("CREATE TEMP TABLE x(a)", "not replicated"),
         ("CREATE VIRTUAL TABLE x USING dbstat", "page layout"),
-        ("PRAGMA cache_size = 5", "can't be replicated"),
-        ("PRAGMA integrity_check", "read it outside of a transaction that writes"),
-        ("COMMIT", "can't begin or end a transaction"),
-        ("SAVEPOINT x", "can't begin or end a transaction"),
-        ("INSERT INTO t(a) SELECT block FROM words_data", "depends on where transactions ended"),
+        ("PRAGMA cache_size = 5", "cannot be replicated"),
+        ("PRAGMA integrity_check", "outside a write transaction"),
+        ("COMMIT", "transaction control"),
+        ("SAVEPOINT x", "transaction control"),
+        ("INSERT INTO t(a) SELECT block FROM words_data", "internal layout"),
         (
             "INSERT INTO t(a) SELECT block FROM words_data NATURAL FULL JOIN (SELECT 1 AS block)",
-            "words_data depends on where transactions ended",
+            "cannot use words_data",
         ),
     ],
 )
-def test_a_refusal_says_why(bench: Any, sql: str, words: str) -> None:
-    bench.script(*SCHEMA)
-    answer = bench.sql(sql)
-    assert isinstance(answer, Failed)
-    assert answer.error_code is ErrorCode.NONDETERMINISTIC
-    assert words in answer.message
+def test_rejection_gives_reason(harness: Any, sql: str, words: str) -> None:
+    harness.script(*SCHEMA)
+    result = harness.sql(sql)
+    assert isinstance(result, Failed)
+    assert result.error_code is ErrorCode.NONDETERMINISTIC
+    assert words in result.message
 
 
-def test_what_a_view_or_a_trigger_hides_is_refused_too(bench: Any) -> None:
-    bench.script(
+def test_rejects_access_through_view_or_trigger(harness: Any) -> None:
+    harness.script(
         "CREATE TABLE t(a, b)",
         "CREATE VIEW names AS SELECT b AS name FROM t",
         "CREATE VIEW places AS SELECT rootpage FROM sqlite_schema",
         "CREATE TRIGGER x AFTER DELETE ON t BEGIN"
         " INSERT INTO t(a) SELECT rootpage FROM places; END",
     )
-    assert not isinstance(bench.sql("INSERT INTO t(a) SELECT name FROM names"), Failed)
+    assert not isinstance(harness.sql("INSERT INTO t(a) SELECT name FROM names"), Failed)
     for hidden in ("INSERT INTO t(a) SELECT rootpage FROM places", "DELETE FROM t"):
-        assert "page numbers" in bench.sql(hidden).message
+        assert "page numbers" in harness.sql(hidden).message
 
 
-def test_the_guard_notices_what_decides_how_a_statement_is_run() -> None:
-    insert = watched("INSERT INTO t(a) VALUES (last_insert_rowid())")
+def test_observes_statement_properties() -> None:
+    insert = observe("INSERT INTO t(a) VALUES (last_insert_rowid())")
     assert (insert.target, insert.uses_counters, insert.changes_schema) == ("t", True, False)
-    create = watched("CREATE TABLE u(a)")
+    create = observe("CREATE TABLE u(a)")
     assert (create.changes_schema, create.restructures) == (True, False)
-    drop = watched("DROP VIEW seen")
+    drop = observe("DROP VIEW seen")
     assert (drop.changes_schema, drop.restructures) == (True, True)
 
 
-def test_what_was_seen_of_one_statement_is_not_remembered_of_the_next() -> None:
-    authorizer = watched("DROP VIEW seen")
+def test_start_resets_observations() -> None:
+    authorizer = observe("DROP VIEW seen")
     authorizer.start()
     assert (authorizer.changes_schema, authorizer.restructures, authorizer.target) == (
         False,
         False,
         None,
     )
-    assert authorizer.refusal is None
+    assert authorizer.rejection is None
 
 
-def test_a_trusted_statement_is_asked_nothing() -> None:
+def test_allows_internal_statements() -> None:
     authorizer = Authorizer()
-    assert authorizer.internal, "the machine's own statements make the tables"
+    assert authorizer.internal, "internal statements run first, to create the system tables"
     attach = (apsw.SQLITE_ATTACH, "other.db", None, None, None)
     assert authorizer.writing(*attach) == apsw.SQLITE_OK
     authorizer.internal = False
     assert authorizer.writing(*attach) == apsw.SQLITE_DENY
 
 
-def test_a_vacuum_may_attach_its_own_database_and_no_named_one() -> None:
+def test_vacuum_may_attach_only_its_temporary_database() -> None:
     authorizer = Authorizer()
     authorizer.internal, authorizer.vacuuming = False, True
     assert authorizer.writing(apsw.SQLITE_ATTACH, "", None, None, None) == apsw.SQLITE_OK
@@ -119,12 +118,12 @@ def test_a_vacuum_may_attach_its_own_database_and_no_named_one() -> None:
         "PRAGMA query_only = OFF",
     ],
 )
-def test_a_reader_is_kept_from_what_is_not_the_clients(sql: str) -> None:
+def test_reader_denies_system_tables_and_side_effects(sql: str) -> None:
     connection = apsw.Connection(":memory:")
     connection.execute("CREATE TABLE t(a)")
     connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
     connection.execute("CREATE TABLE sqlite_raftsql_facts(name)")
-    connection.authorizer = lambda action, first, second, schema, _: verdict_in_query(
+    connection.authorizer = lambda action, first, second, schema, _: authorize_query(
         action, first or "", second, schema
     )
     assert connection.execute("SELECT name, rootpage FROM sqlite_schema").fetchall()
@@ -132,7 +131,7 @@ def test_a_reader_is_kept_from_what_is_not_the_clients(sql: str) -> None:
         connection.execute(sql)
 
 
-# `bench` does not run the validator, so these tests show what happens if sqlglot cannot parse a
+# `harness` does not run the validator, so these tests show what happens if sqlglot cannot parse a
 # statement.
 
 HIDING_PLACES = [
@@ -157,13 +156,13 @@ HIDING_PLACES = [
 
 
 @pytest.mark.parametrize("script", HIDING_PLACES, ids=lambda script: script[0])
-def test_backstop_rejects_function(bench: Any, script: tuple[str, ...]) -> None:
-    bench.sql("CREATE TABLE t(a, b)")
-    for name in sorted(REFUSED_FUNCTIONS):
+def test_backstop_rejects_function(harness: Any, script: tuple[str, ...]) -> None:
+    harness.sql("CREATE TABLE t(a, b)")
+    for name in sorted(REJECTED_FUNCTIONS):
         for arguments in ("", "1", "1, 'a'"):
             call = f"{name}({arguments})"
-            assert isinstance(bench.script(*(sql.format(call) for sql in script)), Failed), call
-    assert isinstance(bench.script(*(sql.format("abs(1)") for sql in script)), Done)
+            assert isinstance(harness.script(*(sql.format(call) for sql in script)), Failed), call
+    assert isinstance(harness.script(*(sql.format("abs(1)") for sql in script)), Done)
 
 
 @pytest.mark.parametrize(
@@ -176,13 +175,13 @@ def test_backstop_rejects_function(bench: Any, script: tuple[str, ...]) -> None:
         "SELECT 1 FROM (SELECT 1 AS page_count) NATURAL JOIN pragma_page_count",
     ],
 )
-def test_backstop_rejects_table(bench: Any, query: str) -> None:
-    bench.script("CREATE TABLE t(a)", "CREATE TABLE pages(rootpage)")
+def test_backstop_rejects_table(harness: Any, query: str) -> None:
+    harness.script("CREATE TABLE t(a)", "CREATE TABLE pages(rootpage)")
     for script in (
         [f"INSERT INTO t {query}"],
         [f"CREATE VIEW v AS {query}", "INSERT INTO t SELECT 1 FROM v"],
         [f"CREATE TRIGGER g DELETE ON t BEGIN INSERT INTO t {query}; END", "DELETE FROM t"],
     ):
-        failed = bench.script(*script)
+        failed = harness.script(*script)
         assert isinstance(failed, Failed), script
         assert failed.error_code is ErrorCode.NONDETERMINISTIC

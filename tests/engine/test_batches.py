@@ -1,4 +1,4 @@
-"""Commands that share a batch have the same results as each of them in a batch of its own."""
+"""Commands have the same results whether they are applied in one batch or one at a time."""
 
 from __future__ import annotations
 
@@ -38,25 +38,25 @@ def log() -> Log:
     return log
 
 
-def answers_of(folder: Path, entries: Sequence[Entry], cuts: Sequence[int]) -> list[Any]:
-    """Apply in parts that end at the cuts; answers, contents, and what sessions keep."""
-    machine = StateMachine.open(folder / "a.db")
-    answers: list[bytes | None] = []
+def apply_in_batches(directory: Path, entries: Sequence[Entry], cuts: Sequence[int]) -> list[Any]:
+    """Apply entries in batches that end at `cuts`. Return the results and the final state."""
+    machine = StateMachine.open(directory / "a.db")
+    results: list[bytes | None] = []
     for start, stop in zip([0, *cuts], [*cuts, len(entries)], strict=True):
-        answers += machine.apply(entries[start:stop])
+        results += machine.apply(entries[start:stop])
     kept, membership = machine.sessions.contents(), machine.membership
     machine.close()
-    return [answers, dump(folder / "a.db"), kept, membership]
+    return [results, dump(directory / "a.db"), kept, membership]
 
 
-def same(tmp_path: Path, log: Log) -> list[Any]:
-    """Check that one batch comes to the same as a batch for each; the answers."""
+def check_batching(tmp_path: Path, log: Log) -> list[Any]:
+    """Check that batching does not change the outcome, and return the results."""
     (tmp_path / "alone").mkdir()
     (tmp_path / "together").mkdir()
-    alone = answers_of(tmp_path / "alone", log.entries, range(1, len(log.entries)))
-    together = answers_of(tmp_path / "together", log.entries, [3])
+    alone = apply_in_batches(tmp_path / "alone", log.entries, range(1, len(log.entries)))
+    together = apply_in_batches(tmp_path / "together", log.entries, [3])
     assert together == alone
-    return [None if a is None else commands.decode_answer(a) for a in together[0]]
+    return [None if a is None else commands.decode_result(a) for a in together[0]]
 
 
 def repeated(log: Log, sql: str, rows: Sequence[commands.Parameters], **header: Any) -> None:
@@ -64,10 +64,10 @@ def repeated(log: Log, sql: str, rows: Sequence[commands.Parameters], **header: 
         log.sql(sql, row, **header)
 
 
-def test_a_batch_answers_each_command_as_if_it_were_alone(tmp_path: Path, log: Log) -> None:
+def test_batch_returns_result_of_each_command(tmp_path: Path, log: Log) -> None:
     repeated(log, INSERT, [[f"v{n}"] for n in range(50)])
-    answers = same(tmp_path, log)
-    assert answers[3:] == [Done(1, n) for n in range(1, 51)]
+    results = check_batching(tmp_path, log)
+    assert results[3:] == [Done(1, n) for n in range(1, 51)]
 
 
 @pytest.mark.parametrize(
@@ -97,85 +97,95 @@ def test_a_batch_answers_each_command_as_if_it_were_alone(tmp_path: Path, log: L
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_rows_of_every_kind_come_to_the_same(
+def test_batching_does_not_change_results(
     tmp_path: Path, log: Log, sql: str, rows: list[Any]
 ) -> None:
     repeated(log, KEYED, [[n, -n] for n in (1000, 1001, 1002)])
     repeated(log, sql, [rows[0]] * 3)
     repeated(log, sql, rows + rows)
-    same(tmp_path, log)
+    check_batching(tmp_path, log)
 
 
-def test_each_command_has_its_own_clock_and_random_numbers(tmp_path: Path, log: Log) -> None:
+def test_each_command_has_own_clock_and_seed(tmp_path: Path, log: Log) -> None:
     for n, clock_ms in enumerate([10_000, 10_000, 20_000, 15_000, 30_001, 30_002], start=1):
         log.sql(INSERT, [n], clock_ms=clock_ms + 1_800_000_000_000, seed=n)
-    same(tmp_path, log)
+    check_batching(tmp_path, log)
     rows = dump(tmp_path / "together" / "a.db")["t"]
-    moments = [row[3][1][-7:-1] for row in rows]
-    assert moments == ["10.000", "10.000", "20.000", "20.000", "30.001", "30.002"]
+    timestamps = [row[3][1][-7:-1] for row in rows]
+    assert timestamps == ["10.000", "10.000", "20.000", "20.000", "30.001", "30.002"]
     assert len({row[4] for row in rows}) == 6
 
 
-def test_deferred_keys_are_looked_at_after_each(tmp_path: Path, log: Log) -> None:
+def test_deferred_keys_are_checked_after_each_command(tmp_path: Path, log: Log) -> None:
     deferred = Settings.FOREIGN_KEYS | Settings.DEFER_FOREIGN_KEYS
     log.sql("INSERT INTO p VALUES (1)")
     repeated(log, "INSERT INTO c VALUES (?)", [[1]] * 5)
     repeated(log, "INSERT INTO c VALUES (?)", [[1], [2], [1], [2]], settings=deferred)
     repeated(log, "INSERT INTO c VALUES (?)", [[1], [2], [1]])
-    answers = same(tmp_path, log)
-    failed = [place for place, answer in enumerate(answers) if isinstance(answer, Failed)]
+    results = check_batching(tmp_path, log)
+    failed = [index for index, result in enumerate(results) if isinstance(result, Failed)]
     assert failed == [10, 12, 14]
 
 
-def test_a_runaway_is_ended_and_takes_no_rows_of_others(tmp_path: Path, log: Log) -> None:
+def test_timed_out_command_does_not_affect_batch(tmp_path: Path, log: Log) -> None:
     rows = [[n] for n in (*range(8), 10**9, *range(8), 10**9, *range(8))]
     log.sql("INSERT INTO w VALUES (1, 1)")
     repeated(log, f"UPDATE w SET b = ({COUNT} SELECT count(*) FROM x)", rows, checks=200)
-    answers = same(tmp_path, log)
-    assert [a for a in answers[3:] if isinstance(a, Failed)] == [TIMED_OUT] * 2
-    assert answers[-1] == Done(1, 0)
+    results = check_batching(tmp_path, log)
+    assert [a for a in results[3:] if isinstance(a, Failed)] == [TIMED_OUT] * 2
+    assert results[-1] == Done(1, 0)
 
 
-def test_a_row_number_that_may_not_be_ends_in_a_refusal(tmp_path: Path, log: Log) -> None:
+def test_rejects_largest_rowid_in_batch(tmp_path: Path, log: Log) -> None:
     repeated(log, KEYED, [[n, n] for n in (1, 2, 3, 4, 2**63 - 1, 5, 2**63 - 2, 6)])
     repeated(log, INSERT, [[n] for n in "abcdef"])
-    answers = same(tmp_path, log)
-    assert answers[7].error_code is ErrorCode.NONDETERMINISTIC
-    assert answers[9] == Done(1, 2**63 - 2)
+    results = check_batching(tmp_path, log)
+    assert results[7].error_code is ErrorCode.NONDETERMINISTIC
+    assert results[9] == Done(1, 2**63 - 2)
 
 
-def test_sessions_are_asked_in_the_middle_of_a_batch(tmp_path: Path, log: Log) -> None:
-    asked = [(2, 1), (2, 2), (2, 3), (2, 4), (3, 1), (2, 5), (2, 4), (2, 6), (9, 1), (2, 7), (0, 0)]
-    for value, (session, sequence) in enumerate(asked):
+def test_deduplicates_retries_within_batch(tmp_path: Path, log: Log) -> None:
+    writes = [
+        (2, 1),
+        (2, 2),
+        (2, 3),
+        (2, 4),
+        (3, 1),
+        (2, 5),
+        (2, 4),
+        (2, 6),
+        (9, 1),
+        (2, 7),
+        (0, 0),
+    ]
+    for value, (session, sequence) in enumerate(writes):
         log.sql(INSERT, [value], session=session, sequence=sequence)
     repeated(log, INSERT, [["x"], ["x"]], session=3, sequence=7, acknowledged=3)
     repeated(log, INSERT, [["y"], ["y"]], session=3, sequence=3)
     log.sql(INSERT, ["z"], session=3, sequence=8, acknowledged=99)
     repeated(log, INSERT, [["w"]] * 3, session=3, sequence=6)
-    answers = same(tmp_path, log)
-    assert answers[9] == answers[6]
-    assert answers[11].error_code is ErrorCode.SESSION_UNKNOWN
-    assert answers[14] == answers[15] == Done(1, 10)
-    assert [a.error_code for a in answers[-3:]] == [ErrorCode.SEQUENCE_FORGOTTEN] * 3
+    results = check_batching(tmp_path, log)
+    assert results[9] == results[6]
+    assert results[11].error_code is ErrorCode.SESSION_UNKNOWN
+    assert results[14] == results[15] == Done(1, 10)
+    assert [a.error_code for a in results[-3:]] == [ErrorCode.SEQUENCE_ACKNOWLEDGED] * 3
 
 
-def test_a_crowded_session_is_told_so_in_a_batch(
+def test_enforces_unacknowledged_limit_within_batch(
     tmp_path: Path, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftsql.engine.sessions.OUTSTANDING_MAX", 6)
+    monkeypatch.setattr("raftsql.engine.sessions.MAX_UNACKNOWLEDGED", 6)
     for n in range(1, 10):
         log.sql(INSERT, [n], session=2, sequence=n)
     for n in range(10, 25):
         log.sql(INSERT, [n], session=3, sequence=n, acknowledged=n - 1)
-    answers = same(tmp_path, log)
-    refused = [place for place, answer in enumerate(answers) if isinstance(answer, Failed)]
-    assert refused == [9, 10, 11]
-    assert answers[9].error_code is ErrorCode.SESSIONS_FULL
+    results = check_batching(tmp_path, log)
+    rejected = [index for index, result in enumerate(results) if isinstance(result, Failed)]
+    assert rejected == [9, 10, 11]
+    assert results[9].error_code is ErrorCode.TOO_MANY_SESSIONS
 
 
-def test_entries_that_are_no_commands_and_other_settings_between_like_commands(
-    tmp_path: Path, log: Log
-) -> None:
+def test_batch_mixes_entry_kinds_and_settings(tmp_path: Path, log: Log) -> None:
     repeated(log, INSERT, [[n] for n in range(5)])
     log.plain(EntryKind.NOOP)
     repeated(log, INSERT, [[n] for n in range(5, 8)])
@@ -186,17 +196,15 @@ def test_entries_that_are_no_commands_and_other_settings_between_like_commands(
     log.many(INSERT, [[18], [19]])
     log.script("CREATE TABLE late(a)")
     repeated(log, INSERT, [[n] for n in range(20, 25)])
-    answers = same(tmp_path, log)
-    assert sum(isinstance(answer, Done) for answer in answers) == 26
+    results = check_batching(tmp_path, log)
+    assert sum(isinstance(result, Done) for result in results) == 26
 
 
 def packed(sql: bytes, rest: bytes) -> bytes:
     return b"\x92" + sql + rest
 
 
-def test_bodies_that_are_malformed_or_packed_otherwise_between_like_commands(
-    tmp_path: Path, log: Log
-) -> None:
+def test_batch_handles_malformed_and_noncanonical_bodies(tmp_path: Path, log: Log) -> None:
     text = msgspec.msgpack.encode(INSERT)
     longer = b"\xdb" + len(INSERT).to_bytes(4, "big") + INSERT.encode()
     bodies = [
@@ -214,15 +222,15 @@ def test_bodies_that_are_malformed_or_packed_otherwise_between_like_commands(
     for number, body in enumerate(bodies):
         log.write(msgspec.Raw(body))
         repeated(log, INSERT, [[f"{number}.{n}"] for n in range(3)])
-    answers = same(tmp_path, log)
-    malformed = [a for a in answers if isinstance(a, Failed) and "malformed" in a.message]
+    results = check_batching(tmp_path, log)
+    malformed = [a for a in results if isinstance(a, Failed) and "malformed" in a.message]
     assert len(malformed) == 6
 
 
-def test_a_gap_in_a_batch_is_a_broken_invariant(tmp_path: Path, log: Log) -> None:
+def test_gap_in_batch_fails_assertion(tmp_path: Path, log: Log) -> None:
     repeated(log, INSERT, [[n] for n in range(9)])
     machine = StateMachine.open(tmp_path / "a.db")
-    with pytest.raises(AssertionError, match="can't follow"):
+    with pytest.raises(AssertionError, match="cannot follow"):
         machine.apply([*log.entries[:9], *log.entries[10:]])
 
 
@@ -241,17 +249,21 @@ run = st.tuples(
 
 @pytest.mark.long
 @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
-@given(made=st.lists(run, max_size=8), floors=st.booleans())
-def test_made_up_batches_come_to_the_same(
-    tmp_path_factory: pytest.TempPathFactory, made: list[Any], floors: bool
+@given(runs=st.lists(run, max_size=8), acknowledges=st.booleans())
+def test_batching_does_not_change_generated_workload(
+    tmp_path_factory: pytest.TempPathFactory, runs: list[Any], acknowledges: bool
 ) -> None:
     log = Log()
     log.script(*TABLES)
     log.open_session(b"one")
     log.open_session(b"two")
-    for sql, values, session in made:
+    for sql, values, session in runs:
         for value in values:
             log.sql(
-                sql, [value], session=session, sequence=value + 1, acknowledged=value // 2 * floors
+                sql,
+                [value],
+                session=session,
+                sequence=value + 1,
+                acknowledged=value // 2 * acknowledges,
             )
-    same(tmp_path_factory.mktemp("made"), log)
+    check_batching(tmp_path_factory.mktemp("made"), log)

@@ -13,7 +13,7 @@ from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.reader import Reader
 from raftsql.sql.allowlist import LOCAL_FUNCTIONS
 from raftsql.sql.commands import ZERO_COUNTERS
-from tests.engine.conftest import Bench
+from tests.engine.conftest import Harness
 
 ARGUMENTS = (
     "NULL", "''", "'a'", "'éaé'", "' 12x'", "'1e3'", "'41'", "char(0, 97)", "0", "-3", "41", "2.9",
@@ -25,8 +25,8 @@ NONDETERMINISTIC = {"random": "typeof({0})", "randomblob": "typeof({0}), length(
 
 
 @pytest.fixture
-def reader(bench: Bench) -> Iterator[Reader]:
-    with closing(Reader(bench.path)) as opened:
+def reader(harness: Harness) -> Iterator[Reader]:
+    with closing(Reader(harness.path)) as opened:
         yield opened
 
 
@@ -38,14 +38,14 @@ def stock() -> Iterator[apsw.Connection]:
 
 @pytest.fixture(params=ConnectionKind, ids=lambda kind: kind.value)
 def connection(
-    request: pytest.FixtureRequest, bench: Bench, reader: Reader
+    request: pytest.FixtureRequest, harness: Harness, reader: Reader
 ) -> Iterator[apsw.Connection]:
-    """Each kind of connection that a node opens, without the checks for clients' statements."""
-    bench.machine.statements.counters.load(ZERO_COUNTERS)
+    """Yield each kind of connection that a node opens, without the checks for clients."""
+    harness.machine.statements.counters.load(ZERO_COUNTERS)
     reader.connection.authorizer = reader.connection.exec_trace = None
-    with closing(open_connection(bench.path, ConnectionKind.SERVICE)) as service:
+    with closing(open_connection(harness.path, ConnectionKind.SERVICE)) as service:
         yield {
-            ConnectionKind.WRITER: bench.machine.connection,
+            ConnectionKind.WRITER: harness.machine.connection,
             ConnectionKind.READER: reader.connection,
             ConnectionKind.SERVICE: service,
         }[request.param]
@@ -83,13 +83,13 @@ def test_overridden_functions_match_stock_sqlite(
         for arguments in chain.from_iterable(product(ARGUMENTS, repeat=n) for n in counts):
             call = f"{name}({', '.join(arguments)})"
             sql = "SELECT " + NONDETERMINISTIC.get(name, "{0}").format(call)
-            # The writer rejects functions whose results depend on the node's build of SQLite.
+            # The writer connection rejects functions whose results depend on the build of SQLite.
             expected = apsw.SQLError if name.upper() in LOCAL_FUNCTIONS else outcome(stock, sql)
             assert outcome(connection, sql) == expected, sql
 
 
-def test_string_functions_preserve_binary_data(bench: Bench) -> None:
-    bench.script("CREATE TABLE t(b)", "INSERT INTO t VALUES (x'ff41fe')")
-    bench.sql("UPDATE t SET b = CAST(replace(b, x'41', x'42') AS BLOB)")
-    found = bench.rows("SELECT b, hex(trim(b, x'ff')), instr(b, CAST(x'fe' AS TEXT)) FROM t")
-    assert found == [(b"\xffB\xfe", "42FE", 3)]
+def test_string_functions_preserve_binary_data(harness: Harness) -> None:
+    harness.script("CREATE TABLE t(b)", "INSERT INTO t VALUES (x'ff41fe')")
+    harness.sql("UPDATE t SET b = CAST(replace(b, x'41', x'42') AS BLOB)")
+    actual = harness.rows("SELECT b, hex(trim(b, x'ff')), instr(b, CAST(x'fe' AS TEXT)) FROM t")
+    assert actual == [(b"\xffB\xfe", "42FE", 3)]

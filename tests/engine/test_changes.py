@@ -1,4 +1,4 @@
-"""The changes of each entry: the same on every node, whichever way they came about."""
+"""Recording the change feed: every node stores the same changes for each entry."""
 
 from __future__ import annotations
 
@@ -13,171 +13,177 @@ import pytest
 from raftsql.engine import changes
 from raftsql.engine.apply import StateMachine
 from raftsql.sql.commands import CommandKind, Done, Failed, Settings, Statement
-from tests.engine.conftest import Bench, rows
+from tests.engine.conftest import Harness, rows
 from tests.engine.test_transaction import Pair
 
 ON = Settings.FOREIGN_KEYS
 
 
-def kept(path: Path) -> dict[int, list[Any]]:
-    """The changes that a database keeps, by the index of their entry."""
-    found = rows(path, "SELECT log_index, content FROM sqlite_raftsql_history ORDER BY log_index")
-    return {index: msgspec.msgpack.decode(packed) for index, packed in found}
+def retained(path: Path) -> dict[int, list[Any]]:
+    """Return the changes that a database retains, keyed by log index."""
+    recorded = rows(
+        path, "SELECT log_index, content FROM sqlite_raftsql_history ORDER BY log_index"
+    )
+    return {index: msgspec.msgpack.decode(packed) for index, packed in recorded}
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Iterator[Bench]:
-    bench = Bench(tmp_path / "a.db")
-    bench.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, a UNIQUE, b REAL)")
-    bench.apply(bench.log.append(CommandKind.WATCH, None))
-    yield bench
-    bench.machine.close()
+def harness(tmp_path: Path) -> Iterator[Harness]:
+    harness = Harness(tmp_path / "a.db")
+    harness.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, a UNIQUE, b REAL)")
+    harness.apply(harness.log.append(CommandKind.WATCH, None))
+    yield harness
+    harness.machine.close()
 
 
-def newest(bench: Bench) -> list[Any]:
-    index, found = list(kept(bench.path).items())[-1]
-    return found if index == len(bench.log.entries) else []
+def newest(harness: Harness) -> list[Any]:
+    index, recorded = list(retained(harness.path).items())[-1]
+    return recorded if index == len(harness.log.entries) else []
 
 
-def test_nothing_is_recorded_while_no_client_watches(tmp_path: Path) -> None:
-    bench = Bench(tmp_path / "a.db")
-    bench.sql("CREATE TABLE t(a)")
-    bench.sql("INSERT INTO t VALUES (1)")
-    assert kept(bench.path) == {}
-    bench.machine.close()
+def test_records_nothing_without_watch(tmp_path: Path) -> None:
+    harness = Harness(tmp_path / "a.db")
+    harness.sql("CREATE TABLE t(a)")
+    harness.sql("INSERT INTO t VALUES (1)")
+    assert retained(harness.path) == {}
+    harness.machine.close()
 
 
-def test_a_row_is_told_with_its_columns_before_and_after(bench: Bench) -> None:
-    bench.sql("INSERT INTO t VALUES (1, 'x', 2)")
-    assert newest(bench) == [["insert", "t", None, {"id": 1, "a": "x", "b": 2.0}]]
-    bench.sql("UPDATE t SET id = 5, a = x'00'")
+def test_records_old_and_new_values(harness: Harness) -> None:
+    harness.sql("INSERT INTO t VALUES (1, 'x', 2)")
+    assert newest(harness) == [["insert", "t", None, {"id": 1, "a": "x", "b": 2.0}]]
+    harness.sql("UPDATE t SET id = 5, a = x'00'")
     old, new = {"id": 1, "a": "x", "b": 2.0}, {"id": 5, "a": b"\0", "b": 2.0}
-    assert newest(bench) == [["update", "t", old, new]]
-    bench.sql("DELETE FROM t")
-    assert newest(bench) == [["delete", "t", new, None]]
+    assert newest(harness) == [["update", "t", old, new]]
+    harness.sql("DELETE FROM t")
+    assert newest(harness) == [["delete", "t", new, None]]
 
 
-def test_what_triggers_keys_and_replace_change_is_told_too(bench: Bench) -> None:
-    bench.script(
+def test_records_changes_by_triggers_foreign_keys_and_replace(harness: Harness) -> None:
+    harness.script(
         "CREATE TABLE child(parent REFERENCES t ON DELETE CASCADE)",
         "CREATE TABLE log(what PRIMARY KEY) WITHOUT ROWID",
         "CREATE TRIGGER noted AFTER DELETE ON t BEGIN INSERT INTO log VALUES (old.a); END",
     )
-    bench.script("INSERT INTO t VALUES (1, 'x', 0)", "INSERT INTO child VALUES (1)")
-    bench.sql("DELETE FROM t WHERE id = 1")
-    assert [each[:2] for each in newest(bench)] == [
+    harness.script("INSERT INTO t VALUES (1, 'x', 0)", "INSERT INTO child VALUES (1)")
+    harness.sql("DELETE FROM t WHERE id = 1")
+    assert [change[:2] for change in newest(harness)] == [
         ["delete", "t"], ["delete", "child"], ["insert", "log"],
     ]  # fmt: skip
-    bench.sql("INSERT INTO t VALUES (1, 'x', 0)")
-    bench.sql("REPLACE INTO t VALUES (2, 'x', 0)")
-    assert [each[0] for each in newest(bench)] == ["delete", "insert"]
+    harness.sql("INSERT INTO t VALUES (1, 'x', 0)")
+    harness.sql("REPLACE INTO t VALUES (2, 'x', 0)")
+    assert [change[0] for change in newest(harness)] == ["delete", "insert"]
 
 
-def test_what_was_undone_is_not_told(bench: Bench) -> None:
-    bench.sql("INSERT INTO t(a) VALUES ('x')")
-    assert isinstance(bench.sql("INSERT INTO t(a) VALUES ('y'), ('x')"), Failed)
-    assert newest(bench) == []
-    assert isinstance(bench.script("INSERT INTO t(a) VALUES ('y')", "SELECT nothing"), Failed)
-    assert newest(bench) == []
-    assert isinstance(bench.sql("INSERT OR ROLLBACK INTO t(a) VALUES ('y'), ('x')"), Failed)
-    assert newest(bench) == []
-    assert isinstance(bench.many("INSERT INTO t(a) VALUES (?)", [["y"], ["x"]]), Failed)
-    assert newest(bench) == []
+def test_does_not_record_rolled_back_changes(harness: Harness) -> None:
+    harness.sql("INSERT INTO t(a) VALUES ('x')")
+    assert isinstance(harness.sql("INSERT INTO t(a) VALUES ('y'), ('x')"), Failed)
+    assert newest(harness) == []
+    assert isinstance(harness.script("INSERT INTO t(a) VALUES ('y')", "SELECT nothing"), Failed)
+    assert newest(harness) == []
+    assert isinstance(harness.sql("INSERT OR ROLLBACK INTO t(a) VALUES ('y'), ('x')"), Failed)
+    assert newest(harness) == []
+    assert isinstance(harness.many("INSERT INTO t(a) VALUES (?)", [["y"], ["x"]]), Failed)
+    assert newest(harness) == []
 
 
-def test_a_new_definition_of_a_table_is_told_in_its_place(bench: Bench) -> None:
-    bench.script("INSERT INTO t VALUES (1, 'x', 0)", "ALTER TABLE t DROP COLUMN b", "DELETE FROM t")
-    first, schema, last = newest(bench)
+def test_records_schema_changes_in_order(harness: Harness) -> None:
+    harness.script(
+        "INSERT INTO t VALUES (1, 'x', 0)", "ALTER TABLE t DROP COLUMN b", "DELETE FROM t"
+    )
+    first, schema, last = newest(harness)
     assert (first[0], last) == ("insert", ["delete", "t", {"id": 1, "a": "x"}, None])
     assert schema[:2] == ["schema", "t"]
     assert "b REAL" in schema[2]["sql"]
     assert "b REAL" not in schema[3]["sql"]
-    bench.sql("DROP TABLE t")
-    assert newest(bench) == [["schema", "t", schema[3], None]]
-    bench.sql("CREATE VIEW seen AS SELECT 1")
-    assert newest(bench) == []
+    harness.sql("DROP TABLE t")
+    assert newest(harness) == [["schema", "t", schema[3], None]]
+    harness.sql("CREATE VIEW seen AS SELECT 1")
+    assert newest(harness) == []
 
 
-def test_a_table_that_appears_with_rows_has_to_be_read(bench: Bench) -> None:
-    bench.sql("INSERT INTO t VALUES (1, 'x', 0)")
-    bench.sql("CREATE TABLE copied AS SELECT * FROM t")
-    assert newest(bench) == [["lost", "copied", changes.FILLED, None]]
-    bench.sql("ALTER TABLE t RENAME TO renamed")
-    assert [each[:2] for each in newest(bench)] == [["lost", "renamed"], ["schema", "t"]]
+def test_table_created_with_rows_is_marked_lost(harness: Harness) -> None:
+    harness.sql("INSERT INTO t VALUES (1, 'x', 0)")
+    harness.sql("CREATE TABLE copied AS SELECT * FROM t")
+    assert newest(harness) == [["lost", "copied", changes.CREATED_WITH_ROWS, None]]
+    harness.sql("ALTER TABLE t RENAME TO renamed")
+    assert [change[:2] for change in newest(harness)] == [["lost", "renamed"], ["schema", "t"]]
 
 
-def test_a_table_with_a_computed_column_that_is_not_stored_has_to_be_read(bench: Bench) -> None:
-    bench.sql("CREATE TABLE made(a, twice AS (a * 2), thrice AS (a * 3) STORED)")
-    assert bench.sql("INSERT INTO made VALUES (1)") == Done(1, 1)
-    assert newest(bench) == [["lost", "made", changes.COMPUTED, None]]
+def test_table_with_virtual_column_is_marked_lost(harness: Harness) -> None:
+    harness.sql("CREATE TABLE made(a, twice AS (a * 2), thrice AS (a * 3) STORED)")
+    assert harness.sql("INSERT INTO made VALUES (1)") == Done(1, 1)
+    assert newest(harness) == [["lost", "made", changes.HAS_VIRTUAL_COLUMN, None]]
 
 
-def test_a_transaction_with_too_many_changes_keeps_few_of_them(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+def test_oversized_entry_marks_table_lost(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changes, "ENTRY_BYTES_MAX", 1_000)
-    bench.script(
+    monkeypatch.setattr(changes, "MAX_ENTRY_BYTES", 1_000)
+    harness.script(
         "CREATE TABLE few(a)", "INSERT INTO few VALUES (1)",
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 500)"
         " INSERT INTO t(a) SELECT i FROM n",
     )  # fmt: skip
-    assert [each[:2] for each in newest(bench)] == [
+    assert [change[:2] for change in newest(harness)] == [
         ["schema", "few"], ["insert", "few"], ["lost", "t"],
     ]  # fmt: skip
-    bench.sql("INSERT INTO t(a) VALUES ('next')")
-    assert newest(bench)[0][0] == "insert"
+    harness.sql("INSERT INTO t(a) VALUES ('next')")
+    assert newest(harness)[0][0] == "insert"
 
 
-def test_the_oldest_changes_make_room(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(changes, "KEPT_BYTES_MAX", 1_000)
+def test_drops_oldest_changes_at_retention_limits(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "MAX_RETAINED_BYTES", 1_000)
     for number in range(100):
-        bench.sql("INSERT INTO t(a) VALUES (?)", [number])
-    held = kept(bench.path)
-    assert 10 < len(held) < 50
-    assert max(held) == len(bench.log.entries)
-    bench.log.clock_ms += changes.WATCHED_MS + 1
-    bench.sql("INSERT INTO t(a) VALUES ('late')")
-    assert list(kept(bench.path)) == [max(held), len(bench.log.entries)]
+        harness.sql("INSERT INTO t(a) VALUES (?)", [number])
+    history = retained(harness.path)
+    assert 10 < len(history) < 50
+    assert max(history) == len(harness.log.entries)
+    harness.log.clock_ms += changes.RETENTION_MS + 1
+    harness.sql("INSERT INTO t(a) VALUES ('late')")
+    assert list(retained(harness.path)) == [max(history), len(harness.log.entries)]
 
 
-def test_recording_ends_when_no_client_has_watched_for_long(bench: Bench) -> None:
-    bench.apply(bench.log.append(CommandKind.EXPIRE_SESSIONS, 0))
-    history = bench.machine.watched.history
-    bench.sql("INSERT INTO t(a) VALUES (1)")
-    assert newest(bench)
-    bench.log.clock_ms += changes.WATCHED_MS + 1
-    bench.apply(bench.log.append(CommandKind.EXPIRE_SESSIONS, 0))
-    assert bench.machine.watched.until_ms == 0
-    bench.sql("INSERT INTO t(a) VALUES (2)")
-    assert kept(bench.path) == {}
-    again = bench.log.append(CommandKind.WATCH, None)
-    bench.apply(again)
-    assert bench.machine.watched.history == history
-    assert kept(bench.path) == {again.index: []}
+def test_recording_stops_after_watch_expires(harness: Harness) -> None:
+    harness.apply(harness.log.append(CommandKind.EXPIRE_SESSIONS, 0))
+    history = harness.machine.watched.history
+    harness.sql("INSERT INTO t(a) VALUES (1)")
+    assert newest(harness)
+    harness.log.clock_ms += changes.RETENTION_MS + 1
+    harness.apply(harness.log.append(CommandKind.EXPIRE_SESSIONS, 0))
+    assert harness.machine.watched.until_ms == 0
+    harness.sql("INSERT INTO t(a) VALUES (2)")
+    assert retained(harness.path) == {}
+    again = harness.log.append(CommandKind.WATCH, None)
+    harness.apply(again)
+    assert harness.machine.watched.history == history
+    assert retained(harness.path) == {again.index: []}
 
 
-def test_changes_outlive_a_restart(bench: Bench) -> None:
-    bench.sql("INSERT INTO t(a) VALUES (1)")
-    before = kept(bench.path)
-    bench.reopen()
-    bench.sql("INSERT INTO t(a) VALUES (2)")
-    assert kept(bench.path) == before | {len(bench.log.entries): newest(bench)}
-    assert newest(bench)
+def test_changes_survive_restart(harness: Harness) -> None:
+    harness.sql("INSERT INTO t(a) VALUES (1)")
+    before = retained(harness.path)
+    harness.reopen()
+    harness.sql("INSERT INTO t(a) VALUES (2)")
+    assert retained(harness.path) == before | {len(harness.log.entries): newest(harness)}
+    assert newest(harness)
 
 
-def test_a_recovery_ends_the_history(bench: Bench) -> None:
-    bench.sql("INSERT INTO t(a) VALUES (1)")
-    before = bench.machine.watched
-    recovered = bench.log.append(CommandKind.RECOVERED, None)
-    bench.apply(recovered)
-    after = bench.machine.watched
+def test_recovery_starts_new_history(harness: Harness) -> None:
+    harness.sql("INSERT INTO t(a) VALUES (1)")
+    before = harness.machine.watched
+    recovered = harness.log.append(CommandKind.RECOVERED, None)
+    harness.apply(recovered)
+    after = harness.machine.watched
     assert (after.ended, after.until_ms) == (before.history, before.until_ms)
-    assert kept(bench.path) == {recovered.index: []}
-    bench.sql("INSERT INTO t(a) VALUES (2)")
-    assert [each[0] for each in newest(bench)] == ["insert"]
+    assert retained(harness.path) == {recovered.index: []}
+    harness.sql("INSERT INTO t(a) VALUES (2)")
+    assert [change[0] for change in newest(harness)] == ["insert"]
 
 
-def test_the_leader_records_a_transaction_as_the_followers_do(tmp_path: Path) -> None:
+def test_leader_and_follower_record_same_changes_for_transactions(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
     pair.both(pair.leader.log.append(CommandKind.WATCH, None))
     first = pair.leader.machine.begin_transaction(ON)
@@ -194,30 +200,30 @@ def test_the_leader_records_a_transaction_as_the_followers_do(tmp_path: Path) ->
     pair.run(third, "DELETE FROM t")
     two = pair.leader.log.commit(third)
     pair.both(one, two)
-    held = kept(pair.leader.path)
-    assert held == kept(tmp_path / "follower.db")
-    assert [[each[0] for each in found] for found in held.values()] == [
+    history = retained(pair.leader.path)
+    assert history == retained(tmp_path / "follower.db")
+    assert [[change[0] for change in recorded] for recorded in history.values()] == [
         [], ["insert", "insert"], ["update", "update"], ["delete", "delete"],
     ]  # fmt: skip
     pair.close()
 
 
-def test_changes_depend_on_the_log_and_not_on_what_was_applied_together(tmp_path: Path) -> None:
-    """And what they tell makes the same tables again."""
-    chance = random.Random(4)
-    bench = Bench(tmp_path / "one.db")
-    log = bench.log
+def test_recorded_changes_do_not_depend_on_batching(tmp_path: Path) -> None:
+    """Replaying the recorded changes must also reproduce the table."""
+    rng = random.Random(4)
+    harness = Harness(tmp_path / "one.db")
+    log = harness.log
     log.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, a UNIQUE, b)")
     log.append(CommandKind.WATCH, None)
     for number in range(400):
-        row = [chance.randrange(30), chance.randrange(30), number]
-        match chance.randrange(9):
+        row = [rng.randrange(30), rng.randrange(30), number]
+        match rng.randrange(9):
             case 0:
                 log.sql("DELETE FROM t WHERE a > ?", row[:1])
             case 1:
                 log.sql("REPLACE INTO t VALUES (?, ?, ?)", row)
             case 2:
-                log.many("INSERT INTO t VALUES (?, ?, ?)", [row, [chance.randrange(30), 1, 1]])
+                log.many("INSERT INTO t VALUES (?, ?, ?)", [row, [rng.randrange(30), 1, 1]])
             case 3:
                 log.sql("UPDATE t SET a = a + 1 WHERE id > ?", row[:1])
             case 4:
@@ -229,24 +235,24 @@ def test_changes_depend_on_the_log_and_not_on_what_was_applied_together(tmp_path
             case _:
                 log.sql("INSERT INTO t VALUES (?, ?, ?)", row)
     for entry in log.entries:
-        bench.machine.apply([entry])
+        harness.machine.apply([entry])
     other = StateMachine.open(tmp_path / "other.db")
-    left = log.entries[:]
-    while left:
-        size = chance.randrange(1, 40)
-        other.apply(left[:size])
-        del left[:size]
+    remaining = log.entries[:]
+    while remaining:
+        size = rng.randrange(1, 40)
+        other.apply(remaining[:size])
+        del remaining[:size]
     everything = "SELECT * FROM sqlite_raftsql_history"
     assert rows(tmp_path / "one.db", everything) == rows(tmp_path / "other.db", everything)
     copy: dict[int, Any] = {}
-    for found in kept(bench.path).values():
-        for _, _, old, new in found:
+    for recorded in retained(harness.path).values():
+        for _, _, old, new in recorded:
             if old is not None:
                 assert copy.pop(old["id"]) == old
             if new is not None:
                 assert new["id"] not in copy
                 copy[new["id"]] = new
-    assert [tuple(copy[key].values()) for key in sorted(copy)] == bench.rows("SELECT * FROM t")
+    assert [tuple(copy[key].values()) for key in sorted(copy)] == harness.rows("SELECT * FROM t")
     assert copy
     other.close()
-    bench.machine.close()
+    harness.machine.close()

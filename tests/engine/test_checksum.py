@@ -58,27 +58,27 @@ def database(path: Path, *more: str, batched: bool = False) -> apsw.Connection:
     return connection
 
 
-def summed(connection: apsw.Connection) -> checksum.Checksum:
+def compute_checksum(connection: apsw.Connection) -> checksum.Checksum:
     with connection:
         return checksum.compute(connection)
 
 
-def test_equal_databases_have_equal_sums(tmp_path: Path) -> None:
-    left = summed(database(tmp_path / "left"))
-    right = summed(database(tmp_path / "right"))
+def test_equal_databases_have_equal_checksums(tmp_path: Path) -> None:
+    left = compute_checksum(database(tmp_path / "left"))
+    right = compute_checksum(database(tmp_path / "right"))
     assert left == right
     assert left.total == right.total
     assert not checksum.compare(left, right)
 
 
-def test_a_virtual_table_with_the_name_of_anothers_own_table_is_not_summed(tmp_path: Path) -> None:
-    """It can't be read, and verify knew nothing of any node from then on."""
+def test_skips_virtual_table_named_like_shadow_table(tmp_path: Path) -> None:
+    """Reading this table fails, which must not make the whole checksum fail."""
     connection = database(
         tmp_path / "a",
         "CREATE VIRTUAL TABLE blind_content USING fts5vocab(nowhere, instance)",
         'CREATE VIRTUAL TABLE blind USING fts4(a, content="other")',
     )
-    assert "blind_content" not in summed(connection).tables
+    assert "blind_content" not in compute_checksum(connection).tables
 
 
 def test_page_layout_does_not_matter(tmp_path: Path) -> None:
@@ -90,17 +90,17 @@ def test_page_layout_does_not_matter(tmp_path: Path) -> None:
         right.execute(statement)
     right.execute("DROP TABLE junk")
     assert left.pragma("page_count") != right.pragma("page_count")
-    assert not checksum.compare(summed(left), summed(right))
+    assert not checksum.compare(compute_checksum(left), compute_checksum(right))
     right.execute("VACUUM")
-    assert not checksum.compare(summed(left), summed(right))
+    assert not checksum.compare(compute_checksum(left), compute_checksum(right))
 
 
-def test_how_many_entries_share_a_transaction_does_not_matter(tmp_path: Path) -> None:
+def test_batching_does_not_affect_checksum(tmp_path: Path) -> None:
     one_by_one = database(tmp_path / "left")
     together = database(tmp_path / "right", batched=True)
     segments = "SELECT * FROM words_data"
     assert one_by_one.execute(segments).fetchall() != together.execute(segments).fetchall()
-    assert not checksum.compare(summed(one_by_one), summed(together))
+    assert not checksum.compare(compute_checksum(one_by_one), compute_checksum(together))
 
 
 @pytest.mark.parametrize(
@@ -125,9 +125,9 @@ def test_how_many_entries_share_a_transaction_does_not_matter(tmp_path: Path) ->
         ("UPDATE older SET body = 'other' WHERE rowid = 1", "older_content"),
     ],
 )
-def test_one_different_value_is_found_in_its_table(tmp_path: Path, change: str, table: str) -> None:
-    left = summed(database(tmp_path / "left"))
-    right = summed(database(tmp_path / "right", change))
+def test_detects_different_value_in_table(tmp_path: Path, change: str, table: str) -> None:
+    left = compute_checksum(database(tmp_path / "left"))
+    right = compute_checksum(database(tmp_path / "right", change))
     difference = checksum.compare(left, right)
     assert table in difference.tables
     assert {name.split("_")[0] for name in difference.tables} == {table.split("_")[0]}
@@ -145,29 +145,29 @@ def test_one_different_value_is_found_in_its_table(tmp_path: Path, change: str, 
         "ALTER TABLE plain RENAME COLUMN a TO c",
     ],
 )
-def test_one_different_schema_object_is_found(tmp_path: Path, change: str) -> None:
-    left = summed(database(tmp_path / "left"))
-    right = summed(database(tmp_path / "right", change))
+def test_detects_different_schema_object(tmp_path: Path, change: str) -> None:
+    left = compute_checksum(database(tmp_path / "left"))
+    right = compute_checksum(database(tmp_path / "right", change))
     assert checksum.compare(left, right) == checksum.Difference(schema=True, tables=[])
     assert left.total != right.total
 
 
-def test_text_that_is_not_utf_8_counts_by_its_bytes(tmp_path: Path) -> None:
+def test_invalid_utf8_is_compared_by_bytes(tmp_path: Path) -> None:
     def one(name: str, data: str) -> checksum.Checksum:
-        return summed(database(tmp_path / name, f"INSERT INTO plain VALUES (9, {data})"))
+        return compute_checksum(database(tmp_path / name, f"INSERT INTO plain VALUES (9, {data})"))
 
-    sums = [
+    checksums = [
         one("a", "CAST(x'ff' AS TEXT)"),
         one("b", "CAST(x'fe' AS TEXT)"),
         one("c", "x'ff'"),
         one("d", "char(0xfffd)"),
         one("e", "CAST(x'ff' AS TEXT)"),
     ]
-    assert len({each.total for each in sums}) == 4
-    assert sums[0] == sums[4]
+    assert len({item.total for item in checksums}) == 4
+    assert checksums[0] == checksums[4]
 
 
-def test_the_clusters_own_tables_are_left_out(tmp_path: Path) -> None:
+def test_ignores_system_tables(tmp_path: Path) -> None:
     left = database(tmp_path / "left")
     right = database(tmp_path / "right")
     right.execute(
@@ -182,10 +182,10 @@ def test_the_clusters_own_tables_are_left_out(tmp_path: Path) -> None:
     right.close()
     right = apsw.Connection(str(tmp_path / "right"))
     assert right.execute("SELECT a FROM sqlite_raftsql_later").fetchall() == [(1,)]
-    assert not checksum.compare(summed(left), summed(right))
+    assert not checksum.compare(compute_checksum(left), compute_checksum(right))
 
 
-def test_a_big_table_takes_many_steps_and_can_be_left_between_two(tmp_path: Path) -> None:
+def test_large_table_is_hashed_in_interruptible_steps(tmp_path: Path) -> None:
     connection = database(tmp_path / "left")
     connection.execute(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 40)"
@@ -200,17 +200,17 @@ def test_a_big_table_takes_many_steps_and_can_be_left_between_two(tmp_path: Path
         assert checksum.compute(connection).tables["dense"].rows == 48
 
 
-def test_a_computed_column_that_cannot_be_computed_breaks_nothing(tmp_path: Path) -> None:
+def test_ignores_generated_column_that_fails(tmp_path: Path) -> None:
     connection = apsw.Connection(str(tmp_path / "one"))
     connection.execute("CREATE TABLE t (a); INSERT INTO t VALUES (-9223372036854775807 - 1)")
     connection.execute("ALTER TABLE t ADD COLUMN b AS (abs(a))")
     with pytest.raises(apsw.SQLError):
         connection.execute("SELECT b FROM t").fetchall()
-    assert summed(connection).tables["t"].rows == 1
+    assert compute_checksum(connection).tables["t"].rows == 1
 
 
 def machine(path: Path, *, together: bool) -> StateMachine:
-    """A machine that applied the same commands of one session, in one batch or one by one."""
+    """Return a state machine that has applied fixed commands, in one batch or one at a time."""
     machine = StateMachine.open(path)
     log = Log()
     log.open_session(b"nonce", 1000)
@@ -223,62 +223,67 @@ def machine(path: Path, *, together: bool) -> StateMachine:
     return machine
 
 
-def test_nodes_that_batch_differently_agree_on_sessions_too(tmp_path: Path) -> None:
-    sums = []
+def test_batching_does_not_affect_session_checksum(tmp_path: Path) -> None:
+    checksums = []
     for together in (True, False):
         path = tmp_path / f"together {together}"
         running = machine(path, together=together)
         positions: list[Position] = []
-        sums.append(checksum.checksum_file(path, positions.append, cluster=True))
+        checksums.append(checksum.checksum_file(path, positions.append, cluster=True))
         assert positions == [running.applied]
         running.close()
-    assert not checksum.compare(*sums)
-    assert "sqlite_raftsql_sessions" in sums[0].tables
+    assert not checksum.compare(*checksums)
+    assert "sqlite_raftsql_sessions" in checksums[0].tables
 
 
-def test_a_difference_in_what_the_cluster_keeps_is_found(tmp_path: Path) -> None:
-    sums = []
+def test_detects_difference_in_cluster_state(tmp_path: Path) -> None:
+    checksums = []
     for name in ("left", "right"):
         machine(tmp_path / name, together=True).close()
         if name == "right":
             connection = open_connection(tmp_path / name, ConnectionKind.WRITER)
-            connection.execute(system_tables.KEEP_SESSION, (1, b"nonce", 999, 1000))
-            system_tables.keep_fact(connection, "more", b"")
+            connection.execute(system_tables.UPSERT_SESSION, (1, b"nonce", 999, 1000))
+            system_tables.set_fact(connection, "more", b"")
             connection.close()
-        sums.append(checksum.checksum_file(tmp_path / name, cluster=True))
-    assert checksum.compare(*sums).tables == ["sqlite_raftsql_facts", "sqlite_raftsql_sessions"]
+        checksums.append(checksum.checksum_file(tmp_path / name, cluster=True))
+    assert checksum.compare(*checksums).tables == [
+        "sqlite_raftsql_facts",
+        "sqlite_raftsql_sessions",
+    ]
 
 
-def test_a_sum_is_of_the_moment_it_was_begun(tmp_path: Path) -> None:
+def test_checksum_reflects_state_at_start(tmp_path: Path) -> None:
     connection = database(tmp_path / "left")
     connection.pragma("journal_mode", "wal")
     system_tables.create(connection)
-    before = summed(connection)
+    before = compute_checksum(connection)
 
     def change(_: Position) -> None:
         connection.execute("DELETE FROM plain; DROP TABLE dense")
 
-    found = checksum.checksum_file(tmp_path / "left", change)
-    assert not checksum.compare(found, before)
-    assert checksum.compare(summed(connection), before)
+    actual = checksum.checksum_file(tmp_path / "left", change)
+    assert not checksum.compare(actual, before)
+    assert checksum.compare(compute_checksum(connection), before)
 
 
-def test_a_sum_that_is_left_holds_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aborted_checksum_releases_read_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     connection = database(tmp_path / "left")
     connection.pragma("journal_mode", "wal")
     system_tables.create(connection)
 
-    def leave() -> None:
+    def abort() -> None:
         raise KeyError("left")
 
     monkeypatch.setattr(checksum, "STEP_BYTES", 1)
     with pytest.raises(KeyError, match="left"):
-        checksum.checksum_file(tmp_path / "left", between=leave)
+        checksum.checksum_file(tmp_path / "left", on_step=abort)
     connection.execute("DELETE FROM plain")
     assert connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE) == (0, 0)
 
 
-def test_a_checksum_survives_its_journey(tmp_path: Path) -> None:
-    taken = summed(database(tmp_path / "left"))
+def test_checksum_round_trips_through_msgpack(tmp_path: Path) -> None:
+    taken = compute_checksum(database(tmp_path / "left"))
     packed = msgspec.msgpack.encode(taken)
     assert msgspec.msgpack.decode(packed, type=checksum.Checksum) == taken

@@ -9,23 +9,23 @@ import pytest
 
 from raftsql.engine import system_tables
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.restore import sibling_path
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Position
 from raftsql.replica.compaction import Compactor
-from tests.engine.conftest import keep_position
-from tests.engine.power import PowerDisk, PowerVFS
+from tests.engine.conftest import store_position
+from tests.engine.power_loss import PowerDisk, PowerVFS
 from tests.marks import sample
 from tests.readers import Readers
 
 
 class Node:
-    """A database on a disk that can lose power, and a writer that applies entries to it."""
+    """A database on a disk that can lose power, and a connection that writes entries to it."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.vfs = PowerVFS()
-        self.path = folder / "database"
+        self.path = directory / "database"
         self.writer = open_connection(self.path, ConnectionKind.WRITER, vfs=self.vfs.vfs_name)
         system_tables.create(self.writer)
         self.writer.execute("CREATE TABLE t (log_index INTEGER PRIMARY KEY, pad)")
@@ -37,7 +37,7 @@ class Node:
             self.applied += 1
             with self.writer:
                 self.writer.execute("INSERT INTO t VALUES (?, randomblob(?))", (self.applied, pad))
-                keep_position(self.writer, self.applied, 1, 0)
+                store_position(self.writer, self.applied, 1, 0)
 
 
 @pytest.fixture
@@ -49,10 +49,10 @@ def node(tmp_path: Path) -> Iterator[Node]:
     node.writer.close()
 
 
-def survivor(node: Node, folder: Path, seed: int) -> int:
-    """Cut the power, open what is left, check it, and say what is applied there."""
-    node.vfs.cut(folder, random.Random(seed))
-    connection = open_connection(folder / "database", ConnectionKind.WRITER)
+def applied_after_power_loss(node: Node, directory: Path, seed: int) -> int:
+    """Simulate a power loss, check the surviving database, and return its applied index."""
+    node.vfs.cut(directory, random.Random(seed))
+    connection = open_connection(directory / "database", ConnectionKind.WRITER)
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     applied = system_tables.position(connection)[0].index
     rows = connection.execute("SELECT count(*), coalesce(max(log_index), 0) FROM t").fetchall()
@@ -62,62 +62,60 @@ def survivor(node: Node, folder: Path, seed: int) -> int:
 
 
 def wal_bytes(path: Path) -> int:
-    """The size of a database's WAL."""
+    """Return the size of a database's WAL."""
     return sibling_path(path, "-wal").stat().st_size
 
 
-def test_without_compaction_a_power_cut_loses_applied_entries(node: Node, tmp_path: Path) -> None:
+def test_power_loss_without_compaction_loses_applied_entries(node: Node, tmp_path: Path) -> None:
     node.compactor.compact()
     node.apply(50)
-    assert survivor(node, tmp_path / "after", 1) < 50
+    assert applied_after_power_loss(node, tmp_path / "after", 1) < 50
 
 
 @pytest.mark.parametrize("seed", sample(range(20), 4))
-def test_what_compaction_calls_durable_survives_a_power_cut(
-    node: Node, tmp_path: Path, seed: int
-) -> None:
-    chance = random.Random(seed)
+def test_compacted_entries_survive_power_loss(node: Node, tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
     readers = Readers(node.path, vfs=node.vfs.vfs_name)
     held = []
     for round_ in range(12):
-        node.apply(chance.randrange(1, 25))
-        if chance.random() < 0.4:
+        node.apply(rng.randrange(1, 25))
+        if rng.random() < 0.4:
             held.append(readers.open_snapshot())
-        if held and chance.random() < 0.3:
-            held.pop(chance.randrange(len(held))).close()
+        if held and rng.random() < 0.3:
+            held.pop(rng.randrange(len(held))).close()
         compacted = node.compactor.compact()
         assert compacted == Position(index=node.applied, term=1)
-        if chance.random() < 0.5:
-            node.compactor.start_over()
-        assert survivor(node, tmp_path / f"at once {round_}", seed) >= node.applied
+        if rng.random() < 0.5:
+            node.compactor.restart_wal()
+        assert applied_after_power_loss(node, tmp_path / f"at once {round_}", seed) >= node.applied
         durable = node.applied
-        node.apply(chance.randrange(0, 25))
-        assert survivor(node, tmp_path / f"later {round_}", seed) >= durable
+        node.apply(rng.randrange(0, 25))
+        assert applied_after_power_loss(node, tmp_path / f"later {round_}", seed) >= durable
     readers.close()
 
 
 def wal_pages_left(node: Node) -> int:
-    """How much a checkpoint can't move into the database file."""
+    """Run a passive checkpoint, and return the number of pages that it could not copy."""
     pages, copied = node.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
     return pages - copied
 
 
-def test_a_held_moment_does_not_stop_writes_or_compaction(node: Node) -> None:
+def test_open_read_snapshot_does_not_block_writes_or_compaction(node: Node) -> None:
     node.apply(10)
     readers = Readers(node.path, vfs=node.vfs.vfs_name)
-    moment = readers.open_snapshot()
+    snapshot = readers.open_snapshot()
     node.apply(100)
     compacted = node.compactor.compact()
     assert compacted.index == 110
     assert wal_pages_left(node) > 0
-    assert moment.position.index == 10
-    moment.close()
+    assert snapshot.position.index == 10
+    snapshot.close()
     node.compactor.compact()
     assert wal_pages_left(node) == 0
     readers.close()
 
 
-def test_a_writer_that_does_not_pause_keeps_a_passive_checkpoint_from_ending_the_wal(
+def test_wal_grows_under_continuous_writes_until_restarted(
     node: Node,
 ) -> None:
     sizes = []
@@ -132,29 +130,29 @@ def test_a_writer_that_does_not_pause_keeps_a_passive_checkpoint_from_ending_the
     assert wal_pages_left(node) == 0
     before = wal_bytes(node.path)
     assert before > 300_000
-    assert node.compactor.start_over()
+    assert node.compactor.restart_wal()
     node.apply(20)
-    assert wal_bytes(node.path) == before, "it is written over"
+    assert wal_bytes(node.path) == before, "the WAL is reused"
 
 
-def test_starting_over_gives_way_to_a_held_moment_and_to_an_open_transaction(node: Node) -> None:
+def test_wal_restart_yields_to_read_snapshot_and_open_transaction(node: Node) -> None:
     node.apply(10)
     readers = Readers(node.path, vfs=node.vfs.vfs_name)
-    moment = readers.open_snapshot()
+    snapshot = readers.open_snapshot()
     node.apply(10)
     node.compactor.compact()
-    assert not node.compactor.start_over()
+    assert not node.compactor.restart_wal()
     node.apply(10)
-    moment.close()
+    snapshot.close()
     node.writer.execute("BEGIN IMMEDIATE")
-    assert not node.compactor.start_over()
+    assert not node.compactor.restart_wal()
     node.writer.execute("COMMIT")
-    assert node.compactor.start_over()
+    assert node.compactor.restart_wal()
     assert node.compactor.compact().index == 30
     readers.close()
 
 
-def test_compaction_writes_what_changed_and_not_the_database(node: Node) -> None:
+def test_compaction_writes_only_changed_pages(node: Node) -> None:
     node.apply(40, pad=250_000)
     node.compactor.compact()
     size = node.path.stat().st_size
@@ -165,14 +163,14 @@ def test_compaction_writes_what_changed_and_not_the_database(node: Node) -> None
     assert sum(node.vfs.written.values()) < 200_000
 
 
-def test_compaction_waits_for_no_writer(node: Node) -> None:
+def test_compaction_does_not_wait_for_open_transaction(node: Node) -> None:
     node.apply(5)
     node.writer.execute("BEGIN IMMEDIATE; INSERT INTO t VALUES (6, NULL)")
     assert node.compactor.compact().index == 5
     node.writer.execute("ROLLBACK")
 
 
-def test_a_sync_that_fails_stops_the_node(node: Node) -> None:
+def test_sync_failure_stops_node(node: Node) -> None:
     class Failing(Disk):
         def sync_file(self, path: Path) -> None:
             raise OSError(5, "Input/output error")
@@ -182,17 +180,17 @@ def test_a_sync_that_fails_stops_the_node(node: Node) -> None:
     readers = Readers(node.path, vfs=node.vfs.vfs_name)
     readers.open_snapshot()
     node.apply(5)
-    with pytest.raises(MachineStopped):
+    with pytest.raises(StateMachineStopped):
         compactor.compact()
     readers.close()
     compactor.close()
 
 
-def test_an_error_while_copying_stops_the_node(node: Node) -> None:
+def test_checkpoint_error_stops_node(node: Node) -> None:
     node.apply(5)
     vfs = UnsyncableVFS()
     compactor = Compactor(node.path, Disk(), vfs=vfs.vfs_name)
-    with pytest.raises(MachineStopped):
+    with pytest.raises(StateMachineStopped):
         compactor.compact()
     compactor.close()
 

@@ -1,4 +1,4 @@
-"""The pinned environment (a command's clock and randomness)."""
+"""Connection setup: the pinned clock and seed, limits, and the fingerprint."""
 
 from __future__ import annotations
 
@@ -11,45 +11,46 @@ import apsw
 import pytest
 
 from raftsql.engine import connection, fingerprint, system_tables
-from raftsql.engine.connection import ConnectionKind, SeededRandom, open_connection, open_writer
-from raftsql.engine.errors import MachineStopped
-from raftsql.engine.fingerprint import fingerprint as fingerprint_fingerprint
+from raftsql.engine.connection import ConnectionKind, open_connection, open_writer
+from raftsql.engine.errors import StateMachineStopped
+from raftsql.engine.fingerprint import fingerprint as compute_fingerprint
 from raftsql.engine.reader import Reader
+from raftsql.engine.seeded_random import SeededRandom
 from raftsql.sql.commands import Failed
 from tests.marks import sample
 
 CLOCK_MS = 1_700_000_000_123
 
 
-def one(connection: apsw.Connection, sql: str) -> object:
+def scalar(connection: apsw.Connection, sql: str) -> object:
     return connection.execute(sql).fetchall()[0][0]
 
 
-def test_every_way_to_ask_the_time_answers_the_commands_clock(tmp_path: Path) -> None:
+def test_time_functions_use_pinned_clock(tmp_path: Path) -> None:
     connection, pinned, _ = open_writer(tmp_path / "a.db")
     pinned.set(CLOCK_MS, 1)
-    assert one(connection, "SELECT CURRENT_TIMESTAMP") == "2023-11-14 22:13:20"
-    assert one(connection, "SELECT CURRENT_DATE") == "2023-11-14"
-    assert one(connection, "SELECT strftime('%f')") == "20.123"
-    assert one(connection, "SELECT unixepoch('subsec')") == 1_700_000_000.123
-    assert one(connection, "SELECT julianday('now')") == pytest.approx(2460263.425927, abs=1e-6)
+    assert scalar(connection, "SELECT CURRENT_TIMESTAMP") == "2023-11-14 22:13:20"
+    assert scalar(connection, "SELECT CURRENT_DATE") == "2023-11-14"
+    assert scalar(connection, "SELECT strftime('%f')") == "20.123"
+    assert scalar(connection, "SELECT unixepoch('subsec')") == 1_700_000_000.123
+    assert scalar(connection, "SELECT julianday('now')") == pytest.approx(2460263.425927, abs=1e-6)
 
 
-def test_two_databases_in_one_process_have_clocks_of_their_own(tmp_path: Path) -> None:
+def test_each_database_has_own_clock(tmp_path: Path) -> None:
     first, first_pinned, _ = open_writer(tmp_path / "a.db")
     second, second_pinned, _ = open_writer(tmp_path / "b.db")
     first_pinned.set(1_000, 1)
     second_pinned.set(2_000, 1)
-    assert one(first, "SELECT unixepoch()") == 1
-    assert one(second, "SELECT unixepoch()") == 2
+    assert scalar(first, "SELECT unixepoch()") == 1
+    assert scalar(second, "SELECT unixepoch()") == 2
 
 
-def test_random_is_a_function_of_the_seed_and_differs_by_row(tmp_path: Path) -> None:
+def test_random_depends_on_seed_and_differs_per_row(tmp_path: Path) -> None:
     connection, pinned, _ = open_writer(tmp_path / "a.db")
-    chance = SeededRandom(7)
+    rng = SeededRandom(7)
     pinned.set(0, 7)
     rows = connection.execute("SELECT random() FROM (VALUES (1), (2), (3))").fetchall()
-    assert rows == [(chance.random(),), (chance.random(),), (chance.random(),)]
+    assert rows == [(rng.random(),), (rng.random(),), (rng.random(),)]
     assert len(set(rows)) == 3
 
 
@@ -66,19 +67,19 @@ def test_random_is_a_function_of_the_seed_and_differs_by_row(tmp_path: Path) -> 
         ("'-'", 1),
     ],
 )
-def test_randomblob_reads_its_size_as_sqlite_does(tmp_path: Path, size: str, length: int) -> None:
+def test_randomblob_converts_size_like_sqlite(tmp_path: Path, size: str, length: int) -> None:
     connection, _, _ = open_writer(tmp_path / "a.db")
-    assert one(connection, f"SELECT length(randomblob({size}))") == length
-    assert one(apsw.Connection(""), f"SELECT length(randomblob({size}))") == length
+    assert scalar(connection, f"SELECT length(randomblob({size}))") == length
+    assert scalar(apsw.Connection(""), f"SELECT length(randomblob({size}))") == length
 
 
-def test_a_randomblob_beyond_the_limit_is_too_big(tmp_path: Path) -> None:
+def test_rejects_oversized_randomblob(tmp_path: Path) -> None:
     connection, _, _ = open_writer(tmp_path / "a.db")
     with pytest.raises(apsw.TooBigError):
         connection.execute("SELECT length(randomblob(200000000))")
 
 
-def test_chance_works_inside_defaults_triggers_and_views(tmp_path: Path) -> None:
+def test_pinned_random_works_in_defaults_triggers_and_views(tmp_path: Path) -> None:
     connection, pinned, _ = open_writer(tmp_path / "a.db")
     connection.execute(
         """CREATE TABLE t(a, b DEFAULT (random()));
@@ -88,13 +89,13 @@ def test_chance_works_inside_defaults_triggers_and_views(tmp_path: Path) -> None
     )
     pinned.set(0, 9)
     connection.execute("INSERT INTO t(a) VALUES (1)")
-    chance = SeededRandom(9)
-    assert one(connection, "SELECT b FROM t") == chance.random()
-    assert one(connection, "SELECT c FROM u") == chance.blob(4).hex().upper()
-    assert one(connection, "SELECT d FROM v") == chance.random()
+    rng = SeededRandom(9)
+    assert scalar(connection, "SELECT b FROM t") == rng.random()
+    assert scalar(connection, "SELECT c FROM u") == rng.blob(4).hex().upper()
+    assert scalar(connection, "SELECT d FROM v") == rng.random()
 
 
-def test_a_reader_can_neither_write_nor_see_the_internal_tables(tmp_path: Path) -> None:
+def test_reader_cannot_write_or_read_system_tables(tmp_path: Path) -> None:
     connection, _, _ = open_writer(tmp_path / "a.db")
     connection.execute("CREATE TABLE t(a)")
     system_tables.create(connection)
@@ -105,35 +106,35 @@ def test_a_reader_can_neither_write_nor_see_the_internal_tables(tmp_path: Path) 
             reader.execute(sql)
 
 
-def test_the_file_is_in_wal_mode_with_fixed_pages(tmp_path: Path) -> None:
+def test_database_uses_wal_mode_and_fixed_page_size(tmp_path: Path) -> None:
     connection, _, _ = open_writer(tmp_path / "a.db")
-    assert one(connection, "PRAGMA journal_mode") == "wal"
-    assert one(connection, "PRAGMA page_size") == 4096
-    assert one(connection, "PRAGMA synchronous") == 1
-    assert one(connection, "PRAGMA wal_autocheckpoint") == 0
+    assert scalar(connection, "PRAGMA journal_mode") == "wal"
+    assert scalar(connection, "PRAGMA page_size") == 4096
+    assert scalar(connection, "PRAGMA synchronous") == 1
+    assert scalar(connection, "PRAGMA wal_autocheckpoint") == 0
 
 
-def test_the_fingerprint_names_the_version_of_sqlite() -> None:
-    assert apsw.sqlite_lib_version() in fingerprint_fingerprint()
-    assert fingerprint_fingerprint() == fingerprint_fingerprint()
+def test_fingerprint_contains_sqlite_version() -> None:
+    assert apsw.sqlite_lib_version() in compute_fingerprint()
+    assert compute_fingerprint() == compute_fingerprint()
 
 
-def test_too_large_a_draw_is_the_commands_error_and_stops_nothing(bench: Any) -> None:
-    bench.sql("CREATE TABLE t(a)")
+def test_oversized_randomblob_fails_only_its_command(harness: Any) -> None:
+    harness.sql("CREATE TABLE t(a)")
     for _ in range(4):
-        answer = bench.sql("INSERT INTO t VALUES (randomblob(?))", [10**10])
-        assert answer.code == apsw.SQLITE_TOOBIG
-    assert bench.sql("INSERT INTO t VALUES (randomblob(?))", [4]).changes == 1
+        result = harness.sql("INSERT INTO t VALUES (randomblob(?))", [10**10])
+        assert result.code == apsw.SQLITE_TOOBIG
+    assert harness.sql("INSERT INTO t VALUES (randomblob(?))", [4]).changes == 1
 
 
-def test_the_fingerprint_follows_what_the_machine_makes_of_numbers(
+def test_fingerprint_depends_on_floating_point_probe(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    here = fingerprint_fingerprint()
+    here = compute_fingerprint()
     monkeypatch.setattr(fingerprint, "probe", lambda: "another library's")
-    fingerprint_fingerprint.cache_clear()
-    assert fingerprint_fingerprint() != here
-    fingerprint_fingerprint.cache_clear()
+    compute_fingerprint.cache_clear()
+    assert compute_fingerprint() != here
+    compute_fingerprint.cache_clear()
 
 
 @pytest.fixture
@@ -144,33 +145,31 @@ def zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
 
 
 @pytest.mark.parametrize("name", ["XXX-3", "YYY+0:01", "EST5EDT,M3.2.0,M11.1.0", "GMT0BST"])
-def test_no_database_is_opened_for_apply_in_a_zone_of_the_machines_own(
+def test_rejects_process_time_zone_other_than_utc(
     tmp_path: Path, zone: pytest.MonkeyPatch, name: str
 ) -> None:
     zone.setenv("TZ", name)
     time.tzset()
-    with pytest.raises(MachineStopped, match="TZ=UTC"):
+    with pytest.raises(StateMachineStopped, match="TZ=UTC"):
         open_writer(tmp_path / "a.db")
 
 
 @pytest.mark.parametrize("name", ["UTC", "GMT0", ""])
-def test_a_zone_that_is_utc_by_another_name_will_do(
-    tmp_path: Path, zone: pytest.MonkeyPatch, name: str
-) -> None:
+def test_accepts_aliases_of_utc(tmp_path: Path, zone: pytest.MonkeyPatch, name: str) -> None:
     zone.setenv("TZ", name)
     time.tzset()
     open_writer(tmp_path / "a.db")[0].close()
 
 
-def test_localtime_and_utc_change_nothing(bench: Any) -> None:
-    bench.sql("CREATE TABLE t(a)")
+def test_localtime_and_utc_modifiers_have_no_effect(harness: Any) -> None:
+    harness.sql("CREATE TABLE t(a)")
     for modifier in ("subsec", "localtime", "utc"):
-        bench.sql(f"INSERT INTO t VALUES (datetime(1700000000, 'unixepoch', '{modifier}'))")
-    assert bench.rows("SELECT DISTINCT substr(a, 1, 19) FROM t") == [("2023-11-14 22:13:20",)]
+        harness.sql(f"INSERT INTO t VALUES (datetime(1700000000, 'unixepoch', '{modifier}'))")
+    assert harness.rows("SELECT DISTINCT substr(a, 1, 19) FROM t") == [("2023-11-14 22:13:20",)]
 
 
 @pytest.mark.parametrize("limit", sorted(connection.LIMITS))
-def test_every_limit_is_in_force_on_every_connection(tmp_path: Path, limit: int) -> None:
+def test_limits_apply_to_writer_and_reader(tmp_path: Path, limit: int) -> None:
     writer, _, _ = open_writer(tmp_path / "a.db")
     reader = open_connection(tmp_path / "a.db", ConnectionKind.READER)
     assert writer.limit(limit) == reader.limit(limit) == connection.LIMITS[limit]
@@ -186,13 +185,13 @@ def test_every_limit_is_in_force_on_every_connection(tmp_path: Path, limit: int)
         "UPDATE f SET a = a GLOB printf('%.*c', 1001, 'x')",
     ],
 )
-def test_what_is_beyond_a_limit_is_an_answer(bench: Any, sql: str) -> None:
-    numbered = "INSERT INTO f VALUES (1), (2), (3), (4)"
-    bench.script("CREATE TABLE t(a)", "CREATE TABLE f(a)", numbered)
-    answer = bench.sql(sql)
-    assert isinstance(answer, Failed)
-    assert "too big" in answer.message or "too complex" in answer.message
-    assert bench.rows("SELECT * FROM t") == []
+def test_exceeding_limit_fails_statement(harness: Any, sql: str) -> None:
+    insert = "INSERT INTO f VALUES (1), (2), (3), (4)"
+    harness.script("CREATE TABLE t(a)", "CREATE TABLE f(a)", insert)
+    result = harness.sql(sql)
+    assert isinstance(result, Failed)
+    assert "too big" in result.message or "too complex" in result.message
+    assert harness.rows("SELECT * FROM t") == []
 
 
 @pytest.mark.parametrize("levels", sample([12, 15, 30]))
@@ -203,19 +202,17 @@ def test_what_is_beyond_a_limit_is_an_answer(bench: Any, sql: str) -> None:
         "SELECT a FROM {v} UNION ALL SELECT a FROM {v}",
     ],
 )
-def test_views_of_views_that_double_are_refused_in_time(
-    bench: Any, doubled: str, levels: int
-) -> None:
-    bench.script("CREATE TABLE t(a)", "CREATE VIEW v0 AS SELECT a FROM t")
+def test_rejects_exponentially_nested_views(harness: Any, doubled: str, levels: int) -> None:
+    harness.script("CREATE TABLE t(a)", "CREATE VIEW v0 AS SELECT a FROM t")
     for level in range(1, levels + 1):
-        bench.sql(f"CREATE VIEW v{level} AS {doubled.format(v=f'v{level - 1}')}")
-    answer = bench.sql(f"INSERT INTO t SELECT a FROM v{levels}")
-    assert isinstance(answer, Failed)
-    assert "more than 20000 times" in answer.message or "too many" in answer.message
-    assert bench.sql("INSERT INTO t SELECT a FROM v3").changes >= 0
+        harness.sql(f"CREATE VIEW v{level} AS {doubled.format(v=f'v{level - 1}')}")
+    result = harness.sql(f"INSERT INTO t SELECT a FROM v{levels}")
+    assert isinstance(result, Failed)
+    assert "too complex" in result.message or "too many" in result.message
+    assert harness.sql("INSERT INTO t SELECT a FROM v3").changes >= 0
 
 
-def test_a_default_in_an_old_file_can_not_ask_what_each_process_draws_by_lot(
+def test_rejects_node_specific_function_in_existing_default(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "a.db"

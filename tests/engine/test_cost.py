@@ -1,11 +1,11 @@
-"""Which statements are cheap enough to run in the event loop."""
+"""Classifying statements as cheap enough to run in the event loop."""
 
 from __future__ import annotations
 
 import pytest
 
 from raftsql.sql.commands import Done, Settings
-from tests.engine.conftest import Bench
+from tests.engine.conftest import Harness
 
 SCHEMA = (
     "CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, n INTEGER,"
@@ -43,10 +43,10 @@ UNBOUNDED = [
 
 
 @pytest.mark.parametrize("sql", CHEAP + UNBOUNDED)
-def test_statement_is_cheap_only_if_its_work_is_bounded(bench: Bench, sql: str) -> None:
-    bench.script(*SCHEMA)
-    is_cheap = bench.machine.pipeline.is_cheap_statement
+def test_statement_is_cheap_only_if_its_work_is_bounded(harness: Harness, sql: str) -> None:
+    harness.script(*SCHEMA)
+    is_cheap = harness.machine.pipeline.is_cheap_statement
     assert not is_cheap(sql, Settings.FOREIGN_KEYS), "compiling it may be slow"
-    assert all(isinstance(bench.sql(sql), Done) for _ in range(2))
+    assert all(isinstance(harness.sql(sql), Done) for _ in range(2))
     assert is_cheap(sql, Settings.FOREIGN_KEYS) is (sql in CHEAP)
     assert not is_cheap(sql, Settings(0)), "other settings may give other bytecode"

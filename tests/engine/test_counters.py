@@ -1,33 +1,33 @@
-"""last_insert_rowid(), changes() and total_changes() on the writer's shared connection."""
+"""last_insert_rowid(), changes() and total_changes() on the shared writer connection."""
 
 from __future__ import annotations
 
 import pytest
 
 from raftsql.sql.commands import Counters, Done
-from tests.engine.conftest import TIMED_OUT, Bench
+from tests.engine.conftest import TIMED_OUT, Harness
 
 HUGE = Counters(changes=1 << 62)
 
 
-def test_cost_of_changes_does_not_depend_on_its_value(bench: Bench) -> None:
-    bench.sql("CREATE TABLE t(a)")
-    assert bench.sql("INSERT INTO t VALUES (changes())", counters=HUGE, checks=100) == Done(1, 1)
-    assert bench.rows("SELECT a FROM t") == [(HUGE.changes,)]
+def test_cost_of_changes_does_not_depend_on_its_value(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    assert harness.sql("INSERT INTO t VALUES (changes())", counters=HUGE, checks=100) == Done(1, 1)
+    assert harness.rows("SELECT a FROM t") == [(HUGE.changes,)]
 
 
-def test_trigger_sees_previous_count_until_its_own_first_write(bench: Bench) -> None:
-    bench.script(
+def test_trigger_sees_previous_count_until_its_own_first_write(harness: Harness) -> None:
+    harness.script(
         "CREATE TABLE t(a)",
         "CREATE TABLE log(a)",
         "CREATE TRIGGER g AFTER INSERT ON t BEGIN INSERT INTO log VALUES (changes());"
         " DELETE FROM t WHERE 0; INSERT INTO log VALUES (changes()); END",
     )
     insert = "INSERT INTO t VALUES (changes()), (changes())"
-    assert bench.sql(insert, counters=Counters(changes=7)).counted == (2, 6)
-    assert bench.rows("SELECT a FROM t") == [(7,), (7,)]
-    assert bench.rows("SELECT a FROM log") == [(7,), (0,), (7,), (0,)]
-    assert bench.sql(insert, counters=HUGE, checks=100) == TIMED_OUT
+    assert harness.sql(insert, counters=Counters(changes=7)).counted == (2, 6)
+    assert harness.rows("SELECT a FROM t") == [(7,), (7,)]
+    assert harness.rows("SELECT a FROM log") == [(7,), (0,), (7,), (0,)]
+    assert harness.sql(insert, counters=HUGE, checks=100) == TIMED_OUT
 
 
 @pytest.mark.parametrize(
@@ -41,15 +41,15 @@ def test_trigger_sees_previous_count_until_its_own_first_write(bench: Bench) -> 
     ],
 )
 def test_schema_uses_counters_only_if_it_calls_them(
-    bench: Bench, definition: str, expected: bool
+    harness: Harness, definition: str, expected: bool
 ) -> None:
-    assert isinstance(bench.sql(f"CREATE TABLE {definition}"), Done)
-    assert bench.machine.statements.schema.uses_counters is expected
+    assert isinstance(harness.sql(f"CREATE TABLE {definition}"), Done)
+    assert harness.machine.statements.schema.uses_counters is expected
 
 
-def test_result_does_not_depend_on_statement_cache(bench: Bench) -> None:
-    """The leader sends counters for any text that might use them, such as this one."""
+def test_result_does_not_depend_on_statement_cache(harness: Harness) -> None:
+    """The leader logs counters for any SQL that contains their names, such as this statement."""
     insert = "INSERT OR IGNORE INTO t SELECT 1 AS changes"
-    bench.script("CREATE TABLE t(a PRIMARY KEY)", "INSERT INTO t VALUES (1)")
-    results = [bench.sql(insert, counters=Counters(last_insert_rowid=9)) for _ in range(4)]
+    harness.script("CREATE TABLE t(a PRIMARY KEY)", "INSERT INTO t VALUES (1)")
+    results = [harness.sql(insert, counters=Counters(last_insert_rowid=9)) for _ in range(4)]
     assert results == [results[0]] * 4

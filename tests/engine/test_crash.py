@@ -1,4 +1,4 @@
-"""Death and faults at every write: position and rows agree, nothing is lost or comes twice."""
+"""Crashes and disk faults at every write: no entry is lost, half applied or applied twice."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ import apsw
 import pytest
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.messages import EntryKind
 from raftsql.sql.commands import CommandKind
 from tests.engine.conftest import Log, dump, execute
-from tests.engine.disks import FaultyDisk, restored
-from tests.engine.test_many import batch
+from tests.engine.faulty_disk import FaultyDisk, restored
+from tests.engine.test_executemany import batch
 
 CHECKPOINT_AFTER = 3
-"""Batches; SQLite's own writes to the database file are in danger too."""
+"""The batch after which a checkpoint runs, so that faults hit the database file too."""
 
 
-def transaction(log: Log) -> OpenTransaction:
-    """One whose rows came together, the last of which fails; then some come back."""
+def open_transaction(log: Log) -> OpenTransaction:
+    """Return an open transaction with batches, a failed row and a rollback to a savepoint."""
     insert = "INSERT INTO t(b) VALUES (?)"
     one = batch(insert, [[f"one {n}" + "x" * 500] for n in range(20)])
     two = batch(insert, [["two"], ["three"], ["one 7" + "x" * 500]])
-    open_ = log.begin()
+    transaction = log.begin()
     for seed, statement in enumerate((one, "SAVEPOINT s", two, "ROLLBACK TO s", two)):
-        execute(open_, statement, seed=seed)
-    return open_
+        execute(transaction, statement, seed=seed)
+    return transaction
 
 
 def scenario() -> tuple[Log, list[int]]:
-    """A log, and where its batches end."""
+    """Return a log and the end index of each batch."""
     log = Log()
     log.script("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c DEFAULT (random()))")
     log.open_session(b"client")
@@ -56,7 +56,7 @@ def scenario() -> tuple[Log, list[int]]:
         ends.append(len(log.entries))
     log.sql("VACUUM")
     log.many("INSERT INTO t(b) VALUES (?)", [[n] for n in range(50)])
-    log.commit(transaction(log), session=2, sequence=200)
+    log.commit(open_transaction(log), session=2, sequence=200)
     log.append(CommandKind.EXPIRE_SESSIONS, 60_000)
     ends.append(len(log.entries))
     return log, ends
@@ -67,7 +67,7 @@ State = tuple[dict[str, Any], Any, bytes, int]
 
 
 def state(machine: StateMachine) -> State:
-    """Everything that must agree with the position."""
+    """Return all state that must be consistent with the applied position."""
     return (
         dump(machine.path),
         machine.sessions.contents(),
@@ -78,7 +78,7 @@ def state(machine: StateMachine) -> State:
 
 @pytest.fixture(scope="module")
 def replayed(tmp_path_factory: pytest.TempPathFactory) -> list[State]:
-    """The state at each position of the log, on a machine to which nothing happens."""
+    """Return the expected state at each log position, from a run without faults."""
     machine = StateMachine.open(tmp_path_factory.mktemp("reference") / "a.db")
     states = [state(machine)]
     for entry in LOG.entries:
@@ -89,7 +89,7 @@ def replayed(tmp_path_factory: pytest.TempPathFactory) -> list[State]:
 
 
 def run(path: Path, disk: FaultyDisk) -> int:
-    """Apply the log in batches until the disk stops it; up to where `apply` has returned."""
+    """Apply the log in batches until a fault occurs. Return the last index known to be applied."""
     returned = 0
     machine = None
     try:
@@ -98,11 +98,11 @@ def run(path: Path, disk: FaultyDisk) -> int:
             machine.apply(LOG.entries[returned:end])
             returned = end
             if number == CHECKPOINT_AFTER:
-                machine.statements.own("PRAGMA wal_checkpoint(TRUNCATE)")
-    except (MachineStopped, apsw.Error):
+                machine.statements.execute_internal("PRAGMA wal_checkpoint(TRUNCATE)")
+    except (StateMachineStopped, apsw.Error):
         if machine is not None:
             machine.close()
-            with pytest.raises(MachineStopped):
+            with pytest.raises(StateMachineStopped):
                 machine.apply(LOG.entries)
         return returned
     machine.close()
@@ -111,34 +111,34 @@ def run(path: Path, disk: FaultyDisk) -> int:
 
 def check(path: Path, replayed: list[State], *, at_least: int) -> None:
     machine = StateMachine.open(path)
-    found = machine.applied.index
-    assert found >= at_least, f"entries after {found} were lost, of {at_least} that were there"
+    index = machine.applied.index
+    assert index >= at_least, f"applied index fell to {index} from {at_least}"
     kept = state(machine)
-    assert kept[0] == replayed[found][0]
-    assert kept == replayed[found]
+    assert kept[0] == replayed[index][0]
+    assert kept == replayed[index]
     machine.apply(LOG.entries)
     assert machine.applied.index == len(LOG.entries)
     assert state(machine) == replayed[-1]
     machine.close()
 
 
-def calls(folder: Path) -> int:
+def calls(directory: Path) -> int:
     disk = FaultyDisk()
-    folder.mkdir()
-    assert run(folder / "a.db", disk) == len(LOG.entries)
+    directory.mkdir()
+    assert run(directory / "a.db", disk) == len(LOG.entries)
     return disk.calls
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)  # It runs the log once for each of its writes.
-def test_a_process_that_dies_at_any_write_loses_nothing_that_was_applied(
+@pytest.mark.timeout(300)  # The test applies the log once for each disk write.
+def test_process_crash_at_any_write_loses_no_applied_entry(
     tmp_path: Path, replayed: list[State]
 ) -> None:
     for number in range(1, calls(tmp_path / "count") + 1):
-        folder = tmp_path / f"run {number}"
-        folder.mkdir()
+        directory = tmp_path / f"run {number}"
+        directory.mkdir()
         disk = FaultyDisk(die_at=number)
-        returned = run(folder / "a.db", disk)
+        returned = run(directory / "a.db", disk)
         assert disk.off
         path = restored(disk.after_process_death(), tmp_path / f"after {number}")
         check(path, replayed, at_least=returned)
@@ -146,17 +146,17 @@ def test_a_process_that_dies_at_any_write_loses_nothing_that_was_applied(
 
 @pytest.mark.long
 @pytest.mark.parametrize("kept", ["nothing", "some"])
-def test_power_lost_at_any_write_leaves_position_and_rows_agreeing(
+def test_power_loss_at_any_write_leaves_consistent_state(
     tmp_path: Path, replayed: list[State], kept: str
 ) -> None:
     start = 1 + ("nothing", "some").index(kept)
     for number in range(start, calls(tmp_path / "count") + 1, 2):
-        folder = tmp_path / f"run {number}"
-        folder.mkdir()
+        directory = tmp_path / f"run {number}"
+        directory.mkdir()
         disk = FaultyDisk(die_at=number)
-        run(folder / "a.db", disk)
-        chance = Random(number) if kept == "some" else None
-        path = restored(disk.after_power_loss(chance), tmp_path / f"after {number}")
+        run(directory / "a.db", disk)
+        rng = Random(number) if kept == "some" else None
+        path = restored(disk.after_power_loss(rng), tmp_path / f"after {number}")
         check(path, replayed, at_least=0)
 
 
@@ -169,15 +169,15 @@ FAULTS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_at_any_write_stops_the_machine_or_changes_nothing(
+def test_fault_at_any_write_stops_machine_or_is_harmless(
     tmp_path: Path, replayed: list[State], fault: str
 ) -> None:
     error, short = FAULTS[fault]
     start = 1 + list(FAULTS).index(fault)
     for number in range(start, calls(tmp_path / "count") + 1, len(FAULTS)):
-        folder = tmp_path / f"run {number}"
-        folder.mkdir()
+        directory = tmp_path / f"run {number}"
+        directory.mkdir()
         disk = FaultyDisk(fail_at=number, fail_with=error, short=short)
-        returned = run(folder / "a.db", disk)
+        returned = run(directory / "a.db", disk)
         assert disk.failed
-        check(folder / "a.db", replayed, at_least=returned)
+        check(directory / "a.db", replayed, at_least=returned)

@@ -1,4 +1,4 @@
-"""The matrix: machines that differ in everything but the log come to the same, value for value."""
+"""Replicas with different clocks, caches, batching and restarts end up with identical data."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from raftsql.sql import commands
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import Deterministic, Pinned, Rejected
 from raftsql.sql.commands import Done, Failed
-from tests.engine.conftest import CLOCK_MS, Bench, Log, dump
-from tests.engine.matrix import CASES, REFUSED, Case
+from tests.engine.conftest import CLOCK_MS, Harness, Log, dump
+from tests.engine.matrix import CASES, REJECTED, Case
 
 
 class OtherClock(apsw.VFS):
-    """What a machine finds beneath itself: a real clock that is decades off."""
+    """A base VFS whose clock is decades ahead."""
 
     def __init__(self) -> None:
         self.vfs_name = f"other-clock-{id(self)}"
@@ -34,19 +34,19 @@ class OtherClock(apsw.VFS):
 
 
 def cache(machine: StateMachine, size: int) -> None:
-    machine.statements.own(f"PRAGMA cache_size = {size}")
+    machine.statements.execute_internal(f"PRAGMA cache_size = {size}")
 
 
-def in_one_go(path: Path, entries: Sequence[Entry]) -> list[bytes | None]:
+def apply_in_one_batch(path: Path, entries: Sequence[Entry]) -> list[bytes | None]:
     machine = StateMachine.open(path)
     cache(machine, -64_000)
-    answers = machine.apply(entries)
+    results = machine.apply(entries)
     machine.close()
-    return answers
+    return results
 
 
-def one_by_one_with_restarts(path: Path, entries: Sequence[Entry]) -> list[bytes | None]:
-    answers = []
+def apply_singly_with_restarts(path: Path, entries: Sequence[Entry]) -> list[bytes | None]:
+    results = []
     machine = StateMachine.open(path)
     for number, entry in enumerate(entries):
         if number % 9 == 4:
@@ -54,65 +54,66 @@ def one_by_one_with_restarts(path: Path, entries: Sequence[Entry]) -> list[bytes
             machine = StateMachine.open(path)
             cache(machine, 10)
         apsw.randomness(number % 50)
-        answers += machine.apply([entry])
+        results += machine.apply([entry])
     machine.close()
-    return answers
+    return results
 
 
-def in_sevens_under_another_clock(path: Path, entries: Sequence[Entry]) -> list[bytes | None]:
-    answers = []
+def apply_in_sevens_with_other_clock(path: Path, entries: Sequence[Entry]) -> list[bytes | None]:
+    results = []
     below = OtherClock()
     machine = StateMachine.open(path, vfs=below.vfs_name)
     apsw.randomness(0)
     for start in range(0, len(entries), 7):
-        answers += machine.apply(entries[start : start + 7])
+        results += machine.apply(entries[start : start + 7])
     machine.close()
-    return answers
+    return results
 
 
-WAYS = (in_one_go, one_by_one_with_restarts, in_sevens_under_another_clock)
+STRATEGIES = (apply_in_one_batch, apply_singly_with_restarts, apply_in_sevens_with_other_clock)
 
 
-def agree(folder: Path, log: Log) -> list[Any]:
-    """Feed the log to three machines; their answers, when nothing differs."""
-    found = [way(folder / f"{way.__name__}.db", log.entries) for way in WAYS]
-    dumps = [dump(folder / f"{way.__name__}.db") for way in WAYS]
-    for answers in found[1:]:
-        for entry, ours, theirs in zip(log.entries, found[0], answers, strict=True):
+def check_replicas_agree(directory: Path, log: Log) -> list[Any]:
+    """Apply the log in three ways, check that the replicas agree, and return the results."""
+    all_results = [
+        strategy(directory / f"{strategy.__name__}.db", log.entries) for strategy in STRATEGIES
+    ]
+    dumps = [dump(directory / f"{strategy.__name__}.db") for strategy in STRATEGIES]
+    for results in all_results[1:]:
+        for entry, ours, theirs in zip(log.entries, all_results[0], results, strict=True):
             assert ours == theirs, entry.payload[48:]
     for contents in dumps[1:]:
         assert contents.keys() == dumps[0].keys()
         for name, rows in contents.items():
             assert rows == dumps[0][name], f"table {name} differs"
-    return [commands.decode_answer(answer) for answer in found[0] if answer is not None]
+    return [commands.decode_result(result) for result in all_results[0] if result is not None]
 
 
-def test_the_matrix_is_large_enough() -> None:
+def test_matrix_has_enough_cases() -> None:
     assert len({case.sql for case in CASES}) >= 150
 
 
 @pytest.mark.long
-def test_every_statement_leaves_the_same_rows_on_three_different_machines(tmp_path: Path) -> None:
+def test_every_statement_has_same_effect_on_three_replicas(tmp_path: Path) -> None:
     log = Log()
     for case in CASES:
         log.sql(case.sql)
-    answers = agree(tmp_path, log)
-    for case, answer in zip(CASES, answers, strict=True):
-        # What a definition hides is refused by SQLite where it is used; the reading of the text
-        # refuses the definition itself.
-        if case.verdict == "refused" and not case.sql.startswith(
+    results = check_replicas_agree(tmp_path, log)
+    for case, result in zip(CASES, results, strict=True):
+        # The validator rejects these definitions. Without it, they fail only when they are used.
+        if case.validation == "rejected" and not case.sql.startswith(
             ("CREATE TRIGGER", "CREATE TABLE x")
         ):
-            assert isinstance(answer, Failed), case.sql
-    failed = [case.sql for case, a in zip(CASES, answers, strict=True) if isinstance(a, Failed)]
-    expected_to_fail = len(REFUSED) + 11
+            assert isinstance(result, Failed), case.sql
+    failed = [case.sql for case, a in zip(CASES, results, strict=True) if isinstance(a, Failed)]
+    expected_to_fail = len(REJECTED) + 11
     assert len(failed) <= expected_to_fail, failed
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case.sql[:60] for case in CASES])
-def test_every_statement_gets_its_verdict(case: Case) -> None:
-    kinds = {"pure": Deterministic, "pinned": Pinned, "refused": Rejected}
-    assert isinstance(statement_info(case.sql).verdict, kinds[case.verdict])
+def test_every_statement_has_expected_validation_result(case: Case) -> None:
+    kinds = {"pure": Deterministic, "pinned": Pinned, "rejected": Rejected}
+    assert isinstance(statement_info(case.sql).validation, kinds[case.validation])
 
 
 CLOCKS = [
@@ -127,7 +128,7 @@ CLOCKS = [
 ]
 
 
-def test_values_equal_what_plain_sqlite_gives_under_the_same_clock(bench: Bench) -> None:
+def test_time_values_match_plain_sqlite_with_same_clock(harness: Harness) -> None:
     class Fixed(apsw.VFS):
         now = 0
 
@@ -138,24 +139,24 @@ def test_values_equal_what_plain_sqlite_gives_under_the_same_clock(bench: Bench)
     plain = apsw.Connection(":memory:", vfs="plain-sqlite-fixed-clock")
     create = "CREATE TABLE t(a, b DEFAULT CURRENT_TIMESTAMP, c DEFAULT (datetime('now')))"
     plain.execute(create)
-    bench.sql(create)
+    harness.sql(create)
     for number, expression in enumerate(CLOCKS * 3):
         vfs.now = CLOCK_MS + number * 1_234_567
         text = f"INSERT INTO t(a) VALUES ({expression}), ({expression})"
         plain.execute(text)
-        bench.sql(text, clock_ms=vfs.now)
+        harness.sql(text, clock_ms=vfs.now)
     everything = "SELECT typeof(a), a, b, c FROM t ORDER BY rowid"
-    assert bench.rows(everything) == plain.execute(everything).fetchall()
-    assert len({row[3] for row in bench.rows(everything)}) == len(CLOCKS) * 3
+    assert harness.rows(everything) == plain.execute(everything).fetchall()
+    assert len({row[3] for row in harness.rows(everything)}) == len(CLOCKS) * 3
 
 
-def test_random_differs_by_row_and_by_command(bench: Bench) -> None:
-    bench.sql("CREATE TABLE t(a)")
-    bench.many("INSERT INTO t VALUES (?)", [[n] for n in range(100)])
-    bench.sql("UPDATE t SET a = random()")
-    first = {a for (a,) in bench.rows("SELECT a FROM t")}
-    bench.sql("UPDATE t SET a = random()")
-    second = {a for (a,) in bench.rows("SELECT a FROM t")}
+def test_random_differs_per_row_and_per_command(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    harness.many("INSERT INTO t VALUES (?)", [[n] for n in range(100)])
+    harness.sql("UPDATE t SET a = random()")
+    first = {a for (a,) in harness.rows("SELECT a FROM t")}
+    harness.sql("UPDATE t SET a = random()")
+    second = {a for (a,) in harness.rows("SELECT a FROM t")}
     assert len(first) == len(second) == 100
     assert not first & second
 
@@ -191,7 +192,7 @@ statements = st.one_of(
 @pytest.mark.long
 @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
 @given(texts=st.lists(statements, min_size=3, max_size=20))
-def test_made_up_statements_leave_the_same_rows(
+def test_generated_statements_have_same_effect_on_replicas(
     tmp_path_factory: pytest.TempPathFactory, texts: list[str]
 ) -> None:
     log = Log()
@@ -200,5 +201,5 @@ def test_made_up_statements_leave_the_same_rows(
     log.sql("INSERT INTO t(a, b) VALUES (1, 1), ('x', 2), (NULL, NULL)")
     for text in texts:
         log.sql(text)
-    answers = agree(tmp_path_factory.mktemp("made_up"), log)
-    assert isinstance(answers[2], Done)
+    results = check_replicas_agree(tmp_path_factory.mktemp("made_up"), log)
+    assert isinstance(results[2], Done)

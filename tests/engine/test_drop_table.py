@@ -10,7 +10,7 @@ import apsw
 import pytest
 
 from raftsql.sql.commands import Done, Failed, Settings
-from tests.engine.conftest import Bench, dump
+from tests.engine.conftest import Harness, dump
 from tests.engine.test_transaction import Pair
 
 DROP = "DROP TABLE parent"
@@ -42,55 +42,55 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-def test_rejects_drop_that_would_change_child_rows(bench: Bench, action: str) -> None:
-    bench.script(*family(action))
-    before = dump(bench.path)
-    assert is_rejected(bench.sql(DROP))
-    assert is_rejected(bench.sql('/* first */ drop table if exists main."PARENT"'))
-    assert is_rejected(bench.script("INSERT INTO parent VALUES (2)", DROP))
-    assert dump(bench.path) == before
+def test_rejects_drop_that_would_change_child_rows(harness: Harness, action: str) -> None:
+    harness.script(*family(action))
+    before = dump(harness.path)
+    assert is_rejected(harness.sql(DROP))
+    assert is_rejected(harness.sql('/* first */ drop table if exists main."PARENT"'))
+    assert is_rejected(harness.script("INSERT INTO parent VALUES (2)", DROP))
+    assert dump(harness.path) == before
 
 
-def test_rejects_drop_that_earlier_found_no_table(bench: Bench) -> None:
+def test_rejects_drop_after_same_statement_found_no_table(harness: Harness) -> None:
     drop = "DROP TABLE IF EXISTS parent"
-    assert is_rejected(bench.script(drop, drop, *family(), drop))
+    assert is_rejected(harness.script(drop, drop, *family(), drop))
 
 
-def test_rejects_drop_with_composite_key_and_quoted_names(bench: Bench) -> None:
-    bench.script(
+def test_rejects_drop_with_composite_key_and_quoted_names(harness: Harness) -> None:
+    harness.script(
         "CREATE TABLE parent(a, b, PRIMARY KEY (a, b)) WITHOUT ROWID",
         'CREATE TABLE "c""d"(x PRIMARY KEY, "y z",'
         ' FOREIGN KEY (x, "y z") REFERENCES [Parent] ON DELETE CASCADE) WITHOUT ROWID',
         "INSERT INTO parent VALUES (1, 2)",
         'INSERT INTO "c""d" VALUES (1, 2)',
     )
-    assert is_rejected(bench.sql(DROP))
-    bench.sql('UPDATE "c""d" SET "y z" = NULL')  # A key with a NULL refers to nothing.
-    assert isinstance(bench.sql(DROP), Done)
-    assert bench.rows('SELECT * FROM "c""d"') == [(1, None)]
+    assert is_rejected(harness.sql(DROP))
+    harness.sql('UPDATE "c""d" SET "y z" = NULL')  # A key with a NULL refers to nothing.
+    assert isinstance(harness.sql(DROP), Done)
+    assert harness.rows('SELECT * FROM "c""d"') == [(1, None)]
 
 
 @pytest.mark.parametrize(
     "preparation", ["DELETE FROM child", "UPDATE child SET parent = NULL", "DROP TABLE child"]
 )
-def test_allows_drop_without_child_rows(bench: Bench, preparation: str) -> None:
-    bench.script(*family())
-    assert isinstance(bench.script(preparation, DROP), Done)
+def test_allows_drop_without_child_rows(harness: Harness, preparation: str) -> None:
+    harness.script(*family())
+    assert isinstance(harness.script(preparation, DROP), Done)
 
 
-def test_allows_drop_of_self_referencing_table(bench: Bench) -> None:
-    bench.script(
+def test_allows_drop_of_self_referencing_table(harness: Harness) -> None:
+    harness.script(
         "CREATE TABLE parent(id INTEGER PRIMARY KEY, up REFERENCES parent ON DELETE CASCADE)",
         "INSERT INTO parent VALUES (1, NULL), (2, 1)",
     )
-    assert isinstance(bench.sql(DROP), Done)
+    assert isinstance(harness.sql(DROP), Done)
 
 
 @pytest.mark.parametrize(("action", "event"), [("CASCADE", "DELETE"), ("SET NULL", "UPDATE")])
 def test_drop_of_self_referencing_table_fires_no_triggers(
-    bench: Bench, action: str, event: str
+    harness: Harness, action: str, event: str
 ) -> None:
-    bench.script(
+    harness.script(
         f"CREATE TABLE parent(id INTEGER PRIMARY KEY, up REFERENCES parent ON DELETE {action})",
         "CREATE TABLE note(id)",
         f"CREATE TRIGGER clean AFTER {event} ON parent BEGIN DELETE FROM note; END",
@@ -99,41 +99,41 @@ def test_drop_of_self_referencing_table_fires_no_triggers(
         "INSERT INTO parent VALUES (1, NULL), (2, 1)",
         "INSERT INTO inbox VALUES (1)",
     )
-    assert isinstance(bench.script(DROP, "INSERT INTO inbox VALUES (2)"), Done)
-    assert bench.rows("SELECT id FROM note") == [(1,), (2,)]
-    assert bench.rows("SELECT name FROM sqlite_schema WHERE type = 'trigger'") == [("copy",)]
+    assert isinstance(harness.script(DROP, "INSERT INTO inbox VALUES (2)"), Done)
+    assert harness.rows("SELECT id FROM note") == [(1,), (2,)]
+    assert harness.rows("SELECT name FROM sqlite_schema WHERE type = 'trigger'") == [("copy",)]
 
 
-def test_explicit_foreign_keys_cascade_as_in_sqlite(bench: Bench) -> None:
-    bench.script(*family())
-    assert is_rejected(bench.sql(DROP))
+def test_explicit_foreign_keys_cascade_as_in_sqlite(harness: Harness) -> None:
+    harness.script(*family())
+    assert is_rejected(harness.sql(DROP))
     explicit = Settings.FOREIGN_KEYS | Settings.EXPLICIT_FOREIGN_KEYS
-    assert isinstance(bench.sql(DROP, settings=explicit), Done)
-    assert bench.rows("SELECT * FROM child") == []
-    assert is_rejected(bench.script("DROP TABLE child", *family(), DROP))
+    assert isinstance(harness.sql(DROP, settings=explicit), Done)
+    assert harness.rows("SELECT * FROM child") == []
+    assert is_rejected(harness.script("DROP TABLE child", *family(), DROP))
 
 
-def test_drop_with_foreign_keys_off_keeps_child_rows(bench: Bench) -> None:
-    bench.script(*family())
-    assert isinstance(bench.sql(DROP, settings=Settings(0)), Done)
-    assert bench.rows("SELECT * FROM child") == [(1,)]
+def test_drop_with_foreign_keys_off_keeps_child_rows(harness: Harness) -> None:
+    harness.script(*family())
+    assert isinstance(harness.sql(DROP, settings=Settings(0)), Done)
+    assert harness.rows("SELECT * FROM child") == [(1,)]
 
 
 @pytest.mark.parametrize("action", [*ACTIONS, "NO ACTION", "RESTRICT"])
-def test_hint_suspends_foreign_keys_for_one_statement(bench: Bench, action: str) -> None:
-    bench.script(*family(action))
-    assert isinstance(bench.script(DROP_KEEPING_ROWS, *family()[:1]), Done)
-    assert is_rejected(bench.sql("INSERT INTO child VALUES (2)"))
-    assert bench.rows("SELECT * FROM child") == [(1,)]
+def test_hint_suspends_foreign_keys_for_one_statement(harness: Harness, action: str) -> None:
+    harness.script(*family(action))
+    assert isinstance(harness.script(DROP_KEEPING_ROWS, *family()[:1]), Done)
+    assert is_rejected(harness.sql("INSERT INTO child VALUES (2)"))
+    assert harness.rows("SELECT * FROM child") == [(1,)]
 
 
-def test_hint_leaves_foreign_keys_as_they_were(bench: Bench) -> None:
-    bench.script(*family())
+def test_hint_restores_foreign_keys_setting(harness: Harness) -> None:
+    harness.script(*family())
     orphan = "INSERT INTO child VALUES (2)"
-    assert isinstance(bench.sql(DROP_KEEPING_ROWS + "_missing"), Failed)
-    assert is_rejected(bench.sql(orphan))
-    assert is_rejected(bench.sql(f"{orphan} /* raftsql:keep_child_rows */"))
-    assert isinstance(bench.script(DROP_KEEPING_ROWS, orphan, settings=Settings(0)), Done)
+    assert isinstance(harness.sql(DROP_KEEPING_ROWS + "_missing"), Failed)
+    assert is_rejected(harness.sql(orphan))
+    assert is_rejected(harness.sql(f"{orphan} /* raftsql:keep_child_rows */"))
+    assert isinstance(harness.script(DROP_KEEPING_ROWS, orphan, settings=Settings(0)), Done)
 
 
 def test_follower_replays_rejected_and_hinted_drops(pair: Pair, tmp_path: Path) -> None:

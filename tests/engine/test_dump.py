@@ -10,7 +10,7 @@ import pytest
 from raftsql.engine import checksum, system_tables
 from raftsql.engine.backup import dump
 from raftsql.engine.connection import PRAGMAS
-from tests.engine.test_checksum import ROWS, SCHEMA, summed
+from tests.engine.test_checksum import ROWS, SCHEMA, compute_checksum
 
 
 @pytest.fixture
@@ -31,54 +31,56 @@ def loaded(statements: Iterator[str]) -> apsw.Connection:
     return connection
 
 
-def dumped(connection: apsw.Connection) -> apsw.Connection:
+def round_trip(connection: apsw.Connection) -> apsw.Connection:
     with connection:
         return loaded(dump(connection))
 
 
-def test_a_dump_makes_an_equal_database(writer: apsw.Connection) -> None:
+def test_dump_recreates_equal_database(writer: apsw.Connection) -> None:
     writer.execute("PRAGMA user_version = 5; PRAGMA application_id = 77; ANALYZE")
-    again = dumped(writer)
-    assert not checksum.compare(summed(again), summed(writer))
-    assert again.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
-    assert again.pragma("user_version") == 5
+    restored = round_trip(writer)
+    assert not checksum.compare(compute_checksum(restored), compute_checksum(writer))
+    assert restored.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+    assert restored.pragma("user_version") == 5
 
 
-def test_row_numbers_that_no_column_shows_survive_a_dump(writer: apsw.Connection) -> None:
-    again = dumped(writer)
+def test_dump_preserves_hidden_rowids(writer: apsw.Connection) -> None:
+    restored = round_trip(writer)
     for table in ("plain", "paired", "descending"):
         query = f"SELECT rowid, * FROM {table} ORDER BY rowid"
-        assert again.execute(query).fetchall() == writer.execute(query).fetchall()
+        assert restored.execute(query).fetchall() == writer.execute(query).fetchall()
 
 
-def test_every_value_survives_a_dump(writer: apsw.Connection) -> None:
-    chance = random.Random(1)
+def test_dump_preserves_every_value(writer: apsw.Connection) -> None:
+    rng = random.Random(1)
     writer.execute("CREATE TABLE v (a)")
     values: list[object] = [
         None, 0, -1, 2**63 - 1, -(2**63), 0.0, -0.0, 1.0, 1e22, 5e-324, 1.7976931348623157e308,
         float("inf"), float("-inf"), "", "it's", "line\nbreak\r\n", "nul\x00inside", "é\U0001f600",
         b"", b"\x00\xff'",
     ]  # fmt: skip
-    values += [chance.uniform(-1, 1) * 10 ** chance.randrange(-300, 300) for _ in range(2000)]
+    values += [rng.uniform(-1, 1) * 10 ** rng.randrange(-300, 300) for _ in range(2000)]
     writer.executemany("INSERT INTO v VALUES (?)", [(value,) for value in values])
     writer.execute("INSERT INTO v VALUES (CAST(x'ff27e9' AS TEXT))")
-    again = dumped(writer)
-    assert not checksum.compare(summed(again), summed(writer))
+    restored = round_trip(writer)
+    assert not checksum.compare(compute_checksum(restored), compute_checksum(writer))
 
 
-def test_names_that_need_quotes_survive_a_dump() -> None:
+def test_dump_quotes_names() -> None:
     connection = apsw.Connection(":memory:")
     connection.execute('CREATE TABLE "a ""b"" c" ("select" INT, "x y", rowid)')
     connection.execute("""INSERT INTO "a ""b"" c" VALUES (1, 'z', 5)""")
-    assert not checksum.compare(summed(dumped(connection)), summed(connection))
+    assert not checksum.compare(
+        compute_checksum(round_trip(connection)), compute_checksum(connection)
+    )
 
 
-def test_a_dump_has_nothing_of_the_cluster(writer: apsw.Connection) -> None:
+def test_dump_omits_system_tables(writer: apsw.Connection) -> None:
     with writer:
         assert "raftsql" not in "".join(dump(writer))
 
 
-def test_a_dump_comes_one_statement_at_a_time(writer: apsw.Connection) -> None:
+def test_dump_yields_one_statement_at_a_time(writer: apsw.Connection) -> None:
     writer.execute("CREATE TABLE big (a)")
     writer.execute("INSERT INTO big SELECT zeroblob(500000) FROM plain, plain")
     with writer:
@@ -86,7 +88,7 @@ def test_a_dump_comes_one_statement_at_a_time(writer: apsw.Connection) -> None:
         assert max(len(statement) for statement in statements) < 1_100_000
 
 
-def test_another_sqlite_reads_a_dump(writer: apsw.Connection) -> None:
+def test_plain_sqlite_loads_dump(writer: apsw.Connection) -> None:
     other = sqlite3.connect(":memory:")
     with writer:
         other.executescript("".join(dump(writer)))
@@ -96,7 +98,7 @@ def test_another_sqlite_reads_a_dump(writer: apsw.Connection) -> None:
     other.close()
 
 
-def test_what_analyze_found_is_read_by_another_sqlite(writer: apsw.Connection) -> None:
+def test_dump_preserves_analyze_statistics(writer: apsw.Connection) -> None:
     writer.execute("ANALYZE")
     other = sqlite3.connect(":memory:")
     with writer:
@@ -106,14 +108,14 @@ def test_what_analyze_found_is_read_by_another_sqlite(writer: apsw.Connection) -
     other.close()
 
 
-def test_a_dump_can_be_read_when_no_table_with_autoincrement_is_left() -> None:
+def test_dump_loads_after_last_autoincrement_table_was_dropped() -> None:
     connection = apsw.Connection(":memory:")
     connection.execute("CREATE TABLE a (id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE a")
     connection.execute("CREATE TABLE b (a); INSERT INTO b VALUES (1)")
-    assert dumped(connection).execute("SELECT a FROM b").fetchall() == [(1,)]
+    assert round_trip(connection).execute("SELECT a FROM b").fetchall() == [(1,)]
 
 
-def test_a_comment_at_the_end_of_a_view_does_not_swallow_what_follows() -> None:
+def test_trailing_comment_in_view_does_not_hide_next_statement() -> None:
     connection = apsw.Connection(":memory:")
     connection.execute("CREATE VIEW a AS SELECT 1 -- one\n; CREATE VIEW b AS SELECT 2 /* two */")
     connection.execute("CREATE VIEW c AS SELECT 3 /* three")

@@ -1,8 +1,8 @@
-"""Full-text tables: three machines fed the same log in other batches come to the same.
+"""Full-text tables behave identically on replicas that batch the log differently.
 
-Full-text search gathers words in memory until a transaction ends, and merges what it wrote by its
-own counting. What is found, how it is ranked, what last_insert_rowid() says afterwards and what the
-checksum sums may not follow from where a node happened to end its transactions.
+Full-text modules buffer terms in memory until a transaction ends, and merge segments on their own
+schedule. Search results, ranks, last_insert_rowid() and the checksum must not depend on where a
+node ends its transactions.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import pytest
 from raftsql.engine import checksum, restore, system_tables
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.sql.commands import Done, ErrorCode, Failed, decode_answer
-from tests.engine.conftest import Bench, Log
+from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result
+from tests.engine.conftest import Harness, Log
 from tests.engine.test_transaction import ON, Pair, pair
 from tests.marks import sample
 
@@ -47,14 +47,14 @@ WORDS = ["alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta", "theta", "
 SETTINGS = ("'automerge', 2", "'crisismerge', 4", "'usermerge', 2", "'pgsz', 64")
 
 
-def words(chance: Random) -> str:
-    return " ".join(chance.choice(WORDS) for _ in range(chance.randrange(1, 12)))
+def words(rng: Random) -> str:
+    return " ".join(rng.choice(WORDS) for _ in range(rng.randrange(1, 12)))
 
 
-def upkeep(chance: Random, *, five: bool) -> str:
-    if not five:
-        return f"INSERT INTO ft(ft) VALUES ('{chance.choice(['optimize', 'merge=5,2'])}')"
-    return chance.choice(
+def maintenance(rng: Random, *, is_fts5: bool) -> str:
+    if not is_fts5:
+        return f"INSERT INTO ft(ft) VALUES ('{rng.choice(['optimize', 'merge=5,2'])}')"
+    return rng.choice(
         [
             "INSERT INTO ft(ft) VALUES ('optimize')",
             "INSERT INTO ft(ft) VALUES ('flush')",
@@ -67,38 +67,38 @@ def upkeep(chance: Random, *, five: bool) -> str:
 
 
 def history(module: str) -> Log:
-    """A log that writes, searches and looks beneath a full-text table, and fails now and then."""
-    log, chance, five = Log(), Random(module), module.startswith("fts5")
-    vocabulary = "fts5vocab(ft, row)" if five else "fts4aux(ft)"
+    """Return a log of writes, searches, shadow table reads and occasional failures."""
+    log, rng, is_fts5 = Log(), Random(module), module.startswith("fts5")
+    vocabulary = "fts5vocab(ft, row)" if is_fts5 else "fts4aux(ft)"
     log.script(
         "CREATE TABLE source(id INTEGER PRIMARY KEY, a, b)",
         "CREATE TABLE found(x, y)",
         f"CREATE VIRTUAL TABLE ft USING {module}",
         f"CREATE VIRTUAL TABLE terms USING {vocabulary}",
     )
-    for setting in SETTINGS if five else ():
+    for setting in SETTINGS if is_fts5 else ():
         log.sql(f"INSERT INTO ft(ft, rank) VALUES ({setting})")
-    rank = "rank" if five else "hex(matchinfo(ft, 'pcx'))"
+    rank = "rank" if is_fts5 else "hex(matchinfo(ft, 'pcx'))"
     for number in range(1, 140):
-        old = chance.randrange(1, number + 1)
-        match chance.randrange(16):
+        old = rng.randrange(1, number + 1)
+        match rng.randrange(16):
             case 0:
                 log.sql("DELETE FROM ft WHERE rowid = ?", [old])
             case 1:
                 log.sql(
                     "UPDATE ft SET a = ?, b = ? WHERE rowid = ?",
-                    [words(chance), words(chance), old],
+                    [words(rng), words(rng), old],
                 )
             case 2:
-                log.sql("REPLACE INTO ft(rowid, a, b) VALUES (?, ?, 'x')", [old, words(chance)])
+                log.sql("REPLACE INTO ft(rowid, a, b) VALUES (?, ?, 'x')", [old, words(rng)])
             case 3:
                 log.sql("INSERT INTO ft(rowid, a) VALUES (?, 'new'), (?, 'twice')", [number, old])
             case 4:
-                log.sql(upkeep(chance, five=five))
+                log.sql(maintenance(rng, is_fts5=is_fts5))
             case 5 | 6:
                 log.sql(
                     f"INSERT INTO found SELECT rowid, {rank} FROM ft WHERE ft MATCH ?",
-                    [chance.choice(WORDS)],
+                    [rng.choice(WORDS)],
                 )
             case 7:
                 log.sql("INSERT INTO found SELECT * FROM ft_docsize")
@@ -112,30 +112,30 @@ def history(module: str) -> Log:
             case 9:
                 log.sql("INSERT INTO found SELECT term, last_insert_rowid() FROM terms LIMIT 9")
             case 10:
-                row: list[Any] = [1000 + number, words(chance), words(chance)]
+                row: list[Any] = [1000 + number, words(rng), words(rng)]
                 log.many("INSERT INTO ft(rowid, a, b) VALUES (?, ?, ?)", [row, [None, *row[1:]]])
             case _:
-                row = [number, words(chance), words(chance)]
+                row = [number, words(rng), words(rng)]
                 log.sql("INSERT INTO source VALUES (?, ?, ?)", row)
                 log.sql("INSERT INTO ft(rowid, a, b) VALUES (?, ?, ?)", row)
     return log
 
 
-def fed(path: Path, log: Log, size: int, *, restarts: bool) -> list[bytes | None]:
-    machine, answers = StateMachine.open(path), []
+def apply_log(path: Path, log: Log, size: int, *, restarts: bool) -> list[bytes | None]:
+    machine, results = StateMachine.open(path), []
     for count, start in enumerate(range(0, len(log.entries), size)):
         if restarts and count % 5 == 4:
             machine.close()
             machine = StateMachine.open(path)
-        answers += machine.apply(log.entries[start : start + size])
+        results += machine.apply(log.entries[start : start + size])
     machine.close()
-    return answers
+    return results
 
 
-def seen(path: Path, *, five: bool) -> list[Any]:
-    """What a client finds: with rank, in the order it comes, and from an ordering by rank."""
+def search_results(path: Path, *, is_fts5: bool) -> list[Any]:
+    """Return the results and ranks of several searches, both unsorted and sorted by rank."""
     connection = open_connection(path, ConnectionKind.READER)
-    rank = "rank" if five else "hex(matchinfo(ft, 'pcx'))"
+    rank = "rank" if is_fts5 else "hex(matchinfo(ft, 'pcx'))"
     queries = (
         f"SELECT rowid, {rank} FROM ft WHERE ft MATCH ?",
         f"SELECT rowid FROM ft WHERE ft MATCH ? ORDER BY {rank}, rowid DESC LIMIT 7",
@@ -152,7 +152,7 @@ def seen(path: Path, *, five: bool) -> list[Any]:
     return results
 
 
-def summed(path: Path) -> checksum.Checksum:
+def compute_checksum(path: Path) -> checksum.Checksum:
     connection = open_connection(path, ConnectionKind.SERVICE)
     try:
         connection.execute("BEGIN")
@@ -162,35 +162,32 @@ def summed(path: Path) -> checksum.Checksum:
 
 
 @pytest.mark.parametrize("module", sample(MODULES.values(), 2), ids=MODULES)
-def test_batches_and_restarts_change_nothing(tmp_path: Path, module: str) -> None:
-    log, five = history(module), module.startswith("fts5")
+def test_batching_and_restarts_do_not_affect_results(tmp_path: Path, module: str) -> None:
+    log, is_fts5 = history(module), module.startswith("fts5")
     alone = tmp_path / "alone.db"
-    answers = fed(alone, log, 1, restarts=False)
-    decoded = [decode_answer(answer) for answer in answers if answer is not None]
-    assert sum(isinstance(each, Done) for each in decoded) > len(decoded) / 2
-    assert sum(isinstance(each, Failed) for each in decoded) > 0
+    results = apply_log(alone, log, 1, restarts=False)
+    decoded = [decode_result(result) for result in results if result is not None]
+    assert sum(isinstance(item, Done) for item in decoded) > len(decoded) / 2
+    assert sum(isinstance(item, Failed) for item in decoded) > 0
     for size, restarts in ((7, True), (1000, False)):
         path = tmp_path / f"by {size}.db"
-        assert fed(path, log, size, restarts=restarts) == answers
-        assert seen(path, five=five) == seen(alone, five=five)
-        assert not checksum.compare(summed(path), summed(alone))
+        assert apply_log(path, log, size, restarts=restarts) == results
+        assert search_results(path, is_fts5=is_fts5) == search_results(alone, is_fts5=is_fts5)
+        assert not checksum.compare(compute_checksum(path), compute_checksum(alone))
 
 
-def test_what_could_not_be_compiled_changes_nothing_for_the_next(bench: Any) -> None:
-    """The authorizer once took what a full-text table asks for itself for the client's own
-    asking."""
-    bench.sql("CREATE VIRTUAL TABLE ft USING fts5(a)")
+def test_compile_error_does_not_affect_next_statement(harness: Any) -> None:
+    """The authorizer must not attribute a full-text table's internal statements to the client."""
+    harness.sql("CREATE VIRTUAL TABLE ft USING fts5(a)")
     check = "INSERT INTO ft(ft) VALUES ('integrity-check')"
-    assert bench.sql(check) == bench.sql(check) == Done(1, 0)
-    bench.sql("INSERT INTO ft VALUES ('some words')")
-    assert isinstance(bench.sql("SELECT * FROM nowhere"), Failed)
-    assert bench.sql(check) == Done(1, 0)
+    assert harness.sql(check) == harness.sql(check) == Done(1, 0)
+    harness.sql("INSERT INTO ft VALUES ('some words')")
+    assert isinstance(harness.sql("SELECT * FROM nowhere"), Failed)
+    assert harness.sql(check) == Done(1, 0)
 
 
 @pytest.mark.parametrize("read", ["SELECT count(*) FROM terms", "SELECT rowid FROM ft('alpha')"])
-def test_a_search_inside_a_transaction_is_replayed_where_it_may_write(
-    pair: Pair, read: str
-) -> None:
+def test_search_in_transaction_is_replayed_if_it_may_flush(pair: Pair, read: str) -> None:
     pair.both(
         pair.leader.log.script(
             "CREATE VIRTUAL TABLE ft USING fts5(a, content = '', contentless_delete = 1,"
@@ -205,29 +202,33 @@ def test_a_search_inside_a_transaction_is_replayed_where_it_may_write(
         pair.run(transaction, f"DELETE FROM ft WHERE rowid = {number}")
         pair.run(transaction, "INSERT INTO u VALUES (last_insert_rowid())")
     pair.commit(transaction)
-    assert not checksum.compare(summed(pair.leader.path), summed(pair.follower.path))
+    assert not checksum.compare(
+        compute_checksum(pair.leader.path), compute_checksum(pair.follower.path)
+    )
 
 
-def test_analyze_tells_nothing_of_segments_that_are_merged_at_commits(tmp_path: Path) -> None:
-    """Nodes put other numbers of commands into one transaction, and merge less or more."""
-    log, chance = Log(), Random(1)
+def test_analyze_ignores_segment_tables(tmp_path: Path) -> None:
+    """Segment statistics would differ, because nodes merge segments at different commits."""
+    log, rng = Log(), Random(1)
     log.script("CREATE VIRTUAL TABLE ft USING fts4(a)", "CREATE TABLE found(stat)")
     log.sql("INSERT INTO ft(ft) VALUES ('automerge=2')")
     for _ in range(40):
-        log.sql("INSERT INTO ft VALUES (?)", [" ".join(f"w{chance.random()}" for _ in range(900))])
+        log.sql("INSERT INTO ft VALUES (?)", [" ".join(f"w{rng.random()}" for _ in range(900))])
     log.sql("ANALYZE")
     log.sql("INSERT INTO found SELECT stat FROM sqlite_stat1")
     for size in (1, 13):
-        fed(tmp_path / f"by {size}.db", log, size, restarts=False)
-    assert not checksum.compare(summed(tmp_path / "by 1.db"), summed(tmp_path / "by 13.db"))
+        apply_log(tmp_path / f"by {size}.db", log, size, restarts=False)
+    assert not checksum.compare(
+        compute_checksum(tmp_path / "by 1.db"), compute_checksum(tmp_path / "by 13.db")
+    )
 
 
 VIRTUAL = "CREATE VIRTUAL TABLE f USING fts5(a)"
-UPON_SHADOWS = {
-    "a foreign key, which ended the process": "CREATE TABLE n(x REFERENCES f_data(id))",
-    "a foreign key, taken for damage": 'CREATE TABLE n(x REFERENCES "F_docsize"(no))',
+SHADOW_DEPENDENTS = {
+    "a foreign key that would crash SQLite": "CREATE TABLE n(x REFERENCES f_data(id))",
+    "a foreign key that would look like corruption": 'CREATE TABLE n(x REFERENCES "F_docsize"(no))',
     "an index": "CREATE INDEX i ON f_content(c0)",
-    "an index of what is pending": "CREATE INDEX i ON f_data(block)",
+    "an index on a segment table": "CREATE INDEX i ON f_data(block)",
     "a view": "CREATE VIEW v AS SELECT 1 FROM (SELECT id FROM f_content)",
     "a trigger": "CREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT 1 FROM f_docsize; END",
     "another virtual table": "CREATE VIRTUAL TABLE g USING fts5(c0, content='f_content')",
@@ -235,25 +236,27 @@ UPON_SHADOWS = {
 }
 
 
-@pytest.mark.parametrize("sql", UPON_SHADOWS.values(), ids=UPON_SHADOWS)
-def test_nothing_stands_upon_a_virtual_tables_own_tables(bench: Any, sql: str) -> None:
-    bench.script("CREATE TABLE t(a)", VIRTUAL)
-    answer = bench.sql(sql)
-    assert isinstance(answer, Failed)
-    assert answer.error_code is ErrorCode.NONDETERMINISTIC or "shadow tables" in answer.message
-    assert bench.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
+@pytest.mark.parametrize("sql", SHADOW_DEPENDENTS.values(), ids=SHADOW_DEPENDENTS)
+def test_rejects_object_that_depends_on_shadow_table(harness: Any, sql: str) -> None:
+    harness.script("CREATE TABLE t(a)", VIRTUAL)
+    result = harness.sql(sql)
+    assert isinstance(result, Failed)
+    assert result.error_code is ErrorCode.NONDETERMINISTIC or "shadow tables" in result.message
+    assert harness.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
 
 
 @pytest.mark.parametrize(
     "last", [VIRTUAL, "ALTER TABLE g RENAME TO f", "ALTER TABLE n RENAME TO m; " + VIRTUAL]
 )
-def test_it_may_not_come_to_stand_there_either(bench: Any, last: str) -> None:
-    bench.script("CREATE TABLE n(x REFERENCES f_data(id))", "CREATE VIRTUAL TABLE g USING fts5(a)")
-    answer = bench.script(*last.split("; "))
-    assert isinstance(answer, Failed)
-    assert "can't be defined upon f_data" in answer.message
-    assert bench.sql("INSERT INTO g VALUES ('c')") == Done(1, 1)
-    assert bench.script("DROP TABLE n", VIRTUAL, "INSERT INTO f VALUES ('c')") == Done(1, 1)
+def test_rejects_change_that_makes_referenced_table_a_shadow_table(harness: Any, last: str) -> None:
+    harness.script(
+        "CREATE TABLE n(x REFERENCES f_data(id))", "CREATE VIRTUAL TABLE g USING fts5(a)"
+    )
+    result = harness.script(*last.split("; "))
+    assert isinstance(result, Failed)
+    assert "cannot refer to f_data" in result.message
+    assert harness.sql("INSERT INTO g VALUES ('c')") == Done(1, 1)
+    assert harness.script("DROP TABLE n", VIRTUAL, "INSERT INTO f VALUES ('c')") == Done(1, 1)
 
 
 @pytest.mark.parametrize(
@@ -263,21 +266,23 @@ def test_it_may_not_come_to_stand_there_either(bench: Any, last: str) -> None:
         "CREATE VIEW g(a, rowid) AS SELECT a, 1 FROM f",
     ],
 )
-def test_no_full_text_table_reads_itself_through_others(bench: Any, last: str) -> None:
-    """SQLite would call itself until the process has no stack left."""
-    bench.sql("CREATE VIRTUAL TABLE f USING fts5(a, content='g')")
-    answer = bench.sql(last)
-    assert isinstance(answer, Failed)
-    assert "f can't be defined upon" in answer.message
+def test_rejects_circular_external_content(harness: Any, last: str) -> None:
+    """SQLite would recurse until the stack overflows."""
+    harness.sql("CREATE VIRTUAL TABLE f USING fts5(a, content='g')")
+    result = harness.sql(last)
+    assert isinstance(result, Failed)
+    assert "f cannot refer to" in result.message
 
 
-def test_a_column_may_be_called_as_a_full_text_tables_own_table(bench: Any) -> None:
-    bench.script("CREATE TABLE t(f_data, f_content REFERENCES t(f_data))", VIRTUAL)
-    made = bench.script("CREATE INDEX i ON t(f_data)", "CREATE VIEW v AS SELECT f_content FROM t")
-    assert isinstance(made, Done)
+def test_allows_column_named_like_shadow_table(harness: Any) -> None:
+    harness.script("CREATE TABLE t(f_data, f_content REFERENCES t(f_data))", VIRTUAL)
+    created = harness.script(
+        "CREATE INDEX i ON t(f_data)", "CREATE VIEW v AS SELECT f_content FROM t"
+    )
+    assert isinstance(created, Done)
 
 
-OWN_COLUMN = (
+CURSOR_ID_USES = (
     "INSERT INTO t SELECT f FROM f",
     'INSERT INTO t SELECT 1 FROM f WHERE "F" > 3',
     "INSERT INTO t SELECT x.f FROM f AS x",
@@ -298,8 +303,8 @@ OWN_COLUMN = (
 
 
 @pytest.fixture
-def searched(bench: Any) -> Any:
-    made = bench.script(
+def searched(harness: Any) -> Any:
+    created = harness.script(
         "CREATE TABLE t(a)",
         "CREATE TABLE u(a)",
         "CREATE VIRTUAL TABLE f USING fts5(a, g)",
@@ -311,15 +316,15 @@ def searched(bench: Any) -> Any:
         "CREATE VIRTUAL TABLE old USING fts4(a)",
         "CREATE VIEW found AS SELECT rank AS best FROM f('x')",
     )
-    assert isinstance(made, Done)
-    return bench
+    assert isinstance(created, Done)
+    return harness
 
 
-@pytest.mark.parametrize("sql", OWN_COLUMN)
-def test_no_row_tells_how_many_searches_a_process_has_begun(searched: Any, sql: str) -> None:
-    answer = searched.sql(sql)
-    assert isinstance(answer, Failed)
-    assert "searches" in answer.message
+@pytest.mark.parametrize("sql", CURSOR_ID_USES)
+def test_rejects_write_that_exposes_cursor_id(searched: Any, sql: str) -> None:
+    result = searched.sql(sql)
+    assert isinstance(result, Failed)
+    assert "cursor ID" in result.message
 
 
 @pytest.mark.parametrize(
@@ -340,7 +345,7 @@ def test_no_row_tells_how_many_searches_a_process_has_begun(searched: Any, sql: 
         "INSERT INTO f(f, rowid, a, g) SELECT 'delete', rowid, a, g FROM f WHERE 0",
     ],
 )
-def test_a_write_may_search(searched: Any, sql: str) -> None:
+def test_allows_full_text_search_in_write(searched: Any, sql: str) -> None:
     assert isinstance(searched.sql(sql), Done)
 
 
@@ -349,18 +354,16 @@ def test_a_write_may_search(searched: Any, sql: str) -> None:
     "query",
     ["SELECT count(block) FROM {0}_data", "SELECT {0} FROM {0}", "SELECT {0} FROM {0}('x')"],
 )
-def test_capitals_in_a_tables_name_hide_nothing_that_differs(
-    bench: Any, name: str, query: str
-) -> None:
-    """SQLite folds only ASCII letters, and Python all."""
-    bench.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE {name} USING fts5(a)")
-    bench.sql(f"INSERT INTO {name} VALUES ('x')")
-    answer = bench.sql(f"INSERT INTO t {query.format(name)}")
-    assert isinstance(answer, Failed)
-    assert answer.error_code is ErrorCode.NONDETERMINISTIC
+def test_table_name_case_does_not_bypass_checks(harness: Any, name: str, query: str) -> None:
+    """SQLite folds the case of ASCII letters only, unlike Python's `lower`."""
+    harness.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE {name} USING fts5(a)")
+    harness.sql(f"INSERT INTO {name} VALUES ('x')")
+    result = harness.sql(f"INSERT INTO t {query.format(name)}")
+    assert isinstance(result, Failed)
+    assert result.error_code is ErrorCode.NONDETERMINISTIC
 
 
-def test_a_restored_file_with_fts3_and_fts4_stays_equal_on_all_nodes(tmp_path: Path) -> None:
+def test_restored_fts3_and_fts4_tables_stay_identical_on_replicas(tmp_path: Path) -> None:
     foreign = tmp_path / "foreign.db"
     with closing(apsw.Connection(str(foreign))) as connection:
         connection.execute(
@@ -373,18 +376,22 @@ def test_a_restored_file_with_fts3_and_fts4_stays_equal_on_all_nodes(tmp_path: P
         restore.copy_with_checksums(foreign, tmp_path / name)
         with closing(apsw.Connection(str(tmp_path / name))) as connection:
             system_tables.create(connection)
-    leader, chance = Bench(tmp_path / "leader.db"), Random(1)
+    leader, rng = Harness(tmp_path / "leader.db"), Random(1)
     for table in ("three", "four") * 20:
-        leader.sql(f"INSERT INTO {table} VALUES (?)", [words(chance)])
+        leader.sql(f"INSERT INTO {table} VALUES (?)", [words(rng)])
         leader.sql(
             f"INSERT INTO found SELECT matchinfo({table}) FROM {table} WHERE a MATCH 'alpha'"
         )
     leader.sql("INSERT INTO found SELECT count(*) FROM four_segdir")
     leader.machine.close()
-    log, answers = leader.log, {}
+    log, results = leader.log, {}
     for size in (1, 13):
         path = tmp_path / f"by {size}.db"
-        answers[size] = [decode_answer(a or b"") for a in fed(path, log, size, restarts=size > 1)]
-    assert answers[1] == answers[13]
-    assert [type(answer) for answer in answers[1]] == [Done] * 80 + [Failed]
-    assert not checksum.compare(summed(tmp_path / "by 1.db"), summed(tmp_path / "by 13.db"))
+        results[size] = [
+            decode_result(a or b"") for a in apply_log(path, log, size, restarts=size > 1)
+        ]
+    assert results[1] == results[13]
+    assert [type(result) for result in results[1]] == [Done] * 80 + [Failed]
+    assert not checksum.compare(
+        compute_checksum(tmp_path / "by 1.db"), compute_checksum(tmp_path / "by 13.db")
+    )

@@ -1,4 +1,4 @@
-"""What can be told of a command by its first bytes."""
+"""Decoding command headers."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.headers import HEADER_BYTES, SETTINGS_AT, decode_pair, header_of
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.sql.commands import CommandKind, Settings, Statement, encode, encode_command
 
-DECIDED = {
+FIELDS = {
     "settings": Settings.FOREIGN_KEYS,
     "clock_ms": 8,
     "seed": 2**64 - 1,
@@ -22,29 +22,29 @@ DECIDED = {
 }
 
 
-def sealed(sql: str, parameters: list[object]) -> bytes:
-    return encode_command(CommandKind.VACUUM, encode(Statement(sql, parameters)), **DECIDED)  # type: ignore[arg-type]
+def payload_of(sql: str, parameters: list[object]) -> bytes:
+    return encode_command(CommandKind.VACUUM, encode(Statement(sql, parameters)), **FIELDS)  # type: ignore[arg-type]
 
 
-def test_a_header_gives_back_what_the_leader_decided() -> None:
-    payload = sealed("SELECT 1", [])
+def test_header_round_trips() -> None:
+    payload = payload_of("SELECT 1", [])
     header = header_of(payload)
     assert header.kind == CommandKind.VACUUM
-    assert {name: getattr(header, name) for name in DECIDED} == DECIDED
+    assert {name: getattr(header, name) for name in FIELDS} == FIELDS
     assert payload[SETTINGS_AT] == Settings.FOREIGN_KEYS
     assert decode_pair(payload[HEADER_BYTES:]) == ("SELECT 1", [])
 
 
-def test_a_command_of_another_version_is_not_guessed_at() -> None:
-    payload = sealed("SELECT 1", [])
-    with pytest.raises(MachineStopped, match=f"a command of version {payload[0] + 1}"):
+def test_rejects_unknown_version() -> None:
+    payload = payload_of("SELECT 1", [])
+    with pytest.raises(StateMachineStopped, match=f"unknown version {payload[0] + 1}"):
         header_of(bytes([payload[0] + 1]) + payload[1:])
 
 
-def test_a_command_of_a_kind_that_came_later_is_not_guessed_at(tmp_path: Path) -> None:
+def test_rejects_unknown_kind(tmp_path: Path) -> None:
     machine = StateMachine.open(tmp_path / "a.db")
     newest = max(CommandKind)
-    payload = sealed("SELECT 1", [])
+    payload = payload_of("SELECT 1", [])
     later = payload[:1] + bytes([newest + 1]) + payload[2:]
-    with pytest.raises(MachineStopped, match=rf"kind {newest + 1} .* the release that the others"):
+    with pytest.raises(StateMachineStopped, match=rf"unknown kind {newest + 1}"):
         machine.apply([Entry(1, 1, EntryKind.COMMAND, later)])

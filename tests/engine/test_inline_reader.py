@@ -16,13 +16,13 @@ from raftsql.replica.readers import Readers
 from raftsql.replica.requests import Read
 from raftsql.sql.commands import Failed, Parameters
 from raftsql_common.frames import decode_rows
-from tests.engine.conftest import Bench
+from tests.engine.conftest import Harness
 from tests.readers import Outcome
 
 
 @pytest.fixture
-def readers(bench: Bench) -> Iterator[Readers]:
-    bench.script(
+def readers(harness: Harness) -> Iterator[Readers]:
+    harness.script(
         "CREATE TABLE t(id INTEGER PRIMARY KEY, a)",
         "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200)"
         " INSERT INTO t SELECT i, 'x' FROM n",
@@ -31,7 +31,7 @@ def readers(bench: Bench) -> Iterator[Readers]:
         "CREATE TABLE generated(a, b AS (instr(a, a)))",
         "CREATE VIRTUAL TABLE f USING fts5(x)",
     )
-    with closing(Readers(bench.path, lambda: 0.0)) as opened:
+    with closing(Readers(harness.path, lambda: 0.0)) as opened:
         yield opened
 
 
@@ -81,36 +81,38 @@ def test_gives_up_on_large_parameter(readers: Readers) -> None:
     assert read(readers, "SELECT length(?)", ["x" * (MAX_VALUE_BYTES + 1)]) is None
 
 
-def test_gives_up_on_large_column_default(readers: Readers, bench: Bench) -> None:
-    bench.sql(f"ALTER TABLE t ADD COLUMN b DEFAULT '{'x' * (MAX_VALUE_BYTES + 1)}'")
+def test_gives_up_on_large_column_default(readers: Readers, harness: Harness) -> None:
+    harness.sql(f"ALTER TABLE t ADD COLUMN b DEFAULT '{'x' * (MAX_VALUE_BYTES + 1)}'")
     assert read(readers, "SELECT b FROM t WHERE id = 1") is None
 
 
-def test_gives_up_when_steps_are_slow(readers: Readers, bench: Bench) -> None:
+def test_gives_up_when_steps_are_slow(readers: Readers, harness: Harness) -> None:
     assert read(readers, "SELECT sum(id) FROM t") is not None
-    with closing(Readers(bench.path, count().__next__)) as slow:
+    with closing(Readers(harness.path, count().__next__)) as slow:
         assert read(slow, "SELECT sum(id) FROM t") is None
 
 
 @pytest.mark.parametrize("sql", ["SELECT last FROM large", "SELECT count(*) FROM long"])
-def test_gives_up_when_one_step_reads_many_pages(readers: Readers, bench: Bench, sql: str) -> None:
-    bench.script("CREATE TABLE large(value, last)", "CREATE TABLE long(value)")
+def test_gives_up_when_one_step_reads_many_pages(
+    readers: Readers, harness: Harness, sql: str
+) -> None:
+    harness.script("CREATE TABLE large(value, last)", "CREATE TABLE long(value)")
     assert read(readers, sql) is not None
-    bench.sql("INSERT INTO large VALUES (zeroblob(2000000), 1234)")
-    bench.sql("INSERT INTO long SELECT zeroblob(3000) FROM t, (VALUES (1), (2), (3))")
+    harness.sql("INSERT INTO large VALUES (zeroblob(2000000), 1234)")
+    harness.sql("INSERT INTO long SELECT zeroblob(3000) FROM t, (VALUES (1), (2), (3))")
     assert read(readers, sql) is None
     assert isinstance(read(readers, "SELECT a FROM t WHERE id = 1"), Page)
 
 
-def test_notices_that_table_became_view(readers: Readers, bench: Bench) -> None:
+def test_notices_that_table_became_view(readers: Readers, harness: Harness) -> None:
     assert read(readers, "SELECT a FROM t WHERE id = 1") is not None
-    bench.script("ALTER TABLE t RENAME TO old", "CREATE VIEW t AS SELECT * FROM old")
+    harness.script("ALTER TABLE t RENAME TO old", "CREATE VIEW t AS SELECT * FROM old")
     assert read(readers, "SELECT a FROM t WHERE id = 1") is None
 
 
-def test_loads_schema_that_exceeds_value_limit(readers: Readers, bench: Bench) -> None:
+def test_loads_schema_that_exceeds_value_limit(readers: Readers, harness: Harness) -> None:
     assert read(readers, "SELECT 1") is not None
-    bench.sql(f"CREATE TABLE wide(a DEFAULT '{'x' * MAX_VALUE_BYTES}')")
+    harness.sql(f"CREATE TABLE wide(a DEFAULT '{'x' * MAX_VALUE_BYTES}')")
     assert isinstance(read(readers, "SELECT a FROM t WHERE id = 1"), Page)
 
 

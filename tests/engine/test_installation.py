@@ -1,7 +1,6 @@
-"""Every way a power cut may end an installation, tried one by one.
+"""Installing a database file is atomic, for every possible point and outcome of a power loss.
 
-A folder's changes that were not synced may each have lasted or not, in any combination; a file
-that was not synced may be empty.
+Any subset of a directory's unsynced changes may survive. An unsynced file may be empty.
 """
 
 from __future__ import annotations
@@ -23,31 +22,31 @@ from tests.copies import take_snapshot
 from tests.operations.nodes import rows
 
 
-class PowerCut(Exception):
+class PowerLoss(Exception):
     pass
 
 
 class RecordingDisk(Disk):
-    """Does to a real folder what it is told, notes what of it lasts, and stops at a step."""
+    """A `Disk` that tracks which operations are durable, and loses power at a given step."""
 
-    def __init__(self, folder: Path, stop_before: int) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, stop_before: int) -> None:
+        self.directory = directory
         self.steps = 0
         self.stop_before = stop_before
-        self.durable = {path.name: path.read_bytes() for path in folder.iterdir()}
+        self.durable = {path.name: path.read_bytes() for path in directory.iterdir()}
         self.synced_files = set(self.durable) - {"incoming"}
         self.pending: list[Callable[[dict[str, bytes]], None]] = []
 
     def _step(self) -> None:
         if self.steps == self.stop_before:
-            raise PowerCut
+            raise PowerLoss
         self.steps += 1
 
     def sync_file(self, path: Path) -> None:
         self._step()
         self.synced_files.add(path.name)
 
-    def sync_folder(self, path: Path) -> None:
+    def sync_directory(self, path: Path) -> None:
         self._step()
         for change in self.pending:
             change(self.durable)
@@ -94,104 +93,102 @@ def database(path: Path, value: str) -> apsw.Connection:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    """A live database killed with a WAL half copied, and a new file beside it."""
+def directory(tmp_path: Path) -> Path:
+    """Return a directory with a crashed database that needs its WAL, and a file to install."""
     new = database(tmp_path / "new", "new")
     new.execute("DROP TABLE pad")
     take_snapshot(tmp_path / "new", tmp_path / "incoming", Disk())
     running = database(tmp_path / "running", "old")
-    folder = tmp_path / "folder"
-    folder.mkdir()
+    directory = tmp_path / "data"
+    directory.mkdir()
     for suffix in ("", "-wal", "-shm"):
-        shutil.copy(tmp_path / f"running{suffix}", folder / f"database{suffix}")
-    shutil.move(tmp_path / "incoming", folder / "incoming")
+        shutil.copy(tmp_path / f"running{suffix}", directory / f"database{suffix}")
+    shutil.move(tmp_path / "incoming", directory / "incoming")
     running.close()
-    return folder
+    return directory
 
 
-def value_after_restart(folder: Path) -> str:
-    finish_install(folder / "database", Disk())
-    connection = open_connection(folder / "database", ConnectionKind.WRITER)
+def value_after_restart(directory: Path) -> str:
+    finish_install(directory / "database", Disk())
+    connection = open_connection(directory / "database", ConnectionKind.WRITER)
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     ((value,),) = connection.execute("SELECT value FROM t").fetchall()
     connection.close()
-    assert not list(folder.glob("*-ready"))
+    assert not list(directory.glob("*-ready"))
     return str(value)
 
 
-def test_after_installing_the_new_file_is_the_database(folder: Path) -> None:
-    assert (folder / "database-wal").stat().st_size > 0
-    install(folder / "incoming", folder / "database", Disk())
-    assert [path.name for path in folder.iterdir()] == ["database"]
-    assert value_after_restart(folder) == "new"
+def test_install_replaces_database(directory: Path) -> None:
+    assert (directory / "database-wal").stat().st_size > 0
+    install(directory / "incoming", directory / "database", Disk())
+    assert [path.name for path in directory.iterdir()] == ["database"]
+    assert value_after_restart(directory) == "new"
 
 
-def test_every_power_cut_leaves_the_old_database_or_the_new_one(
-    folder: Path, tmp_path: Path
-) -> None:
+def test_power_loss_leaves_old_or_new_database(directory: Path, tmp_path: Path) -> None:
     outcomes: list[str] = []
     for stop_before in range(20):
         attempt = tmp_path / f"attempt {stop_before}"
-        shutil.copytree(folder, attempt)
+        shutil.copytree(directory, attempt)
         disk = RecordingDisk(attempt, stop_before)
         try:
             install(attempt / "incoming", attempt / "database", disk)
-        except PowerCut:
+        except PowerLoss:
             pass
         else:
             break
         for number, names in enumerate(disk.survivors()):
-            left = tmp_path / f"left {stop_before} {number}"
-            left.mkdir()
+            surviving = tmp_path / f"left {stop_before} {number}"
+            surviving.mkdir()
             for name, data in names.items():
-                (left / name).write_bytes(data)
-            outcomes.append(value_after_restart(left))
+                (surviving / name).write_bytes(data)
+            outcomes.append(value_after_restart(surviving))
     else:
-        pytest.fail("the installation never ended")
+        pytest.fail("the installation never completed")
     assert stop_before == 10
     assert set(outcomes) == {"old", "new"}
 
 
-def test_a_power_cut_during_the_repair_is_repaired_too(folder: Path, tmp_path: Path) -> None:
-    with pytest.raises(PowerCut):
-        install(folder / "incoming", folder / "database", RecordingDisk(folder, 3))
+def test_recovers_from_power_loss_during_recovery(directory: Path, tmp_path: Path) -> None:
+    with pytest.raises(PowerLoss):
+        install(directory / "incoming", directory / "database", RecordingDisk(directory, 3))
     tried = 0
     for stop_before in range(10):
         attempt = tmp_path / f"attempt {stop_before}"
-        shutil.copytree(folder, attempt)
+        shutil.copytree(directory, attempt)
         disk = RecordingDisk(attempt, stop_before)
         disk.synced_files = set(disk.durable)
         try:
             finish_install(attempt / "database", disk)
             break
-        except PowerCut:
+        except PowerLoss:
             pass
         for number, names in enumerate(disk.survivors()):
-            left = tmp_path / f"left {stop_before} {number}"
-            left.mkdir()
+            surviving = tmp_path / f"left {stop_before} {number}"
+            surviving.mkdir()
             for name, data in names.items():
-                (left / name).write_bytes(data)
-            assert value_after_restart(left) == "new"
+                (surviving / name).write_bytes(data)
+            assert value_after_restart(surviving) == "new"
             tried += 1
     assert tried > 8
 
 
-def test_old_database_is_kept_despite_power_cut(folder: Path, tmp_path: Path) -> None:
+def test_old_database_is_kept_despite_power_loss(directory: Path, tmp_path: Path) -> None:
     outcomes: set[str] = set()
     for stop_before in count():
         attempt = tmp_path / f"attempt {stop_before}"
-        shutil.copytree(folder, attempt)
+        shutil.copytree(directory, attempt)
         disk = RecordingDisk(attempt, stop_before)
-        with suppress(PowerCut):
+        with suppress(PowerLoss):
             install(attempt / "incoming", attempt / "database", disk, keep_old=True)
             break
         for number, names in enumerate(disk.survivors()):
-            left = tmp_path / f"left {stop_before} {number}"
-            left.mkdir()
+            surviving = tmp_path / f"left {stop_before} {number}"
+            surviving.mkdir()
             for name, data in names.items():
-                (left / name).write_bytes(data)
-            outcomes.add(value := value_after_restart(left))
-            kept = [rows(path, "SELECT value FROM t") for path in left.glob("replaced-*.db")]
+                (surviving / name).write_bytes(data)
+            outcomes.add(value := value_after_restart(surviving))
+            kept = [rows(path, "SELECT value FROM t") for path in surviving.glob("replaced-*.db")]
             assert kept == ([[("old",)]] if value == "new" else [])
     assert outcomes == {"old", "new"}
 
@@ -212,6 +209,6 @@ def test_keeps_only_newest_replaced_databases(tmp_path: Path) -> None:
     }
 
 
-def test_there_is_nothing_to_finish_where_nothing_was_begun(folder: Path) -> None:
-    assert not finish_install(folder / "database", Disk())
-    assert value_after_restart(folder) == "old"
+def test_finish_install_does_nothing_without_pending_file(directory: Path) -> None:
+    assert not finish_install(directory / "database", Disk())
+    assert value_after_restart(directory) == "old"

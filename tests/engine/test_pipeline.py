@@ -25,10 +25,10 @@ from raftsql.sql.commands import (
     Many,
     Settings,
     Statement,
-    decode_answer,
+    decode_result,
     decode_write,
 )
-from tests.engine.conftest import TIMED_OUT, Bench, dump, execute, request
+from tests.engine.conftest import TIMED_OUT, Harness, dump, execute, request
 
 ON = Settings.FOREIGN_KEYS
 TABLES = (
@@ -48,7 +48,7 @@ class Cluster:
     """A leader with commands in flight, and a follower that replays the committed ones."""
 
     def __init__(self, directory: Path) -> None:
-        self.leader = Bench(directory / "leader.db")
+        self.leader = Harness(directory / "leader.db")
         self.follower = StateMachine.open(directory / "follower.db")
         self.log, self.pipeline = self.leader.log, self.leader.machine.pipeline
         self.open: OpenTransaction | None = None
@@ -62,7 +62,7 @@ class Cluster:
         assert self.pipeline.has_room
         body = Statement(body) if isinstance(body, str) else body
         self.log.write(body, on=self.leader.machine, checks=20, **header)
-        return decode_answer(self.pipeline.executed[-1].result)
+        return decode_result(self.pipeline.executed[-1].result)
 
     def begin(self, *texts: str) -> OpenTransaction:
         self.open = self.leader.machine.begin_transaction(ON)
@@ -95,7 +95,7 @@ class Cluster:
         return self.log.entries[self.leader.machine.applied.index :]
 
     def commit(self, count: int | None = None) -> None:
-        """Let the log commit the entries in flight, or so many of them."""
+        """Commit the first `count` entries in flight, or all of them."""
         results = self.leader.machine.apply(entries := self.in_flight[:count])
         replayed = self.follower.apply(self.log.entries[: self.leader.machine.applied.index])
         assert results == replayed[len(replayed) - len(entries) :]
@@ -204,7 +204,7 @@ def test_cheap_write_fails_without_a_savepoint(
 
 
 def test_write_that_fills_the_disk_fails_and_spares_its_batch(cluster: Cluster) -> None:
-    cluster.leader.machine.statements.own("PRAGMA max_page_count = 100")
+    cluster.leader.machine.statements.execute_internal("PRAGMA max_page_count = 100")
     cluster.write("INSERT INTO u VALUES ('before')")
     assert cluster.write("INSERT INTO u VALUES (zeroblob(1000000))").code == apsw.SQLITE_FULL
     assert cluster.rows("SELECT a FROM u") == ["before"]
@@ -254,7 +254,7 @@ def test_abandoned_write_is_not_logged_and_can_be_retried(cluster: Cluster, is_f
 
 def test_batch_may_mix_settings(cluster: Cluster) -> None:
     orphan = "INSERT INTO child VALUES (99)"
-    results = [cluster.write(orphan, settings=each) for each in (ON, Settings(0), ON)]
+    results = [cluster.write(orphan, settings=settings) for settings in (ON, Settings(0), ON)]
     assert [type(result) for result in results] == [Failed, Done, Failed]
     assert cluster.rows("SELECT a FROM child") == [99]
 
@@ -339,7 +339,7 @@ def test_timeout_aborts_the_transaction(cluster: Cluster) -> None:
 def test_full_session_rejects_commit_within_a_pipeline(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftsql.engine.sessions.OUTSTANDING_MAX", 2)
+    monkeypatch.setattr("raftsql.engine.sessions.MAX_UNACKNOWLEDGED", 2)
     for sequence in (1, 2, 3):
         cluster.begin(f"INSERT INTO u VALUES ({sequence})")
         cluster.propose(session=SESSION, sequence=sequence)

@@ -1,7 +1,7 @@
-"""Functions and modules that may stand in writes store the same in two processes.
+"""Every function and module that writes may use gives the same results in two processes.
 
-The lists of `raftsql.sql.allowlist` are what this has shown: a function that a new SQLite brings is
-refused until it is in them, and then it is tried here.
+This test justifies the lists in `raftsql.sql.allowlist`. A function from a new SQLite release is
+rejected until it is added to those lists, and from then on it is tested here.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from raftsql.sql.allowlist import REPLICATED_MODULES
 from tests.engine.probe import MODULES, calls
 
 
-def test_each_module_that_writes_may_use_is_tried() -> None:
+def test_probe_covers_every_replicated_module() -> None:
     assert set(MODULES) == REPLICATED_MODULES
 
 
 @pytest.mark.timeout(300)
-def test_two_processes_store_the_same() -> None:
+def test_two_processes_store_same_results() -> None:
     processes = [
         subprocess.Popen(
-            [sys.executable, "-m", "tests.engine.probe", *more],
+            [sys.executable, "-m", "tests.engine.probe", *flags],
             stdout=subprocess.PIPE,
             text=True,
             env=os.environ | {"TZ": "UTC", "PYTHONHASHSEED": str(seed)},
         )
-        for seed, more in enumerate([[], ["--history"]])
+        for seed, flags in enumerate([[], ["--history"]])
     ]
-    plain, experienced = [process.communicate()[0].splitlines() for process in processes]
+    plain, with_history = [process.communicate()[0].splitlines() for process in processes]
     assert [process.returncode for process in processes] == [0, 0]
     assert len(plain) > len(list(calls()))
-    assert [pair for pair in zip(plain, experienced, strict=True) if pair[0] != pair[1]] == []
+    assert [pair for pair in zip(plain, with_history, strict=True) if pair[0] != pair[1]] == []

@@ -1,4 +1,4 @@
-"""A read that fails, in any file and whatever is under way: an error, and never another answer."""
+"""A failed disk read causes an error, and never a wrong result."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.checksum import checksum_file
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.reader import Page
 from raftsql.engine.snapshot import Disk
 from raftsql.sql.commands import CommandKind
 from tests.copies import checked, take_snapshot
 from tests.engine.conftest import Log
-from tests.engine.disks import FaultyDisk
+from tests.engine.faulty_disk import FaultyDisk
 from tests.marks import sample
 from tests.readers import Readers
 
@@ -26,7 +26,7 @@ QUERY = "SELECT count(*), total(length(b)), total(c), group_concat(substr(b, 1, 
 
 
 def history() -> Log:
-    """Rows in pages, in overflow pages and in an index, and a session with kept answers."""
+    """Return a log that fills table, overflow and index pages, and stores session results."""
     log = Log()
     log.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c DEFAULT (random()))")
     log.open_session(b"client")
@@ -37,29 +37,29 @@ def history() -> Log:
     return log
 
 
-CHECKPOINTED, HELD = 20, 30
-"""What lies in the database file, and what in the WAL too; later entries are applied in a test."""
-REPEATED = HELD - 5
+CHECKPOINTED, IN_WAL = 20, 30
+"""The last index in the database file, and the last one in the WAL. Tests apply the rest."""
+REPEATED = IN_WAL - 5
 LOG = history()
 ENTRIES = LOG.entries
-"""The last one asks for the outcome of an old write: its result is read from the database."""
-RIGHT_ANSWERS: list[bytes | None] = []
+"""The log. Its last entry queries the outcome of an earlier write, which must be read from disk."""
+EXPECTED_RESULTS: list[bytes | None] = []
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder whose database file and WAL are both needed."""
-    folder = tmp_path_factory.mktemp("node")
-    machine = StateMachine.open(folder / "a.db")
+    """Return a directory whose data is split between the database file and the WAL."""
+    directory = tmp_path_factory.mktemp("node")
+    machine = StateMachine.open(directory / "a.db")
     machine.apply(LOG.entries[:CHECKPOINTED])
-    machine.statements.own("PRAGMA wal_checkpoint(TRUNCATE)")
-    machine.apply(LOG.entries[CHECKPOINTED:HELD])
+    machine.statements.execute_internal("PRAGMA wal_checkpoint(TRUNCATE)")
+    machine.apply(LOG.entries[CHECKPOINTED:IN_WAL])
     machine.close()
     other = StateMachine.open(tmp_path_factory.mktemp("other") / "a.db")
-    RIGHT_ANSWERS[:] = other.apply(ENTRIES)
+    EXPECTED_RESULTS[:] = other.apply(ENTRIES)
     other.close()
-    assert RIGHT_ANSWERS[-1] == RIGHT_ANSWERS[REPEATED], "a write sent once more has its answer"
-    return folder
+    assert EXPECTED_RESULTS[-1] == EXPECTED_RESULTS[REPEATED], "the stored result is returned"
+    return directory
 
 
 def start(path: Path, vfs: str) -> Any:
@@ -71,11 +71,11 @@ def start(path: Path, vfs: str) -> Any:
 
 
 def apply(path: Path, vfs: str) -> Any:
-    """Nothing when it was applied before; every answer given has to be the right one."""
+    """Apply the log, check the result of each new entry, and return the checksum."""
     machine = StateMachine.open(path, vfs=vfs)
     try:
-        for given, right in zip(machine.apply(ENTRIES), RIGHT_ANSWERS, strict=True):
-            assert given in (None, right)
+        for result, expected in zip(machine.apply(ENTRIES), EXPECTED_RESULTS, strict=True):
+            assert result in (None, expected)
     finally:
         machine.close()
     return checksum(path, "")
@@ -85,7 +85,7 @@ def query(path: Path, vfs: str) -> Any:
     readers = Readers(path, vfs=vfs)
     try:
         page = readers.read(QUERY)
-        assert isinstance(page, Page), f"a failed read is the node's error, not an answer: {page}"
+        assert isinstance(page, Page), f"a disk fault must raise an exception: {page}"
         return page.rows
     finally:
         readers.close()
@@ -112,38 +112,38 @@ OPERATIONS: dict[str, Callable[[Path, str], Any]] = {
 
 
 def outcome(perform: Callable[[Path, str], Any], path: Path, vfs: str) -> Any:
-    """What it comes to: an answer, or the error that a failed read may end in."""
+    """Return the result of an operation, or the error that a failed read caused."""
     try:
         return perform(path, vfs)
-    except (MachineStopped, OSError, apsw.Error) as error:
+    except (StateMachineStopped, OSError, apsw.Error) as error:
         return error
 
 
-FAULTS = {"EIO": apsw.IOError, "ENOSPC": apsw.FullError, "damage": apsw.CorruptError}
+FAULTS = {"EIO": apsw.IOError, "ENOSPC": apsw.FullError, "corruption": apsw.CorruptError}
 
 
 @pytest.mark.parametrize("file", ["a.db", "a.db-wal"])
 @pytest.mark.parametrize("operation", sample(OPERATIONS))
 @pytest.mark.parametrize("fault", sample(FAULTS))
-def test_a_read_that_fails_is_an_error_or_changes_nothing(
+def test_failed_read_raises_error_or_is_harmless(
     tmp_path: Path, node: Path, fault: str, operation: str, file: str
 ) -> None:
     perform = OPERATIONS[operation]
-    expected = perform(shutil.copytree(node, tmp_path / "sound") / "a.db", "")
+    expected = perform(shutil.copytree(node, tmp_path / "healthy") / "a.db", "")
     number, stopped = 0, 0
     while True:
         number += 1
         path = shutil.copytree(node, tmp_path / f"run {number}") / "a.db"
         disk = FaultyDisk(fail_read_at=number, fail_reads_of=file, fail_with=FAULTS[fault])
-        found = outcome(perform, path, disk.name)
-        if isinstance(found, Exception):
+        actual = outcome(perform, path, disk.name)
+        if isinstance(actual, Exception):
             stopped += 1
-            assert disk.failed, f"nothing failed, but {found!r}"
+            assert disk.failed, f"nothing failed, but {actual!r}"
             if operation in ("start", "apply"):
-                assert isinstance(found, MachineStopped), repr(found)
-                assert str(path) in str(found)
+                assert isinstance(actual, StateMachineStopped), repr(actual)
+                assert str(path) in str(actual)
         else:
-            assert found == expected
+            assert actual == expected
         path.with_name("copy").unlink(missing_ok=True)
         assert perform(path, "") == expected, f"read {number} left something behind"
         shutil.rmtree(path.parent)

@@ -7,23 +7,23 @@ import apsw
 import msgspec
 import pytest
 
-from raftsql.engine.connection import STATEMENTS_CACHED, open_writer
+from raftsql.engine.connection import STATEMENT_CACHE_SIZE, open_writer
 from raftsql.engine.reader import (
+    FatalReadError,
     Limits,
     LocalCursor,
     Page,
-    ReadBroken,
     ReadBusy,
     ReadCancelled,
     query_failure,
 )
 from raftsql.sql.commands import Column, ErrorCode, Failed
 from raftsql_common.frames import decode_rows
-from tests.engine.conftest import Bench
+from tests.engine.conftest import Harness
 from tests.readers import Readers
 
 
-def running(count: int, blob: int = 10) -> LocalCursor:
+def open_cursor(count: int, blob: int = 10) -> LocalCursor:
     connection = apsw.Connection(":memory:")
     connection.execute("CREATE TABLE t (i, pad)")
     connection.executemany(
@@ -38,17 +38,17 @@ def running(count: int, blob: int = 10) -> LocalCursor:
     [
         (0, Limits(), [0]),
         (1, Limits(), [1]),
-        (7, Limits(rows_max=3), [3, 3, 1]),
-        (6, Limits(rows_max=3), [3, 3]),
-        (3, Limits(rows_max=1), [1, 1, 1]),
-        (5, Limits(bytes_max=1), [1, 1, 1, 1, 1]),
-        (5, Limits(bytes_max=40), [3, 2]),
+        (7, Limits(max_rows=3), [3, 3, 1]),
+        (6, Limits(max_rows=3), [3, 3]),
+        (3, Limits(max_rows=1), [1, 1, 1]),
+        (5, Limits(max_bytes=1), [1, 1, 1, 1, 1]),
+        (5, Limits(max_bytes=40), [3, 2]),
     ],
 )
-def test_pages_hold_what_their_limits_say_and_every_row_once(
+def test_pages_respect_limits_and_contain_every_row_once(
     count: int, limits: Limits, lengths: list[int]
 ) -> None:
-    query: LocalCursor | None = running(count)
+    query: LocalCursor | None = open_cursor(count)
     pages = []
     while query is not None:
         page = query.fill(limits)
@@ -62,18 +62,18 @@ def test_pages_hold_what_their_limits_say_and_every_row_once(
 @pytest.mark.parametrize(
     ("error", "raised"),
     [
-        (apsw.exception_for(apsw.SQLITE_IOERR), ReadBroken),
-        (apsw.exception_for(apsw.SQLITE_CORRUPT), ReadBroken),
-        (apsw.exception_for(apsw.SQLITE_NOTADB), ReadBroken),
-        (apsw.exception_for(apsw.SQLITE_CANTOPEN), ReadBroken),
-        (apsw.exception_for(apsw.SQLITE_INTERNAL), ReadBroken),
-        (apsw.IOError("from a faulty VFS"), ReadBroken),
+        (apsw.exception_for(apsw.SQLITE_IOERR), FatalReadError),
+        (apsw.exception_for(apsw.SQLITE_CORRUPT), FatalReadError),
+        (apsw.exception_for(apsw.SQLITE_NOTADB), FatalReadError),
+        (apsw.exception_for(apsw.SQLITE_CANTOPEN), FatalReadError),
+        (apsw.exception_for(apsw.SQLITE_INTERNAL), FatalReadError),
+        (apsw.IOError("from a faulty VFS"), FatalReadError),
         (apsw.exception_for(apsw.SQLITE_INTERRUPT), ReadCancelled),
         (apsw.exception_for(apsw.SQLITE_BUSY), ReadBusy),
         (apsw.exception_for(apsw.SQLITE_LOCKED), ReadBusy),
     ],
 )
-def test_what_is_not_about_the_query_is_raised(error: apsw.Error, raised: type[Exception]) -> None:
+def test_node_errors_are_raised(error: apsw.Error, raised: type[Exception]) -> None:
     with pytest.raises(raised):
         query_failure(error, "SELECT 1")
 
@@ -91,23 +91,23 @@ def test_what_is_not_about_the_query_is_raised(error: apsw.Error, raised: type[E
         KeyError("name"),
     ],
 )
-def test_what_is_about_the_query_is_its_answer(error: Exception) -> None:
-    found = query_failure(error, "SELECT 1")
-    assert isinstance(found, Failed)
-    assert found.error_code is ErrorCode.SQL
-    assert found.code
+def test_query_errors_are_returned(error: Exception) -> None:
+    result = query_failure(error, "SELECT 1")
+    assert isinstance(result, Failed)
+    assert result.error_code is ErrorCode.SQL
+    assert result.code
 
 
-def test_texts_with_values_written_into_them_do_not_pile_up(tmp_path: Path) -> None:
-    """A program that sends `id IN (1, 2, ...)` sends another long text each time."""
+def test_long_queries_are_not_cached(tmp_path: Path) -> None:
+    """An application that inlines values, as in `id IN (1, 2, ...)`, never repeats a query."""
     open_writer(tmp_path / "database")[0].close()
     readers, long = Readers(tmp_path / "database"), "x" * 250_000
     tracemalloc.start()
     try:
         for number in range(100):
-            found = readers.read(f"SELECT {number} AS n WHERE '{long}' <> ''")
-            assert isinstance(found, Page)
-            assert msgspec.msgpack.decode(found.rows) == [[number]]
+            result = readers.read(f"SELECT {number} AS n WHERE '{long}' <> ''")
+            assert isinstance(result, Page)
+            assert msgspec.msgpack.decode(result.rows) == [[number]]
         held_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -115,102 +115,104 @@ def test_texts_with_values_written_into_them_do_not_pile_up(tmp_path: Path) -> N
     assert held_bytes < 10 * len(long)
 
 
-def test_a_pragma_is_answered_however_much_else_was_asked_between(tmp_path: Path) -> None:
+def test_pragma_works_after_cache_eviction(tmp_path: Path) -> None:
     open_writer(tmp_path / "database")[0].close()
     readers = Readers(tmp_path / "database")
-    for number in range(2 * STATEMENTS_CACHED):
+    for number in range(2 * STATEMENT_CACHE_SIZE):
         assert isinstance(readers.read(f"SELECT {number}"), Page)
         assert isinstance(readers.read("PRAGMA journal_mode"), Page)
     readers.close()
 
 
 @pytest.mark.parametrize(
-    ("change", "asked"),
+    ("change", "sql"),
     [
         ("CREATE INDEX by_a ON t(a)", "EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1"),
         ("ALTER TABLE t ADD COLUMN b REFERENCES t(a)", "PRAGMA foreign_key_list(t)"),
     ],
 )
-def test_what_is_told_of_the_schema_is_of_the_newest(bench: Bench, change: str, asked: str) -> None:
-    bench.sql("CREATE TABLE t(a)")
-    used, fresh = Readers(bench.path), Readers(bench.path)
-    before = used.read(asked)
-    bench.sql(change)
-    now = used.read(asked)
-    assert now == fresh.read(asked) != before
+def test_explain_and_pragma_see_latest_schema(harness: Harness, change: str, sql: str) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    used, fresh = Readers(harness.path), Readers(harness.path)
+    before = used.read(sql)
+    harness.sql(change)
+    now = used.read(sql)
+    assert now == fresh.read(sql) != before
     used.close()
     fresh.close()
 
 
-def test_an_explain_shows_no_address_of_the_nodes_memory(bench: Bench) -> None:
-    bench.sql("CREATE VIRTUAL TABLE ft USING fts5(a)")
+def test_explain_hides_memory_addresses(harness: Harness) -> None:
+    harness.sql("CREATE VIRTUAL TABLE ft USING fts5(a)")
     explain = "EXPLAIN SELECT * FROM ft"
-    readers = Readers(bench.path)
+    readers = Readers(harness.path)
     read = readers.read(explain)
     readers.close()
     assert isinstance(read, Page)
-    for rows in (decode_rows(read.rows), bench.sql(explain).rows):
+    for rows in (decode_rows(read.rows), harness.sql(explain).rows):
         assert [row[5] for row in rows if row[1] == "VOpen"] == ["vtab"]
 
 
-def test_no_client_learns_the_path_of_the_nodes_files(bench: Bench) -> None:
-    readers = Readers(bench.path)
-    asked = {
+def test_database_list_hides_file_path(harness: Harness) -> None:
+    readers = Readers(harness.path)
+    queries = {
         "PRAGMA database_list": (0, "main", ""),
         "SELECT * FROM pragma_database_list": (0, "main", None),
         "SELECT seq, name, quote(file) FROM PRAGMA_DATABASE_LIST": (0, "main", "NULL"),
     }
-    for sql, expected in asked.items():
+    for sql, expected in queries.items():
         read = readers.read(sql)
         assert isinstance(read, Page)
         assert tuple(decode_rows(read.rows)[0]) == expected
     read = readers.read("EXPLAIN PRAGMA database_list")
     readers.close()
     assert isinstance(read, Page)
-    assert str(bench.path.parent) not in str(decode_rows(read.rows))
+    assert str(harness.path.parent) not in str(decode_rows(read.rows))
 
 
-def test_what_runs_after_an_explain_returns_its_values_unchanged(bench: Bench) -> None:
-    bench.sql("CREATE TABLE t(a)")
-    bench.sql("EXPLAIN SELECT * FROM t")
-    assert bench.sql("INSERT INTO t VALUES ('vtab:x') RETURNING a").rows == [["vtab:x"]]
+def test_address_hiding_does_not_affect_next_statement(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    harness.sql("EXPLAIN SELECT * FROM t")
+    assert harness.sql("INSERT INTO t VALUES ('vtab:x') RETURNING a").rows == [["vtab:x"]]
 
 
-def test_readers_read_no_schema_anew_for_a_write_that_failed(bench: Bench) -> None:
-    """Where there are thousands of tables, the next read of each reader would wait for that."""
-    bench.script("CREATE TABLE t(a UNIQUE)", "CREATE VIRTUAL TABLE ft USING fts5(x)")
-    bench.sql(
+def test_failed_write_does_not_make_readers_reload_schema(harness: Harness) -> None:
+    """With thousands of tables, a reload would delay the next query of every reader."""
+    harness.script("CREATE TABLE t(a UNIQUE)", "CREATE VIRTUAL TABLE ft USING fts5(x)")
+    harness.sql(
         "CREATE TRIGGER found AFTER INSERT ON t BEGIN"
         " INSERT INTO ft VALUES (new.a); INSERT INTO t VALUES (new.a); END"
     )
-    before = bench.rows("PRAGMA schema_version")
-    assert isinstance(bench.sql("INSERT INTO t VALUES (1)"), Failed)
-    assert bench.rows("PRAGMA schema_version") == before
+    before = harness.rows("PRAGMA schema_version")
+    assert isinstance(harness.sql("INSERT INTO t VALUES (1)"), Failed)
+    assert harness.rows("PRAGMA schema_version") == before
 
 
-def test_reads_are_planned_by_what_analyze_has_found_last(bench: Bench) -> None:
-    bench.script("CREATE TABLE t(a, b)", "CREATE INDEX by_a ON t(a)", "CREATE INDEX by_b ON t(b)")
-    bench.sql("INSERT INTO t VALUES (1, 1)")
-    bench.sql("ANALYZE")
-    readers = Readers(bench.path)
+def test_readers_use_latest_analyze_statistics(harness: Harness) -> None:
+    harness.script("CREATE TABLE t(a, b)", "CREATE INDEX by_a ON t(a)", "CREATE INDEX by_b ON t(b)")
+    harness.sql("INSERT INTO t VALUES (1, 1)")
+    harness.sql("ANALYZE")
+    readers = Readers(harness.path)
 
     def plan() -> bytes:
-        found = readers.read("EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1 AND b = 1")
-        assert isinstance(found, Page)
-        return found.rows
+        result = readers.read("EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1 AND b = 1")
+        assert isinstance(result, Page)
+        return result.rows
 
     assert b"by_b" not in plan()
-    bench.many("INSERT INTO t VALUES (1, ?)", [[number] for number in range(2000)])
-    bench.sql("ANALYZE")
+    harness.many("INSERT INTO t VALUES (1, ?)", [[number] for number in range(2000)])
+    harness.sql("ANALYZE")
     assert b"by_b" in plan()
     readers.close()
 
 
-def test_a_job_inside_that_meets_a_broken_view_is_answered(bench: Bench) -> None:
-    bench.sql("CREATE TABLE t(a)")
-    bench.sql("CREATE VIEW v AS SELECT absent FROM t")
-    readers = Readers(bench.path)
-    failed = readers.inline.run_internal(lambda own: own.execute("SELECT * FROM v").fetchall())
+def test_internal_job_returns_error_for_broken_view(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    harness.sql("CREATE VIEW v AS SELECT absent FROM t")
+    readers = Readers(harness.path)
+    failed = readers.inline.run_internal(
+        lambda connection: connection.execute("SELECT * FROM v").fetchall()
+    )
     readers.close()
     assert isinstance(failed, Failed)
     assert "no such column: absent" in failed.message

@@ -9,7 +9,7 @@ import pytest
 from raftsql.engine import checksum, restore, snapshot
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.restore import install
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Entry, EntryKind, Position
@@ -18,14 +18,14 @@ from raftsql.sql.commands import (
     Done,
     OpenSession,
     Restore,
-    decode_answer,
+    decode_result,
     encode,
     encode_command,
 )
 from tests.copies import take_backup, take_snapshot
 from tests.engine.conftest import logged_write
-from tests.engine.power import PowerFile, PowerVFS
-from tests.engine.test_checksum import ROWS, SCHEMA, summed
+from tests.engine.power_loss import PowerFile, PowerVFS
+from tests.engine.test_checksum import ROWS, SCHEMA, compute_checksum
 from tests.marks import sample
 
 COUNT = (
@@ -38,7 +38,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "given"
 
 
-def made(path: Path, *statements: str) -> Path:
+def create_file(path: Path, *statements: str) -> Path:
     connection = apsw.Connection(str(path))
     connection.execute(
         "CREATE TABLE fine (a INTEGER PRIMARY KEY, b); INSERT INTO fine VALUES (1, 2)"
@@ -50,8 +50,8 @@ def made(path: Path, *statements: str) -> Path:
 
 
 def forged(path: Path, name: str, sql: str, *, kind: str = "table", table: str = "") -> Path:
-    """A schema entry that no statement could have made."""
-    made(path)
+    """Create a database with a schema entry that no statement could create."""
+    create_file(path)
     connection = apsw.Connection(str(path))
     connection.pragma("writable_schema", True)
     connection.execute(
@@ -62,10 +62,10 @@ def forged(path: Path, name: str, sql: str, *, kind: str = "table", table: str =
 
 
 def reasons(path: Path) -> str:
-    return "\n".join(f"{each.where}: {each.why}" for each in restore.inspect(path))
+    return "\n".join(f"{p.location}: {p.reason}" for p in restore.inspect(path))
 
 
-def test_a_sound_file_of_every_kind_of_object_passes(path: Path) -> None:
+def test_accepts_file_with_every_kind_of_object(path: Path) -> None:
     connection = apsw.Connection(str(path))
     connection.execute(SCHEMA)
     for statement in ROWS:
@@ -76,10 +76,12 @@ def test_a_sound_file_of_every_kind_of_object_passes(path: Path) -> None:
     assert reasons(path) == ""
 
 
-def test_a_foreign_key_to_a_full_text_tables_own_table_is_refused(path: Path) -> None:
-    """The first INSERT after such a restore ended every node."""
-    made(path, "CREATE TABLE n(x REFERENCES f_data(id))", "CREATE VIRTUAL TABLE f USING fts5(a)")
-    assert "n can't be defined upon f_data" in reasons(path)
+def test_rejects_foreign_key_to_shadow_table(path: Path) -> None:
+    """After such a restore, the first INSERT would crash every node."""
+    create_file(
+        path, "CREATE TABLE n(x REFERENCES f_data(id))", "CREATE VIRTUAL TABLE f USING fts5(a)"
+    )
+    assert "n cannot refer to f_data" in reasons(path)
 
 
 @pytest.mark.parametrize(
@@ -92,13 +94,13 @@ def test_a_foreign_key_to_a_full_text_tables_own_table_is_refused(path: Path) ->
         "PRAGMA user_version = 9",
     ],
 )
-def test_a_sound_file_of_another_shape_passes_and_can_be_prepared(
+def test_accepts_and_prepares_file_with_other_format_settings(
     path: Path, tmp_path: Path, shape: str
 ) -> None:
-    made(path, shape)
+    create_file(path, shape)
     assert reasons(path) == ""
     assert not list(tmp_path.glob("given-*"))
-    restore.prepare(path, running(tmp_path), RESTORE)
+    restore.prepare(path, live_database(tmp_path), RESTORE)
     connection = open_connection(path, ConnectionKind.WRITER)
     assert connection.execute("SELECT * FROM fine").fetchall() == [(1, 2)]
 
@@ -121,10 +123,8 @@ def test_a_sound_file_of_another_shape_passes_and_can_be_prepared(
         ),
     ],
 )
-def test_what_the_cluster_refuses_is_refused_in_a_file(
-    path: Path, statement: str, words: str
-) -> None:
-    assert words in reasons(made(path, statement))
+def test_rejects_definition_that_validator_rejects(path: Path, statement: str, words: str) -> None:
+    assert words in reasons(create_file(path, statement))
 
 
 @pytest.mark.parametrize(
@@ -135,12 +135,14 @@ def test_what_the_cluster_refuses_is_refused_in_a_file(
         'CREATE TABLE t (a, b AS (a || "later"))',
     ],
 )
-def test_an_index_that_a_later_column_would_change_is_refused(path: Path, statement: str) -> None:
-    assert "Create it again with the text in single quotes" in reasons(made(path, statement))
+def test_rejects_double_quoted_string_in_index_or_generated_column(
+    path: Path, statement: str
+) -> None:
+    assert "single quotes" in reasons(create_file(path, statement))
 
 
-def test_names_and_harmless_texts_in_double_quotes_pass(path: Path) -> None:
-    made(
+def test_accepts_double_quoted_names_and_harmless_strings(path: Path) -> None:
+    create_file(
         path,
         'CREATE TABLE t ("a" DEFAULT "x" CHECK (a <> "no"), "b c")',
         'CREATE INDEX i ON t ("b c", "a" || 1) WHERE "b c" > 1',
@@ -150,7 +152,7 @@ def test_names_and_harmless_texts_in_double_quotes_pass(path: Path) -> None:
     assert reasons(path) == ""
 
 
-def test_a_module_that_is_not_there_is_refused(path: Path) -> None:
+def test_rejects_unknown_module(path: Path) -> None:
     sql = "CREATE VIRTUAL TABLE evil USING writer('/etc/passwd')"
     assert "evil" in reasons(forged(path, "evil", sql))
 
@@ -167,12 +169,12 @@ def test_a_module_that_is_not_there_is_refused(path: Path) -> None:
         ("x", ""),
     ],
 )
-def test_a_forged_schema_is_refused(path: Path, name: str, sql: str) -> None:
+def test_rejects_forged_schema(path: Path, name: str, sql: str) -> None:
     assert reasons(forged(path, name, sql, kind="view"))
 
 
-def test_a_schema_that_is_not_utf_8_is_refused(path: Path) -> None:
-    made(path)
+def test_rejects_schema_with_invalid_utf8(path: Path) -> None:
+    create_file(path)
     connection = apsw.Connection(str(path))
     connection.pragma("writable_schema", True)
     connection.execute(
@@ -184,25 +186,27 @@ def test_a_schema_that_is_not_utf_8_is_refused(path: Path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"hello", b"SQLite format 3\x00", b"PK\x03\x04" * 100])
-def test_what_is_no_database_is_refused(path: Path, data: bytes) -> None:
+def test_rejects_file_that_is_not_a_database(path: Path, data: bytes) -> None:
     path.write_bytes(data)
     assert reasons(path)
 
 
-def test_a_file_that_is_not_there_is_a_problem(path: Path) -> None:
+def test_reports_missing_file(path: Path) -> None:
     assert reasons(path)
 
 
-def test_a_file_cut_short_is_refused(path: Path) -> None:
-    made(path, "INSERT INTO fine SELECT i + 1, randomblob(900) FROM " + COUNT.format(200))
+def test_rejects_truncated_file(path: Path) -> None:
+    create_file(path, "INSERT INTO fine SELECT i + 1, randomblob(900) FROM " + COUNT.format(200))
     data = path.read_bytes()
     for size in (len(data) - 1, len(data) - 4096, len(data) // 2, 4096, 5000):
         path.write_bytes(data[:size])
         assert reasons(path), size
 
 
-def test_an_index_that_disagrees_with_its_table_is_refused(path: Path) -> None:
-    made(path, "CREATE TABLE t (a, b)", "CREATE INDEX i ON t (a)", "INSERT INTO t VALUES (1, 2)")
+def test_rejects_index_that_does_not_match_table(path: Path) -> None:
+    create_file(
+        path, "CREATE TABLE t (a, b)", "CREATE INDEX i ON t (a)", "INSERT INTO t VALUES (1, 2)"
+    )
     connection = apsw.Connection(str(path))
     connection.pragma("writable_schema", True)
     connection.execute("UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON t (b)' WHERE name = 'i'")
@@ -210,65 +214,63 @@ def test_an_index_that_disagrees_with_its_table_is_refused(path: Path) -> None:
     assert "index i" in reasons(path)
 
 
-def test_a_check_that_never_ends_is_cut(path: Path) -> None:
+def test_slow_inspection_times_out(path: Path) -> None:
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
-    made(path, "CREATE TABLE t (a)", "INSERT INTO t VALUES (1)")
+    create_file(path, "CREATE TABLE t (a)", "INSERT INTO t VALUES (1)")
     connection = apsw.Connection(str(path))
     connection.execute("INSERT INTO t SELECT i FROM " + COUNT.format(300_000))
     connection.close()
-    looks = iter([False] * 3 + [True] * 1000)
+    checks = iter([False] * 3 + [True] * 1000)
     with pytest.raises(restore.InspectionTimeout):
-        restore.inspect(path, expired=lambda: next(looks))
+        restore.inspect(path, expired=lambda: next(checks))
     assert "t" in reasons(
         forged(path.with_name("other"), "t", f"CREATE TABLE t (a CHECK (({endless})))")
     )
 
 
 @pytest.mark.parametrize("seed", sample(range(12)))
-def test_no_damage_brings_the_process_down_or_goes_unnoticed(
-    path: Path, tmp_path: Path, seed: int
-) -> None:
-    chance = random.Random(seed)
+def test_random_corruption_is_detected_or_harmless(path: Path, tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
     connection = apsw.Connection(str(path))
     connection.execute(SCHEMA)
     for statement in ROWS:
         connection.execute(statement)
     connection.close()
-    sound = path.read_bytes()
-    refused = 0
+    original = path.read_bytes()
+    rejected = 0
     for _ in range(25):
-        data = bytearray(sound)
-        for _ in range(chance.choice([1, 3, 30])):
-            data[chance.randrange(len(data))] = chance.choice([0, 255, 1, chance.randrange(256)])
-        if chance.random() < 0.3:
-            page = chance.randrange(len(data) // 4096) * 4096
-            other = chance.randrange(len(data) // 4096) * 4096
-            data[page : page + 4096] = sound[other : other + 4096]
+        data = bytearray(original)
+        for _ in range(rng.choice([1, 3, 30])):
+            data[rng.randrange(len(data))] = rng.choice([0, 255, 1, rng.randrange(256)])
+        if rng.random() < 0.3:
+            page = rng.randrange(len(data) // 4096) * 4096
+            other = rng.randrange(len(data) // 4096) * 4096
+            data[page : page + 4096] = original[other : other + 4096]
         path.write_bytes(data)
         if reasons(path):
-            refused += 1
+            rejected += 1
             continue
         opened = snapshot.open_immutable(path)
         with opened:
             checksum.compute(opened)
         opened.close()
-    assert refused > 0
+    assert rejected > 0
 
 
-def running(folder: Path) -> Path:
-    """A node's database: position 4, one session with an answer, a table to be replaced."""
-    machine = StateMachine.open(folder / "running")
-    wish = encode(OpenSession(b"nonce", 1000))
+def live_database(directory: Path) -> Path:
+    """Create a node's database at index 4, with one session and one table to be replaced."""
+    machine = StateMachine.open(directory / "running")
+    request = encode(OpenSession(b"nonce", 1000))
     machine.apply(
         [
             Entry(1, 1, EntryKind.MEMBERSHIP, b"members"),
-            command(2, CommandKind.OPEN_SESSION, wish),
+            command(2, CommandKind.OPEN_SESSION, request),
             write(3, "CREATE TABLE replaced (a)", Done(-1, 0), sequence=1),
             write(4, "INSERT INTO replaced VALUES ('kept')", Done(1, 1), sequence=2),
         ]
     )
     machine.close()
-    return folder / "running"
+    return directory / "running"
 
 
 def command(index: int, kind: CommandKind, body: bytes, *, sequence: int = 0) -> Entry:
@@ -287,16 +289,14 @@ def write(index: int, sql: str, result: Done, *, sequence: int) -> Entry:
 RESTORE = command(5, CommandKind.RESTORE, encode(Restore(b"digest", 0)), sequence=3)
 
 
-def test_a_restore_takes_the_place_of_the_rows_and_keeps_the_cluster(
-    path: Path, tmp_path: Path
-) -> None:
-    live = running(tmp_path)
-    made(path)
-    before = summed(apsw.Connection(str(path)))
+def test_restore_replaces_data_and_keeps_cluster_state(path: Path, tmp_path: Path) -> None:
+    live = live_database(tmp_path)
+    create_file(path)
+    before = compute_checksum(apsw.Connection(str(path)))
     machine = StateMachine.open(live)
     assert machine.apply([RESTORE, command(6, CommandKind.WRITE, b"")]) == []
-    assert restore.recorded_answer(live, RESTORE) is None
-    answer = restore.prepare(path, live, RESTORE)
+    assert restore.recorded_result(live, RESTORE) is None
+    result = restore.prepare(path, live, RESTORE)
     machine.close()
     install(path, live, Disk())
 
@@ -304,35 +304,35 @@ def test_a_restore_takes_the_place_of_the_rows_and_keeps_the_cluster(
     assert machine.applied == Position(index=5, term=1)
     assert machine.clock_ms == 500
     assert machine.membership == b"members"
-    assert restore.recorded_answer(live, RESTORE) == answer
+    assert restore.recorded_result(live, RESTORE) == result
     again = command(6, CommandKind.QUERY_OUTCOME, b"", sequence=2)
     fresh = write(7, "INSERT INTO fine VALUES (7, 8)", Done(1, 7), sequence=4)
-    assert decode_answer(machine.apply([again])[0] or b"") == Done(1, 1)
+    assert decode_result(machine.apply([again])[0] or b"") == Done(1, 1)
     assert not checksum.compare(checksum.checksum_file(live), before)
-    assert decode_answer(machine.apply([fresh])[0] or b"") == Done(1, 7)
+    assert decode_result(machine.apply([fresh])[0] or b"") == Done(1, 7)
     assert checksum.compare(checksum.checksum_file(live), before).tables == ["fine"]
     machine.close()
 
 
-def test_preparing_ends_the_same_after_a_crash_at_any_write(path: Path, tmp_path: Path) -> None:
-    live = running(tmp_path)
-    made(path)
-    sound = path.read_bytes()
+def test_prepare_is_idempotent_after_crash_at_any_write(path: Path, tmp_path: Path) -> None:
+    live = live_database(tmp_path)
+    create_file(path)
+    original = path.read_bytes()
     restore.prepare(path, live, RESTORE)
     expected = content(path)
-    chance = random.Random(5)
+    rng = random.Random(5)
     for number in range(1000):
         node = tmp_path / f"before {number}"
         node.mkdir()
-        (node / "given").write_bytes(sound)
+        (node / "given").write_bytes(original)
         vfs = CrashVFS(number)
-        vfs.durable["given"] = bytearray(sound)
+        vfs.durable["given"] = bytearray(original)
         try:
             restore.prepare(node / "given", live, RESTORE, vfs=vfs.vfs_name)
             break
-        except MachineStopped:
+        except StateMachineStopped:
             pass
-        vfs.cut(tmp_path / f"after {number}", chance)
+        vfs.cut(tmp_path / f"after {number}", rng)
         again = tmp_path / f"after {number}" / "given"
         restore.prepare(again, live, RESTORE)
         assert content(again) == expected
@@ -340,7 +340,7 @@ def test_preparing_ends_the_same_after_a_crash_at_any_write(path: Path, tmp_path
 
 
 class CrashVFS(PowerVFS):
-    """Fails the write or sync with this number, and all after it."""
+    """A VFS that fails every write and sync after the first `fails_at` calls."""
 
     def __init__(self, fails_at: int) -> None:
         super().__init__()
@@ -377,8 +377,8 @@ def content(path: Path) -> list[object]:
     return rows
 
 
-def test_a_backup_can_be_restored(tmp_path: Path) -> None:
-    live = running(tmp_path)
+def test_backup_can_be_restored(tmp_path: Path) -> None:
+    live = live_database(tmp_path)
     take_backup(live, tmp_path / "backup", Disk())
     assert restore.inspect(tmp_path / "backup") == []
     restore.prepare(tmp_path / "backup", live, RESTORE)
@@ -388,8 +388,8 @@ def test_a_backup_can_be_restored(tmp_path: Path) -> None:
     connection.close()
 
 
-def test_a_file_of_a_node_itself_is_refused_with_what_to_do(tmp_path: Path) -> None:
-    take_snapshot(running(tmp_path), tmp_path / "copy", Disk())
+def test_rejects_node_database_file_with_hint(tmp_path: Path) -> None:
+    take_snapshot(live_database(tmp_path), tmp_path / "copy", Disk())
     assert "raftsql backup" in reasons(tmp_path / "copy")
 
 
@@ -403,8 +403,8 @@ def test_a_file_of_a_node_itself_is_refused_with_what_to_do(tmp_path: Path) -> N
         "CREATE VIRTUAL TABLE full USING fts5(b)",
     ],
 )
-def test_a_file_in_which_the_last_row_number_is_taken_is_refused(path: Path, table: str) -> None:
-    """Each node would number the next row by its own chance."""
+def test_rejects_file_with_largest_rowid(path: Path, table: str) -> None:
+    """Each node would choose a different random rowid for the next row."""
     connection = apsw.Connection(str(path))
     connection.execute(table)
     connection.execute("INSERT INTO full(rowid, b) VALUES (9223372036854775806, 'x')")
@@ -412,12 +412,12 @@ def test_a_file_in_which_the_last_row_number_is_taken_is_refused(path: Path, tab
     connection.execute("INSERT INTO full(rowid, b) VALUES (9223372036854775807, 'x')")
     connection.close()
     (problem, *_) = restore.inspect(path)
-    assert problem.where.startswith("table full")
-    assert "numbers rows at random" in problem.why
+    assert problem.location.startswith("table full")
+    assert "rowid" in problem.reason
 
 
-def test_a_sound_file_starts_a_new_cluster(path: Path) -> None:
-    made(path)
+def test_valid_file_starts_new_cluster(path: Path) -> None:
+    create_file(path)
     assert restore.inspect(path) == []
     machine = StateMachine.open(path)
     assert machine.applied == Position(index=0, term=0)

@@ -1,14 +1,14 @@
-"""What statements of our own must know of any table."""
+"""Schema analysis, and the limit on rowids."""
 
 from __future__ import annotations
 
 import apsw
 import pytest
 
-from raftsql.engine.rowids import ROWID_MAX
-from raftsql.engine.schema import OBJECTS_SQL, Schema, _hidden_rowid, quoted, tables_called
+from raftsql.engine.rowids import MAX_ROWID
+from raftsql.engine.schema import OBJECTS_SQL, Schema, _hidden_rowid, quoted, tables_with_prefix
 from raftsql.sql.commands import Done, ErrorCode, Failed
-from tests.engine.conftest import Bench
+from tests.engine.conftest import Harness
 
 
 @pytest.mark.parametrize(
@@ -30,27 +30,27 @@ from tests.engine.conftest import Bench
         ("rowid INTEGER PRIMARY KEY DESC", "_rowid_"),
     ],
 )
-def test_a_row_number_is_found_where_no_column_shows_it(columns: str, expected: str | None) -> None:
+def test_finds_name_of_hidden_rowid(columns: str, expected: str | None) -> None:
     connection = apsw.Connection(":memory:")
     connection.execute(f"CREATE TABLE t ({columns})")
     assert _hidden_rowid(connection, "t") == expected
 
 
-def test_a_table_without_rowid_has_no_row_number() -> None:
+def test_without_rowid_table_has_no_hidden_rowid() -> None:
     connection = apsw.Connection(":memory:")
     connection.execute("CREATE TABLE t (a TEXT PRIMARY KEY) WITHOUT ROWID")
     assert _hidden_rowid(connection, "t") is None
 
 
-def test_any_name_can_be_quoted() -> None:
+def test_quotes_any_name() -> None:
     connection = apsw.Connection(":memory:")
     for name in ("t", "select", 'a"b', "a b", "é"):
         connection.execute(f"CREATE TABLE {quoted(name)} (a)")
-    assert tables_called(connection, 'a"') == ['a"b']
-    assert tables_called(connection, "a") == ['a"b', "a b"]
+    assert tables_with_prefix(connection, 'a"') == ['a"b']
+    assert tables_with_prefix(connection, "a") == ['a"b', "a b"]
 
 
-def test_the_kinds_of_tables_are_those_that_sqlite_tells() -> None:
+def test_table_kinds_match_pragma_table_list() -> None:
     connection = apsw.Connection(":memory:")
     connection.execute("""
         CREATE TABLE plain (a);
@@ -66,14 +66,14 @@ def test_the_kinds_of_tables_are_those_that_sqlite_tells() -> None:
         CREATE TABLE plain_idx (a);
         ANALYZE;
     """)
-    told: dict[object, object] = dict(
+    expected: dict[object, object] = dict(
         connection.execute("SELECT name, type FROM pragma_table_list WHERE schema = 'main'")
     )
-    del told["sqlite_schema"]
-    assert Schema(connection.execute(OBJECTS_SQL).fetchall()).kinds == told
+    del expected["sqlite_schema"]
+    assert Schema(connection.execute(OBJECTS_SQL).fetchall()).kinds == expected
 
 
-def test_views_that_take_minutes_to_compile_are_not_compiled() -> None:
+def test_schema_analysis_does_not_compile_views() -> None:
     connection = apsw.Connection(":memory:")
     connection.execute("CREATE TABLE t (a); CREATE VIEW v0 AS SELECT a FROM t")
     for level in range(1, 25):
@@ -89,28 +89,28 @@ def test_views_that_take_minutes_to_compile_are_not_compiled() -> None:
 LAST = (1 << 63) - 1
 
 
-def test_plain_sqlite_draws_numbers_by_chance_after_the_last() -> None:
-    drawn = set()
+def test_plain_sqlite_chooses_random_rowids_after_largest() -> None:
+    rowids = set()
     for _ in range(3):
         plain = apsw.Connection("")
         plain.execute("CREATE TABLE t(a INTEGER PRIMARY KEY)")
         plain.execute("INSERT INTO t VALUES (?)", (LAST,))
         plain.execute("INSERT INTO t DEFAULT VALUES")
-        drawn.add(plain.last_insert_rowid())
-    assert len(drawn) == 3
+        rowids.add(plain.last_insert_rowid())
+    assert len(rowids) == 3
 
 
-def test_the_number_before_the_last_is_the_highest_also_when_sqlite_counts(bench: Bench) -> None:
-    bench.sql("CREATE TABLE t(a INTEGER PRIMARY KEY)")
-    assert bench.sql("INSERT INTO t VALUES (?)", [ROWID_MAX]) == Done(1, ROWID_MAX)
+def test_rejects_automatic_rowid_above_limit(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY)")
+    assert harness.sql("INSERT INTO t VALUES (?)", [MAX_ROWID]) == Done(1, MAX_ROWID)
     for _ in range(3):
-        assert bench.sql("INSERT INTO t DEFAULT VALUES").error_code is ErrorCode.NONDETERMINISTIC
-    assert bench.rows("SELECT a FROM t") == [(ROWID_MAX,)]
+        assert harness.sql("INSERT INTO t DEFAULT VALUES").error_code is ErrorCode.NONDETERMINISTIC
+    assert harness.rows("SELECT a FROM t") == [(MAX_ROWID,)]
 
 
 WAYS = {
     "one row": ("INSERT INTO t(a) VALUES (?)", [LAST]),
-    "several rows, and one by chance": (
+    "several rows, one with a random rowid": (
         "INSERT INTO t(a) VALUES (?), (NULL), (5)",
         [LAST],
     ),
@@ -125,8 +125,8 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_no_command_can_write_a_row_number_after_which_comes_chance(bench: Bench, way: str) -> None:
-    bench.script(
+def test_rejects_every_way_to_write_largest_rowid(harness: Harness, way: str) -> None:
+    harness.script(
         "CREATE TABLE t(a INTEGER PRIMARY KEY, b)",
         "CREATE TABLE u(a)",
         "CREATE TABLE v(a INTEGER, b)",
@@ -137,19 +137,19 @@ def test_no_command_can_write_a_row_number_after_which_comes_chance(bench: Bench
         f"INSERT INTO v VALUES ({LAST}, 1)",
     )
     sql, parameters = WAYS[way]
-    log = bench.log
+    log = harness.log
     for _ in range(3):
-        answers = bench.batch(
+        results = harness.batch(
             log.sql("INSERT INTO w VALUES (1)"),
             log.sql(sql, parameters),
             log.sql("INSERT INTO w VALUES (2)"),
         )
-        assert [type(answer) for answer in answers] == [Done, Failed, Done]
-        assert answers[1].error_code is ErrorCode.NONDETERMINISTIC
-    many = bench.many(sql, [parameters or []] * 2)
+        assert [type(result) for result in results] == [Done, Failed, Done]
+        assert results[1].error_code is ErrorCode.NONDETERMINISTIC
+    many = harness.many(sql, [parameters or []] * 2)
     assert isinstance(many, Failed)
-    assert bench.rows("SELECT a FROM t") == [(1,)]
-    assert bench.rows("SELECT count(*), max(rowid) FROM w") == [(6, 6)]
+    assert harness.rows("SELECT a FROM t") == [(1,)]
+    assert harness.rows("SELECT count(*), max(rowid) FROM w") == [(6, 6)]
 
 
 SEVERAL = {
@@ -162,37 +162,37 @@ SEVERAL = {
 
 @pytest.mark.parametrize("way", SEVERAL)
 @pytest.mark.parametrize("below", range(3))
-def test_several_rows_at_the_end_are_not_numbered_by_chance(
-    bench: Bench, way: str, below: int
+def test_multi_row_insert_near_limit_gets_no_random_rowids(
+    harness: Harness, way: str, below: int
 ) -> None:
-    bench.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
-    bench.sql("CREATE TABLE u(b)")
-    bench.sql("INSERT INTO u VALUES (1), (2), (3)")
+    harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
+    harness.sql("CREATE TABLE u(b)")
+    harness.sql("INSERT INTO u VALUES (1), (2), (3)")
     for _ in range(3):
-        bench.sql(SEVERAL[way])
-    bench.sql("DELETE FROM t")
-    bench.sql("INSERT INTO t VALUES (?, 1), (1, 1), (2, 1)", [ROWID_MAX - below])
-    answers = bench.batch(*(bench.log.sql(SEVERAL[way]) for _ in range(3)))
-    assert [type(answer) for answer in answers] == [Failed] * 3
-    assert bench.rows("SELECT max(a), count(*) FROM t") == [(ROWID_MAX - below, 3)]
+        harness.sql(SEVERAL[way])
+    harness.sql("DELETE FROM t")
+    harness.sql("INSERT INTO t VALUES (?, 1), (1, 1), (2, 1)", [MAX_ROWID - below])
+    results = harness.batch(*(harness.log.sql(SEVERAL[way]) for _ in range(3)))
+    assert [type(result) for result in results] == [Failed] * 3
+    assert harness.rows("SELECT max(a), count(*) FROM t") == [(MAX_ROWID - below, 3)]
 
 
 @pytest.mark.parametrize("below", range(4))
-def test_many_rows_at_the_end_are_not_numbered_by_chance(bench: Bench, below: int) -> None:
-    bench.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE)")
-    bench.sql("INSERT INTO t VALUES (?, -1)", [ROWID_MAX - below])
+def test_executemany_near_limit_gets_no_random_rowids(harness: Harness, below: int) -> None:
+    harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE)")
+    harness.sql("INSERT INTO t VALUES (?, -1)", [MAX_ROWID - below])
     for clause in ("", " ON CONFLICT(b) DO UPDATE SET b = -b"):
-        many = bench.many("INSERT INTO t(b) VALUES (?)" + clause, [[n] for n in range(6)])
+        many = harness.many("INSERT INTO t(b) VALUES (?)" + clause, [[n] for n in range(6)])
         assert isinstance(many, Failed)
-    assert bench.rows("SELECT max(a), count(*) FROM t") == [(ROWID_MAX - below, 1)]
+    assert harness.rows("SELECT max(a), count(*) FROM t") == [(MAX_ROWID - below, 1)]
 
 
-def test_ordinary_numbers_stay_quick_and_allowed(bench: Bench) -> None:
-    bench.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
+def test_ordinary_inserts_use_quick_path(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
     for number in range(1, 5):
-        assert bench.sql("INSERT INTO t VALUES (?, 1)", [number]) == Done(1, number)
-        assert bench.sql("INSERT INTO t(b) VALUES (1)").changes == 1
-        bench.sql("DELETE FROM t WHERE a > ?", [number])
-    cache = bench.machine.statements.compiler.cache
+        assert harness.sql("INSERT INTO t VALUES (?, 1)", [number]) == Done(1, number)
+        assert harness.sql("INSERT INTO t(b) VALUES (1)").changes == 1
+        harness.sql("DELETE FROM t WHERE a > ?", [number])
+    cache = harness.machine.statements.compiler.cache
     assert cache["INSERT INTO t VALUES (?, 1)"].is_quick
     assert cache["INSERT INTO t(b) VALUES (1)"].is_quick

@@ -1,7 +1,7 @@
-"""Names and rows after any change of the schema, on the writer and its readers beside sqlite3.
+"""Differential test against sqlite3 of column names and rows under random schema changes.
 
-Readers remember texts, columns and rights, the writer remembers plans, and SQLite keeps compiled
-statements: each has to notice that a table is another one now.
+Readers cache columns and permissions, the writer connection caches compiled statements, and SQLite
+caches prepared statements. Each cache must notice when a table changes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftsql.engine.reader import Page, ServerCursor
 from raftsql.replica.requests import Read
 from raftsql.replica.worker_pool import ReadSnapshot
 from raftsql.sql.commands import Done, Failed, Settings
-from tests.engine.conftest import Bench, execute
+from tests.engine.conftest import Harness, execute
 from tests.readers import Outcome, Readers
 
 TABLES = ("a", "b")
@@ -35,18 +35,18 @@ TEXTS = (
     "PRAGMA table_info(a)",
     "PRAGMA index_list(b)",
 )
-HELD_MAX = 4
+MAX_SNAPSHOTS = 4
 STEPS = 500
 
-Told = tuple[list[str], list[list[Any]]] | None
-"""Names and rows; None where it failed."""
+Result = tuple[list[str], list[list[Any]]] | None
+"""The column names and rows of a result, or None if the statement failed."""
 
 
-def changes(chance: Random) -> str:
-    """A write, and often a change of the schema."""
-    table, column, other = chance.choice(TABLES), chance.choice(COLUMNS), chance.choice(COLUMNS)
-    value = chance.randrange(100)
-    return chance.choice(
+def random_write(rng: Random) -> str:
+    """Return a random write, which often changes the schema."""
+    table, column, other = rng.choice(TABLES), rng.choice(COLUMNS), rng.choice(COLUMNS)
+    value = rng.randrange(100)
+    return rng.choice(
         [
             f"CREATE TABLE {table}(k INTEGER PRIMARY KEY, {column} DEFAULT {value})",
             f"CREATE TABLE {table}({other}, k INTEGER PRIMARY KEY, {column}x, {column})",
@@ -71,137 +71,146 @@ def changes(chance: Random) -> str:
     )
 
 
-def texts(chance: Random) -> str:
-    """A query that is known from before, or one that is new."""
-    return chance.choice(TEXTS) + chance.choice(["", "", f" -- {chance.randrange(1000)}"])
+def random_query(rng: Random) -> str:
+    """Return a random query. Some have a unique comment, so that they miss the caches."""
+    return rng.choice(TEXTS) + rng.choice(["", "", f" -- {rng.randrange(1000)}"])
 
 
-class Beside:
-    """The database of a node, and one of sqlite3 that is told the same."""
+class Comparison:
+    """A node's database and an sqlite3 database that receive the same statements."""
 
-    def __init__(self, folder: Path, seed: int) -> None:
-        self.chance = Random(seed)
-        self.bench = Bench(folder / "a.db")
-        self.readers = Readers(self.bench.path)
+    def __init__(self, directory: Path, seed: int) -> None:
+        self.rng = Random(seed)
+        self.harness = Harness(directory / "a.db")
+        self.readers = Readers(self.harness.path)
         self.plain = sqlite3.connect(":memory:", isolation_level=None)
-        self.moments: list[tuple[ReadSnapshot, dict[str, Told]]] = []
-        self.rests: list[tuple[ServerCursor, list[list[Any]]]] = []
+        self.snapshots: list[tuple[ReadSnapshot, dict[str, Result]]] = []
+        self.cursors: list[tuple[ServerCursor, list[list[Any]]]] = []
         self.compared = 0
 
-    def expected(self, sql: str) -> Told:
+    def expected(self, sql: str) -> Result:
         try:
             cursor = self.plain.execute(sql)
         except sqlite3.Error:
             return None
         return [name for name, *_ in cursor.description or ()], [list(row) for row in cursor]
 
-    def same(self, sql: str, found: Told, expected: Told) -> None:
-        assert found == expected, f"{sql}: {found}, and with sqlite3 {expected}"
-        self.compared += found is not None
+    def check(self, sql: str, actual: Result, expected: Result) -> None:
+        assert actual == expected, f"{sql}: {actual}, and with sqlite3 {expected}"
+        self.compared += actual is not None
 
     def write(self) -> None:
-        sql = changes(self.chance)
-        found = self.bench.sql(sql)
-        self.same(sql, written(found), self.expected(sql))
+        sql = random_write(self.rng)
+        actual = self.harness.sql(sql)
+        self.check(sql, write_result(actual), self.expected(sql))
 
     def read(self) -> None:
-        sql = texts(self.chance)
-        self.same(sql, shown(self.readers.read(sql)), self.expected(sql))
+        sql = random_query(self.rng)
+        self.check(sql, read_result(self.readers.read(sql)), self.expected(sql))
 
     def read_together(self) -> None:
-        asked = [texts(self.chance) for _ in range(3)]
+        queries = [random_query(self.rng) for _ in range(3)]
         pages = self.readers.inline.read_inline(
-            [Read(sql, None, Outcome()) for sql in asked], math.inf
+            [Read(sql, None, Outcome()) for sql in queries], math.inf
         )
-        for sql, page in zip(asked, pages, strict=True):
-            self.same(sql, shown(page or self.readers.read(sql)), self.expected(sql))
+        for sql, page in zip(queries, pages, strict=True):
+            self.check(sql, read_result(page or self.readers.read(sql)), self.expected(sql))
 
-    def hold(self) -> None:
-        """A moment is held, and read later."""
-        if len(self.moments) < HELD_MAX:
-            told = {sql: self.expected(sql) for sql in TEXTS}
-            self.moments.append((self.readers.open_snapshot(), told))
+    def open_snapshot(self) -> None:
+        """Open a read snapshot, and record the expected results for later reads."""
+        if len(self.snapshots) < MAX_SNAPSHOTS:
+            expected_results = {sql: self.expected(sql) for sql in TEXTS}
+            self.snapshots.append((self.readers.open_snapshot(), expected_results))
 
-    def read_held(self) -> None:
-        if self.moments:
-            moment, told = self.chance.choice(self.moments)
-            sql = self.chance.choice(TEXTS)
-            self.same(sql, shown(self.readers.read(sql, snapshot=moment)), told[sql])
+    def read_snapshot(self) -> None:
+        if self.snapshots:
+            snapshot, expected_results = self.rng.choice(self.snapshots)
+            sql = self.rng.choice(TEXTS)
+            self.check(
+                sql, read_result(self.readers.read(sql, snapshot=snapshot)), expected_results[sql]
+            )
 
-    def let_go(self) -> None:
-        if self.moments:
-            moment, _ = self.moments.pop(0)
-            moment.close()
+    def close_snapshot(self) -> None:
+        if self.snapshots:
+            snapshot, _ = self.snapshots.pop(0)
+            snapshot.close()
 
-    def read_a_part(self) -> None:
-        sql = texts(self.chance)
+    def read_first_page(self) -> None:
+        sql = random_query(self.rng)
         page, expected = self.readers.read(sql, page_rows=1), self.expected(sql)
         if isinstance(page, Page) and page.more is not None:
             assert expected is not None
-            self.rests.append((page.more, expected[1][1:]))
+            self.cursors.append((page.more, expected[1][1:]))
 
-    def read_the_rest(self) -> None:
-        if self.rests:
-            rest, expected = self.rests.pop(0)
-            page = self.readers.next_page(rest)
+    def read_remaining_pages(self) -> None:
+        if self.cursors:
+            cursor, expected = self.cursors.pop(0)
+            page = self.readers.next_page(cursor)
             assert isinstance(page, Page)
             assert msgspec.msgpack.decode(page.rows) == expected
 
     def transact(self) -> None:
-        """Several of all that in a transaction, which is committed or not."""
-        told = {sql: self.expected(sql) for sql in TEXTS}
-        open_ = self.bench.machine.begin_transaction(Settings.FOREIGN_KEYS)
+        """Run several random statements in a transaction, then commit or roll back."""
+        expected_results = {sql: self.expected(sql) for sql in TEXTS}
+        transaction = self.harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
         self.plain.execute("BEGIN")
-        for _ in range(self.chance.randrange(6)):
-            sql = self.chance.choice([texts, changes])(self.chance)
-            self.same(sql, written(execute(open_, sql)), self.expected(sql))
-        for _ in range(3):  # Other connections do not see it.
-            sql = self.chance.choice(TEXTS)
-            self.same(sql, shown(self.readers.read(sql)), told[sql])
-        if self.chance.random() < 0.5:
-            self.bench.commit(open_)
+        for _ in range(self.rng.randrange(6)):
+            sql = self.rng.choice([random_query, random_write])(self.rng)
+            self.check(sql, write_result(execute(transaction, sql)), self.expected(sql))
+        for _ in range(3):  # Other connections do not see uncommitted changes.
+            sql = self.rng.choice(TEXTS)
+            self.check(sql, read_result(self.readers.read(sql)), expected_results[sql])
+        if self.rng.random() < 0.5:
+            self.harness.commit(transaction)
             self.plain.execute("COMMIT")
         else:
-            open_.roll_back()
+            transaction.roll_back()
             self.plain.execute("ROLLBACK")
 
     def vacuum(self) -> None:
-        assert isinstance(self.bench.sql("VACUUM"), Done)
+        assert isinstance(self.harness.sql("VACUUM"), Done)
 
     def close(self) -> None:
         self.readers.close()
-        self.bench.machine.close()
+        self.harness.machine.close()
         self.plain.close()
 
 
-def written(answer: Done | Failed) -> Told:
-    if isinstance(answer, Failed):
+def write_result(result: Done | Failed) -> Result:
+    if isinstance(result, Failed):
         return None
-    return [column.name for column in answer.columns or ()], answer.rows or []
+    return [column.name for column in result.columns or ()], result.rows or []
 
 
-def shown(page: Page | Failed) -> Told:
+def read_result(page: Page | Failed) -> Result:
     if isinstance(page, Failed):
         return None
     return [column.name for column in page.columns], msgspec.msgpack.decode(page.rows)
 
 
 @pytest.fixture
-def beside(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Beside]:
-    beside = Beside(tmp_path, request.param)
-    yield beside
-    beside.close()
+def comparison(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Comparison]:
+    comparison = Comparison(tmp_path, request.param)
+    yield comparison
+    comparison.close()
 
 
-@pytest.mark.parametrize("beside", range(4), indirect=True)
-def test_names_and_rows_are_those_of_sqlite3_whatever_becomes_of_the_schema(
-    beside: Beside,
+@pytest.mark.parametrize("comparison", range(4), indirect=True)
+def test_results_match_sqlite3_under_schema_changes(
+    comparison: Comparison,
 ) -> None:
-    deeds = {
-        Beside.write: 12, Beside.read: 10, Beside.read_together: 3, Beside.hold: 1,
-        Beside.read_held: 4, Beside.let_go: 1, Beside.read_a_part: 2, Beside.read_the_rest: 2,
-        Beside.transact: 2, Beside.vacuum: 0.3,
-    }  # fmt: skip
-    for deed in beside.chance.choices(list(deeds), list(deeds.values()), k=STEPS):
-        deed(beside)
-    assert beside.compared > STEPS // 3, "most of it failed"
+    actions = {
+        Comparison.write: 12,
+        Comparison.read: 10,
+        Comparison.read_together: 3,
+        Comparison.open_snapshot: 1,
+        Comparison.read_snapshot: 4,
+        Comparison.close_snapshot: 1,
+        Comparison.read_first_page: 2,
+        Comparison.read_remaining_pages: 2,
+        Comparison.transact: 2,
+        Comparison.vacuum: 0.3,
+    }
+    for action in comparison.rng.choices(list(actions), list(actions.values()), k=STEPS):
+        action(comparison)
+    assert comparison.compared > STEPS // 3, "too many statements failed"

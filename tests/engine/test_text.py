@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, Statement
 from raftsql_common.exact_rows import exact_rows
-from tests.engine.conftest import Bench, execute
+from tests.engine.conftest import Harness, execute
 from tests.engine.test_changes import newest
 
 INVALID = "CAST(x'61ff' AS TEXT)"
@@ -27,17 +27,17 @@ def test_engine_keeps_default_codec_error_handler() -> None:
         f"INSERT INTO t VALUES ('valid'), (json_extract('1', {INVALID}))",  # In the error message.
     ],
 )
-def test_write_that_decodes_invalid_text_is_rolled_back(bench: Bench, sql: str) -> None:
-    bench.sql("CREATE TABLE t(a)")
-    failed = bench.sql(sql)
+def test_write_that_decodes_invalid_text_is_rolled_back(harness: Harness, sql: str) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    failed = harness.sql(sql)
     assert isinstance(failed, Failed)
     assert (failed.error_code, failed.code) == (ErrorCode.SQL, apsw.SQLITE_ERROR)
-    assert isinstance(bench.sql("INSERT INTO t VALUES ('next')"), Done)
-    assert bench.rows("SELECT a FROM t") == [("next",)]
+    assert isinstance(harness.sql("INSERT INTO t VALUES ('next')"), Done)
+    assert harness.rows("SELECT a FROM t") == [("next",)]
 
 
-def test_failed_query_does_not_abort_transaction(bench: Bench) -> None:
-    transaction = bench.machine.begin_transaction(Settings.FOREIGN_KEYS)
+def test_failed_query_does_not_abort_transaction(harness: Harness) -> None:
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
     query = Statement(f"SELECT {INVALID}")
     failed = execute(transaction, query)
     assert isinstance(failed, Failed)
@@ -45,12 +45,12 @@ def test_failed_query_does_not_abort_transaction(bench: Bench) -> None:
     transaction.roll_back()
 
 
-def test_watch_reports_lost_changes(bench: Bench) -> None:
-    bench.sql("CREATE TABLE t(a)")
-    bench.apply(bench.log.append(CommandKind.WATCH, None))
-    assert isinstance(bench.sql(f"INSERT INTO t VALUES ({INVALID})"), Done)
-    assert [change[:2] for change in newest(bench)] == [["lost", "t"]]
-    assert bench.rows("SELECT hex(a) FROM t") == [("61FF",)]
+def test_watch_reports_lost_changes(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    harness.apply(harness.log.append(CommandKind.WATCH, None))
+    assert isinstance(harness.sql(f"INSERT INTO t VALUES ({INVALID})"), Done)
+    assert [change[:2] for change in newest(harness)] == [["lost", "t"]]
+    assert harness.rows("SELECT hex(a) FROM t") == [("61FF",)]
 
 
 def test_exact_rows_returns_each_row_once_with_its_type() -> None:
@@ -62,9 +62,9 @@ def test_exact_rows_returns_each_row_once_with_its_type() -> None:
     assert repr(found) == repr(["first", "a\udcff", *later])
 
 
-def test_blob_literal_is_not_decoded_as_text(bench: Bench) -> None:
+def test_blob_literal_is_not_decoded_as_text(harness: Harness) -> None:
     """The engine runs EXPLAIN on these statements, and its rows contain the literal as text."""
-    bench.sql("CREATE TABLE t(a)")
+    harness.sql("CREATE TABLE t(a)")
     for _ in range(3):
-        assert isinstance(bench.sql("INSERT INTO t VALUES (x'ff')"), Done)
-    assert isinstance(bench.sql("ALTER TABLE t ADD b AS (a = x'fe')"), Done)
+        assert isinstance(harness.sql("INSERT INTO t VALUES (x'ff')"), Done)
+    assert isinstance(harness.sql("ALTER TABLE t ADD b AS (a = x'fe')"), Done)

@@ -1,4 +1,4 @@
-"""Interactive transactions: run for real on the leader, replayed and compared elsewhere."""
+"""Interactive transactions are executed on the leader, and replayed and compared on followers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftsql.engine.connection import LIMITS
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Settings, Statement
-from tests.engine.conftest import Bench, dump, execute, request
+from tests.engine.conftest import Harness, dump, execute, request
 
 ON = Settings.FOREIGN_KEYS
 TABLES = ("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c)", "CREATE TABLE u(a)")
@@ -25,9 +25,9 @@ TABLES = ("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c)", "CREATE TABLE u(
 class Pair:
     """A leader that runs transactions, and a follower that replays them."""
 
-    def __init__(self, folder: Path) -> None:
-        self.leader = Bench(folder / "leader.db")
-        self.follower = StateMachine.open(folder / "follower.db")
+    def __init__(self, directory: Path) -> None:
+        self.leader = Harness(directory / "leader.db")
+        self.follower = StateMachine.open(directory / "follower.db")
         self._seed = 0
         self.both(self.leader.log.script(*TABLES))
 
@@ -67,57 +67,57 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
     pair.close()
 
 
-def test_a_transaction_sees_its_own_writes_and_others_do_not(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin_transaction(ON)
-    assert pair.run(open_one, "INSERT INTO t(b) VALUES (?)", ["x"]) == Done(1, 1)
-    assert pair.run(open_one, "SELECT a, b FROM t").rows == [[1, "x"]]
-    assert pair.run(open_one, "INSERT INTO u VALUES (last_insert_rowid())") == Done(1, 1)
-    assert pair.run(open_one, "UPDATE t SET c = random() RETURNING a").rows == [[1]]
+def test_writes_are_visible_only_inside_transaction(pair: Pair) -> None:
+    transaction = pair.leader.machine.begin_transaction(ON)
+    assert pair.run(transaction, "INSERT INTO t(b) VALUES (?)", ["x"]) == Done(1, 1)
+    assert pair.run(transaction, "SELECT a, b FROM t").rows == [[1, "x"]]
+    assert pair.run(transaction, "INSERT INTO u VALUES (last_insert_rowid())") == Done(1, 1)
+    assert pair.run(transaction, "UPDATE t SET c = random() RETURNING a").rows == [[1]]
     assert pair.leader.rows("SELECT * FROM t") == []
-    pair.commit(open_one)
+    pair.commit(transaction)
     assert pair.leader.rows("SELECT a, b FROM t") == [(1, "x")]
 
 
-def test_a_transaction_goes_on_from_what_its_connection_did_before(pair: Pair) -> None:
+def test_transaction_continues_from_client_counters(pair: Pair) -> None:
     counters = Counters(70, 3, 500)
     plain = pair.leader.machine.begin_transaction(ON, counters)
     pair.run(plain, "INSERT INTO t(b) VALUES (1)")
     pair.commit(plain)
-    asking = pair.leader.machine.begin_transaction(ON, counters)
-    pair.run(asking, "CREATE TABLE v(a)")
-    pair.run(asking, "INSERT INTO t(b, c) VALUES (last_insert_rowid(), changes())")
-    pair.run(asking, "INSERT INTO t(b, c) VALUES (total_changes(), changes())")
-    pair.commit(asking)
+    with_counters = pair.leader.machine.begin_transaction(ON, counters)
+    pair.run(with_counters, "CREATE TABLE v(a)")
+    pair.run(with_counters, "INSERT INTO t(b, c) VALUES (last_insert_rowid(), changes())")
+    pair.run(with_counters, "INSERT INTO t(b, c) VALUES (total_changes(), changes())")
+    pair.commit(with_counters)
     assert pair.leader.rows("SELECT b, c FROM t") == [(1, None), (70, 3), (501, 1)]
 
 
-MARK = "\ufeff"
+BOM = "\ufeff"
 
 
-@pytest.mark.parametrize("before", [MARK, f" {MARK} ", f"/* a file's */{MARK}", f"{MARK};{MARK}"])
-def test_a_byte_order_mark_hides_no_write_from_the_replicas(pair: Pair, before: str) -> None:
-    """SQLite takes the mark for a space."""
-    open_one = pair.leader.machine.begin_transaction(ON)
-    assert pair.run(open_one, before + "INSERT INTO t(b) VALUES (1)") == Done(1, 1)
-    assert pair.run(open_one, before + "CREATE TABLE v(a)").changes == -1
-    assert len(open_one.logged) == 2
-    pair.commit(open_one)
+@pytest.mark.parametrize("before", [BOM, f" {BOM} ", f"/* a file's */{BOM}", f"{BOM};{BOM}"])
+def test_write_after_byte_order_mark_is_replicated(pair: Pair, before: str) -> None:
+    """SQLite treats a byte order mark as whitespace."""
+    transaction = pair.leader.machine.begin_transaction(ON)
+    assert pair.run(transaction, before + "INSERT INTO t(b) VALUES (1)") == Done(1, 1)
+    assert pair.run(transaction, before + "CREATE TABLE v(a)").changes == -1
+    assert len(transaction.logged) == 2
+    pair.commit(transaction)
     assert pair.leader.rows("SELECT b FROM t, (SELECT count(*) FROM v)") == [(1,)]
 
 
-def test_rolling_back_leaves_no_trace(pair: Pair) -> None:
+def test_rollback_leaves_no_trace(pair: Pair) -> None:
     before = dump(pair.leader.path)
-    open_one = pair.leader.machine.begin_transaction(ON)
-    pair.run(open_one, "INSERT INTO t(b) VALUES (1)")
-    pair.run(open_one, "CREATE TABLE v(a)")
-    open_one.roll_back()
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO t(b) VALUES (1)")
+    pair.run(transaction, "CREATE TABLE v(a)")
+    transaction.roll_back()
     assert dump(pair.leader.path) == before
     pair.both(pair.leader.log.sql("INSERT INTO t(b) VALUES (2)"))
     pair.check()
 
 
-def test_savepoints_are_part_of_what_is_replayed(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin_transaction(ON)
+def test_savepoints_are_replayed(pair: Pair) -> None:
+    transaction = pair.leader.machine.begin_transaction(ON)
     for sql in (
         "INSERT INTO u VALUES (1)",
         "SAVEPOINT one",
@@ -131,20 +131,20 @@ def test_savepoints_are_part_of_what_is_replayed(pair: Pair) -> None:
         "INSERT INTO u VALUES (5)",
         "RELEASE one",
     ):
-        assert isinstance(pair.run(open_one, sql), Done)
-    pair.commit(open_one)
+        assert isinstance(pair.run(transaction, sql), Done)
+    pair.commit(transaction)
     assert pair.leader.rows("SELECT a FROM u") == [(1,), (5,)]
 
 
-def test_a_failed_statement_keeps_the_transaction_open(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin_transaction(ON)
-    pair.run(open_one, "INSERT INTO t VALUES (1, 1, 1)")
-    failed = pair.run(open_one, "INSERT INTO t VALUES (2, 2, 2), (1, 1, 1)")
+def test_failed_statement_keeps_transaction_open(pair: Pair) -> None:
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO t VALUES (1, 1, 1)")
+    failed = pair.run(transaction, "INSERT INTO t VALUES (2, 2, 2), (1, 1, 1)")
     assert isinstance(failed, Failed)
-    kept = pair.run(open_one, "INSERT OR FAIL INTO t VALUES (3, 3, 3), (1, 1, 1)")
+    kept = pair.run(transaction, "INSERT OR FAIL INTO t VALUES (3, 3, 3), (1, 1, 1)")
     assert isinstance(kept, Failed)
-    assert isinstance(pair.run(open_one, "nonsense"), Failed)
-    pair.commit(open_one)
+    assert isinstance(pair.run(transaction, "nonsense"), Failed)
+    pair.commit(transaction)
     assert pair.leader.rows("SELECT a FROM t") == [(1,), (3,)]
 
 
@@ -157,37 +157,37 @@ def test_a_failed_statement_keeps_the_transaction_open(pair: Pair) -> None:
     ],
     ids=["OR ROLLBACK", "timeout"],
 )
-def test_what_ends_a_transaction_aborts_it_until_rollback(pair: Pair, sql: str) -> None:
-    open_one = pair.leader.machine.begin_transaction(ON)
-    pair.run(open_one, "INSERT INTO t VALUES (1, 1, 1)")
-    assert isinstance(pair.run(open_one, sql), Failed)
-    assert open_one.aborted
+def test_aborted_transaction_rejects_statements_until_rollback(pair: Pair, sql: str) -> None:
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO t VALUES (1, 1, 1)")
+    assert isinstance(pair.run(transaction, sql), Failed)
+    assert transaction.aborted
     for later in ("SELECT 1", "INSERT INTO u VALUES (1)"):
-        answer = pair.run(open_one, later)
-        assert isinstance(answer, Failed)
-        assert "ROLLBACK" in answer.message
-    assert commit_error(open_one).ended
-    open_one.roll_back()
+        result = pair.run(transaction, later)
+        assert isinstance(result, Failed)
+        assert "ROLLBACK" in result.message
+    assert commit_error(transaction).ended
+    transaction.roll_back()
     assert pair.leader.rows("SELECT count(*) FROM t") == [(0,)]
     pair.both(pair.leader.log.sql("INSERT INTO t VALUES (1, 1, 1)"))
 
 
-def test_an_open_foreign_key_is_a_problem_before_the_commit_is_proposed(pair: Pair) -> None:
+def test_deferred_violation_fails_commit_before_proposal(pair: Pair) -> None:
     pair.both(
         pair.leader.log.script(
             "CREATE TABLE p(a PRIMARY KEY)",
             "CREATE TABLE c(p REFERENCES p(a) DEFERRABLE INITIALLY DEFERRED)",
         )
     )
-    open_one = pair.leader.machine.begin_transaction(ON)
-    pair.run(open_one, "INSERT INTO c VALUES (1)")
-    assert commit_error(open_one) == Failed(ErrorCode.SQL, 787, "FOREIGN KEY constraint failed")
-    pair.run(open_one, "INSERT INTO p VALUES (1)")
-    pair.commit(open_one)
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO c VALUES (1)")
+    assert commit_error(transaction) == Failed(ErrorCode.SQL, 787, "FOREIGN KEY constraint failed")
+    pair.run(transaction, "INSERT INTO p VALUES (1)")
+    pair.commit(transaction)
 
 
-def test_a_parent_that_older_rows_had_lacked_too_is_no_problem(pair: Pair) -> None:
-    """SQLite refused the COMMIT when it was in the log, and no node could start again."""
+def test_inserting_parent_of_orphan_rows_commits(pair: Pair) -> None:
+    """A negative violation counter must neither fail the COMMIT nor hide a later violation."""
     log = pair.leader.log
     pair.both(
         log.script(
@@ -210,23 +210,23 @@ def test_a_parent_that_older_rows_had_lacked_too_is_no_problem(pair: Pair) -> No
 
 
 @pytest.mark.parametrize("sql", ["COMMIT", "ROLLBACK", "BEGIN", "ATTACH 'x' AS y"])
-def test_the_transaction_itself_is_ended_by_its_owner_only(pair: Pair, sql: str) -> None:
-    open_one = pair.leader.machine.begin_transaction(ON)
-    pair.run(open_one, "INSERT INTO u VALUES (1)")
-    assert isinstance(pair.run(open_one, sql), Failed)
-    pair.commit(open_one)
+def test_client_sql_cannot_end_sqlite_transaction(pair: Pair, sql: str) -> None:
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO u VALUES (1)")
+    assert isinstance(pair.run(transaction, sql), Failed)
+    pair.commit(transaction)
     assert pair.leader.rows("SELECT a FROM u") == [(1,)]
 
 
-def test_a_savepoint_is_not_allowed_once_the_transaction_has_ended(pair: Pair) -> None:
-    open_one = pair.leader.machine.begin_transaction(ON)
-    pair.run(open_one, "SAVEPOINT mine")
-    pair.run(open_one, "INSERT INTO u VALUES (1)")
-    pair.commit(open_one)
+def test_rejects_savepoint_after_transaction_ends(pair: Pair) -> None:
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "SAVEPOINT mine")
+    pair.run(transaction, "INSERT INTO u VALUES (1)")
+    pair.commit(transaction)
     assert isinstance(pair.leader.sql("SAVEPOINT mine"), Failed)
 
 
-def test_a_retried_commit_is_not_applied_twice(pair: Pair) -> None:
+def test_retried_commit_is_applied_once(pair: Pair) -> None:
     pair.both(pair.leader.log.open_session(b"n"))
     header = {"session": 2, "sequence": 1}
     first = pair.leader.machine.begin_transaction(ON)
@@ -238,19 +238,19 @@ def test_a_retried_commit_is_not_applied_twice(pair: Pair) -> None:
     assert pair.leader.rows("SELECT a FROM u") == [(1,)]
 
 
-def test_a_rolled_back_transaction_that_is_committed_after_all_arrives_by_the_log(
+def test_proposed_transaction_is_replayed_after_local_rollback(
     pair: Pair,
 ) -> None:
-    open_one = pair.leader.machine.begin_transaction(ON)
-    pair.run(open_one, "INSERT INTO t(b, c) VALUES (random(), datetime('now'))")
-    entry = pair.leader.log.commit(open_one)
-    open_one.roll_back()
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO t(b, c) VALUES (random(), datetime('now'))")
+    entry = pair.leader.log.commit(transaction)
+    transaction.roll_back()
     pair.both(entry)
     pair.check()
     assert pair.leader.rows("SELECT count(*) FROM t") == [(1,)]
 
 
-def test_full_text_tables_with_another_history_are_not_taken_for_divergence(pair: Pair) -> None:
+def test_different_full_text_segments_are_not_divergence(pair: Pair) -> None:
     log = pair.leader.log
     pair.both(log.sql("CREATE VIRTUAL TABLE f USING fts5(a)"))
     entries = [log.sql("INSERT INTO f VALUES (?)", [f"word {n} " * 50]) for n in range(40)]
@@ -258,12 +258,12 @@ def test_full_text_tables_with_another_history_are_not_taken_for_divergence(pair
     for entry in entries:
         pair.follower.apply([entry])
     for _ in range(3):
-        open_one = pair.leader.machine.begin_transaction(ON)
+        transaction = pair.leader.machine.begin_transaction(ON)
         for number in range(20):
-            pair.run(open_one, "INSERT INTO f VALUES (?)", [f"more {number} words " * 300])
-            pair.run(open_one, "DELETE FROM f WHERE rowid = ?", [number])
-        pair.run(open_one, "INSERT INTO f(f) VALUES ('optimize')")
-        pair.commit(open_one)
+            pair.run(transaction, "INSERT INTO f VALUES (?)", [f"more {number} words " * 300])
+            pair.run(transaction, "DELETE FROM f WHERE rowid = ?", [number])
+        pair.run(transaction, "INSERT INTO f(f) VALUES ('optimize')")
+        pair.commit(transaction)
 
 
 STATEMENTS = [
@@ -289,18 +289,18 @@ STATEMENTS = [
 @pytest.mark.long
 @settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
 @given(runs=st.lists(st.lists(st.sampled_from(STATEMENTS), max_size=9), min_size=1, max_size=4))
-def test_any_transaction_comes_to_the_same_when_replayed(
+def test_generated_transactions_replay_identically(
     tmp_path_factory: pytest.TempPathFactory, runs: list[list[str]]
 ) -> None:
     pair = Pair(tmp_path_factory.mktemp("pair"))
     for run in runs:
-        open_one = pair.leader.machine.begin_transaction(ON)
+        transaction = pair.leader.machine.begin_transaction(ON)
         for sql in run:
-            pair.run(open_one, sql)
-        if open_one.aborted:
-            open_one.roll_back()
+            pair.run(transaction, sql)
+        if transaction.aborted:
+            transaction.roll_back()
         else:
-            pair.commit(open_one)
+            pair.commit(transaction)
     pair.close()
 
 
@@ -317,9 +317,7 @@ FAILING_MIDWAY = [
 
 
 @pytest.mark.parametrize("failing", FAILING_MIDWAY)
-def test_what_a_statement_that_fails_midway_leaves_is_what_plain_sqlite_leaves(
-    pair: Pair, failing: str
-) -> None:
+def test_partial_failure_matches_plain_sqlite(pair: Pair, failing: str) -> None:
     texts = (
         "CREATE TABLE s(a INTEGER) STRICT",
         "CREATE TABLE v(a)",

@@ -1,7 +1,8 @@
-"""Rounds of random SQL: `python -m tests.fuzz replicas --minutes 10`, `rights`, or `cluster`.
+"""Runs rounds of random SQL, for example: `python -m tests.fuzz replicas --minutes 10`.
 
-Each round is a process of its own, since a statement may end it. One that fails is told with its
-seed, which repeats it, and the last statement it had begun.
+The fuzzers are `replicas`, `permissions` and `cluster`. Each round runs in its own process, because
+a statement may crash it. A failure is reported with the seed that reproduces it and the last
+statement that was started.
 """
 
 from __future__ import annotations
@@ -18,72 +19,76 @@ from pathlib import Path
 from typing import Final
 
 from raftsql.sql import tree
-from tests.fuzz import cluster, replicas, rights
+from tests.fuzz import cluster, permissions, replicas
 
-KINDS: Final = {"replicas": replicas.play, "rights": rights.play, "cluster": cluster.play}
-ROUND_SECONDS_MAX: Final = 180
-CI_ROUNDS: Final = {"replicas": 8, "rights": 15, "cluster": 5}
-"""So many are a minute's work on two cores. CI plays them however busy its machine is."""
+KINDS: Final = {
+    "replicas": replicas.run_round,
+    "permissions": permissions.run_round,
+    "cluster": cluster.run_round,
+}
+MAX_ROUND_SECONDS: Final = 180
+CI_ROUNDS: Final = {"replicas": 8, "permissions": 15, "cluster": 5}
+"""The number of rounds in CI. Each fuzzer takes about a minute on two idle cores."""
 
 
 def main() -> int:
-    """Play rounds until the time is over; 1 if any failed."""
+    """Run rounds until the time or round limit is reached. Return 1 if any round failed."""
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz")
     parser.add_argument("kind", choices=KINDS)
     parser.add_argument("--minutes", type=float, default=1)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=1 << 30)
-    parser.add_argument("--ci", action="store_true", help="the rounds of CI, whatever they take")
-    given = parser.parse_args()
-    if given.ci:
-        given.rounds, given.minutes = CI_ROUNDS[given.kind], math.inf
+    parser.add_argument("--ci", action="store_true", help="Run CI's fixed number of rounds")
+    options = parser.parse_args()
+    if options.ci:
+        options.rounds, options.minutes = CI_ROUNDS[options.kind], math.inf
     os.environ["TZ"] = "UTC"
     time.tzset()
-    # Once, and not in every round.
+    # Import sqlglot once, before forking.
     tree.load()
-    if given.kind == "cluster":
+    if options.kind == "cluster":
         for server in cluster.FORKS:
             server.begin()
-    until, failed, rounds = time.monotonic() + given.minutes * 60, 0, 0
-    while rounds < given.rounds and time.monotonic() < until:
-        finding = play(given.kind, given.seed + rounds)
-        if finding:
+    deadline, failed, rounds = time.monotonic() + options.minutes * 60, 0, 0
+    while rounds < options.rounds and time.monotonic() < deadline:
+        failure = run_round(options.kind, options.seed + rounds)
+        if failure:
             failed += 1
-            print(f"{given.kind}, seed {given.seed + rounds}: {finding}", flush=True)
+            print(f"{options.kind}, seed {options.seed + rounds}: {failure}", flush=True)
         rounds += 1
-    print(f"{given.kind}: {rounds} rounds from seed {given.seed}, {failed} failed")
+    print(f"{options.kind}: {rounds} rounds from seed {options.seed}, {failed} failed")
     return int(failed > 0)
 
 
-def play(kind: str, seed: int) -> str:
-    """One round in a process of its own; why it failed, or nothing."""
+def run_round(kind: str, seed: int) -> str:
+    """Run one round in a child process. Return the failure report, or "" if it passed."""
     with tempfile.TemporaryDirectory(prefix="fuzz-") as name:
-        folder = Path(name)
+        directory = Path(name)
         context = multiprocessing.get_context("fork")
-        process = context.Process(target=_child, args=(kind, seed, folder))
+        process = context.Process(target=_child, args=(kind, seed, directory))
         process.start()
-        process.join(ROUND_SECONDS_MAX)
+        process.join(MAX_ROUND_SECONDS)
         if process.is_alive():
             process.kill()
             process.join()
         if process.exitcode == 0:
             return ""
-        notes = [folder / "last", folder / "said"]
+        notes = [directory / "last", directory / "traceback"]
         return "\n".join(
-            [f"ended with {process.exitcode}", *(n.read_text() for n in notes if n.exists())]
+            [f"exit code {process.exitcode}", *(n.read_text() for n in notes if n.exists())]
         )
 
 
-def _child(kind: str, seed: int, folder: Path) -> None:
+def _child(kind: str, seed: int, directory: Path) -> None:
     def note(sql: str) -> None:
-        (folder / "last").write_text(sql)
+        (directory / "last").write_text(sql)
 
     try:
-        said = KINDS[kind](folder, seed, note)
-        if "FUZZ_SAYS" in os.environ:
-            print(f"seed {seed}: {said}", flush=True)
+        summary = KINDS[kind](directory, seed, note)
+        if "FUZZ_VERBOSE" in os.environ:
+            print(f"seed {seed}: {summary}", flush=True)
     except BaseException:
-        (folder / "said").write_text(traceback.format_exc()[-2500:])
+        (directory / "traceback").write_text(traceback.format_exc()[-2500:])
         sys.exit(1)
 
 

@@ -1,6 +1,6 @@
-"""Three real nodes that are killed while random SQL is written to them come to the same.
+"""Sends random SQL to three real nodes, kills them at random, and verifies that they agree.
 
-No statement may end a node's process or stop it for good, whatever becomes of the statement.
+No statement may crash a node or stop it permanently, whether the statement succeeds or fails.
 """
 
 from __future__ import annotations
@@ -19,82 +19,81 @@ from tests.fuzz.grammar import Grammar
 from tests.nodes import Nodes, raftsql
 
 STATEMENTS: Final = 500
-"""Of a round."""
+"""The number of statements in a round."""
 BETWEEN_KILLS: Final = 60
-"""Statements from one death to the next, about."""
+"""The average number of statements between two kills."""
 STATEMENT_TIMEOUT_MS: Final = 1_000
 """Some random statements never finish."""
-BYTES_MAX: Final = 512 << 20
-"""A round ends with a larger database: statements double it until all that it shows is patience."""
+MAX_DATABASE_BYTES: Final = 512 << 20
+"""The database size at which a round ends early, because larger databases only slow it down."""
 CHUNK_SIZES: Final = (32, 128, chunks.CHUNK_BYTES)
 """The chunk size of each node. While one of the first two leads, many writes need chunks."""
 FORKS: Final = [
     ForkServer(f"from raftsql.engine import chunks; chunks.CHUNK_BYTES = {size}")
     for size in CHUNK_SIZES
 ]
-"""One for each node, which so has its own seed for the hashes of strings: what nodes apply must not
-depend on it."""
+"""One fork server per node. Each has its own string hash seed, which must not affect results."""
 
 
 class ForkedNodes(Nodes):
-    """Three nodes, whose imports take no time."""
+    """A cluster whose nodes start quickly, by forking from preloaded processes."""
 
     def start(self, number: int) -> None:
         real_nodes.forks = FORKS[number - 1]
         super().start(number)
 
 
-def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
-    """One round; what it came to. An AssertionError is a broken promise."""
-    chance = Random(seed)
-    grammar = Grammar(chance)
+def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
+    """Run one round and return a summary. Raise AssertionError if a guarantee is violated."""
+    rng = Random(seed)
+    grammar = Grammar(rng)
     done = kills = 0
     by_age = [1, 2, 3]
-    """The nodes; the first one has run for longest."""
+    """The node numbers, with the longest-running node first."""
     with (
-        ForkedNodes(len(FORKS), folder=folder / "nodes") as nodes,
+        ForkedNodes(len(FORKS), folder=directory / "nodes") as nodes,
         driver.connect(nodes.url, autocommit=True, timeout=60) as connection,
     ):
         connection.execute(f"PRAGMA statement_timeout = {STATEMENT_TIMEOUT_MS}")
         for _ in range(STATEMENTS):
-            sql = grammar.make("define" if len(grammar.columns) < 4 else "statement")
+            sql = grammar.generate("define" if len(grammar.columns) < 4 else "statement")
             note(sql)
             try:
-                if chance.random() < 0.2:
+                if rng.random() < 0.2:
                     with connection.transaction():
                         connection.execute(sql)
-                        connection.execute(grammar.make("statement"))
+                        connection.execute(grammar.generate("statement"))
                 else:
                     connection.execute(sql)
                 done += 1
             except driver.Unavailable:
                 raise
             except driver.Error:
-                pass  # Most random statements are refused, or fail.
+                pass  # Most random statements are rejected or fail.
             if sql.startswith(("CREATE", "ALTER", "DROP")):
-                grammar.look(nodes.data(by_age[0]) / "database.db")
+                grammar.load_schema(nodes.data(by_age[0]) / "database.db")
             files = nodes.data(by_age[0]).glob("database.db*")
-            if sum(file.stat().st_size for file in files) > BYTES_MAX:
+            if sum(file.stat().st_size for file in files) > MAX_DATABASE_BYTES:
                 break
-            if chance.random() < 1 / BETWEEN_KILLS:
-                _all_run(nodes)
-                victim = chance.choice(by_age)
+            if rng.random() < 1 / BETWEEN_KILLS:
+                _assert_all_running(nodes)
+                victim = rng.choice(by_age)
                 by_age.remove(victim)
                 by_age.append(victim)
                 nodes.kill(victim)
                 nodes.start(victim)
                 kills += 1
-        _all_run(nodes)
+        _assert_all_running(nodes)
         nodes.wait_for_leader(voters=3)
-        nodes.wait_until(lambda: all(nodes.status(n) for n in by_age), "an answer of each node")
-        said = raftsql("verify", "--json", "--url", nodes.url, seconds=120)
-        assert said.returncode == 0, f"{said.stdout}{said.stderr}"
-        assert json.loads(said.stdout)["equal"], said.stdout
-        _all_run(nodes)
+        nodes.wait_until(lambda: all(nodes.status(n) for n in by_age), "a status from every node")
+        verify = raftsql("verify", "--json", "--url", nodes.url, seconds=120)
+        assert verify.returncode == 0, f"{verify.stdout}{verify.stderr}"
+        assert json.loads(verify.stdout)["equal"], verify.stdout
+        _assert_all_running(nodes)
     return f"{done} statements done, {kills} kills"
 
 
-def _all_run(nodes: Nodes) -> None:
+def _assert_all_running(nodes: Nodes) -> None:
     for number, process in nodes.processes.items():
         code = process.poll()
         assert code is None, f"node {number} ended with {code}:\n{nodes.log(number)[-2000:]}"

@@ -1,8 +1,12 @@
-"""Random SQL that fits a schema often enough: rules that expand to text, and nothing else.
+"""A grammar that generates random SQL for the current schema.
 
-A word in braces stands for one of its rule's lines. `{table}` is a table of the schema, which the
-`{column}`s after it are of; `{other}` is any, `{full}` one for full-text search, and `{again}` the
-same as the last of those two. All chance comes from one generator, so a seed is a history.
+A word in braces expands to a random line of the rule with that name. These words are special:
+
+- `{table}` is a table of the schema, and `{column}` is a column of the last `{table}`.
+- `{other}` is any table, and `{full}` is a full-text table.
+- `{again}` repeats the last `{other}` or `{full}`.
+
+All randomness comes from one generator, so a seed reproduces the same statements.
 """
 
 from __future__ import annotations
@@ -15,11 +19,11 @@ from typing import Final
 import apsw
 
 from raftsql.engine.schema import OBJECTS_SQL, Schema
-from raftsql.sql.access import folded
+from raftsql.sql.access import fold_name
 from raftsql_common.tokens import quoted
 
-DEPTH_MAX: Final = 5
-"""From there on a rule takes its first line, which leads to no other."""
+MAX_DEPTH: Final = 5
+"""The nesting depth at which a rule always takes its first line, to end the recursion."""
 
 RULES: Final = {
     "statement": """
@@ -35,7 +39,7 @@ RULES: Final = {
         {define}
         {search}
         {search}
-        {upkeep}
+        {maintenance}
     """,
     "insert": """
         INSERT INTO {table} VALUES ({value}, {value}, {value})
@@ -108,7 +112,7 @@ RULES: Final = {
         f"'{word}'"
         for word in ("optimize", "rebuild", "integrity-check", "merge", "automerge", "delete-all")
     ),
-    "upkeep": """
+    "maintenance": """
         ANALYZE
         REINDEX
         VACUUM
@@ -146,14 +150,14 @@ RULES: Final = {
         lpad({expression}, {n}, {word})
         repeat({expression}, {n})
         bitxor({expression}, {expression})
-        django_datetime_trunc({unit}, {moment}, {zone}, 'UTC')
+        django_datetime_trunc({unit}, {timestamp}, {zone}, 'UTC')
         django_datetime_extract({unit}, {expression}, {zone}, {zone})
-        django_format_dtdelta('+', {moment}, {expression})
-        django_timestamp_diff({moment}, {expression})
+        django_format_dtdelta('+', {timestamp}, {expression})
+        django_timestamp_diff({timestamp}, {expression})
     """,
     "pattern": "'x'\n'^(a|b)*\\s?'\n'(?i)B.+$'\n'(a*)*[^\\w]+'\n'(a'\n{expression}",
     "unit": "'year'\n'week'\n'hour'\n{word}",
-    "moment": "'2024-03-31 01:30:00'\n'2024-10-27'\nCURRENT_TIMESTAMP\n{value}",
+    "timestamp": "'2024-03-31 01:30:00'\n'2024-10-27'\nCURRENT_TIMESTAMP\n{value}",
     "zone": "'Europe/Berlin'\n'UTC-03:30'\nNULL\n{word}",
     "function": """
         abs
@@ -242,12 +246,12 @@ _PART: Final = re.compile(r"\{(\w+)\}")
 
 
 class Grammar:
-    """Makes statements for the schema that it was shown last."""
+    """Generates statements for the most recently loaded schema."""
 
-    def __init__(self, chance: Random) -> None:
-        self.chance = chance
+    def __init__(self, rng: Random) -> None:
+        self.rng = rng
         self.columns: dict[str, list[str]] = {}
-        """Of each table, view and virtual table."""
+        """The column names of each table, view and virtual table."""
         self._shadows: list[str] = []
         self._full_text: list[str] = []
         self._table = self._other = "t0"
@@ -257,15 +261,15 @@ class Grammar:
             for lines in [rule.strip("\n ").split("\n") if "\n  " in rule else rule.split("\n")]
         }
 
-    def look(self, path: Path) -> None:
-        """Learn what tables there are."""
+    def load_schema(self, path: Path) -> None:
+        """Read the tables and columns of a database."""
         connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
         connection.set_busy_timeout(10_000)
         schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
         tables = schema.kinds
         names = [name for name, kind in sorted(tables.items()) if kind != "shadow"]
         self._shadows = [name for name, kind in sorted(tables.items()) if kind == "shadow"]
-        self._full_text = sorted(name for name in tables if folded(name) in schema.full_text)
+        self._full_text = sorted(name for name in tables if fold_name(name) in schema.full_text)
         self.columns = {}
         for name in names:
             if name.startswith("sqlite_"):
@@ -277,10 +281,10 @@ class Grammar:
                 self.columns[name] = []
         connection.close()
 
-    def make(self, rule: str, depth: int = 0) -> str:
-        """One text of a rule."""
+    def generate(self, rule: str, depth: int = 0) -> str:
+        """Return a random expansion of a rule."""
         if rule in ("table", "other"):
-            name = self.chance.choice(sorted(self.columns) or ["t0"])
+            name = self.rng.choice(sorted(self.columns) or ["t0"])
             if rule == "table":
                 self._table = name
             else:
@@ -289,18 +293,18 @@ class Grammar:
         if rule == "again":
             return quoted(self._other)
         if rule == "full":
-            self._other = self.chance.choice(self._full_text or ["t0"])
+            self._other = self.rng.choice(self._full_text or ["t0"])
             return quoted(self._other)
         if rule == "shadow":
-            return quoted(self.chance.choice(self._shadows or ["sqlite_schema"]))
+            return quoted(self.rng.choice(self._shadows or ["sqlite_schema"]))
         if rule == "column":
-            return quoted(self.chance.choice(self.columns.get(self._table) or ["a"]))
+            return quoted(self.rng.choice(self.columns.get(self._table) or ["a"]))
         if rule == "n":
-            return str(self.chance.randrange(40))
+            return str(self.rng.randrange(40))
         lines = self._lines[rule]
-        line = self.chance.choice(lines) if depth < DEPTH_MAX else lines[0]
+        line = self.rng.choice(lines) if depth < MAX_DEPTH else lines[0]
         return self.expand(line, depth)
 
     def expand(self, line: str, depth: int = 0) -> str:
-        """A text whose words in braces are filled in."""
-        return _PART.sub(lambda part: self.make(part[1], depth + 1), line)
+        """Expand the words in braces in a line."""
+        return _PART.sub(lambda part: self.generate(part[1], depth + 1), line)

@@ -1,4 +1,4 @@
-"""Two replicas that apply the same random statements in other batches come to the same.
+"""Checks that two replicas agree after applying random statements in different batches.
 
 The leader executes each statement. The follower replays them in batches of any size, and is
 sometimes restarted. Both must have the same results and contents, and pass an integrity check.
@@ -19,85 +19,87 @@ from raftsql.net.admission import Admission, AdmittedRequest
 from raftsql.raft.messages import Entry
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import StatementKind
-from raftsql.sql.commands import Done, Settings, Statement, decode_answer, encode
+from raftsql.sql.commands import Done, Settings, Statement, decode_result, encode
 from raftsql_common.frames import Run, Work
-from tests.engine.conftest import Bench
+from tests.engine.conftest import Harness
 from tests.fuzz.grammar import Grammar
 
 STATEMENTS: Final = 400
-"""Of a round."""
+"""The number of statements in a round."""
 MAX_CHECKS: Final = 3_000
-"""A write times out after so many calls of the progress handler."""
+"""The number of progress handler calls after which a write times out."""
 LOGGED: Final = (StatementKind.WRITE, StatementKind.DDL, StatementKind.MAINTENANCE)
 HARMLESS: Final = ("malformed inverted", "unable to validate", "CHECK constraint", "NULL value in")
-"""How findings of integrity_check begin that plain SQL brings about in plain SQLite too."""
+"""Prefixes of the integrity errors that ordinary SQL can cause in plain SQLite too."""
 
 
 def admitted(admission: Admission, sql: str) -> bool:
-    """Whether a client's write would get into the log."""
-    ask = admission.admit(Run(1, Work.EXECUTE, encode(Statement(sql))))
-    return isinstance(ask, AdmittedRequest) and ask.kind in LOGGED
+    """Return whether a statement is a write that passes validation."""
+    request = admission.admit(Run(1, Work.EXECUTE, encode(Statement(sql))))
+    return isinstance(request, AdmittedRequest) and request.kind in LOGGED
 
 
-def play(folder: Path, seed: int, note: Callable[[str], None]) -> str:
-    """One round; what it came to. An AssertionError is a broken promise."""
-    chance, admission = Random(seed), Admission(StatementCache())
-    grammar = Grammar(chance)
-    one, other = Bench(folder / "one.db"), Bench(folder / "other.db")
-    waiting: list[tuple[Entry, bytes | None, str]] = []
+def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
+    """Run one round and return a summary. Raise AssertionError if the replicas differ."""
+    rng, admission = Random(seed), Admission(StatementCache())
+    grammar = Grammar(rng)
+    leader, follower = Harness(directory / "one.db"), Harness(directory / "other.db")
+    pending: list[tuple[Entry, bytes | None, str]] = []
     done = sent = 0
     while sent < STATEMENTS:
-        sql = grammar.make("define" if len(grammar.columns) < 4 else "statement")
+        sql = grammar.generate("define" if len(grammar.columns) < 4 else "statement")
         if not admitted(admission, sql):
             continue
         note(sql)
         sent += 1
-        settings = Settings(chance.choice([1, 1, 1, 0, 3, 5]))
-        entry = one.log.sql(sql, on=one.machine, checks=MAX_CHECKS, settings=settings)
-        (answer,) = one.machine.apply([entry])
-        assert answer is not None
-        done += isinstance(decode_answer(answer), Done)
-        waiting.append((entry, answer, sql))
+        settings = Settings(rng.choice([1, 1, 1, 0, 3, 5]))
+        entry = leader.log.sql(sql, on=leader.machine, checks=MAX_CHECKS, settings=settings)
+        (result,) = leader.machine.apply([entry])
+        assert result is not None
+        done += isinstance(decode_result(result), Done)
+        pending.append((entry, result, sql))
         if sql.startswith(("CREATE", "ALTER", "DROP")):
-            grammar.look(one.path)
-        if chance.random() < 0.08 or sent == STATEMENTS:
-            catch_up(other, waiting, chance)
-    same(one.path, other.path)
-    for bench in (one, other):
-        bench.machine.close()
-        assert not damage(bench.path), damage(bench.path)
+            grammar.load_schema(leader.path)
+        if rng.random() < 0.08 or sent == STATEMENTS:
+            catch_up(follower, pending, rng)
+    assert_equal(leader.path, follower.path)
+    for harness in (leader, follower):
+        harness.machine.close()
+        assert not integrity_errors(harness.path), integrity_errors(harness.path)
     return f"{sent} statements, {done} done"
 
 
-def catch_up(other: Bench, waiting: list[tuple[Entry, bytes | None, str]], chance: Random) -> None:
-    """Apply what waits in batches of any size."""
-    while waiting:
-        some = waiting[: chance.choice([1, 2, 5, 50])]
-        del waiting[: len(some)]
-        found: list[bytes | None] = []
-        while len(found) < len(some):
-            found += other.machine.apply([entry for entry, _, _ in some[len(found) :]])
-        for (_, expected, sql), answer in zip(some, found, strict=True):
-            assert answer == expected, f"answers differ: {expected!r:.300} {answer!r:.300} {sql}"
-    if chance.random() < 0.2:
-        other.reopen()
+def catch_up(
+    follower: Harness, pending: list[tuple[Entry, bytes | None, str]], rng: Random
+) -> None:
+    """Apply the pending entries in batches of random size, and compare their results."""
+    while pending:
+        batch = pending[: rng.choice([1, 2, 5, 50])]
+        del pending[: len(batch)]
+        actual: list[bytes | None] = []
+        while len(actual) < len(batch):
+            actual += follower.machine.apply([entry for entry, _, _ in batch[len(actual) :]])
+        for (_, expected, sql), result in zip(batch, actual, strict=True):
+            assert result == expected, f"results differ: {expected!r:.300} {result!r:.300} {sql}"
+    if rng.random() < 0.2:
+        follower.reopen()
 
 
-def same(left: Path, right: Path) -> None:
-    """Compare what two databases hold, as verify does."""
+def assert_equal(left: Path, right: Path) -> None:
+    """Compare the checksums of two databases, as `raftsql verify` does."""
     difference = checksum.compare(
         checksum.checksum_file(left, cluster=True), checksum.checksum_file(right, cluster=True)
     )
     assert not difference, f"replicas differ: {difference}"
 
 
-def damage(path: Path) -> list[str]:
-    """What SQLite has against a file."""
+def integrity_errors(path: Path) -> list[str]:
+    """Return the errors that SQLite's integrity check finds in a file."""
     connection = open_connection(path, ConnectionKind.SERVICE)
     try:
-        found = [str(row[0]) for row in connection.execute("PRAGMA integrity_check(20)")]
+        actual = [str(row[0]) for row in connection.execute("PRAGMA integrity_check(20)")]
     except (apsw.Error, UnicodeError) as error:
         return [] if "UTF-8" in str(error) or "utf-8" in str(error) else [str(error)]
     finally:
         connection.close(True)
-    return [each for each in found if each != "ok" and not each.startswith(HARMLESS)]
+    return [item for item in actual if item != "ok" and not item.startswith(HARMLESS)]

@@ -1,4 +1,4 @@
-"""The real SQLite, made to tell when it asks for time or chance: the judge of our judge."""
+"""An instrumented SQLite that records uses of the clock and of random numbers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CLOCK_MS = 210_866_760_000_000 + 1_700_000_000_000
 
 
 class Witness:
-    """A database in memory that counts what an environment would have to pin."""
+    """An in-memory database that records function calls, clock reads and random draws."""
 
     def __init__(self) -> None:
         self.draws = 0
@@ -57,7 +57,7 @@ class Witness:
         return apsw.SQLITE_OK
 
     def run(self, text: str) -> bool:
-        """Run a statement and undo it; whether SQLite ran it. What it asked for is counted."""
+        """Run a statement and roll it back. Return whether it succeeded."""
         self.draws, self.clock.readings = 0, 0
         self.functions.clear()
         try:

@@ -1,7 +1,7 @@
 # ruff: noqa: E501, RUF001
-"""Statements with the kind and the verdict that we expect, for every test that needs many.
+"""Sample statements, grouped by their expected kind and validation result.
 
-`SCHEMA` is what the real SQLite of the differential test runs them against.
+The differential test runs them on a real SQLite database with `SCHEMA`.
 """
 
 from __future__ import annotations
@@ -363,7 +363,7 @@ REINDEX NOCASE
 REINDEX t
 """
 
-REFUSED = {
+REJECTED = {
     "ATTACH 'x.db' AS x": "not replicated",
     "attach database 'x.db' as x": "not replicated",
     "/* */ATTACH/* */'x.db' AS x": "not replicated",
@@ -420,27 +420,27 @@ REFUSED = {
     "DROP TABLE sqlite_raftsql_sessions": "system table",
     "CREATE TABLE sqlite_raftsql_x(a)": "system table",
     "CREATE VIEW w AS SELECT * FROM sqlite_raftsql_sessions": "system table",
-    "PRAGMA journal_mode(delete)": "the node sets this",
-    "PRAGMA main.journal_mode = off": "the node sets this",
-    "PRAGMA synchronous = 4": "the node sets this",
-    "PRAGMA cache_size = many": "the node sets this",
-    "PRAGMA busy_timeout = 5000": "the node sets this",
-    "PRAGMA query_only = 1": "the node sets this",
-    "PRAGMA trusted_schema = on": "the node sets this",
+    "PRAGMA journal_mode(delete)": "the node manages this",
+    "PRAGMA main.journal_mode = off": "the node manages this",
+    "PRAGMA synchronous = 4": "the node manages this",
+    "PRAGMA cache_size = many": "the node manages this",
+    "PRAGMA busy_timeout = 5000": "the node manages this",
+    "PRAGMA query_only = 1": "the node manages this",
+    "PRAGMA trusted_schema = on": "the node manages this",
     "PRAGMA encoding = 'UTF-16'": "file format",
     "PRAGMA page_size = 8192": "file format",
-    "PRAGMA ignore_check_constraints = 1": "on this node alone",
-    "PRAGMA reverse_unordered_selects = 1": "on this node alone",
-    "PRAGMA case_sensitive_like = 1": "what LIKE means",
-    "PRAGMA writable_schema = 1": "opens the schema",
-    "PRAGMA schema_version = 5": "corrupts",
-    "PRAGMA wal_checkpoint": "behind the log",
-    "PRAGMA incremental_vacuum(5)": "behind the log",
-    "PRAGMA shrink_memory": "the node sets this",
-    "PRAGMA temp_store_directory": "the node sets this",
-    "PRAGMA page_count = 5": "counts this itself",
-    "PRAGMA banana": "does not know it",
-    "PRAGMA banana = 1": "does not know it",
+    "PRAGMA ignore_check_constraints = 1": "on only one node",
+    "PRAGMA reverse_unordered_selects = 1": "on only one node",
+    "PRAGMA case_sensitive_like = 1": "behavior of LIKE",
+    "PRAGMA writable_schema = 1": "unchecked writes",
+    "PRAGMA schema_version = 5": "corrupt",
+    "PRAGMA wal_checkpoint": "bypassing the log",
+    "PRAGMA incremental_vacuum(5)": "bypassing the log",
+    "PRAGMA shrink_memory": "the node manages this",
+    "PRAGMA temp_store_directory": "the node manages this",
+    "PRAGMA page_count = 5": "maintains this value",
+    "PRAGMA banana": "unknown PRAGMA",
+    "PRAGMA banana = 1": "unknown PRAGMA",
     "PRAGMA": "no name follows",
     "PRAGMA foreign_keys = banana": "not a boolean",
     "PRAGMA foreign_keys = -1": "not a boolean",
@@ -488,11 +488,11 @@ REFUSED = {
 
 
 def lines(block: str) -> list[str]:
-    """The statements of a block: one a line, a line that begins in the middle continues."""
-    found: list[str] = []
+    """Split a block into statements. Each has one line, except one with a multiline string."""
+    statements: list[str] = []
     for line in block.strip("\n").split("\n"):
         if line in ("break')",):
-            found[-1] += "\n" + line
+            statements[-1] += "\n" + line
         else:
-            found.append(line)
-    return found
+            statements.append(line)
+    return statements

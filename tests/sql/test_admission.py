@@ -1,4 +1,4 @@
-"""What may stand in a parameter, and what is refused before it reaches the log."""
+"""Validating the parameters of a request."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from raftsql.sql.admission import (
-    INTEGER_MAX,
-    INTEGER_MIN,
-    PARAMETERS_MAX,
-    BadValue,
+    MAX_INTEGER,
+    MAX_PARAMETERS,
+    MIN_INTEGER,
+    InvalidValue,
     check_many,
     check_script,
     check_statement,
@@ -24,46 +24,46 @@ pack = msgspec.msgpack.encode
 
 @pytest.mark.parametrize(
     "value",
-    [0, 207, 52_943, INTEGER_MIN, INTEGER_MAX, 1.5, math.inf, "", "é\0🙂", b"\xcf", None, True],
+    [0, 207, 52_943, MIN_INTEGER, MAX_INTEGER, 1.5, math.inf, "", "é\0🙂", b"\xcf", None, True],
 )
-def test_a_value_of_sql_passes_unchanged(value: object) -> None:
+def test_accepts_sql_value(value: object) -> None:
     assert check_statement(pack(["x", [value]])).parameters == [value]
     assert check_statement(pack(["x", {"a": value}])).parameters == {"a": value}
     assert check_many(pack(["x", [[value], [value]]])).rows == [[value], [value]]
     assert check_script(pack([["x", [value]]]))[0].parameters == [value]
 
 
-def test_not_a_number_passes_and_is_null_to_sqlite() -> None:
+def test_accepts_nan() -> None:
     parameters = check_statement(pack(["x", [math.nan]])).parameters
     assert isinstance(parameters, list)
     assert math.isnan(parameters[0])
 
 
 BAD: list[tuple[Any, str]] = [
-    (INTEGER_MAX + 1, "64-bit integer"),
+    (MAX_INTEGER + 1, "64-bit integer"),
     ((1 << 64) - 1, "64-bit integer"),
-    ([1], "a list is no value"),
-    ({"a": 1}, "a map is no value"),
-    (datetime.datetime(2024, 1, 1, tzinfo=datetime.UTC), "a msgpack timestamp is no value"),
-    (msgspec.msgpack.Ext(5, b"x"), "extension (code 5) is no value"),
+    ([1], "a list is not a valid"),
+    ({"a": 1}, "a map is not a valid"),
+    (datetime.datetime(2024, 1, 1, tzinfo=datetime.UTC), "a msgpack timestamp is not a valid"),
+    (msgspec.msgpack.Ext(5, b"x"), "extension (code 5) is not a valid"),
 ]
 
 
-@pytest.mark.parametrize(("value", "why"), BAD)
-def test_another_value_is_refused_and_its_parameter_named(value: Any, why: str) -> None:
-    with pytest.raises(BadValue) as listed:
+@pytest.mark.parametrize(("value", "reason"), BAD)
+def test_rejects_invalid_value_and_names_parameter(value: Any, reason: str) -> None:
+    with pytest.raises(InvalidValue) as listed:
         check_statement(pack(["x", [1, value]]))
     assert str(listed.value).startswith("parameter 2: ")
-    assert why in str(listed.value)
-    with pytest.raises(BadValue, match=r"^parameter name: "):
+    assert reason in str(listed.value)
+    with pytest.raises(InvalidValue, match=r"^parameter name: "):
         check_statement(pack(["x", {"name": value}]))
 
 
-@pytest.mark.parametrize(("value", "why"), BAD)
-def test_in_many_rows_the_row_is_named_too(value: Any, why: str) -> None:
-    with pytest.raises(BadValue, match=r"^row 2: parameter 1: "):
+@pytest.mark.parametrize(("value", "reason"), BAD)
+def test_batch_error_names_row(value: Any, reason: str) -> None:
+    with pytest.raises(InvalidValue, match=r"^row 2: parameter 1: "):
         check_many(pack(["x", [[1], [2], [value]]]))
-    with pytest.raises(BadValue):
+    with pytest.raises(InvalidValue):
         check_script(pack([["x", [1]], ["x", [value]]]))
 
 
@@ -85,15 +85,15 @@ def test_in_many_rows_the_row_is_named_too(value: Any, why: str) -> None:
         b"\x92\xa1x" + b"\x91" * 100_000,
     ],
 )
-def test_a_body_that_is_no_statement_is_refused(body: bytes) -> None:
-    with pytest.raises(BadValue, match="can't be read"):
+def test_rejects_malformed_body(body: bytes) -> None:
+    with pytest.raises(InvalidValue, match="malformed"):
         check_statement(body)
 
 
-def test_more_parameters_than_sqlite_has_are_refused() -> None:
-    assert check_statement(pack(["x", [0] * PARAMETERS_MAX]))
-    for rows in (pack(["x", [[0] * (PARAMETERS_MAX + 1)]]),):
-        with pytest.raises(BadValue, match="at most 32766"):
+def test_rejects_too_many_parameters() -> None:
+    assert check_statement(pack(["x", [0] * MAX_PARAMETERS]))
+    for rows in (pack(["x", [[0] * (MAX_PARAMETERS + 1)]]),):
+        with pytest.raises(InvalidValue, match="maximum 32766"):
             check_many(rows)
-    with pytest.raises(BadValue, match="at most 32766"):
-        check_statement(pack(["x", [0] * (PARAMETERS_MAX + 1)]))
+    with pytest.raises(InvalidValue, match="maximum 32766"):
+        check_statement(pack(["x", [0] * (MAX_PARAMETERS + 1)]))

@@ -1,4 +1,4 @@
-"""Our judge against SQLite: whatever it asks clock or chance for, the verdict has named."""
+"""Differential test: the validator reports every use of the clock or random numbers by SQLite."""
 
 from __future__ import annotations
 
@@ -30,34 +30,34 @@ RUN = [
 
 @pytest.fixture(scope="module")
 def witness() -> Iterator[Witness]:
-    found = Witness()
-    yield found
-    found.close()
+    witness = Witness()
+    yield witness
+    witness.close()
 
 
-def nothing_is_hidden(decided: StatementInfo, witness: Witness) -> None:
-    """Check that what SQLite has just asked for stands in the verdict."""
-    if isinstance(decided.verdict, Rejected):
+def assert_calls_reported(info: StatementInfo, witness: Witness) -> None:
+    """Check that the validation result covers everything that SQLite has just called."""
+    if isinstance(info.validation, Rejected):
         return
     named = (
-        {c.name for c in decided.verdict.calls} if isinstance(decided.verdict, Pinned) else set()
+        {c.name for c in info.validation.calls} if isinstance(info.validation, Pinned) else set()
     )
     assert witness.functions & RANDOM_FUNCTIONS <= named
     assert not witness.functions & set(FORBIDDEN_FUNCTIONS)
     if witness.draws or witness.clock.readings:
         assert named
-    if decided.kind is not StatementKind.READ:
+    if info.kind is not StatementKind.READ:
         assert not witness.functions & set(LOCAL_FUNCTIONS)
 
 
 @pytest.mark.parametrize("text", RUN)
-def test_a_statement_of_the_table_is_real_and_hides_nothing(text: str, witness: Witness) -> None:
+def test_sample_statement_runs_and_has_no_unreported_calls(text: str, witness: Witness) -> None:
     assert witness.run(text), "SQLite does not run it"
-    nothing_is_hidden(statement_info(text), witness)
+    assert_calls_reported(statement_info(text), witness)
 
 
 def choice_of(text: str) -> st.SearchStrategy[str]:
-    """One of the words of a text."""
+    """Return a strategy that chooses one word of `text`."""
     return st.sampled_from(text.split())
 
 
@@ -94,7 +94,7 @@ EXPRESSIONS = st.recursive(
     ),
     max_leaves=6,
 )
-CHANGES_SCHEMA = st.sampled_from(
+TEMPLATES = st.sampled_from(
     [
         "SELECT {0}",
         "SELECT a FROM t WHERE {0} ORDER BY {1}",
@@ -114,13 +114,13 @@ CHANGES_SCHEMA = st.sampled_from(
 @settings(
     max_examples=400, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
-@given(shape=CHANGES_SCHEMA, first=EXPRESSIONS, second=EXPRESSIONS)
-def test_no_generated_statement_hides_a_call(
+@given(shape=TEMPLATES, first=EXPRESSIONS, second=EXPRESSIONS)
+def test_generated_statement_has_no_unreported_calls(
     shape: str, first: str, second: str, witness: Witness
 ) -> None:
     text = shape.format(first, second)
-    decided = statement_info(text)
+    info = statement_info(text)
     if witness.run(text):
-        nothing_is_hidden(decided, witness)
-        if isinstance(decided.verdict, Rejected):
+        assert_calls_reported(info, witness)
+        if isinstance(info.validation, Rejected):
             assert any(n in text.upper() for n in {*FORBIDDEN_FUNCTIONS, *LOCAL_FUNCTIONS})

@@ -1,4 +1,4 @@
-"""Each PRAGMA and function of the SQLite we ship with is judged."""
+"""The allowlist classifies every PRAGMA, function and module of the bundled SQLite."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raftsql.engine.connection import add_functions
+from raftsql.engine.functions import add_functions
 from raftsql.sql import allowlist
 from raftsql.sql.admission import statement_info
-from raftsql.sql.classify import SettingChange, SettingHeld, StatementKind
+from raftsql.sql.classify import FixedSetting, SettingChange, StatementKind
 
 READS = (
     allowlist.SCHEMA_PRAGMAS,
     allowlist.LOCAL_PRAGMAS,
     allowlist.GET_PRAGMAS,
     allowlist.SETTING_PRAGMAS,
-    allowlist.REFUSED_PRAGMAS,
-    allowlist.HINTS,
+    allowlist.REJECTED_PRAGMAS,
+    allowlist.IGNORED_PRAGMAS,
 )
 
 
@@ -27,36 +27,35 @@ def known() -> set[str]:
     return {name.upper() for (name,) in connection.execute("SELECT name FROM pragma_pragma_list")}
 
 
-def test_each_pragma_is_in_exactly_one_list_of_reads() -> None:
+def test_each_pragma_is_in_exactly_one_list() -> None:
     for name in known():
-        assert sum(name in each for each in READS) == 1, name
+        assert sum(name in group for group in READS) == 1, name
 
 
-def test_no_pragma_is_both_a_write_and_refused_to_set() -> None:
-    assert not set(allowlist.WRITE_PRAGMAS) & set(allowlist.REFUSED_TO_SET)
+def test_no_pragma_is_both_writable_and_read_only() -> None:
+    assert not set(allowlist.WRITE_PRAGMAS) & set(allowlist.READ_ONLY_PRAGMAS)
 
 
-def test_no_list_names_a_pragma_that_sqlite_does_not_have() -> None:
-    assert {name for each in READS for name in each} <= known()
+def test_every_listed_pragma_exists() -> None:
+    assert {name for group in READS for name in group} <= known()
 
 
-@pytest.mark.parametrize("name", sorted(allowlist.FULFILLED_PRAGMAS))
-def test_a_wish_that_is_fulfilled_answers_with_what_holds(name: str, tmp_path: Path) -> None:
-    """As many rows as SQLite answers with."""
-    wish = allowlist.FULFILLED_PRAGMAS[name].values.split()
-    text = f"PRAGMA {name} = '{wish[-1] if wish else '-2000'}'"
-    decided = statement_info(text)
-    assert decided.kind is StatementKind.SETTING
-    assert isinstance(decided.setting, SettingHeld)
+@pytest.mark.parametrize("name", sorted(allowlist.NO_OP_PRAGMAS))
+def test_no_op_pragma_returns_same_row_count_as_sqlite(name: str, tmp_path: Path) -> None:
+    values = allowlist.NO_OP_PRAGMAS[name].values.split()
+    text = f"PRAGMA {name} = '{values[-1] if values else '-2000'}'"
+    info = statement_info(text)
+    assert info.kind is StatementKind.SETTING
+    assert isinstance(info.setting, FixedSetting)
     rows = apsw.Connection(str(tmp_path / "plain.db")).execute(text).fetchall()
-    assert len(rows) == (decided.setting.row is not None)
+    assert len(rows) == (info.setting.row is not None)
 
 
 @pytest.mark.parametrize("text", ["PRAGMA optimize", "PRAGMA optimize(0x10002)"])
-def test_a_hint_is_taken_and_promises_nothing(text: str) -> None:
-    decided = statement_info(text)
-    assert decided.kind is StatementKind.SETTING
-    assert decided.setting == SettingHeld("optimize", None)
+def test_accepts_and_ignores_pragma_optimize(text: str) -> None:
+    info = statement_info(text)
+    assert info.kind is StatementKind.SETTING
+    assert info.setting == FixedSetting("optimize", None)
 
 
 @pytest.mark.parametrize(
@@ -71,8 +70,8 @@ def test_a_hint_is_taken_and_promises_nothing(text: str) -> None:
         "cache_size = many",
     ],
 )
-def test_a_wish_that_would_not_come_true_is_refused(text: str) -> None:
-    assert statement_info(f"PRAGMA {text}").kind is StatementKind.REFUSED
+def test_rejects_pragma_value_that_would_have_effect(text: str) -> None:
+    assert statement_info(f"PRAGMA {text}").kind is StatementKind.REJECTED
 
 
 VALUES = ["1", "0", "2", "10", "on", "OFF", "yes", "no", "TRUE", "false"]
@@ -82,26 +81,26 @@ NUMBERS = ["255", "256", "2147483647", "2147483648", "4294967297", "1" * 5000, "
 @pytest.mark.parametrize("value", VALUES + NUMBERS, ids=lambda value: value[-12:])
 @pytest.mark.parametrize("shape", ["PRAGMA {} = {}", "PRAGMA main.{}({})", "pragma '{}'='{}'"])
 @pytest.mark.parametrize("name", ["foreign_keys", "defer_foreign_keys", "recursive_triggers"])
-def test_a_setting_is_on_exactly_when_sqlite_says_so(name: str, shape: str, value: str) -> None:
+def test_parses_boolean_setting_like_sqlite(name: str, shape: str, value: str) -> None:
     connection = apsw.Connection(":memory:")
     text = shape.format(name, value)
     connection.execute(text)
     ((expected,),) = connection.execute(f"PRAGMA {name}")
-    decided = statement_info(text)
-    assert decided.kind is StatementKind.SETTING
-    assert isinstance(decided.setting, SettingChange)
-    assert decided.setting.value is bool(expected)
-    assert decided.setting.setting is allowlist.SETTING_PRAGMAS[name.upper()]
+    info = statement_info(text)
+    assert info.kind is StatementKind.SETTING
+    assert isinstance(info.setting, SettingChange)
+    assert info.setting.value is bool(expected)
+    assert info.setting.setting is allowlist.SETTING_PRAGMAS[name.upper()]
 
 
-def test_asking_for_a_setting_changes_nothing() -> None:
-    decided = statement_info("PRAGMA foreign_keys")
-    assert decided.kind is StatementKind.SETTING
-    assert isinstance(decided.setting, SettingChange)
-    assert decided.setting.value is None
+def test_setting_pragma_without_value_only_reads() -> None:
+    info = statement_info("PRAGMA foreign_keys")
+    assert info.kind is StatementKind.SETTING
+    assert isinstance(info.setting, SettingChange)
+    assert info.setting.value is None
 
 
-def test_a_read_pragma_leaves_the_database_as_it_was() -> None:
+def test_read_pragmas_do_not_modify_database() -> None:
     for name in sorted(allowlist.SCHEMA_PRAGMAS | allowlist.LOCAL_PRAGMAS | allowlist.GET_PRAGMAS):
         connection = apsw.Connection(":memory:")
         before = connection.total_changes(), connection.data_version()
@@ -110,15 +109,15 @@ def test_a_read_pragma_leaves_the_database_as_it_was() -> None:
 
 
 TABLE_FUNCTIONS = {"JSON_EACH", "JSON_TREE"}
-"""Read as tables, created by nobody: the same rows everywhere, and in no list."""
+"""Table-valued functions that are deterministic and need no CREATE, so they are not listed."""
 
 
-OF_THE_STORAGE = {"VERIFY_CHECKSUM"}
-"""Comes with the checksums in pages where those are loaded, and is refused for not being listed."""
+VFS_FUNCTIONS = {"VERIFY_CHECKSUM"}
+"""Functions of the checksum VFS. They are not listed, so writes cannot call them."""
 
 
-OF_READERS = {"RAFTSQL_POSITION"}
-"""Only what runs on a reader has it."""
+READER_FUNCTIONS = {"RAFTSQL_POSITION"}
+"""Functions that exist only on reader connections."""
 
 
 def names(column: str) -> set[str]:
@@ -133,34 +132,36 @@ def test_each_function_is_in_exactly_one_list() -> None:
         allowlist.LOCAL_FUNCTIONS,
         allowlist.FORBIDDEN_FUNCTIONS,
     )
-    for name in names("pragma_function_list") - OF_THE_STORAGE:
-        assert sum(name in each for each in lists) == 1, name
+    for name in names("pragma_function_list") - VFS_FUNCTIONS:
+        assert sum(name in group for group in lists) == 1, name
 
 
-def test_no_list_names_a_function_that_sqlite_does_not_have() -> None:
+def test_every_listed_function_exists() -> None:
     listed = (
-        allowlist.DETERMINISTIC_FUNCTIONS | allowlist.PINNED_FUNCTIONS | allowlist.REFUSED_FUNCTIONS
+        allowlist.DETERMINISTIC_FUNCTIONS
+        | allowlist.PINNED_FUNCTIONS
+        | allowlist.REJECTED_FUNCTIONS
     )
-    assert listed <= names("pragma_function_list") | OF_READERS
+    assert listed <= names("pragma_function_list") | READER_FUNCTIONS
 
 
-def test_each_module_is_judged() -> None:
-    judged = (
+def test_every_module_is_listed() -> None:
+    listed = (
         allowlist.REPLICATED_MODULES
         | set(allowlist.LOCAL_MODULES)
         | set(allowlist.FORBIDDEN_MODULES)
     )
-    found = {name for name in names("pragma_module_list") if not name.startswith("PRAGMA_")}
-    assert found - TABLE_FUNCTIONS <= judged
+    modules = {name for name in names("pragma_module_list") if not name.startswith("PRAGMA_")}
+    assert modules - TABLE_FUNCTIONS <= listed
 
 
-def test_a_pure_module_is_one_that_sqlite_has() -> None:
+def test_every_replicated_module_exists() -> None:
     assert names("pragma_module_list") >= allowlist.REPLICATED_MODULES
 
 
-def test_order_matters_only_to_known_functions() -> None:
+def test_order_dependent_functions_are_allowed_functions() -> None:
     assert allowlist.ORDER_DEPENDENT_AGGREGATES <= allowlist.DETERMINISTIC_FUNCTIONS
 
 
-def test_a_clock_function_is_no_chance_function() -> None:
+def test_clock_and_random_functions_are_disjoint() -> None:
     assert not set(allowlist.CLOCK_FUNCTIONS) & allowlist.RANDOM_FUNCTIONS

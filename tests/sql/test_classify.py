@@ -1,4 +1,4 @@
-"""What the first words of a statement tell."""
+"""Classifying statements by their leading keywords."""
 
 from __future__ import annotations
 
@@ -15,36 +15,34 @@ from raftsql.sql.classify import (
     line_and_column,
     rejection_message,
 )
-from raftsql_common.tokens import Control, TokenKind, ascii_capitals, control_of, tokenize
+from raftsql_common.tokens import Control, TokenKind, ascii_upper, parse_control, tokenize
 from tests.sql.statements import TRANSACTIONS
 
 
 @pytest.mark.parametrize(("text", "expected"), TRANSACTIONS.items())
-def test_transaction_control_is_read_in_every_spelling(
+def test_classifies_transaction_control_in_every_spelling(
     text: str, expected: tuple[str, str | None]
 ) -> None:
-    decided = statement_info(text)
-    assert decided.kind is StatementKind.TRANSACTION
-    assert decided.control is Control[expected[0]]
+    info = statement_info(text)
+    assert info.kind is StatementKind.TRANSACTION
+    assert info.control is Control[expected[0]]
     tokens = [token for token in tokenize(text) if token.kind is not TokenKind.SEMICOLON]
-    control, place = control_of(tokens)
-    argument = ascii_capitals(tokens[place].key) if place else None
+    control, index = parse_control(tokens)
+    argument = ascii_upper(tokens[index].key) if index else None
     assert (control, argument) == (Control[expected[0]], expected[1])
 
 
 @pytest.mark.parametrize(
-    ("text", "instead"),
+    ("text", "alternative"),
     [
-        ("TRUNCATE TABLE t", "write DELETE FROM, without WHERE"),
-        ("show tables", "write SELECT name FROM sqlite_schema, or .tables at the prompt"),
+        ("TRUNCATE TABLE t", "use DELETE FROM without a WHERE clause"),
+        ("show tables", "use SELECT name FROM sqlite_schema, or the shell's .tables command"),
         ("grant select ON t TO joe", "run `raftsql user grant`"),
-        ("FOO", "begin with SELECT, INSERT, UPDATE, DELETE or CREATE"),
+        ("FOO", "start with SELECT, INSERT, UPDATE, DELETE or CREATE"),
     ],
 )
-def test_a_statement_of_another_database_is_told_what_does_the_same_here(
-    text: str, instead: str
-) -> None:
-    assert statement_info(text).message.endswith(f"Instead, {instead}.")
+def test_suggests_alternative_for_statement_of_other_database(text: str, alternative: str) -> None:
+    assert statement_info(text).message.endswith(f"Instead, {alternative}.")
 
 
 PARTS = st.sampled_from(
@@ -137,28 +135,28 @@ PARTS = st.sampled_from(
 
 @settings(deadline=None)
 @given(st.lists(PARTS, max_size=25).map(" ".join), st.sampled_from(Mode))
-def test_no_soup_of_tokens_is_without_an_answer(text: str, mode: Mode) -> None:
-    decided = statement_info(text, mode)
-    assert (decided.message != "") == (decided.kind is StatementKind.REFUSED)
-    assert (decided.control is not Control.NONE) == (decided.kind is StatementKind.TRANSACTION)
-    assert (decided.setting is not None) == (decided.kind is StatementKind.SETTING)
+def test_classifies_any_token_sequence(text: str, mode: Mode) -> None:
+    info = statement_info(text, mode)
+    assert (info.message != "") == (info.kind is StatementKind.REJECTED)
+    assert (info.control is not Control.NONE) == (info.kind is StatementKind.TRANSACTION)
+    assert (info.setting is not None) == (info.kind is StatementKind.SETTING)
 
 
 @settings(deadline=None)
 @given(st.text(max_size=40), st.sampled_from(Mode))
-def test_no_text_at_all_is_without_an_answer(text: str, mode: Mode) -> None:
+def test_classifies_any_text(text: str, mode: Mode) -> None:
     assert statement_info(text, mode).text == text
 
 
 @settings(deadline=None)
 @given(st.lists(PARTS, max_size=8))
-def test_the_kind_of_a_statement_ignores_what_follows_its_verb(parts: list[str]) -> None:
+def test_kind_depends_only_on_leading_verb(parts: list[str]) -> None:
     tokens = [t for t in tokenize("INSERT " + " ".join(parts)) if t.kind is not TokenKind.SEMICOLON]
     assert classify(tokens).kind is StatementKind.WRITE
 
 
 @pytest.mark.parametrize(
-    ("sql", "is_refused"),
+    ("sql", "is_rejected"),
     [
         ('ALTER TABLE t ADD COLUMN "true" DEFAULT 0', True),
         ("ALTER TABLE main.t ADD False", True),
@@ -172,19 +170,19 @@ def test_the_kind_of_a_statement_ignores_what_follows_its_verb(parts: list[str])
         ("ALTER", False),
     ],
 )
-def test_no_column_takes_the_place_of_true_in_an_index(sql: str, is_refused: bool) -> None:
-    """SQLite would find the rows that such an index holds by mistake missing: a damaged file."""
-    assert (statement_info(sql).kind is StatementKind.REFUSED) == is_refused
+def test_rejects_altering_column_named_true_or_false(sql: str, is_rejected: bool) -> None:
+    """Such a column would change the meaning of TRUE or FALSE in an index, and corrupt it."""
+    assert (statement_info(sql).kind is StatementKind.REJECTED) == is_rejected
 
 
-def test_a_refusal_is_a_sentence_with_place_reason_and_remedy() -> None:
-    refused = Rejected("ATTACH", 2, 6, "no replica has it", "put the tables here")
-    assert rejection_message("\n\nATTACH 'x'", refused) == (
+def test_rejection_message_has_position_reason_and_alternative() -> None:
+    rejected = Rejected("ATTACH", 2, 6, "no replica has it", "put the tables here")
+    assert rejection_message("\n\nATTACH 'x'", rejected) == (
         "ATTACH is not allowed (line 3, column 1): no replica has it. Instead, put the tables here."
     )
 
 
-def test_lines_and_columns_count_from_one() -> None:
+def test_line_and_column_are_one_based() -> None:
     assert line_and_column("ab\ncd", 0) == (1, 1)
     assert line_and_column("ab\ncd", 2) == (1, 3)
     assert line_and_column("ab\ncd", 3) == (2, 1)

@@ -1,4 +1,4 @@
-"""Which query texts are provably cheap to prepare."""
+"""Classifying query texts as provably cheap to prepare."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Every statement's verdict, by hand."""
+"""The validation result of each sample statement, in pinned and strict mode."""
 
 from __future__ import annotations
 
@@ -23,48 +23,46 @@ PINNED = [
 ]
 
 
-def test_the_table_is_large() -> None:
-    assert len(PURE) + len(PINNED) + len(s.REFUSED) > 350
+def test_has_enough_samples() -> None:
+    assert len(PURE) + len(PINNED) + len(s.REJECTED) > 350
 
 
 @pytest.mark.parametrize(("text", "kind"), PURE)
-def test_a_pure_statement_is_pure_in_both_modes(text: str, kind: StatementKind) -> None:
-    decided = statement_info(text)
-    assert (decided.kind, decided.verdict) == (kind, Deterministic()), decided.message
+def test_pure_statement_is_deterministic(text: str, kind: StatementKind) -> None:
+    info = statement_info(text)
+    assert (info.kind, info.validation) == (kind, Deterministic()), info.message
 
 
 @pytest.mark.parametrize(("text", "kind"), PINNED)
-def test_what_asks_clock_or_chance_is_pinned(text: str, kind: StatementKind) -> None:
-    decided = statement_info(text)
-    assert decided.kind is kind, decided.message
-    assert isinstance(decided.verdict, Pinned)
-    for call in decided.verdict.calls:
+def test_statement_using_clock_or_random_is_pinned(text: str, kind: StatementKind) -> None:
+    info = statement_info(text)
+    assert info.kind is kind, info.message
+    assert isinstance(info.validation, Pinned)
+    for call in info.validation.calls:
         written = text[call.position :].lstrip('"[`').upper()
         assert written.startswith(call.name)
 
 
 @pytest.mark.parametrize(("text", "kind"), PINNED)
-def test_strict_mode_refuses_what_pinned_mode_pins_unless_it_only_reads(
-    text: str, kind: StatementKind
-) -> None:
-    decided = statement_info(text, Mode.STRICT)
-    assert isinstance(decided.verdict, Rejected) == (kind is not StatementKind.READ)
+def test_strict_mode_rejects_pinned_writes_but_not_reads(text: str, kind: StatementKind) -> None:
+    info = statement_info(text, Mode.STRICT)
+    assert isinstance(info.validation, Rejected) == (kind is not StatementKind.READ)
 
 
-@pytest.mark.parametrize(("text", "why"), s.REFUSED.items())
-def test_a_refusal_says_what_where_why_and_what_to_write(text: str, why: str) -> None:
-    decided = statement_info(text)
-    assert decided.kind is StatementKind.REFUSED
-    assert isinstance(decided.verdict, Rejected)
-    assert why in f"{decided.verdict.what}: {decided.verdict.why}"
-    assert 0 <= decided.verdict.position < len(text)
-    assert 0 < decided.verdict.length <= len(text) - decided.verdict.position
-    assert decided.verdict.instead
-    assert ". Instead, " in decided.message
+@pytest.mark.parametrize(("text", "reason"), s.REJECTED.items())
+def test_rejection_has_position_reason_and_alternative(text: str, reason: str) -> None:
+    info = statement_info(text)
+    assert info.kind is StatementKind.REJECTED
+    assert isinstance(info.validation, Rejected)
+    assert reason in f"{info.validation.subject}: {info.validation.reason}"
+    assert 0 <= info.validation.position < len(text)
+    assert 0 < info.validation.length <= len(text) - info.validation.position
+    assert info.validation.alternative
+    assert ". Instead, " in info.message
 
 
 @pytest.mark.parametrize(("text", "kind"), PURE + PINNED)
-def test_case_comments_and_spaces_change_no_verdict(text: str, kind: StatementKind) -> None:
+def test_case_comments_and_whitespace_do_not_affect_result(text: str, kind: StatementKind) -> None:
     from raftsql_common.tokens import TokenKind, tokenize
 
     parts = [
@@ -73,15 +71,15 @@ def test_case_comments_and_spaces_change_no_verdict(text: str, kind: StatementKi
         for piece in (text[token.start : token.end],)
     ]
     noisy = "/* ' */\ufeff " + ' -- "\n\t/**/ '.join(parts) + "\f; /* end"
-    assert type(statement_info(noisy).verdict) is type(statement_info(text).verdict)
+    assert type(statement_info(noisy).validation) is type(statement_info(text).validation)
     assert statement_info(noisy).kind is kind
 
 
-def test_the_position_of_a_refusal_is_the_part_itself() -> None:
+def test_rejection_points_at_offending_token() -> None:
     text = "INSERT INTO t(b)\nVALUES (1, sqlite_version())"
-    verdict = statement_info(text).verdict
-    assert isinstance(verdict, Rejected)
-    part = text[verdict.position : verdict.position + verdict.length]
+    validation = statement_info(text).validation
+    assert isinstance(validation, Rejected)
+    part = text[validation.position : validation.position + validation.length]
     assert part == "sqlite_version"
     assert "sqlite_version() is not allowed (line 2, column 12)" in statement_info(text).message
 
@@ -106,12 +104,12 @@ def test_the_position_of_a_refusal_is_the_part_itself() -> None:
         "INSERT INTO t SELECT sum(a) OVER (ORDER BY a) FROM u LIMIT 1",
     ],
 )
-def test_a_limit_without_an_order_is_refused(text: str) -> None:
-    verdict = statement_info(text, Mode.STRICT).verdict
-    assert isinstance(verdict, Rejected)
-    assert verdict.what == "LIMIT"
-    assert text[verdict.position :].startswith("LIMIT")
-    assert not isinstance(statement_info(text).verdict, Rejected)
+def test_strict_mode_rejects_limit_without_order_by(text: str) -> None:
+    validation = statement_info(text, Mode.STRICT).validation
+    assert isinstance(validation, Rejected)
+    assert validation.subject == "LIMIT"
+    assert text[validation.position :].startswith("LIMIT")
+    assert not isinstance(statement_info(text).validation, Rejected)
 
 
 @pytest.mark.parametrize(
@@ -129,11 +127,11 @@ def test_a_limit_without_an_order_is_refused(text: str) -> None:
         "INSERT INTO t SELECT group_concat(c) FILTER (WHERE a > 1) FROM u",
     ],
 )
-def test_an_aggregate_that_depends_on_order_is_refused_without_one(text: str) -> None:
-    verdict = statement_info(text, Mode.STRICT).verdict
-    assert isinstance(verdict, Rejected)
-    assert verdict.what.endswith("()")
-    assert not isinstance(statement_info(text).verdict, Rejected)
+def test_strict_mode_rejects_unordered_aggregate(text: str) -> None:
+    validation = statement_info(text, Mode.STRICT).validation
+    assert isinstance(validation, Rejected)
+    assert validation.subject.endswith("()")
+    assert not isinstance(statement_info(text).validation, Rejected)
 
 
 @pytest.mark.parametrize(
@@ -158,9 +156,9 @@ def test_an_aggregate_that_depends_on_order_is_refused_without_one(text: str) ->
         "INSERT INTO t(lag) VALUES (1)",
     ],
 )
-def test_what_says_its_order_or_needs_none_passes(text: str) -> None:
-    assert statement_info(text, Mode.STRICT).verdict == Deterministic()
+def test_strict_mode_accepts_ordered_or_order_independent_write(text: str) -> None:
+    assert statement_info(text, Mode.STRICT).validation == Deterministic()
 
 
-def test_a_read_may_do_what_it_likes() -> None:
-    assert statement_info("SELECT a FROM t LIMIT 1", Mode.STRICT).verdict == Deterministic()
+def test_strict_mode_does_not_restrict_reads() -> None:
+    assert statement_info("SELECT a FROM t LIMIT 1", Mode.STRICT).validation == Deterministic()

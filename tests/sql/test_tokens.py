@@ -1,4 +1,4 @@
-"""Tokens are SQLite's, to the character."""
+"""The tokenizer and the statement splitter agree with SQLite."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def shape(text: str) -> list[tuple[TokenKind, str]]:
     ("text", "expected"),
     [
         ("a A_1 é$ _", [(W, "A"), (W, "A_1"), (W, "é$"), (W, "_")]),
-        ("ſelect", [(W, "ſELECT")]),  # noqa: RUF001 - a long s is no S to SQLite
+        ("ſelect", [(W, "ſELECT")]),  # noqa: RUF001 - SQLite does not fold a long s
         ("a\u00a0b", [(W, "A\u00a0B")]),
         ("\ufeffa\ufeff", [(W, "A\ufeff")]),
         ("'it''s' ''", [(S, "it's"), (S, "")]),
@@ -70,7 +70,7 @@ def shape(text: str) -> list[tuple[TokenKind, str]]:
         ("select'x'from", [(W, "SELECT"), (S, "x"), (W, "FROM")]),
     ],
 )
-def test_a_text_is_cut_as_sqlite_cuts_it(text: str, expected: list[tuple[TokenKind, str]]) -> None:
+def test_tokenizes_like_sqlite(text: str, expected: list[tuple[TokenKind, str]]) -> None:
     assert shape(text) == expected
 
 
@@ -94,14 +94,14 @@ def test_a_text_is_cut_as_sqlite_cuts_it(text: str, expected: list[tuple[TokenKi
         ("", "((1))"),
     ],
 )
-def test_rows_of_literals_belong_to_values(rows: str, rest: str) -> None:
+def test_literal_rows_are_part_of_values_token(rows: str, rest: str) -> None:
     text = f"INSERT INTO t Values {rows}{rest}"
     values = tokenize(text)[3]
     assert (values.kind, values.key) == (W, "VALUES")
     assert text[values.start : values.end] == f"Values {rows}".rstrip()
 
 
-def test_a_name_that_begins_with_values_is_a_name() -> None:
+def test_name_starting_with_values_is_not_keyword() -> None:
     assert shape("values1 values$ (1)")[:2] == [(W, "VALUES1"), (W, "VALUES$")]
 
 
@@ -115,7 +115,7 @@ PARTS = st.sampled_from(
 
 @settings(deadline=None)
 @given(st.lists(PARTS, max_size=30).map("".join))
-def test_tokens_never_overlap_and_only_spaces_and_comments_lie_between(text: str) -> None:
+def test_only_whitespace_and_comments_separate_tokens(text: str) -> None:
     end = 0
     for token in tokenize(text):
         between = text[end : token.start].strip(" \t\n\f\r\v\ufeff")
@@ -126,9 +126,9 @@ def test_tokens_never_overlap_and_only_spaces_and_comments_lie_between(text: str
 
 @settings(deadline=None)
 @given(st.lists(PARTS, max_size=12).map("".join))
-def test_a_text_without_illegal_tokens_is_never_unrecognized_by_sqlite(text: str) -> None:
-    """And the reverse: what SQLite calls an unrecognized token is illegal here too."""
-    text = "EXPLAIN SELECT " + text  # A vertical tab is a space after another space alone.
+def test_illegal_tokens_match_sqlite(text: str) -> None:
+    """A text has an illegal token if SQLite reports one, and none if SQLite accepts the text."""
+    text = "EXPLAIN SELECT " + text  # A vertical tab is whitespace only after other whitespace.
     if any(token.kind is TokenKind.SEMICOLON for token in tokenize(text)):
         return
     illegal = [token for token in tokenize(text) if token.kind is TokenKind.ILLEGAL]
@@ -170,26 +170,28 @@ TEMPORARY = TRIGGER.replace("CREATE", "create/**/temp")
         ("a; \ufeff b", ["a", "b"]),
     ],
 )  # fmt: skip
-def test_a_script_is_cut_into_its_statements(script: str, expected: list[str]) -> None:
-    assert [piece.text for piece in split(script)] == expected
-    assert all(script[piece.start : piece.end] == piece.text for piece in split(script))
+def test_splits_script_into_statements(script: str, expected: list[str]) -> None:
+    assert [statement.text for statement in split(script)] == expected
+    assert all(
+        script[statement.start : statement.end] == statement.text for statement in split(script)
+    )
 
 
-def test_a_script_of_many_statements_is_cut_in_linear_time() -> None:
+def test_splits_long_script() -> None:
     assert len([*split("INSERT INTO t VALUES (1);\n" * 20_000)]) == 20_000
 
 
-def test_a_statement_of_too_many_tokens_is_refused_before_it_fills_memory(
+def test_rejects_statement_with_too_many_tokens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A script is read one statement after another, and one without an end is cut."""
+    """The splitter cuts an overlong statement at the token limit, so that memory stays limited."""
     for module in (tokens, classify):
-        monkeypatch.setattr(module, "TOKENS_MAX", 100)
+        monkeypatch.setattr(module, "MAX_TOKENS", 100)
     long = "SELECT 1 IN (" + "a, " * 10_000 + "a)"
     assert "at most 250000 tokens" in statement_info(long).message
-    pieces = [*split(long)]
-    assert {len(tokenize(piece.text)) for piece in pieces[:-1]} == {101}
-    assert statement_info(pieces[0].text).kind is StatementKind.REFUSED
+    statements = [*split(long)]
+    assert {len(tokenize(statement.text)) for statement in statements[:-1]} == {101}
+    assert statement_info(statements[0].text).kind is StatementKind.REJECTED
     assert statement_info("SELECT 1 IN (" + "a, " * 40 + "a)").kind is StatementKind.READ
 
 
@@ -231,38 +233,41 @@ SPLITS = st.sampled_from(
 
 @settings(deadline=None)
 @given(st.lists(SPLITS, max_size=25).map(" ".join))
-def test_only_semicolons_and_comments_lie_between_the_pieces(script: str) -> None:
+def test_only_semicolons_and_comments_separate_statements(script: str) -> None:
     end = 0
-    for piece in [*split(script), None]:
-        between = script[end : piece.start if piece else len(script)]
+    for statement in [*split(script), None]:
+        between = script[end : statement.start if statement else len(script)]
         assert all(token.kind is TokenKind.SEMICOLON for token in tokenize(between))
-        end = piece.end if piece else end
+        end = statement.end if statement else end
 
 
 @settings(deadline=None)
 @given(st.lists(SPLITS, max_size=15).map(" ".join))
-def test_each_piece_but_the_last_is_complete_to_sqlite(script: str) -> None:
+def test_every_statement_but_last_is_complete(script: str) -> None:
     if any(token.kind is TokenKind.ILLEGAL for token in tokenize(script)):
         return
-    for piece in [*split(script)][:-1]:
-        assert sqlite3.complete_statement(piece.text + "\n;")
+    for statement in [*split(script)][:-1]:
+        assert sqlite3.complete_statement(statement.text + "\n;")
 
 
 @settings(deadline=None)
 @given(st.lists(SPLITS, max_size=15).map(" ".join))
-def test_no_piece_is_two_statements_to_sqlite(script: str) -> None:
-    """Cut at any semicolon inside a piece, and SQLite waits for more."""
-    for piece in split(script):
-        for token in tokenize(piece.text):
+def test_no_split_statement_contains_two(script: str) -> None:
+    """SQLite must consider the text incomplete at every semicolon inside a statement."""
+    for statement in split(script):
+        for token in tokenize(statement.text):
             if token.kind is TokenKind.SEMICOLON:
-                assert not sqlite3.complete_statement(piece.text[: token.end])
+                assert not sqlite3.complete_statement(statement.text[: token.end])
 
 
-def test_the_keywords_are_those_of_the_sqlite_we_ship_with() -> None:
+def test_keywords_match_bundled_sqlite() -> None:
     assert set(apsw.keywords) == KEYWORDS
 
 
 def test_values_token_spans_rows_of_several_matches() -> None:
     rows = "VALUES " + ", ".join(["(1, 'a')"] * 250)
-    found = tokenize(f"{rows}, (random())")
-    assert (found[0].end, [token.key for token in found[1:4]]) == (len(rows), [",", "(", "RANDOM"])
+    actual = tokenize(f"{rows}, (random())")
+    assert (actual[0].end, [token.key for token in actual[1:4]]) == (
+        len(rows),
+        [",", "(", "RANDOM"],
+    )

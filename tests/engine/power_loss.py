@@ -1,4 +1,4 @@
-"""A disk that can lose power: what was not synced is kept in part, or not at all."""
+"""A VFS that simulates power loss, in which any part of the unsynced writes may be lost."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SECTOR = 512
 
 
 class PowerVFS(apsw.VFS):
-    """Keeps, beside each real file, what of it would survive a power cut."""
+    """A VFS that keeps an image of the durable contents of each file."""
 
     def __init__(self) -> None:
         self.vfs_name = f"power-{id(self):x}"
@@ -23,39 +23,39 @@ class PowerVFS(apsw.VFS):
         self.unsynced: dict[str, list[tuple[int, bytes]]] = {}
         self.written: dict[str, int] = {}
         self.during_sync: Callable[[], object] | None = None
-        """Something that happens while a sync takes its time."""
+        """A callback that runs in the middle of each sync."""
         super().__init__(self.vfs_name, "")
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
         return PowerFile(self, name, flags)
 
-    def xDelete(self, name: str, sync_folder: bool) -> None:
-        super().xDelete(name, sync_folder)
+    def xDelete(self, name: str, sync_directory: bool) -> None:
+        super().xDelete(name, sync_directory)
         self.durable.pop(Path(name).name, None)
         self.unsynced.pop(Path(name).name, None)
 
     def sync(self, name: str) -> None:
-        """Everything written to the file lasts from here on."""
-        meanwhile, self.during_sync = self.during_sync, None
-        if meanwhile is not None:
-            meanwhile()
-            self.during_sync = meanwhile
+        """Make all writes to the file durable."""
+        callback, self.during_sync = self.during_sync, None
+        if callback is not None:
+            callback()
+            self.during_sync = callback
         image = self.durable.setdefault(name, bytearray())
         for offset, data in self.unsynced.pop(name, []):
             _write(image, offset, data)
 
-    def cut(self, folder: Path, chance: random.Random) -> None:
-        """Write into `folder` what a power cut now would leave: of what is not synced, any part."""
-        folder.mkdir()
+    def cut(self, directory: Path, rng: random.Random) -> None:
+        """Write the files to `directory` as a power loss would leave them."""
+        directory.mkdir()
         for name in self.durable.keys() | self.unsynced.keys():
             if name.endswith("-shm"):
                 continue
             image = bytearray(self.durable.get(name, b""))
             for offset, data in self.unsynced.get(name, []):
                 for start in range(0, len(data), SECTOR):
-                    if chance.random() < 0.5:
+                    if rng.random() < 0.5:
                         _write(image, offset + start, data[start : start + SECTOR])
-            (folder / name).write_bytes(image)
+            (directory / name).write_bytes(image)
 
 
 class PowerFile(apsw.VFSFile):
@@ -78,11 +78,11 @@ class PowerFile(apsw.VFSFile):
         del self._vfs.durable[self._name][size:]
 
     def xSync(self, flags: int) -> None:
-        self._vfs.sync(self._name)  # The real disk need not sync: what is lost is decided here.
+        self._vfs.sync(self._name)  # Durability is simulated, so no real sync is needed.
 
 
 class PowerDisk(Disk):
-    """The same disk, for syncs that do not go through SQLite."""
+    """A `Disk` that reports syncs made outside SQLite to a `PowerVFS`."""
 
     def __init__(self, vfs: PowerVFS) -> None:
         self._vfs = vfs

@@ -1,4 +1,4 @@
-"""The probe of a machine's arithmetic: the same here each time, another where a bit differs."""
+"""The floating-point probe is repeatable, and detects a difference of a single bit."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ import pytest
 from raftsql.engine.fingerprint import arguments, digest, probe
 
 
-def test_one_machine_computes_alike_each_time() -> None:
+def test_probe_is_repeatable() -> None:
     assert probe() == probe()
 
 
 @pytest.mark.parametrize("name", ["sin", "exp", "ln", "log2", "tanh"])
-def test_one_last_bit_of_one_function_makes_another_digest(name: str) -> None:
+def test_digest_detects_one_bit_difference(name: str) -> None:
     plain = apsw.Connection(":memory:")
     other = apsw.Connection(":memory:")
 
-    def one_off(value: apsw.SQLiteValue) -> float:
-        found = float(plain.execute(f"SELECT {name}(?)", (value,)).fetchall()[0][0] or 0)
-        return math.nextafter(found, math.inf) if value == 0.7 else found
+    def off_by_one_bit(value: apsw.SQLiteValue) -> float:
+        result = float(plain.execute(f"SELECT {name}(?)", (value,)).fetchall()[0][0] or 0)
+        return math.nextafter(result, math.inf) if value == 0.7 else result
 
     def exact(value: apsw.SQLiteValue) -> float:
         return float(plain.execute(f"SELECT {name}(?)", (value,)).fetchall()[0][0] or 0)
 
     other.create_scalar_function(name, exact, 1)
     before = digest(other)
-    other.create_scalar_function(name, one_off, 1)
+    other.create_scalar_function(name, off_by_one_bit, 1)
     assert digest(other) != before
 
 
-def test_numbers_that_are_printed_otherwise_make_another_digest() -> None:
+def test_digest_detects_different_number_formatting() -> None:
     other = apsw.Connection(":memory:")
     other.create_scalar_function("printf", lambda form, value: f"{value:.16g}", 2)
     assert digest(other) != probe()
 
 
-def test_the_arguments_reach_from_the_smallest_to_the_largest() -> None:
+def test_arguments_cover_full_float_range() -> None:
     numbers = arguments()
     assert len(numbers) > 300
     assert min(abs(x) for x in numbers if x) < 1e-300

@@ -1,9 +1,8 @@
-"""A disk that fails on purpose, beneath everything that SQLite writes.
+"""A VFS that injects faults into SQLite's file operations.
 
-`FaultyDisk` passes every call to real files, and remembers what was synced and which writes came
-after, so that it can show what a power loss may leave. It counts the calls that change the disk,
-and at a chosen one it dies (nothing works from then on) or fails that one call. Reads it counts
-apart, those of one file if that is wanted, and a chosen one of them fails.
+`FaultyDisk` forwards every call to real files. It tracks which writes have been synced, so that it
+can show what a power loss would leave behind. At a chosen write, it either fails that call or shuts
+down permanently. It can also fail a chosen read.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ from raftsql.engine.connection import UNIX_EPOCH_JULIAN_MS
 
 
 class PowerLost(apsw.IOError):
-    """The machine is off."""
+    """The simulated machine has lost power."""
 
 
 class FaultyDisk(apsw.VFS):
-    """The system's VFS with a saboteur in it."""
+    """A VFS that wraps the default one and injects faults."""
 
-    made: ClassVar[int] = 0
+    instances: ClassVar[int] = 0
 
     def __init__(
         self,
@@ -36,8 +35,8 @@ class FaultyDisk(apsw.VFS):
         fail_read_at: int = -1,
         fail_reads_of: str = "",
     ) -> None:
-        FaultyDisk.made += 1
-        self.name = f"faulty-disk-{FaultyDisk.made}"
+        FaultyDisk.instances += 1
+        self.name = f"faulty-disk-{FaultyDisk.instances}"
         self.calls = 0
         self.off = False
         self.failed = False
@@ -50,7 +49,7 @@ class FaultyDisk(apsw.VFS):
         super().__init__(self.name, "")
 
     def before(self, file: _File | None = None, data: bytes = b"", offset: int = 0) -> None:
-        """Count a call that changes the disk, and sabotage it when it is its turn."""
+        """Count a call that modifies the disk, and inject the fault if it is due."""
         if self.off:
             raise PowerLost
         self.calls += 1
@@ -64,7 +63,7 @@ class FaultyDisk(apsw.VFS):
             raise self._fail_with
 
     def before_read(self, path: str) -> None:
-        """Count a read of a file whose name ends so, and let it fail when it is its turn."""
+        """Count a read of a matching file, and inject the fault if it is due."""
         if not path.endswith(self._fail_reads_of or path):
             return
         self.reads += 1
@@ -72,19 +71,19 @@ class FaultyDisk(apsw.VFS):
             self.failed = True
             raise self._fail_with
 
-    def after_power_loss(self, chance: Random | None = None) -> dict[str, bytes]:
-        """What is on the disk when unsynced writes are lost; with `chance`, only some of them."""
-        left = {}
+    def after_power_loss(self, rng: Random | None = None) -> dict[str, bytes]:
+        """Return the files without their unsynced writes. With `rng`, some of those survive."""
+        files = {}
         for path, pending in self.unsynced.items():
             contents = bytearray(self.synced.get(path, b""))
             for offset, data in pending:
-                if chance is not None and chance.random() < 0.5:
+                if rng is not None and rng.random() < 0.5:
                     _apply(contents, offset, data)
-            left[path] = bytes(contents)
-        return left
+            files[path] = bytes(contents)
+        return files
 
     def after_process_death(self) -> dict[str, bytes]:
-        """What is on the disk when only the process died."""
+        """Return the files as they are after a process crash, which loses no writes."""
         return {p: Path(p).read_bytes() for p in self.unsynced if Path(p).exists()}
 
     def xOpen(self, name: Any, flags: list[int]) -> apsw.VFSFile:
@@ -112,17 +111,17 @@ def _apply(contents: bytearray, offset: int, data: bytes | None) -> None:
 class _File(apsw.VFSFile):
     def __init__(self, disk: FaultyDisk, name: Any, flags: list[int]) -> None:
         self._disk = disk
-        found = name.filename() if isinstance(name, apsw.URIFilename) else name
-        self._path = found or ""
+        filename = name.filename() if isinstance(name, apsw.URIFilename) else name
+        self._path = filename or ""
         super().__init__("", name, flags)
         if self._path:
             disk.unsynced.setdefault(self._path, [])
 
     def write_through(self, data: bytes, offset: int) -> None:
         super().xWrite(data, offset)
-        self._note(offset, data)
+        self._record(offset, data)
 
-    def _note(self, offset: int, data: bytes | None) -> None:
+    def _record(self, offset: int, data: bytes | None) -> None:
         if self._path:
             self._disk.unsynced[self._path].append((offset, data))
 
@@ -137,18 +136,18 @@ class _File(apsw.VFSFile):
     def xTruncate(self, newsize: int) -> None:
         self._disk.before()
         super().xTruncate(newsize)
-        self._note(newsize, None)
+        self._record(newsize, None)
 
     def xSync(self, flags: int) -> None:
-        self._disk.before()  # The real disk need not sync: what is lost is decided here.
+        self._disk.before()  # Durability is simulated, so no real sync is needed.
         if self._path:
             self._disk.synced[self._path] = Path(self._path).read_bytes()
             self._disk.unsynced[self._path] = []
 
 
-def restored(left: dict[str, bytes], folder: Path) -> Path:
-    """Put files where a restarted node finds them; the database's path."""
-    folder.mkdir()
-    for path, contents in left.items():
-        (folder / Path(path).name).write_bytes(contents)
-    return folder / "a.db"
+def restored(files: dict[str, bytes], directory: Path) -> Path:
+    """Write the surviving files to a new directory, and return the database's path."""
+    directory.mkdir()
+    for path, contents in files.items():
+        (directory / Path(path).name).write_bytes(contents)
+    return directory / "a.db"

@@ -1,0 +1,134 @@
+"""Checks that data which a user may not read never affects the user's results.
+
+Two databases get the same random schema and rows. In the second one, the tables for which the user
+`ann` has no grant are then modified. Every query and write by `ann` must still have the same result
+on both databases.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+import apsw
+
+from raftsql.engine.checksum import checksum_file
+from raftsql.engine.reader import ConnectionCounters, Page
+from raftsql.engine.schema import OBJECTS_SQL, Schema
+from raftsql.net.admission import Admission
+from raftsql.sql.access import AddUser, Grant, Role
+from raftsql.sql.admission import StatementCache
+from raftsql.sql.classify import StatementKind
+from raftsql.sql.commands import CommandKind, Settings, of_user
+from raftsql_common.frames import decode_rows
+from raftsql_common.tokens import quoted
+from tests.engine.conftest import Harness, rows
+from tests.fuzz.grammar import Grammar
+from tests.fuzz.replicas import MAX_CHECKS, admitted
+from tests.readers import Readers
+
+STATEMENTS: Final = 90
+ATTEMPTS: Final = 250
+ROOT: Final = of_user(Settings.FOREIGN_KEYS, 1)
+ANN: Final = of_user(Settings.FOREIGN_KEYS, 2)
+_LOCAL: Final = re.compile(r"rand|uuid|current_|date|julian|strftime|fts5_locale", re.IGNORECASE)
+"""Functions whose results on a reader depend on the system clock or on random numbers."""
+QUERIES: Final = (
+    "SELECT {expression}, {expression} FROM {source}",
+    "SELECT count(*) FROM {other}",
+    "SELECT {letter} FROM {other} NATURAL FULL JOIN (SELECT {value} AS {letter})",
+    "SELECT x.* FROM {other} AS x LEFT JOIN {other} AS y USING ({letter})",
+    "SELECT {value} IN {other}",
+    "SELECT 1 WHERE EXISTS (SELECT 1 FROM {other}, {other})",
+    "WITH z AS (SELECT * FROM {other}) SELECT * FROM z ORDER BY 1",
+    "SELECT * FROM {other} LIMIT (SELECT count(*) FROM {other})",
+    "SELECT rowid, rank FROM {other} WHERE {other} MATCH {word}",
+    "PRAGMA foreign_key_check({other})",
+    "PRAGMA integrity_check({other})",
+)
+
+
+def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
+    """Run one round and return a summary. Raise AssertionError if data leaks."""
+    rng, admission = Random(seed), Admission(StatementCache())
+    grammar = Grammar(rng)
+    databases = [Harness(directory / "one.db"), Harness(directory / "other.db")]
+
+    def write(sql: str, settings: Settings, benches: list[Harness]) -> list[Any]:
+        note(sql)
+        return [harness.sql(sql, settings=settings, checks=MAX_CHECKS) for harness in benches]
+
+    while len(databases[0].log.entries) < STATEMENTS:
+        sql = grammar.generate("define" if len(grammar.columns) < 6 else "statement")
+        if admitted(admission, sql):
+            write(sql, Settings.FOREIGN_KEYS, databases)
+            grammar.load_schema(databases[0].path)
+    granted, secret = _split_tables(databases[0].path, rng)
+    for harness in databases:
+        harness.apply(harness.log.append(CommandKind.ACCESS, AddUser("root", b"", Role.ADMIN)))
+        harness.apply(harness.log.append(CommandKind.ACCESS, AddUser("ann", b""), settings=ROOT))
+        for table in granted:
+            role = Role.WRITE if len(table) % 2 else Role.READ
+            change = Grant("ann", role, table)
+            harness.apply(harness.log.append(CommandKind.ACCESS, change, settings=ROOT))
+    for table in secret:
+        for sql in (
+            f"DELETE FROM {quoted(table)} WHERE rowid % 2",
+            f"INSERT INTO {quoted(table)}(a) VALUES (77)",
+            f"UPDATE {quoted(table)} SET b = 'secret'",
+        ):
+            write(sql, ROOT, databases[1:])
+            write("SELECT 1", ROOT, databases[:1])
+    if _checksums(databases[0], granted) != _checksums(databases[1], granted) or _checksums(
+        databases[0], secret
+    ) == _checksums(databases[1], secret):
+        return "inconclusive"  # A trigger changed a granted table, or nothing changed.
+    readers = [
+        Readers(harness.path, access=lambda b=harness: b.machine.access) for harness in databases
+    ]
+    allowed = 0
+    for _ in range(ATTEMPTS):
+        if rng.random() < 0.3:
+            sql = grammar.generate(rng.choice(["insert", "update", "delete", "search"]))
+            if not admitted(admission, sql):
+                continue
+            results = [repr(result) for result in write(sql, ANN, databases)]
+            assert _checksums(databases[0], granted) == _checksums(databases[1], granted), (
+                f"written by {sql}"
+            )
+        else:
+            sql = grammar.expand(rng.choice(QUERIES))
+            info = admission.cache.get(sql)
+            if info.kind is not StatementKind.READ or _LOCAL.search(sql):
+                continue
+            note(sql)
+            results = [_query_result(reader, sql) for reader in readers]
+        assert results[0] == results[1], (
+            f"{sql}\n  {results[0]:.300}\n  {results[1]:.300}\n  has {granted}"
+        )
+        allowed += "may not" not in results[0]
+    return f"{allowed} of {ATTEMPTS} allowed"
+
+
+def _split_tables(path: Path, rng: Random) -> tuple[list[str], list[str]]:
+    """Split the ordinary tables at random into granted ones and secret ones."""
+    kinds = Schema(rows(path, OBJECTS_SQL)).kinds
+    plain = [n for n in sorted(kinds) if kinds[n] == "table" and not n.startswith("sqlite_")]
+    rng.shuffle(plain)
+    return plain[: len(plain) // 2], plain[len(plain) // 2 :]
+
+
+def _checksums(harness: Harness, tables: list[str]) -> list[Any]:
+    results = checksum_file(harness.path).tables
+    return [results.get(table) for table in tables]
+
+
+def _query_result(reader: Readers, sql: str) -> str:
+    try:
+        result = reader.read(sql, counters=ConnectionCounters(user=2))
+    except apsw.Error as error:
+        return str(error)
+    return repr(decode_rows(result.rows)) if isinstance(result, Page) else repr(result)

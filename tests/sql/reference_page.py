@@ -1,0 +1,185 @@
+# ruff: noqa: E501
+"""Generates docs/reference/sql.md from the allowlist: `python -m tests.sql.reference_page`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from raftsql.sql import allowlist
+from raftsql.sql.admission import statement_info
+from raftsql.sql.allowlist import Explanation
+from raftsql.sql.classify import Mode, Rejected
+
+PAGE = Path(__file__).parents[2] / "docs/reference/sql.md"
+
+STATEMENTS = [
+    "ATTACH 'other.db' AS other",
+    "DETACH other",
+    "VACUUM INTO 'copy.db'",
+    "CREATE TEMP TABLE x(a)",
+    "CREATE TABLE temp.x(a)",
+    'ALTER TABLE t ADD COLUMN "true"',
+    "CREATE VIRTUAL TABLE x USING csv(…)",
+    "CREATE VIRTUAL TABLE x USING dbstat",
+    "INSERT INTO t SELECT * FROM sqlite_raftsql_…",
+    "INSERT INTO t SELECT rootpage FROM sqlite_schema",
+    "INSERT INTO t SELECT * FROM pragma_page_count",
+    "UPDATE t SET a = no_such_function(1)",
+    "EXPLAIN PRAGMA foreign_keys = ON",
+    "SELECT 1; SELECT 2",
+    "SELECT 'never closed",
+]
+STRICT = [
+    "UPDATE t SET a = random()",
+    "INSERT INTO t SELECT a FROM u LIMIT 1",
+    "INSERT INTO t SELECT group_concat(a) FROM u",
+]
+
+HEAD = """\
+# SQL restrictions
+
+raftsql supports SQLite's SQL. Every node executes each write, so a write must have the same effect on all nodes. This
+page lists the SQL that is rejected for that reason, and what to use instead. Each error gives the position, the reason
+and an alternative.
+
+Time and random numbers are allowed. They are *pinned*: each log entry contains the leader's clock and a random seed.
+`random()`, `randomblob()`, `CURRENT_TIMESTAMP` and `datetime('now')` therefore work everywhere, including in column
+defaults, triggers and views. Nodes run in UTC, so the `localtime` and `utc` modifiers have no effect.
+
+If a view, trigger or default is too long or too unusual for the validator, creating it succeeds. Writes that use it
+fail if it contains rejected SQL.
+"""
+
+ADDED = """\
+raftsql adds the functions that Django's SQLite backend needs. Any application can use them. Time zone data is bundled
+with raftsql, and does not come from the operating system.
+
+`text REGEXP pattern` is true if the pattern matches anywhere in the text. Patterns use
+[RE2 syntax](https://github.com/google/re2/wiki/Syntax), which differs from Python's `re` module:
+
+- There are no backreferences, lookaround assertions or `(?x)` flag.
+- `$` does not match before a final newline.
+- `\\w`, `\\d`, `\\s` and `\\b` cover only ASCII. Use `\\pL` to match any letter.
+"""
+
+VIRTUAL = """\
+A virtual table stores its data in shadow tables, such as `docs_data` and `docs_content`. Queries may read them. An
+index, foreign key, trigger, view or other virtual table may not refer to a shadow table, because that can crash SQLite.
+Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either.
+
+A full-text table has a hidden column with the same name as the table. A write may use that column only before `MATCH`,
+as the first argument of a function such as `bm25` or `snippet`, and in a command such as
+`INSERT INTO docs(docs) VALUES ('optimize')`.
+
+If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
+"""
+
+PRAGMAS = """\
+The remaining PRAGMAs work as follows:
+
+- Without a value, a PRAGMA returns the setting of the node that runs it.
+- Many are accepted and ignored if the value matches the node's behavior, such as `journal_mode = WAL`, or only tunes
+  performance, such as `cache_size`.
+- `PRAGMA optimize` does nothing. Use `ANALYZE`, which is replicated.
+- In the Python driver, `PRAGMA busy_timeout = …` sets the connection's timeout.
+- raftsql adds three PRAGMAs for [timeouts](limits.md#timeouts).
+- Unknown PRAGMAs are rejected. SQLite itself would ignore them.
+"""
+
+TAIL = """\
+## Values and limits
+
+As in SQLite, NaN is stored as NULL, and infinity is preserved. Integers outside the 64-bit range and strings with
+unpaired surrogates are rejected.
+
+A statement can have at most 2,000 columns and 500 terms in a compound SELECT. Expression depth, function arguments and
+trigger depth are each limited to 1,000. See [Limits](limits.md) for the full list.
+
+The running time of some functions is the product of their arguments' lengths, and a timeout cannot interrupt them:
+
+- A LIKE or GLOB pattern is limited to 1,000 bytes.
+- For REGEXP, the text's size in bytes times the pattern's size in instructions is limited to 200 million. A typical
+  pattern has 10 to 200 instructions.
+- `json_patch` has no such limit. Patching two objects of 20,000 keys each takes six seconds. A write that runs too far
+  past its timeout [restarts the leader](../operations/runbooks/hung-write.md).
+"""
+
+
+def page() -> str:
+    """Return the Markdown source of the page."""
+    parts = [
+        HEAD,
+        "## Statements\n",
+        _table("Statement", _rejections(STATEMENTS)),
+        "## Functions\n",
+        "These functions are rejected in all statements:\n",
+        _table("Function", _reasons(allowlist.FORBIDDEN_FUNCTIONS, "{}()")),
+        "These functions are allowed in queries, but rejected in writes and definitions:\n",
+        _table("Function", _reasons(allowlist.LOCAL_FUNCTIONS, "{}()")),
+        f"These functions are pinned, and [strict mode](#strict-mode) rejects them in writes: {_names(allowlist.PINNED_FUNCTIONS)}.\n",
+        ADDED,
+        "The added functions are "
+        + _names(
+            name
+            for name in frozenset(allowlist.ADDED_FUNCTIONS) | allowlist.ADDED_AGGREGATES
+            if not name.lower().startswith("django_")
+        )
+        + ", and the `django_*` date and time functions.\n",
+        "These functions are not allowed in indexes or generated columns, because their results are random or"
+        f" depend on time zone data: {_names(allowlist.UNSTABLE_FUNCTIONS)}.\n",
+        "## Virtual tables\n",
+        f"CREATE VIRTUAL TABLE accepts these modules: {_names(allowlist.REPLICATED_MODULES)}.\n",
+        VIRTUAL,
+        "These built-in virtual tables are rejected in writes. `carray` is also rejected in queries.\n",
+        _table("Module", _reasons(allowlist.LOCAL_MODULES | allowlist.FORBIDDEN_MODULES, "{}")),
+        "## PRAGMAs\n",
+        f"These PRAGMAs are settings of the connection: {_names(allowlist.SETTING_PRAGMAS)}.\n",
+        f"Setting one of these PRAGMAs is a replicated write: {_names(allowlist.WRITE_PRAGMAS)}.\n",
+        "These PRAGMAs read the schema, and a write may use them as table-valued functions: "
+        + _names(allowlist.SCHEMA_PRAGMAS)
+        + ".\n",
+        PRAGMAS,
+        "These PRAGMAs are always rejected:\n",
+        _table("PRAGMA", _reasons(allowlist.REJECTED_PRAGMAS, "{}")),
+        "These PRAGMAs can be read, but setting them is rejected, except for the ignored values described above:\n",
+        _table("PRAGMA", _reasons(allowlist.READ_ONLY_PRAGMAS, "{}")),
+        "## Strict mode\n",
+        "A cluster in strict mode also rejects writes that use pinned functions, and writes whose result depends"
+        " on row order without an ORDER BY. If the validator cannot parse a write, it rejects any LIMIT and any"
+        " pinned or order-dependent function in that write.\n",
+        _table("Statement", _rejections(STRICT, Mode.STRICT)),
+        TAIL,
+    ]
+    return "\n".join(parts)
+
+
+def _rejections(texts: list[str], mode: Mode = Mode.PINNED) -> Iterator[tuple[str, str]]:
+    """Yield each rejected statement with its alternative."""
+    for text in texts:
+        validation = statement_info(text, mode).validation
+        assert isinstance(validation, Rejected), text
+        yield text, validation.alternative
+
+
+def _reasons(lists: Mapping[str, Explanation], template: str) -> Iterator[tuple[str, str]]:
+    """Yield each rejected name with its alternative."""
+    for name, reason in sorted(lists.items()):
+        yield template.format(name.lower()), reason.alternative
+
+
+def _table(heading: str, rejected: Iterable[tuple[str, str]]) -> str:
+    """Return a Markdown table with one row per alternative."""
+    groups: dict[str, list[str]] = {}
+    for text, alternative in rejected:
+        groups.setdefault(alternative, []).append(f"`{text}`")
+    rows = [f"| {', '.join(texts)} | {alternative} |" for alternative, texts in groups.items()]
+    return "\n".join([f"| {heading} | Instead |", "|---|---|", *rows]) + "\n"
+
+
+def _names(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name.lower()}`" for name in sorted(names))
+
+
+if __name__ == "__main__":
+    PAGE.write_text(page(), encoding="utf-8")
