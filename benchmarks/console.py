@@ -32,7 +32,7 @@ HURRIED = """
 from raftsql.cli.main import main
 from raftsql.console import monitor
 
-monitor.EVERY_SECONDS = 0.02
+monitor.POLL_INTERVAL_SECONDS = 0.02
 raise SystemExit(main())
 """
 """The program, with a clock for its pictures that runs too fast."""

@@ -1,1 +1,6 @@
-"""The console: a page, served by a node, that shows the cluster and runs SQL."""
+"""The web console, which shows the state of the cluster and runs SQL.
+
+Each node can serve the console. `page/` contains the browser application. `app` maps URLs to the
+handlers in `login`, `sql`, `schema`, `events` and `admin`. The handlers share the state in
+`service`, which is built from `sessions`, `monitor` and `admin_calls`.
+"""

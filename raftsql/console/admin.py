@@ -1,12 +1,12 @@
-"""An administrator's actions on the page.
+"""Request handlers for administrative actions, backups and the archive's history.
 
-They are the calls that the command line makes, with the same authorization and the same audit log.
+The actions call the same Admin service as the command line does, so the same permissions apply and
+the same audit records are written.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator
 from datetime import UTC, datetime
 from time import monotonic
 from typing import Annotated, Any, Final
@@ -14,71 +14,23 @@ from typing import Annotated, Any, Final
 import msgspec
 from starlette.responses import Response
 
-from raftsql.console.login import BrowserSession, ConsoleRequest
-from raftsql.http.errors import HttpError, busy
+from raftsql.console.service import ConsoleRequest
+from raftsql.console.sessions import BrowserSession
+from raftsql.http.errors import HttpError
 from raftsql.http.messages import JsonResponse, ResponseAborted, StreamedResponse, while_connected
-from raftsql.net.auth import Authenticator, Caller, CallRefused
-from raftsql.net.calls import Call
-from raftsql.net.listener import Connection
+from raftsql.net.auth import CallRejected
 from raftsql.net.metrics import shortened
 from raftsql.server.archive import ArchiveError, LoggedWrite, format_time, newest_writes
 from raftsql.server.archiver import Archiver, run_in_daemon
-from raftsql.server.status import on_one_line
+from raftsql.server.status import printable_line
 from raftsql_proto import admin_pb2
 
-CALLS_MAX: Final = 4
-"""Calls of administrators that a node works on at the same time."""
-WRITES_MAX: Final = 50
-"""Writes that the archive's history shows."""
-STATEMENT_MAX: Final = 200
-"""Characters of a statement in it."""
+MAX_WRITES: Final = 50
+"""Maximum number of writes to list from the archive."""
+MAX_STATEMENT_LENGTH: Final = 200
+"""Maximum number of characters to show from each archived statement."""
 HISTORY_SECONDS: Final = 10.0
-"""After this no further piece of the archive is read: one that names a table may be far back."""
-
-
-class LocalContext:
-    """The part of gRPC's context that the admin service uses, for a call in this process."""
-
-    def time_remaining(self) -> float | None:
-        """The caller waits as long as it takes."""
-        return None
-
-
-class AdminCalls:
-    """Calls of the admin service, authorized like those of other clients. A refusal is raised as
-    CallRefused."""
-
-    def __init__(self, service: Any, authenticator: Authenticator) -> None:
-        self._service = service
-        self._authenticator = authenticator
-        self.running = 0
-
-    @contextmanager
-    def counted(self) -> Iterator[None]:
-        if self.running >= CALLS_MAX:
-            raise busy("other actions are running: wait for them")
-        self.running += 1
-        try:
-            yield
-        finally:
-            self.running -= 1
-
-    async def call(self, name: str, message: Any, caller: Caller | None, peer: str) -> Any:
-        with self.counted(), self._call(name, caller, peer) as call:
-            call.received(message)
-            return await getattr(self._service, name)(message, LocalContext())
-
-    async def stream(
-        self, name: str, message: Any, caller: Caller | None, peer: str
-    ) -> AsyncGenerator[Any, None]:
-        with self._call(name, caller, peer) as call:
-            call.received(message)
-            async for reply in getattr(self._service, name)(message, LocalContext()):
-                call.authorize()
-                yield reply
-
-    def _call(self, name: str, caller: Caller | None, peer: str) -> Call:
-        return Call(self._authenticator, f"/raftsql.v1.Admin/{name}", Connection(peer), caller)
+"""Time limit for searching the archive. The last write to a table may be very old."""
 
 
 class MemberBody(msgspec.Struct):
@@ -94,56 +46,60 @@ async def _call(request: ConsoleRequest, name: str, message: Any) -> Any:
 
 
 async def transfer(request: ConsoleRequest) -> Response:
-    reply = await _call(request, "Transfer", admin_pb2.TransferRequest(node=request.body.node_id))
-    text = f"node {reply.leader} leads" if reply.leader else "leadership was transferred"
-    request.console.monitor.record("transfer", f"leadership was transferred: {text}")
+    response = await _call(
+        request, "Transfer", admin_pb2.TransferRequest(node=request.body.node_id)
+    )
+    text = "leadership was transferred" + (f" to node {response.leader}" if response.leader else "")
+    request.console.monitor.record("transfer", text)
     return JsonResponse({"text": text})
 
 
 async def promote(request: ConsoleRequest) -> Response:
     node = request.body.node_id
-    await _call(request, "AddMember", admin_pb2.AddMemberRequest(node=node))
-    return JsonResponse({"text": f"node {node} has a vote now"})
+    await _call(request, "SetMemberRole", admin_pb2.SetMemberRoleRequest(node=node))
+    return JsonResponse({"text": f"node {node} is now a voter"})
 
 
 async def remove(request: ConsoleRequest) -> Response:
     node = request.body.node_id
     await _call(request, "RemoveMember", admin_pb2.RemoveMemberRequest(node=node))
-    return JsonResponse({"text": f"node {node} was removed; its number is not used again"})
+    return JsonResponse({"text": f"node {node} was removed; its ID cannot be reused"})
 
 
 async def unlock(request: ConsoleRequest) -> Response:
-    """Roll back the transaction that has the writer, if it still has this number."""
+    """Roll back the given transaction if it still holds the write lock."""
     message = admin_pb2.UnlockRequest(transaction=request.body.transaction)
-    reply = await _call(request, "Unlock", message)
-    outcome = "was rolled back" if reply.HasField("rolled_back") else "has already ended"
+    response = await _call(request, "Unlock", message)
+    outcome = "was rolled back" if response.HasField("rolled_back") else "has already ended"
     return JsonResponse({"text": f"the transaction {outcome}"})
 
 
 async def snapshot(request: ConsoleRequest) -> Response:
-    reply = await _call(request, "Compact", admin_pb2.CompactRequest())
+    response = await _call(request, "Compact", admin_pb2.CompactRequest())
     text = (
-        f"the database is durable up to entry {reply.durable_upto}; "
-        f"the log begins after entry {reply.dropped_upto}"
+        f"snapshot created at index {response.durable_index}; "
+        f"log compacted through index {response.compacted_index}"
     )
-    request.console.monitor.record("snapshot", f"taken from the console: {text}")
+    request.console.monitor.record("snapshot", f"{text} (requested from the console)")
     return JsonResponse({"text": text})
 
 
 async def verify(request: ConsoleRequest) -> Response:
-    """Compare the rows of all nodes."""
+    """Check that all nodes have the same data."""
     report = await _call(request, "Verify", admin_pb2.VerifyRequest())
     if not report.equal:
-        text = "the nodes DIFFER"
+        text = f"the nodes DIFFER at index {report.index}"
     elif not report.complete:
-        text = "the nodes that answered are equal; the others could not be asked"
+        text = (
+            "verification is incomplete: some nodes returned no checksum; the others are identical"
+        )
     else:
-        text = "all nodes are equal"
-    return JsonResponse({"text": f"at entry {report.index}: {text}"})
+        text = f"all nodes are identical at index {report.index}"
+    return JsonResponse({"text": text})
 
 
 async def backup(request: ConsoleRequest) -> Response:
-    """Send this node's database as a file."""
+    """Stream a backup of the database as a file download."""
     parts = request.console.admin.stream(
         "Backup", admin_pb2.BackupRequest(), request.session.caller, request.peer
     )
@@ -167,11 +123,11 @@ async def backup(request: ConsoleRequest) -> Response:
 
 
 async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
-    """Return the first part with data: an error before it can still be reported."""
+    """Wait for the first part that contains data. Until then, an error can still set the status."""
     async for part in parts:
         if part.data:
             return part
-    raise HttpError(500, "failed", "the backup ended before it began")
+    raise HttpError(500, "failed", "the backup stream ended without any data")
 
 
 async def _file(
@@ -180,43 +136,43 @@ async def _file(
     yield first.data
     try:
         async for part in parts:
-            session.touched = monotonic()  # A large file takes longer than the login timeout.
+            session.touched = monotonic()  # Keep the session alive during a long download.
             yield part.data
-    except CallRefused as ended:
-        raise ResponseAborted from ended
+    except CallRejected as error:
+        raise ResponseAborted from error
 
 
 async def archive(request: ConsoleRequest) -> Response:
-    """Return the time that the archive covers, and the newest writes to a table, or to any."""
+    """Return the archive's time range and its latest writes, optionally for one table only."""
     archiver, table = request.console.host.archiver, request.http.query_params.get("table", "")
     if archiver is None:
-        raise HttpError(409, "conflict", "the cluster has no archive (the setting archive_to)")
+        raise HttpError(409, "conflict", "the cluster has no archive; set archive_to to enable it")
     with request.console.admin.counted():
         return JsonResponse(await while_connected(request.http.receive, _history(archiver, table)))
 
 
 async def _history(archiver: Archiver, table: str) -> dict[str, Any]:
-    """Read the archive piece by piece, in threads, since a store may be slow."""
-    until, is_whole = monotonic() + HISTORY_SECONDS, True
-    since_ms, found = 0, list[LoggedWrite]()
+    """Search the archive one segment at a time. Reads run in threads, since storage may be slow."""
+    deadline, is_complete = monotonic() + HISTORY_SECONDS, True
+    since_ms, logged = 0, list[LoggedWrite]()
     try:
         listing = await archiver.list_archive()
-        moments = await run_in_daemon(listing.extent)
-        pieces = newest_writes(listing, table, last=WRITES_MAX)
-        while is_whole and (read := await run_in_daemon(next, pieces, None)):
-            since_ms, found = read
-            is_whole = monotonic() < until
+        extent = await run_in_daemon(listing.describe_range)
+        segments = newest_writes(listing, table, last=MAX_WRITES)
+        while is_complete and (read := await run_in_daemon(next, segments, None)):
+            since_ms, logged = read
+            is_complete = monotonic() < deadline
     except (ArchiveError, OSError) as error:
-        raise HttpError(503, "unavailable", f"the archive can't be read: {error}") from error
+        raise HttpError(503, "unavailable", f"cannot read the archive: {error}") from error
     writes = [
         {
-            "entry": each.entry,
-            "time": format_time(each.clock_ms),
-            "user": each.user,
-            "times": each.times,
-            "text": on_one_line(shortened(each.text, STATEMENT_MAX)),
+            "entry": write.entry,
+            "time": format_time(write.clock_ms),
+            "user": write.user,
+            "executions": write.executions,
+            "text": printable_line(shortened(write.text, MAX_STATEMENT_LENGTH)),
         }
-        for each in found
+        for write in logged
     ]
-    since = None if is_whole else format_time(since_ms)
-    return {"moments": moments, "since": since, "writes": writes}
+    since = None if is_complete else format_time(since_ms)
+    return {"range": extent, "since": since, "writes": writes}

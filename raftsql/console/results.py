@@ -1,7 +1,8 @@
-"""Results for a browser: values as JSON, exact or visibly cut, and whole results as files.
+"""Encodes query results as JSON for the browser, or as a file for export.
 
-A number that JavaScript can't hold exactly is sent as text in an object that names its type. Long
-texts and blobs are cut, and sent with their length.
+A number that JavaScript cannot represent exactly is sent as a tagged string, such as
+`{"int": "9007199254740993"}`. Long strings and blobs are truncated and sent with their full length.
+Exports are never truncated.
 """
 
 from __future__ import annotations
@@ -17,76 +18,84 @@ from raftsql.http.messages import json_line
 from raftsql_driver.connection_async import AsyncCursor
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 
-EXACT: Final = 1 << 53
-"""Integers up to this are exact in JavaScript."""
-TEXT_MAX: Final = 4096
-"""Characters of a text that are shown."""
-BLOB_MAX: Final = 256
-"""Bytes of a blob that are shown."""
-NAME_MAX: Final = 1024
-"""Characters of a column's name that are shown; without AS it is the expression."""
-DEFINITION_MAX: Final = 20_000
-"""Characters of a definition that are shown."""
+MAX_EXACT_INTEGER: Final = 1 << 53
+"""The largest magnitude up to which JavaScript represents every integer exactly."""
+MAX_TEXT_LENGTH: Final = 4096
+"""Maximum number of characters to send from a string."""
+MAX_BLOB_BYTES: Final = 256
+"""Maximum number of bytes to send from a blob."""
+MAX_NAME_LENGTH: Final = 1024
+"""Maximum length of a column name. A column without an alias is named after its expression."""
+MAX_DEFINITION_LENGTH: Final = 20_000
+"""Maximum number of characters to send from a CREATE statement."""
 CHUNK_BYTES: Final = 128 << 10
-"""The approximate length of a chunk; encoding it takes a millisecond."""
+"""Target size of a chunk, which takes about a millisecond to encode."""
 CHUNK_CELLS: Final = 4096
 CHUNK_ROWS: Final = 256
-ROW_BYTES_MAX: Final = 256 << 10
-"""A row with many long texts shows less of each."""
-WIDE: Final = 64
-"""Rows of more columns than this show less of each text."""
+MAX_ROW_BYTES: Final = 256 << 10
+"""Approximate size limit of a wide row, which is divided equally among its columns."""
+WIDE_ROW_COLUMNS: Final = 64
+"""Number of columns above which a row counts as wide."""
 
 
-def cut(text: str | None, most: int = DEFINITION_MAX) -> str | None:
-    """Return the part of a definition or a name that is shown."""
-    return text if text is None or len(text) <= most else f"{text[:most]}…"
+def truncate(text: str | None, limit: int = MAX_DEFINITION_LENGTH) -> str | None:
+    """Truncate a definition or name to `limit` characters, adding an ellipsis."""
+    return text if text is None or len(text) <= limit else f"{text[:limit]}…"
 
 
 def column_names(cursor: AsyncCursor) -> list[str | None]:
-    return [cut(column[0], NAME_MAX) for column in cursor.description or ()]
+    return [truncate(column[0], MAX_NAME_LENGTH) for column in cursor.description or ()]
 
 
-def cell(value: Any, text_max: int = TEXT_MAX) -> Any:
-    """Return a value as the page gets it."""
+def cell(value: Any, max_length: int = MAX_TEXT_LENGTH) -> Any:
+    """Convert a SQLite value to its JSON representation."""
     kind = type(value)
     if kind is str:
-        return value if len(value) <= text_max else {"text": value[:text_max], "length": len(value)}
+        return (
+            value
+            if len(value) <= max_length
+            else {"text": value[:max_length], "length": len(value)}
+        )
     if kind is int:
-        return value if -EXACT <= value <= EXACT else {"int": str(value)}
+        return value if -MAX_EXACT_INTEGER <= value <= MAX_EXACT_INTEGER else {"int": str(value)}
     if kind is float:
         exact = math.isfinite(value) and not value.is_integer()
-        # A browser would take 8.0 for 8, and JSON has no infinity and no NaN.
+        # JavaScript doesn't distinguish 8.0 from 8, and JSON has neither infinity nor NaN.
         return value if exact else {"real": repr(value)}
     if kind is bytes:
-        return {"blob": base64.b64encode(value[:BLOB_MAX]).decode(), "length": len(value)}
+        return {"blob": base64.b64encode(value[:MAX_BLOB_BYTES]).decode(), "length": len(value)}
     return value
 
 
 def row(values: Sequence[Any]) -> tuple[list[Any], int]:
-    """Return a row as the page gets it, and its approximate length."""
-    text_max = TEXT_MAX if len(values) <= WIDE else max(64, ROW_BYTES_MAX // len(values))
-    cells = [cell(value, text_max) for value in values]
+    """Convert a row to its JSON representation, and estimate its encoded size."""
+    max_length = (
+        MAX_TEXT_LENGTH
+        if len(values) <= WIDE_ROW_COLUMNS
+        else max(64, MAX_ROW_BYTES // len(values))
+    )
+    cells = [cell(value, max_length) for value in values]
     size = 8 * len(cells)
-    for one in cells:
-        if type(one) is str:
-            size += len(one)
-        elif type(one) is dict:
-            size += len(one.get("text") or one.get("blob") or "")
+    for item in cells:
+        if type(item) is str:
+            size += len(item)
+        elif type(item) is dict:
+            size += len(item.get("text") or item.get("blob") or "")
     return cells, size
 
 
 def _simple_rows(rows: Sequence[Sequence[Any]]) -> list[Any] | None:
-    """Return rows that fit one chunk and have no long value, or None.
+    """Convert rows that fit in one chunk and need no truncation. Otherwise, return None.
 
-    Checking them by column costs a third to a half of checking each cell.
+    This fast path checks whole columns, which is two to three times faster than checking cells.
     """
     width = len(rows[0]) if rows else 0
-    if not 0 < width <= WIDE or len(rows) > min(CHUNK_ROWS, CHUNK_CELLS // width):
+    if not 0 < width <= WIDE_ROW_COLUMNS or len(rows) > min(CHUNK_ROWS, CHUNK_CELLS // width):
         return None
     columns: list[Iterable[Any]] = []
     for column in zip(*rows, strict=True):
         kinds = set(map(type, column)) - {NoneType}
-        if kinds == {int} and max(map(abs, filter(None, column)), default=0) <= EXACT:
+        if kinds == {int} and max(map(abs, filter(None, column)), default=0) <= MAX_EXACT_INTEGER:
             columns.append(column)
         elif kinds <= {int, float}:
             columns.append(map(cell, column))
@@ -98,41 +107,41 @@ def _simple_rows(rows: Sequence[Sequence[Any]]) -> list[Any] | None:
 
 
 def _is_short(lengths: list[int], width: int) -> bool:
-    return max(lengths, default=0) <= TEXT_MAX and sum(lengths) <= CHUNK_BYTES // width
+    return max(lengths, default=0) <= MAX_TEXT_LENGTH and sum(lengths) <= CHUNK_BYTES // width
 
 
 def chunks(rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
-    """Yield rows as lines of JSON of limited length."""
-    if alike := _simple_rows(rows):
-        yield json_line({"rows": alike})
+    """Yield the rows as newline-delimited JSON, in chunks of limited size."""
+    if converted := _simple_rows(rows):
+        yield json_line({"rows": converted})
         return
-    waiting: list[list[Any]] = []
+    pending: list[list[Any]] = []
     size = cells = 0
     for values in rows:
-        shown, length = row(values)
-        waiting.append(shown)
+        encoded, length = row(values)
+        pending.append(encoded)
         size += length
-        cells += len(shown)
-        if size >= CHUNK_BYTES or cells >= CHUNK_CELLS or len(waiting) >= CHUNK_ROWS:
-            yield json_line({"rows": waiting})
-            waiting, size, cells = [], 0, 0
-    if waiting:
-        yield json_line({"rows": waiting})
+        cells += len(encoded)
+        if size >= CHUNK_BYTES or cells >= CHUNK_CELLS or len(pending) >= CHUNK_ROWS:
+            yield json_line({"rows": pending})
+            pending, size, cells = [], 0, 0
+    if pending:
+        yield json_line({"rows": pending})
 
 
 class ResultFile:
-    """A whole result as csv or as a JSON array, in the formats of the shell."""
+    """An incremental encoder for a CSV or JSON export, using the shell's output formats."""
 
     def __init__(self, names: Sequence[str], kind: str) -> None:
         self._batches: deque[list[Row] | None] = deque()
         batches: Any = iter(self._batches.popleft, None)
-        self._pieces = formatted(names, batches, DisplayOptions(mode=kind))
-        self.head = next(self._pieces).encode() if kind == "csv" else b""
+        self._output = formatted(names, batches, DisplayOptions(mode=kind))
+        self.head = next(self._output).encode() if kind == "csv" else b""
 
     def write(self, rows: list[Row]) -> bytes:
         self._batches.append(rows)
-        return next(self._pieces).encode()
+        return next(self._output).encode()
 
     def end(self) -> bytes:
         self._batches.append(None)
-        return "".join(self._pieces).encode()
+        return "".join(self._output).encode()

@@ -1,7 +1,8 @@
-"""SQL from the page: run, check, explain, export and cancel statements; transactions of a page.
+"""Request handlers that run, cancel, validate, explain and export SQL, and manage transactions.
 
-Each query has a connection of its own, so that two tabs of a browser don't share one. Rows are
-fetched as the page reads them, whatever the length of the result.
+Each query outside a transaction uses a separate connection, so browser tabs don't interfere with
+each other. Rows are fetched only as fast as the browser reads them, so memory use doesn't depend on
+the size of the result.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ import msgspec
 from starlette.responses import Response
 
 from raftsql.console import results
-from raftsql.console.login import ConsoleRequest, PageTransaction
+from raftsql.console.service import ConsoleRequest
+from raftsql.console.sessions import OpenTransaction
 from raftsql.http.errors import HttpError, as_http_error, bad_request, busy
 from raftsql.http.messages import (
     JsonResponse,
@@ -39,26 +41,24 @@ from raftsql.sql.classify import (
     StatementKind,
     rejection_message,
 )
-from raftsql_common.tokens import WORD, Piece, split, tokenize
+from raftsql_common.tokens import WORD, ScriptStatement, split, tokenize
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.errors import Error, TimedOut, Unavailable
-from raftsql_driver.statements import numbered_parameters, traits_of
+from raftsql_driver.statements import numbered_parameters, statement_traits
 from raftsql_shell.output import find_position
 
 T = TypeVar("T")
 
 TIMEOUT_SECONDS: Final = 60.0
-"""The time for a statement's first rows, and for each further page of rows."""
-TIMEOUT_SECONDS_MAX: Final = 3600.0
-QUERIES_MAX: Final = 16
-"""The running queries of one session."""
-ALL_QUERIES_MAX: Final = 64
-"""The running queries of a node."""
-HELD_MAX: Final = 6
-"""Results with more rows to come, for all sessions. The node keeps 64 for all of its clients, and
-slow pages must not take them all."""
-LONG_CHARACTERS: Final = 8 << 10
-"""A longer text is parsed in a thread."""
+"""Default timeout for executing a statement, and for fetching each further page of its rows."""
+MAX_TIMEOUT_SECONDS: Final = 3600.0
+MAX_QUERIES_PER_SESSION: Final = 16
+"""Maximum number of running queries per session."""
+MAX_QUERIES: Final = 64
+"""Maximum number of running queries per node."""
+MAX_HELD_RESULTS: Final = 6
+"""Maximum number of partially read results across all sessions. A node allows 64 open cursors for
+all of its clients, and slow browsers must not use them up."""
 
 
 Seconds = Annotated[float, msgspec.Meta(gt=0, lt=1e9)]
@@ -67,7 +67,7 @@ Seconds = Annotated[float, msgspec.Meta(gt=0, lt=1e9)]
 class QueryOptions(msgspec.Struct):
     sql: str
     id: Annotated[str, msgspec.Meta(max_length=100)] = ""
-    """The name by which another request cancels the query."""
+    """An ID, chosen by the browser, with which another request can cancel the query."""
     parameters: Parameters = None
     consistency: str | None = None
     max_staleness: Seconds | None = None
@@ -84,7 +84,7 @@ async def run(request: ConsoleRequest) -> Response:
 async def cancel(request: ConsoleRequest) -> Response:
     query = request.session.queries.get(request.http.path_params["id"])
     if query is None:
-        raise HttpError(404, "not_found", "no such query is running")
+        raise HttpError(404, "not_found", "no running query has this ID")
     query.cancel()
     return JsonResponse({})
 
@@ -92,142 +92,148 @@ async def cancel(request: ConsoleRequest) -> Response:
 class RunningQuery:
     """The statements of one request, and the connection that they run on."""
 
-    def __init__(self, request: ConsoleRequest, pieces: list[Piece]) -> None:
+    def __init__(self, request: ConsoleRequest, statements: list[ScriptStatement]) -> None:
         self.console, self.session = request.console, request.session
         self.options: QueryOptions = request.body
-        self.pieces = pieces
+        self.statements = statements
         self._name = self.options.id or f"unnamed-{id(self)}"
         self._parameters = parameters(self.options.parameters)
-        self._piece = Piece("", 0, 0)
-        """The statement that runs."""
+        self._current = ScriptStatement("", 0, 0)
+        """The statement that is currently running."""
         self._cursor: AsyncCursor | None = None
-        self._is_cancelled = self._is_closed = self._holds_result = False
+        self._is_canceled = self._is_closed = self._holds_result = False
         self._waiting: asyncio.Timeout | None = None
-        """Ends the wait for the node when the query is cancelled."""
+        """The timeout around the current driver call, which `cancel` triggers early."""
         self._summary: dict[str, Any] = {"rows": 0, "changes": None, "seconds": 0.0}
         """The outcome of the last statement."""
-        self._transaction: PageTransaction | None = None
+        self._transaction: OpenTransaction | None = None
         if self.options.transaction is not None:
             self._transaction = self.session.transaction(self.options.transaction)
             self._transaction.busy += 1
             self.connection = self._transaction.connection
         else:
             self.connection = self.session.connection()
-        self.connection.timeout = self._timeout = min(self.options.timeout, TIMEOUT_SECONDS_MAX)
+        self.connection.timeout = self._timeout = min(self.options.timeout, MAX_TIMEOUT_SECONDS)
         self.connection.max_staleness = self.options.max_staleness or 0.0
         self.session.queries[self._name] = self
         self.console.queries += 1
 
     @classmethod
     async def begin(cls, request: ConsoleRequest) -> RunningQuery:
-        """Start a query, or raise the reason why it can't run."""
+        """Create a query for a request. Raises HttpError if it is invalid or exceeds a limit."""
         options = request.body
-        pieces = await request.console.run_if_long(options.sql, _pieces)
+        statements = await request.console.run_if_long(options.sql, _split_script)
         running = request.session.queries
-        if len(running) >= QUERIES_MAX or request.console.queries >= ALL_QUERIES_MAX:
-            raise busy("too many queries are running: wait for one, or cancel it")
-        if options.parameters and len(pieces) > 1:
-            raise bad_request("parameters go with one statement, not with several")
+        if len(running) >= MAX_QUERIES_PER_SESSION or request.console.queries >= MAX_QUERIES:
+            raise busy("too many queries are running; wait for one to finish, or cancel one")
+        if options.parameters and len(statements) > 1:
+            raise bad_request("parameters can be used only with a single statement")
         if options.id in running:
-            raise HttpError(409, "conflict", "a query of this name is running")
-        return cls(request, pieces)
+            raise HttpError(409, "conflict", "a query with this ID is already running")
+        return cls(request, statements)
 
     async def lines(self) -> AsyncGenerator[bytes, None]:
-        """Yield lines of JSON for the page.
+        """Run the statements, and yield the results as newline-delimited JSON.
 
-        Before the last line is sent, the query's name and its resources are free again.
+        The query's ID and resources are released before the last line is sent.
         """
         end = {"end": self._summary | {"transaction": self.options.transaction}}
-        for number, piece in enumerate(self.pieces):
+        for number, statement in enumerate(self.statements):
             if number:
                 yield json_line(end)
-            if len(self.pieces) > 1:
-                yield json_line({"statement": number, "sql": piece.text[: results.TEXT_MAX]})
+            if len(self.statements) > 1:
+                yield json_line(
+                    {"statement": number, "sql": statement.text[: results.MAX_TEXT_LENGTH]}
+                )
             try:
-                async with aclosing(self._statement(piece)) as lines:
+                async with aclosing(self._result_lines(statement)) as lines:
                     async for line in lines:
                         yield line
                 end = {"end": self._summary | {"transaction": await self._open_transaction()}}
-            except HttpError as problem:
-                end = {"error": problem.as_json() | {"transaction": await self._open_transaction()}}
+            except HttpError as error:
+                end = {"error": error.as_json() | {"transaction": await self._open_transaction()}}
                 break
         await self.close()
         yield json_line(end)
 
-    async def _statement(self, piece: Piece) -> AsyncGenerator[bytes, None]:
+    async def _result_lines(self, statement: ScriptStatement) -> AsyncGenerator[bytes, None]:
         """Yield a statement's columns and rows and set `_summary`, or raise its HttpError."""
-        began, count = perf_counter(), 0
-        cursor = await self.execute(piece)
+        started, count = perf_counter(), 0
+        cursor = await self.execute(statement)
         if cursor.description is not None:
             yield json_line({"columns": results.column_names(cursor)})
             while rows := await self.fetch(cursor):
                 count += len(rows)
-                encoding_began = perf_counter()
+                encoding_started = perf_counter()
                 for line in results.chunks(rows):
-                    await self.console.throttle.pause(encoding_began)
+                    await self.console.throttle.pause(encoding_started)
                     yield line
-                    encoding_began = perf_counter()
+                    encoding_started = perf_counter()
         self._summary = {
             "rows": count,
             "changes": cursor.rowcount if cursor.rowcount >= 0 else None,
-            "seconds": round(perf_counter() - began, 6),
+            "seconds": round(perf_counter() - started, 6),
         }
 
-    async def execute(self, piece: Piece) -> AsyncCursor:
-        """Run a statement. Its first rows wait in the cursor."""
+    async def execute(self, statement: ScriptStatement) -> AsyncCursor:
+        """Execute a statement, and return a cursor that holds the first page of rows."""
         cursor = self.connection.cursor()
-        self._piece, self._cursor = piece, cursor
+        self._current, self._cursor = statement, cursor
         consistency, timeout = self.options.consistency, self._timeout
         await self._wait(
-            cursor.execute(piece.text, self._parameters, consistency=consistency, timeout=timeout)
+            cursor.execute(
+                statement.text, self._parameters, consistency=consistency, timeout=timeout
+            )
         )
         if cursor._has_more_pages and not self._holds_result:  # The node keeps a read snapshot.
-            if self.console.held_results >= HELD_MAX:
-                raise busy("too many large results are being read: wait for one, or cancel it")
+            if self.console.held_results >= MAX_HELD_RESULTS:
+                raise busy(
+                    "too many large results are being read; wait for one to finish, or cancel one"
+                )
             self._holds_result = True
             self.console.held_results += 1
         return cursor
 
     async def fetch(self, cursor: AsyncCursor) -> list[Any]:
-        """Return the next rows, or none after the last."""
+        """Return the next batch of rows, or an empty list at the end of the result."""
         return await self._wait(cursor.fetchmany(results.CHUNK_ROWS))
 
     async def _wait(self, step: Coroutine[Any, Any, T]) -> T:
-        """Await a call of the driver. Raise an HttpError if it fails or the query is cancelled."""
-        if self._is_cancelled:
+        """Await a driver call. Raises HttpError if the call fails or the query is canceled."""
+        if self._is_canceled:
             step.close()
-            raise self._cancelled()
+            raise self._canceled_error()
         try:
             async with asyncio.timeout(None) as self._waiting:
                 return await step
         except Error as error:
-            raise problem_in(self._piece, error) from error
+            raise locate_error(self._current, error) from error
         except TimeoutError:
-            if self._is_cancelled:
-                raise self._cancelled() from None
+            if self._is_canceled:
+                raise self._canceled_error() from None
             raise
         finally:
             self._waiting = None
 
     def cancel(self) -> None:
-        """Cancel the query, on the node that runs it too."""
-        if self._waiting is not None and not self._is_cancelled:
+        """Cancel the query, including its execution on the node that runs it."""
+        if self._waiting is not None and not self._is_canceled:
             self._waiting.reschedule(0.0)
-        self._is_cancelled = True
+        self._is_canceled = True
 
-    def _cancelled(self) -> HttpError:
+    def _canceled_error(self) -> HttpError:
         if self.connection.transaction_lost:
-            outcome = ", and its transaction rolled back"
+            outcome = ", and its transaction was rolled back"
         elif self.connection.in_transaction:
-            outcome = "; the transaction goes on"
-        elif traits_of(self._piece.text).reads:
+            outcome = "; the transaction is still open"
+        elif statement_traits(self._current.text).reads:
             outcome = ""
         else:
-            outcome = ", and may have been carried out all the same: look at the data"
-        return HttpError(409, "cancelled", f"it was cancelled{outcome}")
+            outcome = ", but it may have been applied; check the data before retrying"
+        return HttpError(409, "cancelled", f"the statement was canceled{outcome}")
 
     async def _open_transaction(self) -> str | None:
-        """Return the name of the open transaction; one that the text began gets its name here."""
+        """Return the ID of the open transaction, registering it first if the SQL just began it."""
         connection = self.connection
         if connection.transaction_lost or not connection.in_transaction:
             if self._transaction is not None:
@@ -246,7 +252,7 @@ class RunningQuery:
         return self._transaction.name
 
     async def close(self) -> None:
-        """Release everything except an open transaction."""
+        """Release the query's resources. An open transaction stays open."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -265,106 +271,113 @@ class RunningQuery:
                 await self.connection.close()
 
 
-def problem_in(piece: Piece, error: Error) -> HttpError:
-    """Return the problem for a statement's error, with the token that it is about."""
-    problem, sql = as_http_error(error), piece.text
+def locate_error(statement: ScriptStatement, error: Error) -> HttpError:
+    """Convert a statement's error to an HttpError with the range of the offending token."""
+    http_error, sql = as_http_error(error), statement.text
     position = error.position if error.position >= 0 else find_position(str(error), sql)
     if 0 <= position <= len(sql):
-        found = tokenize(sql[position : position + 1000])  # It may have millions of characters.
-        length = found[0].end if found and not found[0].start else 1
-        problem.start = piece.start + position
-        problem.end = piece.start + min(position + length, len(sql))
-    return problem
+        tokens = tokenize(sql[position : position + 1000])  # The statement may be megabytes long.
+        length = tokens[0].end if tokens and not tokens[0].start else 1
+        http_error.start = statement.start + position
+        http_error.end = statement.start + min(position + length, len(sql))
+    return http_error
 
 
-# Checks: each statement's verdict and plan, before it runs.
+# Validation and query plans, neither of which runs the statement.
 
-STATEMENTS_MAX: Final = 500
-CHARACTERS_MAX: Final = 512 << 10
-"""A text is checked while it is typed; a longer one is checked when it runs."""
-PLAN_ROWS_MAX: Final = 5_000
+MAX_STATEMENTS: Final = 500
+MAX_VALIDATED_LENGTH: Final = 512 << 10
+"""Maximum length of SQL to validate or explain. Longer SQL is validated only when it runs."""
+MAX_PLAN_ROWS: Final = 5_000
 PLAN_SECONDS: Final = 10.0
-VERDICTS: Final = {Deterministic: "pure", Pinned: "pinned", Rejected: "refused"}
-PINNED: Final = (
-    "the time and random numbers are chosen once and sent to every node with the statement"
-)
+STATUS_NAMES: Final = {Deterministic: "pure", Pinned: "pinned", Rejected: "refused"}
+PINNED: Final = "the time and random numbers are chosen once and replicated with the statement"
 
 
 async def check(request: ConsoleRequest) -> Response:
-    """Return the verdict on each statement, with the words that it is about."""
+    """Validate each statement, and return its status with the spans of SQL that determine it."""
     sql, mode = request.body.sql, Mode(request.console.host.settings.mode)
-    if len(sql) > CHARACTERS_MAX:
-        raise HttpError(413, "too_large", "the text is too long to be checked before it runs")
-    found = await request.console.run_if_long(sql, lambda text: verdicts(text, mode))
-    return JsonResponse({"statements": found})
+    if len(sql) > MAX_VALIDATED_LENGTH:
+        raise HttpError(
+            413,
+            "too_large",
+            f"the SQL is too long to validate in advance (limit: {MAX_VALIDATED_LENGTH:,} "
+            "characters)",
+        )
+    validated = await request.console.run_if_long(sql, lambda text: validate_script(text, mode))
+    return JsonResponse({"statements": validated})
 
 
-def verdicts(sql: str, mode: Mode) -> list[dict[str, Any]]:
-    found = []
-    for piece in islice(split(sql), STATEMENTS_MAX):
-        info = statement_info(piece.text, mode)
-        found.append(
+def validate_script(sql: str, mode: Mode) -> list[dict[str, Any]]:
+    validated = []
+    for statement in islice(split(sql), MAX_STATEMENTS):
+        info = statement_info(statement.text, mode)
+        validated.append(
             {
-                "start": piece.start,
-                "end": piece.end,
+                "start": statement.start,
+                "end": statement.end,
                 "kind": info.kind.value,
-                "verdict": VERDICTS[type(info.verdict)],
-                "words": _words(info, piece.start),
+                "status": STATUS_NAMES[type(info.validation)],
+                "spans": _spans(info, statement.start),
             }
         )
-    return found
+    return validated
 
 
-def _words(info: StatementInfo, start: int) -> list[dict[str, Any]]:
-    match info.verdict:
+def _spans(info: StatementInfo, start: int) -> list[dict[str, Any]]:
+    match info.validation:
         case Pinned(calls):
-            places = [(c.position, len(c.name), PINNED, "") for c in calls]
-        case Rejected(_, position, length, why, instead):
-            places = [(position, length, why, instead)]
+            spans = [(c.position, len(c.name), PINNED, "") for c in calls]
+        case Rejected(_, position, length, reason, hint):
+            spans = [(position, length, reason, hint)]
         case _:
-            places = []
+            spans = []
     return [
         {
             "start": start + position,
             "end": start + position + length,
             "text": info.text[position : position + length][:200],
-            "why": why,
-            "instead": instead,
+            "reason": reason,
+            "hint": hint,
         }
-        for position, length, why, instead in places
+        for position, length, reason, hint in spans
     ]
 
 
-def _pieces(sql: str) -> list[Piece]:
+def _split_script(sql: str) -> list[ScriptStatement]:
     return list(split(sql))
 
 
 async def explain(request: ConsoleRequest) -> Response:
     """Return SQLite's query plan for a statement, in the open transaction if there is one."""
     console, options = request.console, request.body
-    if len(options.sql) > CHARACTERS_MAX:
-        raise HttpError(413, "too_large", "the text is too long to be explained")
-    pieces = await console.run_if_long(options.sql, _pieces)
-    if len(pieces) != 1:
+    if len(options.sql) > MAX_VALIDATED_LENGTH:
+        raise HttpError(
+            413,
+            "too_large",
+            f"the SQL is too long to explain (limit: {MAX_VALIDATED_LENGTH:,} characters)",
+        )
+    statements = await console.run_if_long(options.sql, _split_script)
+    if len(statements) != 1:
         raise bad_request("only one statement can be explained at a time")
-    piece, prefix = pieces[0], "EXPLAIN QUERY PLAN "
+    statement, prefix = statements[0], "EXPLAIN QUERY PLAN "
     values = parameters(options.parameters)
-    if not values:  # A plan needs none.
-        values = [None] * len(await console.run_if_long(piece.text, numbered_parameters))
+    if not values:  # A query plan doesn't need real values.
+        values = [None] * len(await console.run_if_long(statement.text, numbered_parameters))
     try:
         async with request.session.lend(options.transaction) as connection:
-            cursor = await read_recent(connection, prefix + piece.text, values, PLAN_SECONDS)
-            rows = await cursor.fetchmany(PLAN_ROWS_MAX)
+            cursor = await read_recent(connection, prefix + statement.text, values, PLAN_SECONDS)
+            rows = await cursor.fetchmany(MAX_PLAN_ROWS)
     except Error as error:
         if error.position >= 0:
             error.position -= len(prefix)
-        problem = problem_in(piece, error)
+        http_error = locate_error(statement, error)
         mode = Mode(console.host.settings.mode)
-        info = await console.run_if_long(piece.text, lambda text: statement_info(text, mode))
-        if problem.status == 400 and isinstance(info.verdict, Rejected):
-            # The node's message has a position in the text with the prefix.
-            problem.args = (rejection_message(piece.text, info.verdict),)
-        raise problem from error
+        info = await console.run_if_long(statement.text, lambda text: statement_info(text, mode))
+        if http_error.status == 400 and isinstance(info.validation, Rejected):
+            # Rebuild the message, because the node's line and column include the prefix.
+            http_error.args = (rejection_message(statement.text, info.validation),)
+        raise http_error from error
     return JsonResponse(
         {"nodes": [{"id": row[0], "parent": row[1], "detail": row[3]} for row in rows]}
     )
@@ -373,7 +386,7 @@ async def explain(request: ConsoleRequest) -> Response:
 async def read_recent(
     connection: AsyncConnection, sql: str, values: Any, seconds: float
 ) -> AsyncCursor:
-    """Read with session consistency, or the node's own state if there is no leader."""
+    """Run a query with session consistency, falling back to a stale read if there is no leader."""
     try:
         return await connection.execute(sql, values, consistency="session", timeout=seconds)
     except (TimedOut, Unavailable):
@@ -382,26 +395,26 @@ async def read_recent(
         return await connection.execute(sql, values, consistency="stale", timeout=seconds)
 
 
-# Transactions that a page begins, and ends some time later.
+# Transactions that span several requests.
 
 
 async def begin(request: ConsoleRequest) -> Response:
-    """Begin a transaction; the cluster learns of it with its first statement."""
+    """Begin a transaction. Nothing is sent to the cluster until its first statement."""
     connection = request.session.connection()
     try:
         await connection.execute("BEGIN")
-        found = request.session.adopt(connection)
+        transaction = request.session.adopt(connection)
     except BaseException:
         await connection.close()
         raise
-    return JsonResponse({"transaction": found.name})
+    return JsonResponse({"transaction": transaction.name})
 
 
 async def commit(request: ConsoleRequest) -> Response:
-    """Commit a transaction. It is over then, unless a constraint keeps it open."""
+    """Commit a transaction. If a deferred constraint fails, the transaction stays open."""
     session, name = request.session, request.http.path_params["id"]
     async with session.lend(name) as connection:
-        connection.timeout = TIMEOUT_SECONDS  # The last statement may have had an hour.
+        connection.timeout = TIMEOUT_SECONDS  # The last statement may have set a far longer one.
         try:
             await connection.commit()
         finally:
@@ -412,14 +425,14 @@ async def commit(request: ConsoleRequest) -> Response:
 
 
 async def rollback(request: ConsoleRequest) -> Response:
-    found = request.session.transaction(request.http.path_params["id"])
-    await request.session.close_transaction(found.name)
+    transaction = request.session.transaction(request.http.path_params["id"])
+    await request.session.close_transaction(transaction.name)
     return JsonResponse({"transaction": None})
 
 
-# Exports: a whole result as a file.
+# Export of a complete result as a file.
 
-FILE_KINDS: Final = {"csv": "text/csv; charset=utf-8", "json": "application/json"}
+EXPORT_MEDIA_TYPES: Final = {"csv": "text/csv; charset=utf-8", "json": "application/json"}
 
 
 class ExportOptions(QueryOptions, kw_only=True):
@@ -437,19 +450,19 @@ async def export(request: ConsoleRequest) -> Response:
     headers = {"content-disposition": f'attachment; filename="result.{kind}"'}
     content = _file(query, cursor, kind)
     return StreamedResponse(
-        content, FILE_KINDS[kind], headers, until=query.session.ended, done=query.close
+        content, EXPORT_MEDIA_TYPES[kind], headers, until=query.session.ended, done=query.close
     )
 
 
 async def _exported_cursor(query: RunningQuery) -> AsyncCursor:
-    """Run the statement before the file begins, so that its error can be reported."""
-    if len(query.pieces) != 1:
+    """Execute the statement before the response starts, so that an error can set the status."""
+    if len(query.statements) != 1:
         raise bad_request("only one statement can be exported at a time")
-    if await query.console.run_if_long(query.pieces[0].text, _returns_no_rows):
-        raise bad_request("the statement returns no rows to export; it was not run")
-    cursor = await query.execute(query.pieces[0])
+    if await query.console.run_if_long(query.statements[0].text, _returns_no_rows):
+        raise bad_request("cannot export a statement that returns no rows; it was not run")
+    cursor = await query.execute(query.statements[0])
     if cursor.description is None:
-        raise bad_request("the statement returns no rows to export")
+        raise bad_request("cannot export a statement that returns no rows")
     return cursor
 
 
@@ -464,15 +477,15 @@ _WITHOUT_ROWS: Final = (StatementKind.DDL, StatementKind.MAINTENANCE, StatementK
 
 
 async def _file(query: RunningQuery, cursor: AsyncCursor, kind: str) -> AsyncGenerator[bytes, None]:
-    """Yield the file. If the rows end early, so does the response, and the browser notices."""
+    """Yield the file's content. On an error, abort the response so that the download fails."""
     console = query.console
     file = results.ResultFile([column[0] for column in cursor.description or ()], kind)
     try:
         yield file.head
         while rows := await query.fetch(cursor):
-            began = perf_counter()
+            started = perf_counter()
             part = await console.run_in_thread(partial(file.write, rows))
-            await console.throttle.pause(began)
+            await console.throttle.pause(started)
             yield part
         yield file.end()
     except HttpError as error:

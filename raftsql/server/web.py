@@ -104,7 +104,7 @@ class HttpServer:
         except OSError as error:
             raise OSError(error.errno, f"cannot listen on {address}: {error.strerror}") from None
         self.console, self.sql = _services(node)
-        self._services = [enabled for enabled in (self.console, self.sql) if enabled is not None]
+        self._services = [service for service in (self.console, self.sql) if service is not None]
         tls = None
         if self._services and node.settings.tls_cert:
             tls = client_certificates(node.settings, HTTP1).server_context

@@ -40,29 +40,30 @@ LOGIN_SECONDS: Final = 10.0
 STATUS_SECONDS: Final = 2.0
 VERIFY_SECONDS: Final = 600.0
 SNAPSHOT_SECONDS: Final = 600.0
-"""A gigabyte that changed since the last snapshot may have to be written."""
+"""Timeout for a snapshot, which may have to write a gigabyte of changes to disk."""
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _LOGIN_REJECTED: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 _MAYBE_RESTORED: Final = (
-    "the file may have been restored, or may be later. Look at the data before you repeat it"
+    "the restore may have been applied, or may still be applied. Check the data before retrying"
 )
 
 
 @dataclass(slots=True)
 class NodeStatus:
-    """A node's answer to a status request."""
+    """The result of a status request to one node."""
 
     address: str
     state: dict[str, Any] = field(default_factory=dict)
-    """The node's report; empty if it did not answer."""
+    """The status that the node reported, or an empty dict if the request failed."""
     problem: str = ""
-    late: bool = False
-    """The node did not answer in time; it may be busy."""
+    """The reason why the request failed."""
+    timed_out: bool = False
+    """Whether the request timed out, which can mean that the node is only busy."""
     latency_s: float = 0.0
 
 
 class Unreachable(CommandError):
-    """No node answered, or none knows a leader."""
+    """No node responded, or no node knows of a leader."""
 
 
 class AdminClient:
@@ -71,77 +72,77 @@ class AdminClient:
         self._known = list(address.nodes)
         """The addresses in the URL, and those of other members that have responded."""
         self._lock = Lock()
-        """Held while a password is proved."""
+        """Held during a login, so that concurrent calls share one token."""
         self._token = ""
-        self._token_until = 0.0
+        self._token_expires_at = 0.0
 
     def statuses(self) -> list[NodeStatus]:
-        """Ask the nodes of the URL, and then the other members that they name."""
-        found = self._ask_all(self._known)
-        clusters = {each.state["cluster"] for each in found if each.state}
-        while addresses := _unasked_members(found):
-            for each in self._ask_all(addresses):
+        """Return the status of the nodes in the URL and of all other members that they report."""
+        statuses = self._query_all(self._known)
+        clusters = {status.state["cluster"] for status in statuses if status.state}
+        while addresses := _remaining_members(statuses):
+            for status in self._query_all(addresses):
                 # Behind a forwarded port, an advertised address can lead to an unrelated node.
-                if each.state and each.state["cluster"] not in {*clusters, None}:
-                    each = NodeStatus(each.address, problem="belongs to another cluster")
-                elif each.state:
-                    self._known.append(each.address)
-                found.append(each)
-        # A member may be known by two names: that of the URL and its own.
-        return list({s.state.get("node_id") or s.address: s for s in found}.values())
+                if status.state and status.state["cluster"] not in {*clusters, None}:
+                    status = NodeStatus(status.address, problem="belongs to another cluster")
+                elif status.state:
+                    self._known.append(status.address)
+                statuses.append(status)
+        # A member can appear twice: under its address in the URL and under its advertised address.
+        return list({s.state.get("node_id") or s.address: s for s in statuses}.values())
 
-    def _ask_all(self, nodes: list[str]) -> list[NodeStatus]:
+    def _query_all(self, nodes: list[str]) -> list[NodeStatus]:
         with ThreadPoolExecutor(len(nodes)) as threads:
             return list(threads.map(self.status, nodes))
 
     def status(self, node: str, *, timeout: float = STATUS_SECONDS) -> NodeStatus:
-        """Ask one node. If it does not answer, the status says why."""
+        """Return the status of one node. A failure is reported in `NodeStatus.problem`."""
         status = NodeStatus(node)
         try:
             with self._method(node, "Status", self._token_from(node)) as get_status:
-                began = time.perf_counter()
-                reply = get_status(admin_pb2.StatusRequest(), timeout=timeout)
-                status.latency_s = time.perf_counter() - began
-            status.state = to_dict(reply)
+                started = time.perf_counter()
+                response = get_status(admin_pb2.StatusRequest(), timeout=timeout)
+                status.latency_s = time.perf_counter() - started
+            status.state = to_dict(response)
         except grpc.RpcError as error:
-            is_silent = error.code() in _NO_RESPONSE
-            status.problem = f"no answer from {node}" if is_silent else _details(error)
-            status.late = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+            unresponsive = error.code() in _NO_RESPONSE
+            status.problem = f"no response from {node}" if unresponsive else _details(error)
+            status.timed_out = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         return status
 
     def leader(self) -> dict[str, Any]:
-        """Return the leader's state, or else that of a node that knows the leader, or of any."""
+        """Return the leader's status, or the best-informed node's if the leader is unreachable."""
         return self._closest_to_leader(self.statuses()).state
 
     def _closest_to_leader(self, statuses: list[NodeStatus]) -> NodeStatus:
         """Choose the leader, or else a node that knows the leader, or else any that responded."""
-        responded = [each for each in statuses if each.state]
+        responded = [status for status in statuses if status.state]
         if not responded:  # Try again with a longer timeout, or raise the reason for the failure.
             responded = [NodeStatus(*self._call_any("Status", self._known, CALL_SECONDS, {}))]
-        leading = [each for each in responded if each.state["role"] == "leader"]
-        knowing = [each for each in responded if each.state["leader_address"]]
-        return max(leading or knowing or responded[:1], key=lambda each: each.state["term"])
+        leaders = [status for status in responded if status.state["role"] == "leader"]
+        followers = [status for status in responded if status.state["leader_address"]]
+        return max(leaders or followers or responded[:1], key=lambda status: status.state["term"])
 
     def address_of(self, node: int) -> str:
         """Return the address at which this client reaches a member."""
         statuses = self.statuses()
-        for each in statuses:
-            if each.state.get("node_id") == node:
-                return each.address
+        for status in statuses:
+            if status.state.get("node_id") == node:
+                return status.address
         members = {m["node_id"]: m for m in self._closest_to_leader(statuses).state["members"]}
         if node not in members:
-            numbers = ", ".join(map(str, sorted(members))) or "not known yet"
-            raise CommandError(f"there is no node {node}; the members are {numbers}")
+            node_ids = ", ".join(map(str, sorted(members))) or "not known yet"
+            raise CommandError(f"no such node: {node}; the members are {node_ids}")
         address: str = members[node]["address"]
-        if any(each.address == address and each.late for each in statuses):
+        if any(status.address == address and status.timed_out for status in statuses):
             return address  # The node may only be busy.
         raise Unreachable(
-            f"cannot reach node {node} at {address}: if it is running, add an address that leads "
-            "to it to the URL"
+            f"cannot reach node {node} at {address}; if the node is running, add a reachable "
+            "address for it to the URL"
         )
 
     def verify(self, seconds: float = VERIFY_SECONDS) -> dict[str, Any]:
-        """Compare the rows of all nodes; wait at most `seconds` for the slowest one."""
+        """Compare the data on all nodes, waiting at most `seconds` for the slowest node."""
         timeout_ms = int(seconds * 1000)
         return self.call("Verify", seconds=seconds + 5, timeout_ms=timeout_ms)
 
@@ -163,33 +164,34 @@ class AdminClient:
         self, method: str, nodes: list[str], seconds: float, fields: dict[str, Any]
     ) -> tuple[str, dict[str, Any]]:
         """Call the nodes in turn until one responds, and return its address and its response."""
-        request, silent, why = GetMessageClass(_METHODS[method].input_type)(**fields), [], ""
+        request = GetMessageClass(_METHODS[method].input_type)(**fields)
+        unresponsive, reason = [], ""
         for node in nodes:
             try:
                 with self._method(node, method, self._token_from(node)) as invoke:
-                    reply = invoke(request, timeout=seconds)
-                return node, to_dict(reply)
+                    response = invoke(request, timeout=seconds)
+                return node, to_dict(response)
             except grpc.RpcError as error:
                 if error.code() not in _NO_RESPONSE:
                     raise CommandError(_details(error)) from error
-                silent.append(node)
-                why = f": {self._explain(error)}"
+                unresponsive.append(node)
+                reason = f": {self._explain(error)}"
                 if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                    why = f" within {seconds:g} s: is it overloaded, or cut off?"
-        raise Unreachable(f"no answer from {', '.join(silent)}{why}")
+                    reason = f" within {seconds:g} s: the node may be overloaded or unreachable"
+        raise Unreachable(f"no response from {', '.join(unresponsive)}{reason}")
 
     def backup(self, node: str = "") -> Iterator[admin_pb2.BackupPart]:
         """Stream a copy with all acknowledged writes, or a copy of whatever `node` has applied."""
-        asked = node or self._entry_node()
+        source = node or self._entry_node()
         try:
-            with self._method(asked, "Backup", self._token_from(asked)) as backup:
+            with self._method(source, "Backup", self._token_from(source)) as backup:
                 yield from backup(admin_pb2.BackupRequest(stale=bool(node)))
         except grpc.RpcError as error:
             if error.code() not in _NO_RESPONSE:
                 raise CommandError(_details(error)) from error
             raise Unreachable(
-                f"no backup was taken, since the node at {asked} is gone, or is stopping"
-                f" ({self._explain(error)}): try again"
+                f"backup failed: the node at {source} is unreachable or shutting down"
+                f" ({self._explain(error)}); try again"
             ) from error
 
     def restore(self, chunks: Iterator[bytes]) -> Iterator[admin_pb2.RestoreProgress]:
@@ -204,7 +206,7 @@ class AdminClient:
                 yield from restore(upload.requests())
         except KeyboardInterrupt:
             if upload.is_complete:
-                print(f"the whole file was sent: {_MAYBE_RESTORED}", file=sys.stderr)
+                print(f"the upload had already finished: {_MAYBE_RESTORED}", file=sys.stderr)
             raise
         except grpc.RpcError as error:
             if upload.error is not None:
@@ -221,10 +223,10 @@ class AdminClient:
 
         Any node can serve both, so the leader's advertised address doesn't have to be reachable.
         """
-        found = self._closest_to_leader(self._ask_all(self._known))
-        if not found.state["leader_address"]:
+        status = self._closest_to_leader(self._query_all(self._known))
+        if not status.state["leader_address"]:
             raise Unreachable(NO_LEADER)
-        return found.address
+        return status.address
 
     @cached_property
     def _credentials(self) -> grpc.ChannelCredentials | None:
@@ -246,47 +248,53 @@ class AdminClient:
         if not self._address.user:
             return ""
         with self._lock:
-            if time.monotonic() >= self._token_until:
+            if time.monotonic() >= self._token_expires_at:
                 try:
-                    reply = self.log_in(node)
+                    response = self.log_in(node)
                 except grpc.RpcError as error:
                     if error.code() in _LOGIN_REJECTED:
                         raise
-                    return ""  # There are no users yet, or the node is down: the call will tell.
-                self._token = reply.token
-                self._token_until = time.monotonic() + reply.seconds * 0.9
+                    # The cluster has no users yet, or the node is down. The call reports any error.
+                    return ""
+                self._token = response.token
+                self._token_expires_at = time.monotonic() + response.seconds * 0.9
             return self._token
 
     def log_in(self, node: str) -> Any:
-        """Exchange the proof of a password for a token. Raises grpc.RpcError."""
+        """Log in with a proof of the password, and return the response that contains the token.
+
+        Raises grpc.RpcError if the login fails.
+        """
         login = Login(self._address.user, self._address.password)
-        with self._method(node, "Challenge") as challenge:
-            asked = challenge(users_pb2.ChallengeRequest(user=login.user), timeout=LOGIN_SECONDS)
-        proof = login.prove(asked.salt, asked.cost, asked.block, asked.nonce)
+        with self._method(node, "Challenge") as get_challenge:
+            challenge = get_challenge(
+                users_pb2.ChallengeRequest(user=login.user), timeout=LOGIN_SECONDS
+            )
+        proof = login.prove(challenge.salt, challenge.cost, challenge.block, challenge.nonce)
         request = users_pb2.LoginRequest(
-            user=login.user, nonce=asked.nonce, client_nonce=login.nonce, proof=proof
+            user=login.user, nonce=challenge.nonce, client_nonce=login.nonce, proof=proof
         )
         with self._method(node, "Login") as log_in:
-            reply = log_in(request, timeout=LOGIN_SECONDS)
-        login.check(reply.signature)
-        return reply
+            response = log_in(request, timeout=LOGIN_SECONDS)
+        login.check(response.signature)
+        return response
 
 
-def _unasked_members(statuses: list[NodeStatus]) -> list[str]:
-    """Return the advertised addresses of the members that no status accounts for."""
-    asked = {each.address for each in statuses}
-    responded = {each.state["node_id"] for each in statuses if each.state}
-    members = (member for each in statuses for member in each.state.get("members", ()))
-    return sorted({m["address"] for m in members if m["node_id"] not in responded} - asked)
+def _remaining_members(statuses: list[NodeStatus]) -> list[str]:
+    """Return the advertised addresses of the members that have not been queried yet."""
+    queried = {status.address for status in statuses}
+    responded = {status.state["node_id"] for status in statuses if status.state}
+    members = (member for status in statuses for member in status.state.get("members", ()))
+    return sorted({m["address"] for m in members if m["node_id"] not in responded} - queried)
 
 
 class _Upload:
-    """The requests of a restore, which grpcio reads in a thread of its own."""
+    """The request stream of a restore, which grpcio reads in a separate thread."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks = chunks
         self.is_complete = False
-        """The last request may have been sent, so the restore may take effect."""
+        """Whether the last request may have been sent, in which case the restore may be applied."""
         self.error: Exception | None = None
         """The error that occurred while reading the file. grpcio would only log it."""
 

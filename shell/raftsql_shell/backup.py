@@ -1,7 +1,7 @@
-"""Copies of the whole database: `.backup`, `.restore` and `.dump`.
+"""Backup, restore and SQL export of the whole database: `.backup`, `.restore` and `.dump`.
 
-A backup is written to a temporary file, which gets its name when it is complete and its digest is
-right. So a file with the name is a whole backup.
+A backup is written to a temporary file, verified against its digest, and then renamed. A file with
+the requested name is therefore always a complete backup.
 """
 
 from __future__ import annotations
@@ -27,28 +27,28 @@ PART_BYTES: Final = 512 << 10
 
 
 def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
-    """Copy the database to a file; return the last part, as `receive` does."""
-    path = path.resolve()  # Replace the file behind a link, not the link.
+    """Back up the database to `path`, and return the metadata that `receive` returns."""
+    path = path.resolve()  # If the path is a symbolic link, replace its target.
     check_target(path, force=force)
     try:
-        descriptor, unfinished = tempfile.mkstemp(prefix=".raftsql-", dir=path.parent)
+        descriptor, temporary = tempfile.mkstemp(prefix=".raftsql-", dir=path.parent)
         try:
             with os.fdopen(descriptor, "wb") as file:
                 received = receive(admin.backup(), file)
                 file.flush()
                 os.fsync(file.fileno())
-            Path(unfinished).replace(path)
+            Path(temporary).replace(path)
         finally:
-            Path(unfinished).unlink(missing_ok=True)
+            Path(temporary).unlink(missing_ok=True)
     except OSError as error:
         raise CommandError(f"{path}: {error.strerror}") from error
     return received
 
 
 def receive(parts: Iterable[Any], file: IO[bytes]) -> Any:
-    """Write the parts of a copy to a file, check its digest, and show the progress.
+    """Write a backup stream to a file, showing progress, and verify its digest.
 
-    Return the last part with data, which has the log entry, size and SHA-256 of the whole copy.
+    Return the final part, which carries the log index, size and SHA-256 digest of the backup.
     """
     digest, size_bytes, received = hashlib.sha256(), 0, None
     with Progress() as progress:
@@ -58,32 +58,34 @@ def receive(parts: Iterable[Any], file: IO[bytes]) -> Any:
             size_bytes += len(part.data)
             if part.digest:
                 if part.digest != digest.digest() or part.size_bytes != size_bytes:
-                    raise CommandError("the copy arrived damaged: try again")
-                # The stream is read to its end, which tells the node so.
+                    raise CommandError("the backup was corrupted in transit; try again")
+                # Keep reading until the stream ends, so that the node sees a completed call.
                 received = part
             if part.data:
-                progress.show(f"backing up: {share(size_bytes, part.size_bytes)}")
+                progress.show(f"backing up: {format_progress(size_bytes, part.size_bytes)}")
             else:
-                progress.show(f"the node copies its database: {part.copied_percent} %")
+                progress.show(f"copying the database on the node: {part.copied_percent}%")
     if received is None:
-        raise CommandError("the copy broke off before its end: try again")
+        raise CommandError("the backup stream ended unexpectedly; try again")
     return received
 
 
 def restore(admin: AdminClient, path: Path) -> int:
-    """Replace the database by a file; return the log entry of the restore."""
+    """Replace the database with a SQLite file, and return the log index of the restore."""
     check_closed(path)
     with path.open("rb") as file:
-        done = send(admin, file, path.stat().st_size)
-    if done.problems:
-        raise CommandError("the file is refused, nothing was changed: " + "; ".join(done.problems))
-    return int(done.index)
+        result = send(admin, file, path.stat().st_size)
+    if result.problems:
+        raise CommandError(
+            "the file was rejected, and nothing was changed: " + "; ".join(result.problems)
+        )
+    return int(result.index)
 
 
 def send(admin: AdminClient, file: IO[bytes], size_bytes: int = 0) -> Any:
-    """Restore a file, show the progress, and return the leader's last report.
+    """Upload a file for a restore, showing progress, and return the last progress message.
 
-    `size_bytes` is 0 if it is not known.
+    Pass 0 for `size_bytes` if the size is unknown.
     """
     last, sent = None, 0
     with Progress() as progress:
@@ -93,113 +95,121 @@ def send(admin: AdminClient, file: IO[bytes], size_bytes: int = 0) -> Any:
             while data := file.read(PART_BYTES):
                 sent += len(data)
                 yield data
-                progress.show(f"sending: {share(sent, size_bytes)}")
+                progress.show(f"uploading: {format_progress(sent, size_bytes)}")
 
         for last in admin.restore(parts()):
             if last.stage and last.received_bytes == sent:
                 progress.show(last.stage)
     if last is None or not (last.index or last.problems):
-        raise CommandError("the leader ended the restore without an answer; look at its status")
+        raise CommandError(
+            "the leader did not report the result of the restore; check `raftsql status`"
+        )
     return last
 
 
-def share(done: int, size: int) -> str:
-    """Return how much of a file is done, in MiB, and in percent if its size is known."""
+def format_progress(done: int, size: int) -> str:
+    """Format a byte count in MiB, with a percentage if the total size is known."""
     if not size:
         return f"{done >> 20} MiB"
-    return f"{done >> 20} of {size >> 20} MiB, {100 * done // size} %"
+    return f"{done >> 20} of {size >> 20} MiB, {100 * done // size}%"
 
 
 def check_target(path: Path, *, force: bool) -> None:
-    """Refuse a path that a backup can't take, or whose file it would replace without `force`."""
+    """Raise CommandError if a backup cannot be written to `path`.
+
+    An existing file may be overwritten only with `force`.
+    """
     if not os.path.isdir(path.parent):
-        raise CommandError(f"{path.parent} is no folder: make it first")
+        raise CommandError(f"no such directory: {path.parent}; create it first")
     if os.path.isdir(path):
-        raise CommandError(f"{path} is a folder: name a file in it")
+        raise CommandError(f"{path} is a directory; specify a file name")
     if os.path.exists(path) and not path.is_file():
-        raise CommandError(f"{path} is no file, and a backup would take its place: name another")
+        raise CommandError(f"{path} is not a regular file; choose another path")
     if os.path.exists(path) and not force:
-        raise CommandError(f"{path} exists; --force replaces it")
+        raise CommandError(f"{path} already exists; use --force to overwrite it")
     check_name(path)
 
 
 def check_name(path: Path) -> None:
-    """Refuse a backup's name if SQLite would find a WAL or journal for it, and merge that."""
+    """Reject a backup path that has a WAL or journal, which SQLite would apply to the backup."""
     if unmerged := _unmerged_file(path):
         raise CommandError(
-            f"SQLite would take {unmerged} for a part of the backup: its database is open, or was"
-            " not closed. Name another file, or move that one away"
+            f"{unmerged} exists, and SQLite would apply it to the backup. It belongs to a database "
+            "that is open or was not closed cleanly. Choose another path, or move that file"
         )
 
 
 def check_closed(path: Path) -> None:
-    """Refuse a database whose WAL or journal was not merged. Without it, the database would be old
-    or damaged. SQLite keeps it beside the file itself, not beside a link."""
+    """Reject a database file that has a non-empty WAL or journal.
+
+    Without that file, the database would be out of date or corrupted. If `path` is a symbolic
+    link, SQLite keeps the WAL next to the link's target.
+    """
     if unmerged := _unmerged_file(path.resolve()):
         raise CommandError(
-            f"{path} is in use, or was not closed: {unmerged.name} holds a part of it. Close it, "
-            "or copy it with `sqlite3 FILE '.backup COPY'`, or `raftsql backup`"
+            f"{path} is in use or was not closed cleanly: some of its data is in {unmerged.name}. "
+            "Close the database, or copy it with `sqlite3 FILE '.backup COPY'` or `raftsql backup`"
         )
     with path.open("rb"):
         pass
 
 
 def _unmerged_file(path: Path) -> Path | None:
-    found = (path.with_name(path.name + suffix) for suffix in ("-wal", "-journal"))
-    return next((each for each in found if os.path.exists(each) and each.stat().st_size), None)
+    candidates = (path.with_name(path.name + suffix) for suffix in ("-wal", "-journal"))
+    return next((file for file in candidates if os.path.exists(file) and file.stat().st_size), None)
 
 
-# `.dump`: SQL that creates the database again, read from one snapshot. Row numbers are kept even if
-# no column shows them, because full-text tables refer to them.
+# `.dump` generates SQL that recreates the database from one consistent snapshot. It preserves
+# rowids even if no column exposes them, because full-text tables refer to them.
 
-STATEMENT_ROWS: Final = 200
-"""Rows of one INSERT. Each statement costs a round trip when the dump is read."""
-STATEMENT_CHARACTERS: Final = 1 << 20
-"""Characters after which another INSERT begins; a node takes about four times as many."""
-NODE_CHARACTERS_MAX: Final = 4 << 20
-"""The longest statement that a node accepts."""
+MAX_INSERT_ROWS: Final = 200
+"""Maximum number of rows per INSERT. Loading a dump costs one round trip per statement."""
+INSERT_CHARACTERS: Final = 1 << 20
+"""Target length of an INSERT in characters, which is a quarter of what a node accepts."""
+MAX_STATEMENT_CHARACTERS: Final = 4 << 20
+"""Maximum length of a statement that a node accepts."""
 TRANSACTION_CHARACTERS: Final = 8 << 20
-"""Characters after which another transaction begins."""
+"""Number of characters after which the dump commits and starts a new transaction."""
 _SCHEMA: Final = (
     "SELECT type, name, tbl_name, sql FROM sqlite_schema "
     "WHERE sql IS NOT NULL AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' "
     "AND tbl_name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT IN "
     "(SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow') ORDER BY rowid"
 )
-_WITHOUT_TEXT: Final = re.compile(
+_CONTENTLESS: Final = re.compile(
     r"""\s*CREATE\s+VIRTUAL\b.*\bcontent\s*=\s*(?:''|"")""", re.IGNORECASE | re.DOTALL
 )
-"""A full-text table that keeps an index but not the text."""
+"""Matches a contentless full-text table, which stores an index but not the text."""
 _READ_ONLY: Final = re.compile(
     r"\s*CREATE\s+VIRTUAL\b.*\bUSING\s+(?:fts5vocab|fts4aux|fts3tokenize)\b",
     re.IGNORECASE | re.DOTALL,
 )
-"""A virtual table without rows of its own."""
-_HIDES_ROW_NUMBERS: Final = (
+"""Matches a virtual table that only presents data derived from elsewhere."""
+_HAS_HIDDEN_ROWID: Final = (
     "SELECT NOT wr AND (NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE pk)"
     " OR EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'))"
     " FROM pragma_table_list(?1) WHERE schema = 'main'"
 )
-"""Whether a table has row numbers that are not its primary key."""
+"""A query that returns 1 if a table has rowids that are not its primary key."""
 
 
 def dump(
     connection: Connection, patterns: Sequence[str], warn: Callable[[str], None]
 ) -> Iterator[str]:
-    """Yield the statements that create all tables, or these, with their rows.
+    """Yield SQL that recreates the tables named in `patterns`, or all tables, with their rows.
 
-    `warn` is called for data that the statements can't restore.
+    `warn` is called with a message for any data that the SQL cannot restore.
     """
-    is_own = not connection.in_transaction
-    if is_own:
+    owns_transaction = not connection.in_transaction
+    if owns_transaction:
         connection.execute("BEGIN")
     try:
         entries = connection.execute(_SCHEMA).fetchall()
         if patterns:
-            wanted = {each.casefold() for each in patterns}
+            wanted = {name.casefold() for name in patterns}
             entries = [entry for entry in entries if entry[2].casefold() in wanted]
             if missing := wanted - {entry[2].casefold() for entry in entries}:
-                raise CommandError(f"there is no table {min(missing)}")
+                raise CommandError(f"no such table: {min(missing)}")
         tables = [(name, sql) for kind, name, _, sql in entries if kind == "table"]
         yield "PRAGMA foreign_keys=OFF;\nBEGIN;\n"
         characters = 0
@@ -207,17 +217,17 @@ def dump(
             yield terminated(sql)
             if _READ_ONLY.match(sql):
                 continue
-            if _WITHOUT_TEXT.match(sql):
+            if _CONTENTLESS.match(sql):
                 warn(
-                    f"{table} keeps no text, so the dump makes it empty: fill it again, or take a "
-                    ".backup, which has its index"
+                    f"{table} is a contentless full-text table, so the dump contains none of its "
+                    "rows; repopulate it, or use .backup to keep its index"
                 )
                 continue
             for rows in _rows(connection, table):
-                if len(rows) > NODE_CHARACTERS_MAX:
+                if len(rows) > MAX_STATEMENT_CHARACTERS:
                     warn(
-                        f"{table} has a row that is too long for a statement, so no node can read "
-                        "this dump back: take a .backup"
+                        f"{table} has a row that exceeds the maximum statement length, so this "
+                        "dump cannot be loaded into raftsql; use .backup instead"
                     )
                 characters += len(rows)
                 if characters > TRANSACTION_CHARACTERS:
@@ -229,38 +239,41 @@ def dump(
             yield from (terminated(entry[3]) for entry in entries if entry[0] == kind)
         yield "COMMIT;\nPRAGMA foreign_keys=ON;\n"
     finally:
-        if is_own:
+        if owns_transaction:
             connection.rollback()
 
 
 def _rows(connection: Connection, table: str) -> Iterator[str]:
-    columns, name = [quote_name(each) for each in _columns(connection, table)], quote_name(table)
-    into = f"INSERT INTO {name}({','.join(columns)}) VALUES\n"
-    taken: list[str] = []
+    columns, name = (
+        [quote_name(column) for column in _columns(connection, table)],
+        quote_name(table),
+    )
+    prefix = f"INSERT INTO {name}({','.join(columns)}) VALUES\n"
+    batch: list[str] = []
     characters = 0
     for row in exact_rows(connection.execute, name, columns, OperationalError):
         values = _values(map(literal, row))
-        if len(taken) == STATEMENT_ROWS or (
-            taken and characters + len(values) > STATEMENT_CHARACTERS
+        if len(batch) == MAX_INSERT_ROWS or (
+            batch and characters + len(values) > INSERT_CHARACTERS
         ):
-            yield into + ",\n".join(taken) + ";\n"
-            taken, characters = [], 0
-        taken.append(values)
+            yield prefix + ",\n".join(batch) + ";\n"
+            batch, characters = [], 0
+        batch.append(values)
         characters += len(values)
-    if taken:
-        yield into + ",\n".join(taken) + ";\n"
+    if batch:
+        yield prefix + ",\n".join(batch) + ";\n"
 
 
 def _columns(connection: Connection, table: str) -> list[str]:
-    """Return the columns that can be written, after the row number if no column shows it."""
-    found = connection.execute(
+    """Return the writable columns of a table, preceded by the rowid if no column exposes it."""
+    rows = connection.execute(
         "SELECT name, hidden FROM pragma_table_xinfo(?) ORDER BY cid", (table,)
     ).fetchall()
-    columns = [column for column, hidden in found if not hidden]
-    if connection.execute(_HIDES_ROW_NUMBERS, (table,)).fetchall() != [(1,)]:
+    columns = [column for column, hidden in rows if not hidden]
+    if connection.execute(_HAS_HIDDEN_ROWID, (table,)).fetchall() != [(1,)]:
         return columns
-    taken = {column.lower() for column, _ in found}
-    return [each for each in ("rowid", "_rowid_", "oid") if each not in taken][:1] + columns
+    taken = {column.lower() for column, _ in rows}
+    return [alias for alias in ("rowid", "_rowid_", "oid") if alias not in taken][:1] + columns
 
 
 def _values(literals: Iterable[str]) -> str:
@@ -268,11 +281,11 @@ def _values(literals: Iterable[str]) -> str:
 
 
 def _sequences(connection: Connection, tables: list[str]) -> Iterator[str]:
-    """Yield the counters of AUTOINCREMENT, so that no number is used again."""
-    found = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'")
-    if not found.fetchall():
+    """Yield SQL that restores the AUTOINCREMENT counters, so that no rowid is reused."""
+    cursor = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'")
+    if not cursor.fetchall():
         return
-    for table, number in connection.execute("SELECT name, seq FROM sqlite_sequence").fetchall():
+    for table, sequence in connection.execute("SELECT name, seq FROM sqlite_sequence").fetchall():
         if table in tables:
             yield f"DELETE FROM sqlite_sequence WHERE name = {literal(table)};\n"
-            yield f"INSERT INTO sqlite_sequence(name,seq) VALUES({literal(table)},{number});\n"
+            yield f"INSERT INTO sqlite_sequence(name,seq) VALUES({literal(table)},{sequence});\n"

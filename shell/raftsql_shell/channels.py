@@ -89,7 +89,9 @@ _EXPLANATIONS: Final = {
     "certificate is not yet valid": (
         "the node's certificate is not valid yet: check the clocks of both machines"
     ),
-    "certificate_verify_failed": "sslrootcert has to name the CA of the node's certificate",
+    "certificate_verify_failed": (
+        "cannot verify the node's certificate: set sslrootcert to the CA that signed it"
+    ),
     "hostname verification": (
         "the node's certificate is for other host names: use one of them in the URL, or add this "
         "name to the certificate"
@@ -97,7 +99,7 @@ _EXPLANATIONS: Final = {
     "timed out": "the connection timed out",
     "timeout": "the connection timed out",
 }
-"""Explanations by a fragment of grpcio's error message. The first match is used."""
+"""Maps a fragment of grpcio's error message to an explanation. The first match is used."""
 
 
 def explain_unavailable(details: str, *, tls: bool) -> str:
@@ -114,4 +116,4 @@ def explain_unavailable(details: str, *, tls: bool) -> str:
     # The node accepted the TCP connection, and closed it during the handshake.
     if tls:
         return "if the node requires a client certificate, set sslcert and sslkey in the URL"
-    return "if the node uses TLS, name its CA: ?sslrootcert=FILE"
+    return "if the node uses TLS, add its CA certificate to the URL: ?sslrootcert=FILE"

@@ -1,8 +1,9 @@
-"""Completion of SQL and of commands.
+"""Tab completion for SQL and dot-commands.
 
-SQL is completed by its context. A parenthesis holds the tokens in it, so that a query sees the
-tables of its own parenthesis and of those around it. The columns of a common table expression or of
-a subquery in FROM are taken from its SELECT.
+SQL completion depends on the context of the cursor. The statement is parsed into a tree in which
+each opening parenthesis is the parent of the tokens that it encloses. A query can refer to the
+tables at its own level and at the enclosing levels. The columns of a common table expression (CTE)
+or of a subquery in FROM are inferred from its SELECT list.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from raftsql_shell.statements import quote_name
 if TYPE_CHECKING:
     from raftsql_shell.shell import Session
 
-# The schema. It is read over a connection of its own, so that typing never waits for a statement or
-# a transaction, and read again after a statement that may have changed it.
+# The schema is read over a separate connection, so that typing never waits for a statement or a
+# transaction. It is reloaded after any statement that may have changed it.
 
 READ_SECONDS: Final = 2.0
 COLUMNS: Final = (
@@ -53,7 +54,7 @@ class Schema:
 
 
 class SchemaCache:
-    """The schema, read when it is needed and may have changed."""
+    """A lazily loaded copy of the database schema."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -62,17 +63,17 @@ class SchemaCache:
         self.schema = Schema()
 
     def changed(self) -> None:
-        """Read the schema again at the next use."""
+        """Mark the schema as stale, so that the next use reloads it."""
         self._stale = True
 
     def current(self) -> Schema:
-        """Return the schema, or the last known one if no node answers soon."""
+        """Return the schema. If it cannot be reloaded in time, return the last known schema."""
         with self._lock:
             if self._stale:
                 self._stale = False
                 try:
                     self._read()
-                except Exception:  # Completion works without it.
+                except Exception:  # Keyword completion still works without a schema.
                     self._stale = True
         return self.schema
 
@@ -80,19 +81,20 @@ class SchemaCache:
         from raftsql_driver import OperationalError, connect
 
         options: dict[str, Any] = {"consistency": "stale", "timeout": READ_SECONDS}
+        options["password"] = self._session.address.password or None
         with closing(connect(self._session.url, autocommit=True, **options)) as connection:
             try:
-                found = connection.execute(COLUMNS).fetchall()
+                rows = connection.execute(COLUMNS).fetchall()
             except OperationalError:
-                # If one view can't be read, for example because its table was dropped, SQLite
-                # returns none at all. Then views have no columns.
-                found = connection.execute(COLUMNS_OF_TABLES).fetchall()
-                found += connection.execute(VIEWS).fetchall()
+                # If one view is invalid, for example because its table was dropped, the whole
+                # query fails. In that case, list the views without their columns.
+                rows = connection.execute(COLUMNS_OF_TABLES).fetchall()
+                rows += connection.execute(VIEWS).fetchall()
             functions = [name for (name,) in connection.execute(FUNCTIONS).fetchall()]
         tables: dict[str, list[str]] = {}
-        for table, _, column in found:
+        for table, _, column in rows:
             tables.setdefault(table, []).extend([] if column is None else [column])
-        views = {table for table, kind, _ in found if kind == "view"}
+        views = {table for table, kind, _ in rows if kind == "view"}
         self.schema = Schema(tables, views, sorted(functions))
 
 
@@ -111,15 +113,15 @@ class Expected(Enum):
 
 @dataclass(slots=True, eq=False)
 class Token:
-    """A node of a statement's tree. The root is the statement itself, without a text."""
+    """A node in a statement's token tree. The root represents the statement and has no text."""
 
     text: str = ""
     key: str = ""
-    """The token in capitals if it may be a keyword, or else empty."""
+    """The token in uppercase if it is an unquoted word, otherwise an empty string."""
     start: int = 0
     end: int = 0
     parent: Token | None = None
-    """The parenthesis or statement that it is in."""
+    """The enclosing parenthesis, or the root."""
     children: list[Token] = field(default_factory=list)
 
     def is_keyword(self, *keywords: str) -> bool:
@@ -146,23 +148,23 @@ class Token:
 
 
 class Source(NamedTuple):
-    """A table as a query sees it."""
+    """A table, view, CTE or subquery that a query can refer to."""
 
     name: str
-    """Its alias, or its own name."""
+    """The alias if there is one, otherwise the table name."""
     columns: list[str]
 
 
 class Analysis(NamedTuple):
     expected: Expected
     prefix: str = ""
-    """The beginning of the word at the cursor."""
+    """The part of the current word that precedes the cursor."""
     sources: Sequence[Source] = ()
     ctes: Sequence[str] = ()
 
 
 Tables: TypeAlias = dict[str, list[str]]
-"""The columns of tables and common table expressions by name, in lower case."""
+"""Maps the lowercase name of each table and CTE to its columns."""
 
 _BEFORE_TABLE: Final = ("FROM", "JOIN", "INTO", "UPDATE", "TABLE", "REFERENCES", "VIEW")
 _ENDS_FROM: Final = (
@@ -176,9 +178,9 @@ _BEFORE_COLUMN: Final = (
 )
 
 
-def analyse(text: str, cursor: int, schema: Schema) -> Analysis:
-    found = re.search(r"[^\W\d]\w*\Z", text[:cursor])
-    prefix = found[0] if found else ""
+def analyze(text: str, cursor: int, schema: Schema) -> Analysis:
+    match = re.search(r"[^\W\d]\w*\Z", text[:cursor])
+    prefix = match[0] if match else ""
     tokens = _parsed(text, cursor)
     if any(token.start < cursor <= token.end and token.text[0] == "'" for token in tokens):
         return Analysis(Expected.NOTHING)
@@ -194,37 +196,37 @@ def analyse(text: str, cursor: int, schema: Schema) -> Analysis:
         group = group.parent
     if last.text == ".":
         owner = before[-2].name.casefold()
-        sources = [each for each in sources if each.name.casefold() == owner][:1]
+        sources = [source for source in sources if source.name.casefold() == owner][:1]
         sources = sources or [Source(owner, tables.get(owner, []))]
         expected = Expected.COLUMN_ONLY
     elif expected is Expected.COLUMN_ONLY and scope is not None:
-        listed = scope.preceding[-1]  # INSERT INTO listed(
-        columns = tables.get(listed.name.casefold())
-        sources = [Source(listed.name, columns)] if listed.is_name and columns else sources
+        table = scope.preceding[-1]  # The name before the parenthesis: INSERT INTO table(
+        columns = tables.get(table.name.casefold())
+        sources = [Source(table.name, columns)] if table.is_name and columns else sources
     return Analysis(expected, prefix, sources, ctes)
 
 
 def _parsed(text: str, cursor: int) -> list[Token]:
-    """Return the statement at the cursor, followed by all of its tokens."""
+    """Parse the statement at the cursor, and return its root followed by all of its tokens."""
     group = Token()
-    found = [group]
+    tokens = [group]
     for kind, key, start, end in tokenize(text):
         if kind is SEMICOLON:
             if end > cursor:
                 break
             group = Token()
-            found = [group]
+            tokens = [group]
             continue
-        sign = text[start:end]
-        if sign == ")" and group.parent is not None:
+        lexeme = text[start:end]
+        if lexeme == ")" and group.parent is not None:
             group = group.parent
-        token = Token(sign, key if kind is TokenKind.WORD else "", start, end, group)
-        found.append(token)
-        if sign != ")":
+        token = Token(lexeme, key if kind is TokenKind.WORD else "", start, end, group)
+        tokens.append(token)
+        if lexeme != ")":
             group.children.append(token)
-        if sign == "(":
+        if lexeme == "(":
             group = token
-    return found
+    return tokens
 
 
 def _expected(before: list[Token]) -> Expected:
@@ -239,13 +241,15 @@ def _expected(before: list[Token]) -> Expected:
         return _after_comma(last)
     if last.is_keyword(*_BEFORE_COLUMN) or last.text in tuple("(=<>+-*/|%"):
         return Expected.COLUMN
-    if last.is_keyword("EXISTS", "IF") and any(each.is_keyword("TABLE", "VIEW") for each in before):
+    if last.is_keyword("EXISTS", "IF") and any(
+        token.is_keyword("TABLE", "VIEW") for token in before
+    ):
         return Expected.TABLE
     return Expected.KEYWORD
 
 
 def _opens_columns(group: Token) -> bool:
-    """Whether a parenthesis begins a list of columns, as INSERT INTO t(, ON t( or USING(."""
+    """Return whether a parenthesis opens a column list, as in INSERT INTO t(, ON t( or USING(."""
     match group.preceding[-2:]:
         case [*_, last] if last.is_keyword("USING"):
             return True
@@ -255,7 +259,7 @@ def _opens_columns(group: Token) -> bool:
 
 
 def _after_comma(comma: Token) -> Expected:
-    """In FROM a table follows, in a list of columns a column."""
+    """Return what can follow a comma: a table in a FROM clause, otherwise a column."""
     for token in reversed(comma.preceding):
         if token.is_keyword("FROM", "JOIN"):
             return Expected.TABLE
@@ -266,30 +270,30 @@ def _after_comma(comma: Token) -> Expected:
 
 
 def _ctes(tokens: list[Token], tables: Tables) -> list[str]:
-    """Return the names of the common table expressions in a statement, and add their columns."""
-    found: list[str] = []
+    """Return the names of a statement's CTEs, and add their columns to `tables`."""
+    names: list[str] = []
     for token in tokens:
         if not token.is_keyword("AS") or token.parent is None:
             continue
         before = token.preceding
         after = token.parent.children[len(before) + 1 :]
-        body = [each for each in after[:3] if not each.is_keyword("NOT", "MATERIALIZED")][:1]
+        body = [child for child in after[:3] if not child.is_keyword("NOT", "MATERIALIZED")][:1]
         query = body[0].children if body else []
         if not query or not query[0].is_keyword("SELECT", "VALUES", "WITH"):
             continue
-        listed = before.pop().children if len(before) > 1 and before[-1].text == "(" else []
+        column_list = before.pop().children if len(before) > 1 and before[-1].text == "(" else []
         if before and before[-1].is_name:
-            found.append(before[-1].name)
-            columns = [each.name for each in listed if each.is_name]
-            tables[found[-1].casefold()] = columns or _selected(query, tables)
-    return found
+            names.append(before[-1].name)
+            columns = [child.name for child in column_list if child.is_name]
+            tables[names[-1].casefold()] = columns or _selected(query, tables)
+    return names
 
 
 def _selected(query: list[Token], tables: Tables) -> list[str]:
-    """Return the names of a query's columns, as far as they are known."""
+    """Return the names of a query's result columns, skipping any that cannot be inferred."""
     names: list[str] = []
-    listed = [*dropwhile(lambda token: not token.is_keyword("SELECT"), query)][1:]
-    items = takewhile(lambda token: not token.is_keyword("FROM", *_ENDS_FROM), listed)
+    after_select = [*dropwhile(lambda token: not token.is_keyword("SELECT"), query)][1:]
+    items = takewhile(lambda token: not token.is_keyword("FROM", *_ENDS_FROM), after_select)
     for is_comma, tokens in groupby(items, lambda token: token.text == ","):
         item = list(tokens)
         if item[-1].text == "*":
@@ -303,7 +307,7 @@ def _selected(query: list[Token], tables: Tables) -> list[str]:
 
 def _from(tokens: list[Token], tables: Tables) -> list[Source]:
     """Return the tables that a query names in FROM, JOIN, INTO and UPDATE."""
-    found: list[Source] = []
+    sources: list[Source] = []
     expecting = inside = False
     for position, token in enumerate(tokens, 1):
         if token.is_keyword("FROM", "JOIN", "INTO", "UPDATE"):
@@ -317,10 +321,10 @@ def _from(tokens: list[Token], tables: Tables) -> list[Source]:
             if token.text == "(":
                 name, columns = "", _selected(token.children, tables)
             following = tokens[position : position + 2]
-            alias = [each for each in following if not each.is_keyword("AS")]
-            found.append(Source(alias[0].name if alias and alias[0].is_name else name, columns))
+            alias = [word for word in following if not word.is_keyword("AS")]
+            sources.append(Source(alias[0].name if alias and alias[0].is_name else name, columns))
             expecting = False
-    return found
+    return sources
 
 
 # The completer.
@@ -330,7 +334,7 @@ FREQUENT: Final = (
     *("ORDER", "GROUP", "LIMIT", "JOIN", "LEFT", "INNER", "VALUES", "INTO", "SET", "LIKE"),
     *("DISTINCT", "HAVING", "DESC", "TABLE", "INDEX", "PRIMARY", "KEY", "DEFAULT", "RETURNING"),
 )
-"""Offered before other keywords with the same beginning."""
+"""Common keywords, which are suggested before other keywords with the same prefix."""
 STATEMENTS: Final = (
     *("SELECT", "INSERT", "UPDATE", "DELETE", "WITH", "CREATE", "ALTER", "DROP", "BEGIN"),
     *("COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "EXPLAIN", "PRAGMA", "VALUES", "REPLACE"),
@@ -346,7 +350,10 @@ class ShellCompleter(Completer):
         names: Callable[[], list[str]],
         nodes: Callable[[], list[str]],
     ) -> None:
-        """`names` returns favorites and parameters, `nodes` the numbers of the members."""
+        """Create a completer from functions that return the current candidates.
+
+        `names` returns the names of favorites and parameters. `nodes` returns the member IDs.
+        """
         self._schema = schema
         self._arguments: Final[dict[str, Callable[[], Iterable[str]]]] = {
             "TABLE": lambda: schema().tables,
@@ -357,7 +364,7 @@ class ShellCompleter(Completer):
             "NAME": names,
             "NODE": nodes,
         }
-        """The possible values of a command's argument, by its name in the usage."""
+        """Maps a placeholder in a usage line to a function that returns its possible values."""
 
     def get_completions(
         self, document: Document, complete_event: CompleteEvent
@@ -366,82 +373,83 @@ class ShellCompleter(Completer):
         if before.lstrip().startswith("."):
             yield from self._command(before.lstrip())
         elif before.strip() or complete_event.completion_requested:
-            asked = complete_event.completion_requested
-            yield from self._sql(document.text, document.cursor_position, asked=asked)
+            requested = complete_event.completion_requested
+            yield from self._sql(document.text, document.cursor_position, requested=requested)
 
     def _command(self, line: str) -> Iterator[Completion]:
         name, space, rest = line.partition(" ")
         if not space:
-            for each in commands.registry().values():
-                if each.name.startswith(name):
-                    yield _offer(each.name, len(name), each.summary)
+            for command in commands.registry().values():
+                if command.name.startswith(name):
+                    yield _completion(command.name, len(name), command.summary)
             return
-        found = commands.registry().get(name)
-        if found is None:
+        selected = commands.registry().get(name)
+        if selected is None:
             return
-        kinds = [kind.strip("[].") for kind in found.usage.split()[1:]]
+        kinds = [kind.strip("[].") for kind in selected.usage.split()[1:]]
         if "SQL" in kinds:
             position = kinds.index("SQL")
-            pieces = rest.split(" ", position)
-            if len(pieces) > position:
-                yield from self._sql(pieces[position], len(pieces[position]))
+            parts = rest.split(" ", position)
+            if len(parts) > position:
+                yield from self._sql(parts[position], len(parts[position]))
                 return
-        done = rest.split(" ")
+        arguments = rest.split(" ")
         if kinds:
-            yield from self._argument(kinds[min(len(done), len(kinds)) - 1], done[-1])
+            yield from self._argument(kinds[min(len(arguments), len(kinds)) - 1], arguments[-1])
 
     def _argument(self, kind: str, typed: str) -> Iterator[Completion]:
         if kind == "FILE":
             yield from _files(typed)
             return
         if kind in self._arguments:
-            offers = self._arguments[kind]()
+            candidates = self._arguments[kind]()
         else:
-            offers = [each for each in kind.split("|") if not each.isupper()]
-        for offer in offers:
-            if offer.startswith(typed) or (typed and typed in offer):
-                yield _offer(offer, len(typed), "")
+            candidates = [word for word in kind.split("|") if not word.isupper()]
+        for candidate in candidates:
+            if candidate.startswith(typed) or (typed and typed in candidate):
+                yield _completion(candidate, len(typed), "")
 
-    def _sql(self, text: str, cursor: int, *, asked: bool = True) -> Iterator[Completion]:
+    def _sql(self, text: str, cursor: int, *, requested: bool = True) -> Iterator[Completion]:
         schema = self._schema()
-        found = analyse(text, cursor, schema)
-        length = len(found.prefix)
-        offers: list[tuple[str, str]] = []
-        if found.expected in (Expected.COLUMN, Expected.COLUMN_ONLY):
-            offers += [(column, each.name) for each in found.sources for column in each.columns]
-        if found.expected is Expected.TABLE:
-            offers += [(name, "with") for name in found.ctes]
-            offers += [
+        analysis = analyze(text, cursor, schema)
+        length = len(analysis.prefix)
+        candidates: list[tuple[str, str]] = []
+        if analysis.expected in (Expected.COLUMN, Expected.COLUMN_ONLY):
+            candidates += [
+                (column, source.name) for source in analysis.sources for column in source.columns
+            ]
+        if analysis.expected is Expected.TABLE:
+            candidates += [(name, "with") for name in analysis.ctes]
+            candidates += [
                 (name, "view" if name in schema.views else "table") for name in schema.tables
             ]
-        if found.expected is Expected.COLUMN and length:
-            offers += [(source.name, "table") for source in found.sources if source.name]
-            offers += [(f"{name}(", "function") for name in schema.functions]
-        if found.expected in (Expected.COLUMN, Expected.KEYWORD, Expected.TABLE) and length:
-            offers += [(word, "") for word in _WORDS]
-        if found.expected is Expected.STATEMENT and (length or asked):
-            offers += [(word, "") for word in STATEMENTS]
-        yield from _ranked(offers, found.prefix)
+        if analysis.expected is Expected.COLUMN and length:
+            candidates += [(source.name, "table") for source in analysis.sources if source.name]
+            candidates += [(f"{name}(", "function") for name in schema.functions]
+        if analysis.expected in (Expected.COLUMN, Expected.KEYWORD, Expected.TABLE) and length:
+            candidates += [(word, "") for word in _WORDS]
+        if analysis.expected is Expected.STATEMENT and (length or requested):
+            candidates += [(word, "") for word in STATEMENTS]
+        yield from _ranked(candidates, analysis.prefix)
 
 
-def _ranked(offers: list[tuple[str, str]], prefix: str) -> Iterator[Completion]:
-    """Yield the offers that begin with the typed text, then those that contain it, then those with
-    its letters."""
+def _ranked(candidates: list[tuple[str, str]], prefix: str) -> Iterator[Completion]:
+    """Yield the matching candidates: prefix matches, then substring matches, then fuzzy matches."""
     folded = prefix.casefold()
     lower = bool(prefix) and prefix == prefix.lower()
     ranked = []
-    for order, (text, about) in enumerate(offers):
+    for order, (text, description) in enumerate(candidates):
         rank = _rank(text.casefold(), folded)
         if rank is not None:
-            ranked.append((rank, order, text, about))
+            ranked.append((rank, order, text, description))
     seen = set()
-    for _, _, text, about in sorted(ranked):
-        shown = text.lower() if lower and not about else text
-        if about not in ("", "function"):
+    for _, _, text, description in sorted(ranked):
+        shown = text.lower() if lower and not description else text
+        if description not in ("", "function"):
             shown = quote_name(text)
         if shown not in seen:
             seen.add(shown)
-            yield _offer(shown, len(prefix), about)
+            yield _completion(shown, len(prefix), description)
 
 
 def _rank(text: str, typed: str) -> int | None:
@@ -455,17 +463,17 @@ def _rank(text: str, typed: str) -> int | None:
     return None
 
 
-def _offer(text: str, length: int, about: str) -> Completion:
-    return Completion(text, start_position=-length, display_meta=about)
+def _completion(text: str, length: int, description: str) -> Completion:
+    return Completion(text, start_position=-length, display_meta=description)
 
 
 def _files(typed: str) -> Iterator[Completion]:
-    folder, _, start = typed.rpartition("/")
+    directory, _, start = typed.rpartition("/")
     try:
-        path = expand_path(f"{folder}/" if folder or typed.startswith("/") else ".")
-        found = sorted(os.scandir(path), key=lambda each: each.name)
+        path = expand_path(f"{directory}/" if directory or typed.startswith("/") else ".")
+        entries = sorted(os.scandir(path), key=lambda entry: entry.name)
     except OSError:
         return
-    for entry in found[:1000]:
+    for entry in entries[:1000]:
         if entry.name.startswith(start) and (start.startswith(".") or entry.name[0] != "."):
-            yield _offer(entry.name + ("/" if entry.is_dir() else ""), len(start), "")
+            yield _completion(entry.name + ("/" if entry.is_dir() else ""), len(start), "")

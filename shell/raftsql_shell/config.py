@@ -1,6 +1,7 @@
-"""The user's settings for the prompt, in `raftsql/shell.toml` of the configuration folder.
+"""The user's prompt settings and saved statements, stored in `$XDG_CONFIG_HOME/raftsql`.
 
-Scripts don't read them, so that a script works the same for every user. Favorites work in both.
+Scripts ignore the settings in `shell.toml`, so that a script behaves the same for every user.
+Favorites are available both at the prompt and in scripts.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from raftsql_shell.output import CommandError, did_you_mean
 
 @dataclass(slots=True)
 class Config:
-    """The settings with their defaults; docs/guides/shell.md describes each."""
+    """The settings and their defaults, as documented in docs/reference/shell.md."""
 
     mode: str = "box"
     null: str | None = None
@@ -25,35 +26,35 @@ class Config:
     timer: bool = True
     bail: bool = False
     keys: str = "emacs"
-    """`emacs` or `vi`."""
+    """The key bindings: `emacs` or `vi`."""
     style: str = "default"
-    """A style of Pygments."""
+    """The name of the Pygments style for syntax highlighting."""
     suggest: bool = True
-    """Suggest the rest of a line from history, in grey."""
+    """Whether to suggest the rest of the line from the history."""
     complete_while_typing: bool = True
     pager: str = ""
-    """A program; empty: $PAGER, else less. `off`: none."""
+    """The pager command, or `off`. The default is $PAGER, or less if $PAGER is not set."""
     history: str = ""
-    """A file; empty: in the folder for state. `off`: none."""
+    """The history file, or `off`. The default is `$XDG_STATE_HOME/raftsql/history`."""
     toolbar: bool = True
 
 
-_ONE_OF = {"mode": MODES, "keys": ("emacs", "vi")}
+_CHOICES = {"mode": MODES, "keys": ("emacs", "vi")}
 
 
-def config_folder() -> Path:
+def config_directory() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "raftsql"
 
 
-def state_folder() -> Path:
+def state_directory() -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "raftsql"
 
 
 def load(path: str | None = None) -> Config:
-    """Read the settings. The default file need not exist."""
-    file = Path(path).expanduser() if path else config_folder() / "shell.toml"
+    """Read the settings from `path`, or from the default file if that exists."""
+    file = Path(path).expanduser() if path else config_directory() / "shell.toml"
     try:
-        given = tomllib.loads(file.read_text(encoding="utf-8"))
+        settings = tomllib.loads(file.read_text(encoding="utf-8"))
     except FileNotFoundError:
         if path:
             raise CommandError(f"{file}: no such file") from None
@@ -61,32 +62,32 @@ def load(path: str | None = None) -> Config:
     except (OSError, ValueError) as error:
         raise CommandError(f"{file}: {error}") from error
     config = Config()
-    known = {each.name: type(getattr(config, each.name)) for each in fields(config)}
-    for name, value in given.items():
+    known = {setting.name: type(getattr(config, setting.name)) for setting in fields(config)}
+    for name, value in settings.items():
         if name not in known:
-            hint = did_you_mean(name, known, "there are " + ", ".join(known))
-            raise CommandError(f"{file}: there is no setting {name}; {hint}")
-        wanted = str if name == "null" else known[name]
-        if type(value) is not wanted:
-            raise CommandError(f"{file}: {name} is a {wanted.__name__}, not {value!r}")
-        if name in _ONE_OF and value not in _ONE_OF[name]:
-            raise CommandError(f"{file}: {name} is one of {', '.join(_ONE_OF[name])}")
+            hint = did_you_mean(name, known, "expected one of " + ", ".join(known))
+            raise CommandError(f"{file}: unknown setting: {name}; {hint}")
+        expected = str if name == "null" else known[name]
+        if type(value) is not expected:
+            raise CommandError(f"{file}: {name} must be of type {expected.__name__}, not {value!r}")
+        if name in _CHOICES and value not in _CHOICES[name]:
+            raise CommandError(f"{file}: {name} must be one of {', '.join(_CHOICES[name])}")
         setattr(config, name, value)
     return config
 
 
 def favorites() -> dict[str, str]:
     try:
-        found = tomllib.loads(_favorites_file().read_text(encoding="utf-8"))
+        saved = tomllib.loads(_favorites_file().read_text(encoding="utf-8"))
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
         raise CommandError(f"{_favorites_file()}: {error}") from error
-    return {name: text for name, text in found.items() if isinstance(text, str)}
+    return {name: text for name, text in saved.items() if isinstance(text, str)}
 
 
 def save_favorites(saved: dict[str, str]) -> None:
-    """Write all favorites; a crash leaves the old file or the new one."""
+    """Replace the favorites file atomically."""
     file = _favorites_file()
     lines = [f"{_as_toml(name)} = {_as_toml(text)}\n" for name, text in sorted(saved.items())]
     try:
@@ -99,9 +100,9 @@ def save_favorites(saved: dict[str, str]) -> None:
 
 
 def _as_toml(text: str) -> str:
-    """Return a TOML string: as in JSON, but without surrogates and with DEL escaped."""
+    """Quote a string for TOML. Unlike JSON, TOML forbids surrogate escapes and a raw DEL."""
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def _favorites_file() -> Path:
-    return config_folder() / "favorites.toml"
+    return config_directory() / "favorites.toml"

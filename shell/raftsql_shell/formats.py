@@ -1,7 +1,7 @@
-"""Formats for results, from `box` to `jsonl`.
+"""Output formats for query results, such as `box`, `csv` and `jsonl`.
 
-A format is a generator: it takes a result in batches of rows and yields pieces of text. It never
-holds more than a bounded number of rows, so results of any length can be written.
+Each format is a generator that consumes batches of rows and yields chunks of text. It buffers only
+a limited number of rows, so it can stream a result of any size.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ Batches: TypeAlias = Iterator[list[Row]]
 
 @dataclass(slots=True)
 class DisplayOptions:
-    """What `.mode`, `.headers`, `.nullvalue` and `.width` change."""
+    """The output settings, controlled by `.mode`, `.headers`, `.nullvalue` and `.width`."""
 
     mode: str = "box"
     headers: bool = True
     null: str | None = None
-    """The text for NULL; None: the usual one of the format."""
+    """The text that represents NULL, or None for the format's default."""
     widths: tuple[int, ...] = ()
-    """The largest width of each column, the last one for all that follow; 0: no limit."""
+    """Maximum width of each column, or 0 for no limit. The last value applies to the rest."""
     table: str = "table"
     """The table named in the statements of the `insert` format."""
     screen: int = 0
-    """The width of the terminal, which turns wider rows vertical; 0: no terminal."""
+    """The terminal width, or 0 without a terminal. Wider tables are displayed vertically."""
 
     def width(self, number: int) -> int:
-        """Return the limit of a column, counted from 0."""
+        """Return the maximum width of the column with this zero-based index."""
         if not self.widths:
             return 0
         return self.widths[min(number, len(self.widths) - 1)]
@@ -47,7 +47,7 @@ def formatted(columns: Sequence[str], batches: Batches, options: DisplayOptions)
     return FORMATS[options.mode][0](columns, batches, options)
 
 
-# Values as text for a terminal: one line, no control characters, measured in terminal cells.
+# Conversion of values to text that is safe to print. Widths are measured in terminal cells.
 
 _VISIBLE: Final = {
     **{code: 0x2400 + code for code in range(32)},
@@ -55,13 +55,13 @@ _VISIBLE: Final = {
     **dict.fromkeys(range(128, 160), 65533),
     **dict.fromkeys((8232, 8233, *range(8234, 8239), *range(8294, 8298)), 65533),
 }
-"""Control characters move the cursor or program the terminal, so their symbols are shown. Marks
-that change the direction of writing would disorder the cells of a row."""
+"""Maps unsafe characters to visible symbols. Control characters could move the cursor or
+reconfigure the terminal, and bidirectional marks could reorder the cells of a row."""
 _VISIBLE_LINES: Final = {code: point for code, point in _VISIBLE.items() if code not in (9, 10)}
 
 
-def text_of(value: Any, null: str) -> str:
-    """Return a value on one line."""
+def format_value(value: Any, null: str) -> str:
+    """Format a value as a single line of printable text."""
     if value is None:
         return null
     if isinstance(value, str):
@@ -73,21 +73,21 @@ def text_of(value: Any, null: str) -> str:
     return str(value)
 
 
-def lines_of(value: Any, null: str) -> str:
-    """Return a value with its newlines, but without other control characters."""
+def format_multiline(value: Any, null: str) -> str:
+    """Format a value as printable text, preserving newlines and tabs."""
     if isinstance(value, str):
         return value.translate(_VISIBLE_LINES)
-    return text_of(value, null)
+    return format_value(value, null)
 
 
 def format_float(value: float) -> str:
-    """Return a float as SQLite writes it: infinities are Inf and -Inf."""
+    """Format a float, spelling the infinities Inf and -Inf as SQLite does."""
     text = repr(value)
     return text.replace("inf", "Inf") if "inf" in text else text
 
 
-def texts(values: Sequence[Any], null: str) -> list[str]:
-    """Return the values of a column as text, with a fast path for columns of one simple type."""
+def format_column(values: Sequence[Any], null: str) -> list[str]:
+    """Format the values of a column, with a fast path for integers and printable ASCII."""
     kinds = set(map(type, values))
     if kinds == {int}:
         return list(map(str, values))
@@ -95,11 +95,11 @@ def texts(values: Sequence[Any], null: str) -> list[str]:
         joined = "".join(values)
         if joined.isascii() and joined.isprintable():
             return list(values)
-    return [text_of(value, null) for value in values]
+    return [format_value(value, null) for value in values]
 
 
-def width_of(text: str) -> int:
-    """Return the number of terminal cells that a text takes."""
+def display_width(text: str) -> int:
+    """Return the number of terminal cells that a string occupies."""
     if text.isascii():
         return len(text)
     from wcwidth import wcswidth
@@ -108,37 +108,40 @@ def width_of(text: str) -> int:
     return width if width >= 0 else len(text)
 
 
-def widths_of(column: Sequence[str]) -> list[int]:
+def display_widths(column: Sequence[str]) -> list[int]:
     if "".join(column).isascii():
         return list(map(len, column))
-    return [width_of(text) for text in column]
+    return [display_width(text) for text in column]
 
 
-def cut(text: str, width: int) -> str:
-    """Shorten a text to a width, with an ellipsis; 0 is no limit."""
-    if not width or width_of(text) <= width:
+def truncate(text: str, width: int) -> str:
+    """Truncate a string to `width` cells, ending with an ellipsis. 0 means no limit."""
+    if not width or display_width(text) <= width:
         return text
     if text.isascii():
         return text[: width - 1] + "…"
-    taken, used = [], 0
-    for letter in text:
-        used += max(0, width_of(letter))
+    kept, used = [], 0
+    for character in text:
+        used += max(0, display_width(character))
         if used > width - 1:
             break
-        taken.append(letter)
-    return "".join(taken) + "…"
+        kept.append(character)
+    return "".join(kept) + "…"
 
 
-# box, table, column, markdown. The first rows decide the widths of the columns; a longer value that
-# comes later makes its line longer. Columns are formatted as a whole, which is fast in Python.
+# box, table, column and markdown. Column widths are computed from the first rows, so a longer value
+# in a later row overflows its column. Values are formatted column by column, which is faster.
 
 SAMPLE_ROWS: Final = 10_000
-"""Rows that are read before the first is written; bounds memory and the wait."""
+"""Number of rows that are buffered to compute the column widths."""
 
 
 @dataclass(frozen=True, slots=True)
 class Border:
-    """The signs around cells. A rule is its left end, its line, its crossing and its right end."""
+    """The characters that frame a table.
+
+    A horizontal rule is a tuple of its left end, line, crossing and right end.
+    """
 
     left: str
     between: str
@@ -159,7 +162,7 @@ MARKDOWN: Final = Border("| ", " | ", " |", None, ("|-", "-", "-|-", "-|"), None
 
 
 def _markdown(columns: Sequence[str], batches: Batches, options: DisplayOptions) -> Iterator[str]:
-    """Write a table for Markdown, which always has a header line."""
+    """Format a Markdown table. The header is always included, because Markdown requires it."""
     escaped = (
         [tuple(v.replace("|", "\\|") if isinstance(v, str) else v for v in row) for row in batch]
         for batch in batches
@@ -177,25 +180,25 @@ def _grid(
         if len(sample) >= SAMPLE_ROWS:
             break
     null = "NULL" if options.null is None else options.null
-    names = [cut(text_of(name, ""), options.width(k)) for k, name in enumerate(columns)]
-    shown = _columns(sample, len(columns), null, options)
-    name_widths = [width_of(name) if options.headers else 0 for name in names]
+    names = [truncate(format_value(name, ""), options.width(k)) for k, name in enumerate(columns)]
+    cells = _columns(sample, len(columns), null, options)
+    name_widths = [display_width(name) if options.headers else 0 for name in names]
     widths = [
-        max(width, 1, max(widths_of(column), default=0))
-        for width, column in zip(name_widths, shown, strict=True)
+        max(width, 1, max(display_widths(column), default=0))
+        for width, column in zip(name_widths, cells, strict=True)
     ]
     total = sum(widths) + len(border.between) * (len(widths) - 1)
     if options.screen and total + len(border.left) + len(border.right) > options.screen:
         yield from _vertical(columns, chain([sample], batches), options, numbered=True)
         return
     kinds = [{type(row[k]) for row in sample} - {type(None)} for k in range(len(columns))]
-    right = [bool(each) and each <= {int, float} for each in kinds]
+    right = [bool(types) and types <= {int, float} for types in kinds]
     yield _rule(border.top, widths)
     if options.headers:
         yield _lines([[name] for name in names], widths, right, border)
         yield _rule(border.middle, widths)
     if sample:
-        yield _lines(shown, widths, right, border)
+        yield _lines(cells, widths, right, border)
     for batch in batches:
         yield _lines(_columns(batch, len(columns), null, options), widths, right, border)
     yield _rule(border.bottom, widths)
@@ -204,23 +207,25 @@ def _grid(
 def _columns(rows: list[Row], count: int, null: str, options: DisplayOptions) -> list[list[str]]:
     if not rows:
         return [[] for _ in range(count)]
-    shown = [texts(column, null) for column in zip(*rows, strict=True)]
+    cells = [format_column(column, null) for column in zip(*rows, strict=True)]
     if options.widths:
-        shown = [[cut(text, options.width(k)) for text in each] for k, each in enumerate(shown)]
-    return shown
+        cells = [
+            [truncate(text, options.width(k)) for text in column] for k, column in enumerate(cells)
+        ]
+    return cells
 
 
-def _rule(signs: tuple[str, str, str, str] | None, widths: list[int]) -> str:
-    if signs is None:
+def _rule(characters: tuple[str, str, str, str] | None, widths: list[int]) -> str:
+    if characters is None:
         return ""
-    left, line, cross, right = signs
+    left, line, cross, right = characters
     return left + cross.join(line * width for width in widths) + right + "\n"
 
 
-def _lines(shown: list[list[str]], widths: list[int], right: list[bool], border: Border) -> str:
+def _lines(cells: list[list[str]], widths: list[int], right: list[bool], border: Border) -> str:
     padded = [
-        _padded(column, width, to_the_right=number)
-        for column, width, number in zip(shown, widths, right, strict=True)
+        _padded(column, width, align_right=align_right)
+        for column, width, align_right in zip(cells, widths, right, strict=True)
     ]
     end = f"{border.right}\n{border.left}"
     lines = map(border.between.join, zip(*padded, strict=True))
@@ -229,33 +234,40 @@ def _lines(shown: list[list[str]], widths: list[int], right: list[bool], border:
     return border.left + end.join(lines) + border.right + "\n"
 
 
-def _padded(column: list[str], width: int, *, to_the_right: bool) -> list[str]:
-    pad = str.rjust if to_the_right else str.ljust
+def _padded(column: list[str], width: int, *, align_right: bool) -> list[str]:
+    pad = str.rjust if align_right else str.ljust
     if "".join(column).isascii():
         return [pad(text, width) for text in column]
-    return [pad(text, width + len(text) - width_of(text)) for text in column]
+    return [pad(text, width + len(text) - display_width(text)) for text in column]
 
 
-# vertical and line: a line for each value.
+# vertical and line: one line per value.
 
 
 def _vertical(
     columns: Sequence[str], batches: Batches, options: DisplayOptions, *, numbered: bool
 ) -> Iterator[str]:
-    """Write each row under its number, or separated by an empty line, as the sqlite3 shell does."""
-    least, sign = (0, ": ") if numbered else (5, " = ")
+    """Format one value per line. Rows are either numbered or separated by a blank line."""
+    min_width, separator = (0, ": ") if numbered else (5, " = ")
     null = "NULL" if options.null is None else options.null
-    width, number = max([least, *map(width_of, columns)]), 0
+    width, number = max([min_width, *map(display_width, columns)]), 0
     for batch in batches:
-        pieces = []
+        parts = []
         for row in batch:
             number += 1
-            pieces.append(_headline(number, options.screen) if numbered else "\n" * (number > 1))
+            parts.append(_headline(number, options.screen) if numbered else "\n" * (number > 1))
             for position, (name, value) in enumerate(zip(columns, row, strict=True)):
-                text, shown = cut(lines_of(value, null), options.width(position)), text_of(name, "")
-                head = " " * (width - width_of(shown)) + shown + sign if options.headers else ""
-                pieces.append(head + text.replace("\n", "\n" + " " * width_of(head)) + "\n")
-        yield "".join(pieces)
+                text, label = (
+                    truncate(format_multiline(value, null), options.width(position)),
+                    format_value(name, ""),
+                )
+                head = (
+                    " " * (width - display_width(label)) + label + separator
+                    if options.headers
+                    else ""
+                )
+                parts.append(head + text.replace("\n", "\n" + " " * display_width(head)) + "\n")
+        yield "".join(parts)
 
 
 def _headline(number: int, screen: int) -> str:
@@ -263,9 +275,9 @@ def _headline(number: int, screen: int) -> str:
     return f"{stars} {number}. row {stars}\n"
 
 
-# csv and tsv: for programs. In csv, NULL is an empty field and an empty text is `""`. Most batches
-# have no value that needs quotes. They are encoded as JSON, from which brackets and quotes are then
-# removed: that takes a tenth of the time of a loop over the values.
+# csv and tsv. In csv, NULL is an empty field and the empty string is `""`. Most batches contain no
+# value that needs quoting. Such a batch is encoded as JSON, and the brackets and quotes are then
+# removed, which is ten times faster than a loop over the values.
 
 _PLAIN: Final = {int, float, str}
 _INFINITY: Final = float("inf")
@@ -278,28 +290,28 @@ _encode_lines: Final = msgspec.json.Encoder().encode_lines
 
 
 def _separated(
-    columns: Sequence[str], batches: Batches, options: DisplayOptions, *, sign: str
+    columns: Sequence[str], batches: Batches, options: DisplayOptions, *, separator: str
 ) -> Iterator[str]:
-    r"""Write csv as RFC 4180 defines it, or tab-separated values: without quotes, NULL as \N."""
-    is_csv = sign == ","
+    r"""Format RFC 4180 CSV, or tab-separated values with backslash escapes and \N for NULL."""
+    is_csv = separator == ","
     cell, null = (_field, "") if is_csv else (_cell, "\\N")
     null = null if options.null is None else options.null
     has_quotes = is_csv and null != ""
     if options.headers:
-        yield sign.join([cell(name, null) for name in columns]) + "\n"
+        yield separator.join([cell(name, null) for name in columns]) + "\n"
     for batch in batches:
         text = None if has_quotes else _without_quotes(batch, "" if is_csv else None)
         if text is None:
-            lines = [sign.join([cell(value, null) for value in row]) for row in batch]
+            lines = [separator.join([cell(value, null) for value in row]) for row in batch]
             yield "".join([f"{line}\n" for line in lines])
         else:
-            yield text.replace(",", sign)
+            yield text.replace(",", separator)
 
 
 def _without_quotes(batch: list[Row], null: str | None) -> str | None:
-    """Return rows with commas between their values, or None if a value needs more than that.
+    """Format a batch as comma-separated lines, or return None if any value needs escaping.
 
-    `null` is the text for NULL; if it is None, a NULL needs more.
+    `null` is the text for NULL. If `null` is None, a batch that contains a NULL returns None.
     """
     columns: list[Sequence[Any]] = list(zip(*batch, strict=True))
     nulls = False
@@ -318,11 +330,11 @@ def _without_quotes(batch: list[Row], null: str | None) -> str | None:
 
 
 def _is_plain(column: Sequence[Any], kinds: set[type]) -> bool:
-    """Whether all values of a column look the same in JSON and here, except for quotes."""
+    """Return whether every value in a column has the same form in JSON, apart from quotes."""
     if not kinds <= _PLAIN:
         return False
     if str in kinds:
-        texts = column if len(kinds) == 1 else [each for each in column if type(each) is str]
+        texts = column if len(kinds) == 1 else [value for value in column if type(value) is str]
         if "" in column or _SPECIAL.search("".join(texts)):
             return False
     return float not in kinds or not (_INFINITY in column or -_INFINITY in column)
@@ -352,21 +364,21 @@ def _other(value: Any) -> str:
     return _encode(value).decode()
 
 
-# json and jsonl: an object for each row. Blobs are hexadecimal; an infinity is 9.0e999, which JSON
-# allows and readers turn into an infinity again.
+# json and jsonl: one object per row. Blobs are encoded in hexadecimal. Infinity is written as
+# 9.0e999, which is valid JSON and which parsers convert back to infinity.
 
 _RAW_INFINITY: Final = {_INFINITY: msgspec.Raw(b"9.0e999"), -_INFINITY: msgspec.Raw(b"-9.0e999")}
 _JSON_TYPES: Final = {int, float, str, type(None)}
 _JSON_ESCAPED: Final = re.compile(r'["\\\x00-\x1f]')
-"""Characters that JSON escapes in a name: a column without AS is named by its expression."""
+"""Characters that JSON escapes. They can occur in the name of a column that has no alias."""
 
 
 def _json(columns: Sequence[str], batches: Batches, options: DisplayOptions) -> Iterator[str]:
-    """Write one array, with each object on a line of its own."""
+    """Format a single JSON array, with one object per line."""
     start = "["
     encoded = _encoder(columns)
     for batch in batches:
-        # Newlines in texts are escaped, so every newline here ends an object.
+        # Newlines inside strings are escaped, so every remaining newline ends an object.
         yield start + encoded(batch)[:-1].replace("\n", ",\n")
         start = ",\n"
     yield "[]\n" if start == "[" else "]\n"
@@ -377,7 +389,7 @@ def _jsonl(columns: Sequence[str], batches: Batches, options: DisplayOptions) ->
 
 
 def _encoder(columns: Sequence[str]) -> Callable[[list[Row]], str]:
-    make = _maker(_unique(columns))
+    make = _row_factory(_unique(columns))
 
     def encoded(batch: list[Row]) -> str:
         plain = all(map(_is_json, zip(*batch, strict=True)))
@@ -387,10 +399,10 @@ def _encoder(columns: Sequence[str]) -> Callable[[list[Row]], str]:
     return encoded
 
 
-def _maker(names: list[str]) -> Callable[..., Any]:
-    """Return a function that makes an object of a row's values.
+def _row_factory(names: list[str]) -> Callable[..., Any]:
+    """Return a function that builds a JSON-encodable object from the values of a row.
 
-    A struct is encoded faster than a dict, but its names may have nothing that JSON escapes.
+    A struct encodes faster than a dict, but its field names cannot contain escaped characters.
     """
     if any(map(_JSON_ESCAPED.search, names)):
         return lambda *row: dict(zip(names, row, strict=True))
@@ -414,7 +426,7 @@ def _json_value(value: Any) -> Any:
 
 
 def _unique(columns: Sequence[str]) -> list[str]:
-    """Number names that repeat (`a`, `a_2`): an object can't have one twice."""
+    """Make duplicate column names unique (`a`, `a_2`), so that they can be JSON keys."""
     names: list[str] = []
     for column in columns:
         name, number = column, 2
@@ -435,7 +447,7 @@ def _quote(columns: Sequence[str], batches: Batches, options: DisplayOptions) ->
 
 
 def _insert(columns: Sequence[str], batches: Batches, options: DisplayOptions) -> Iterator[str]:
-    names = f"({','.join(quote_name(each) for each in columns)})" if options.headers else ""
+    names = f"({','.join(quote_name(name) for name in columns)})" if options.headers else ""
     start = f"INSERT INTO {quote_name(options.table)}{names} VALUES("
     between = f");\n{start}"
     for batch in batches:
@@ -443,7 +455,7 @@ def _insert(columns: Sequence[str], batches: Batches, options: DisplayOptions) -
 
 
 def _literals(batch: list[Row]) -> Iterator[str]:
-    """Return rows with commas between their values; formatted by column, which is faster."""
+    """Format each row as comma-separated SQL literals, working column by column for speed."""
     return map(",".join, zip(*map(_literal_column, zip(*batch, strict=True)), strict=True))
 
 
@@ -463,23 +475,20 @@ def _literal_column(values: Sequence[Any]) -> list[str]:
 Format: TypeAlias = Callable[[Sequence[str], Batches, DisplayOptions], Iterator[str]]
 
 FORMATS: Final[dict[str, tuple[Format, str]]] = {
-    "box": (partial(_grid, border=BOX), "a table with lines between the columns"),
-    "table": (partial(_grid, border=TABLE), "the same in ASCII"),
-    "column": (partial(_grid, border=COLUMN), "columns under their names, no lines between them"),
-    "markdown": (_markdown, "a table for a Markdown text"),
-    "csv": (partial(_separated, sign=","), "comma-separated values, quoted where needed"),
-    "tsv": (
-        partial(_separated, sign="\t"),
-        r"tab-separated values; \t, \n and \\ stand for tab, newline and backslash",
-    ),
-    "quote": (_quote, "SQL literals, separated by commas"),
+    "box": (partial(_grid, border=BOX), "Table with Unicode borders"),
+    "table": (partial(_grid, border=TABLE), "Table with ASCII borders"),
+    "column": (partial(_grid, border=COLUMN), "Aligned columns without borders"),
+    "markdown": (_markdown, "Markdown table"),
+    "csv": (partial(_separated, separator=","), "Comma-separated values (RFC 4180)"),
+    "tsv": (partial(_separated, separator="\t"), "Tab-separated values with backslash escapes"),
+    "quote": (_quote, "Comma-separated SQL literals"),
     "insert": (_insert, "INSERT statements"),
-    "json": (_json, "one JSON array of objects"),
-    "jsonl": (_jsonl, "a JSON object for each line"),
-    "vertical": (partial(_vertical, numbered=True), "a line for each value, rows numbered"),
+    "json": (_json, "JSON array of objects"),
+    "jsonl": (_jsonl, "One JSON object per line"),
+    "vertical": (partial(_vertical, numbered=True), "One line per value, with numbered rows"),
     "line": (
         partial(_vertical, numbered=False),
-        "a line for each value, rows separated by an empty line",
+        "One line per value, with a blank line between rows",
     ),
 }
 MODES: Final = tuple(FORMATS)

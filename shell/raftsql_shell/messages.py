@@ -27,7 +27,7 @@ def _field(message: Message, field: Any) -> Any:
         value_field = field.message_type.fields_by_name["value"]
         return {key: _value(value_field, value[key]) for key in sorted(value)}
     if field.is_repeated:
-        return [_value(field, each) for each in value]
+        return [_value(field, item) for item in value]
     if field.has_presence and not message.HasField(field.name):
         return None
     return _value(field, value)

@@ -1,6 +1,7 @@
-"""The targets of results (standard output, a pager, a file, a program), and error messages.
+"""Shell output: redirection, paging, progress display and error formatting.
 
-If the reader of a result closes its pipe early, that ends the result and is no error.
+Results go to standard output, a pager, a file or another program. If the reader closes its pipe
+early, as `head` does, the shell stops fetching the result and reports no error.
 """
 
 from __future__ import annotations
@@ -18,35 +19,35 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, Final
 
-from raftsql_common.tokens import TokenKind, ascii_capitals, tokenize
+from raftsql_common.tokens import TokenKind, ascii_upper, tokenize
 from raftsql_driver.errors import Error
-from raftsql_shell.formats import width_of
+from raftsql_shell.formats import display_width
 
 _INTERRUPTED: Final = (-signal.SIGINT, 128 + signal.SIGINT)
 
 
 class CommandError(Exception):
-    """A command failed. The message is for the user, and says what to do."""
+    """A command failed. The message is shown to the user, so it should suggest a fix."""
 
 
 class OutputClosed(Exception):
-    """The reader of standard output is gone, so the program can end."""
+    """The reader closed standard output, so the shell should exit."""
 
 
 def reason(error: Exception) -> str:
-    """Return an error's text; that of a file's error begins with the file."""
+    """Return an exception's message, prefixed with the file name for a file error."""
     if isinstance(error, OSError) and error.filename is not None and error.strerror:
         return f"{error.filename}: {error.strerror}"
     return str(error)
 
 
 def expand_path(text: str) -> Path:
-    """Return a typed path. An unknown user's home stays as it is; `Path.expanduser` would raise."""
+    """Expand `~` in a path. Unlike `Path.expanduser`, leave an unknown user's `~name` as is."""
     return Path(os.path.expanduser(text))
 
 
 class Output:
-    """Standard output, unless `.output` or `.once` named another target."""
+    """The destination of results: standard output, unless `.output` or `.once` redirects it."""
 
     def __init__(self, stream: IO[str] | None = None) -> None:
         self._standard = stream or sys.stdout
@@ -54,18 +55,19 @@ class Output:
         self._program: subprocess.Popen[str] | None = None
         self._once = False
         self._wrote = False
-        """The current statement or command has written something."""
+        """Whether the current statement or command has produced any output."""
         self.report: Callable[[str], None] = lambda text: print(text, file=sys.stderr)
-        """Reports a failed program. The script goes on: `grep` fails without a match."""
+        """Reports a program's nonzero exit code. This doesn't stop a script, because programs such
+        as `grep` also exit with 1 in normal use."""
         self.pager = ""
-        """The program for results longer than the screen; empty: none."""
+        """The command line of the pager, or an empty string to disable paging."""
 
     @property
     def redirected(self) -> bool:
         return self._target is not None
 
     def redirect(self, target: str, *, once: bool = False) -> None:
-        """Write to a file, or to a program if the target begins with `|`."""
+        """Redirect output to a file, or to a program if `target` starts with `|`."""
         self.restore()
         if target.startswith("|"):
             self._program = subprocess.Popen(
@@ -77,30 +79,31 @@ class Output:
         self._once = once
 
     def restore(self) -> None:
-        """Write to standard output again.
+        """End the redirection, and wait for the program that received the output, if any.
 
-        While this waits for a program, Ctrl-C goes to that program. If it ends the program, it
-        ends the command too.
+        During the wait, Ctrl-C goes to that program. If the signal terminates the program, this
+        method raises KeyboardInterrupt.
         """
         target, self._target = self._target, None
         program, self._program = self._program, None
         self._once = False
         with interrupts_ignored() if program is not None else nullcontext():
             if target is not None:
-                with suppress(OSError):  # The error was reported when it was written.
+                with suppress(OSError):  # `write` has already reported the error.
                     target.close()
             code = program.wait() if program is not None else 0
         if code in _INTERRUPTED:
             raise KeyboardInterrupt
         if code:
-            self.report(f"error: the program ended with code {code}: the result may be lost")
+            self.report(
+                f"error: the output program exited with code {code}; the result may be lost"
+            )
 
     @contextmanager
     def one_result(self) -> Iterator[None]:
-        """Surround everything that one statement or command writes.
+        """Wrap one statement or command, and end a `.once` redirection after it.
 
-        `.once` waits for output: a command that writes nothing, as `.mode csv`, leaves it waiting
-        unless it fails.
+        A command that succeeds without output, such as `.mode csv`, leaves `.once` in effect.
         """
         once, self._wrote, failed = self._once, False, True
         try:
@@ -110,44 +113,44 @@ class Output:
             if once and self._once and (self._wrote or failed):
                 self.restore()
 
-    def write(self, pieces: Iterable[str]) -> None:
-        """Write pieces as they come until they end or the reader leaves, then close their
-        generator."""
+    def write(self, chunks: Iterable[str]) -> None:
+        """Stream chunks of text to the destination, stopping early if the reader closes the
+        pipe."""
         self._wrote = True
         try:
-            self._write(pieces)
+            self._write(chunks)
         finally:
-            if isinstance(pieces, Generator):
-                pieces.close()  # Now, so that a dump ends its transaction.
+            if isinstance(chunks, Generator):
+                chunks.close()  # Close it immediately, so that a dump ends its transaction.
 
-    def _write(self, pieces: Iterable[str]) -> None:
+    def _write(self, chunks: Iterable[str]) -> None:
         if self._target is None and self.pager:
-            write_paged(pieces, self.pager)
+            write_paged(chunks, self.pager)
             return
         stream = self._target or self._standard
         try:
-            for piece in pieces:
-                stream.write(piece)
+            for chunk in chunks:
+                stream.write(chunk)
             stream.flush()
         except BrokenPipeError:
             if self._target is None:
                 raise OutputClosed from None
             self.restore()
         except Error:
-            raise  # The driver's timeout is an OSError too.
+            raise  # The driver's timeout error is also an OSError.
         except OSError as error:
             self.restore()
-            raise CommandError(f"can't write the result: {error.strerror}") from error
+            raise CommandError(f"cannot write the result: {error.strerror}") from error
 
     def flush(self) -> None:
-        """Make sure that the result appears before a message that follows it."""
+        """Flush the output, so that it appears before any message that follows."""
         with suppress(OSError):
             (self._target or self._standard).flush()
 
 
 @contextmanager
 def interrupts_ignored() -> Iterator[None]:
-    """Ignore Ctrl-C in this process; programs that it started still receive it."""
+    """Ignore Ctrl-C in this process. Child processes that are already running still receive it."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         yield
@@ -155,12 +158,12 @@ def interrupts_ignored() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-# The pager starts when the first screen is full and reads the rest as it comes. Leaving it early
-# ends the result, so no more rows are fetched.
+# The pager starts once the output fills the screen, and receives the rest as a stream. If the user
+# quits the pager early, no more rows are fetched.
 
 
 def screen_size() -> os.terminal_size:
-    """Return the terminal's own size; COLUMNS may be exported by a parent with another one."""
+    """Return the terminal size, preferring the terminal's report to a possibly stale $COLUMNS."""
     with suppress(OSError, ValueError):
         size = os.get_terminal_size(sys.stdout.fileno())
         if size.columns and size.lines:  # Some terminals report 0.
@@ -168,9 +171,9 @@ def screen_size() -> os.terminal_size:
     return shutil.get_terminal_size()
 
 
-def pager_command(chosen: str) -> str:
-    """Return the pager's command line, or an empty text if there is none."""
-    line = chosen or os.environ.get("PAGER", "") or "less"
+def pager_command(configured: str) -> str:
+    """Return the pager's command line, or an empty string if it is disabled or not installed."""
+    line = configured or os.environ.get("PAGER", "") or "less"
     if line == "off":
         return ""
     import shlex  # Imported here because scripts have no pager.
@@ -182,28 +185,28 @@ def pager_command(chosen: str) -> str:
     return line if words and shutil.which(words[0]) else ""
 
 
-def write_paged(pieces: Iterable[str], line: str) -> None:
-    """Write to the terminal, and through the pager once the screen is full."""
+def write_paged(chunks: Iterable[str], line: str) -> None:
+    """Print the chunks directly if they fit on the screen, otherwise run the pager `line`."""
     height = screen_size().lines - 2
-    remaining = iter(pieces)
-    held, lines = [], 0
-    for piece in remaining:
-        held.append(piece)
-        lines += piece.count("\n")
+    remaining = iter(chunks)
+    buffered, lines = [], 0
+    for chunk in remaining:
+        buffered.append(chunk)
+        lines += chunk.count("\n")
         if lines > height:
             break
     else:
-        sys.stdout.write("".join(held))
+        sys.stdout.write("".join(buffered))
         sys.stdout.flush()
         return
     environment = {"LESS": "-SRX", "LESSCHARSET": "utf-8", **os.environ}
     pager = subprocess.Popen(
         line, shell=True, stdin=subprocess.PIPE, text=True, encoding="utf-8", env=environment
     )
-    assert pager.stdin is not None, "a pipe was asked for"
+    assert pager.stdin is not None, "the pager was started with stdin=PIPE"
     try:
         with suppress(BrokenPipeError):
-            pager.stdin.writelines(chain(held, remaining))
+            pager.stdin.writelines(chain(buffered, remaining))
     finally:
         with suppress(BrokenPipeError):
             pager.stdin.close()
@@ -212,17 +215,17 @@ def write_paged(pieces: Iterable[str], line: str) -> None:
 
 
 class Progress:
-    """A line on standard error that shows progress, if that is a terminal."""
+    """A progress line on standard error, which is displayed only on a terminal."""
 
     def __init__(self) -> None:
         self._shown = sys.stderr.isatty()
-        self._at = 0.0
+        self._updated_at = 0.0
 
     def show(self, text: str) -> None:
-        """Replace the line, at most ten times a second."""
+        """Update the line, at most ten times per second."""
         now = time.monotonic()
-        if self._shown and now - self._at > 0.1:
-            self._at = now
+        if self._shown and now - self._updated_at > 0.1:
+            self._updated_at = now
             print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
     def __enter__(self) -> Progress:
@@ -230,26 +233,26 @@ class Progress:
 
     def __exit__(self, *_: object) -> None:
         """Clear the line."""
-        if self._at:
+        if self._updated_at:
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 
 
-# Error messages. Nodes report the position of most errors. Of others, as "no such table", the name
-# in the message is searched for in the statement.
+# Error messages. For most errors, the node reports a position in the statement. For the others,
+# such as "no such table", the shell searches the statement for the name in the message.
 
 WINDOW: Final = 76
-"""Characters of a long line that are shown around the position."""
+"""Maximum number of characters to show from the line that contains an error."""
 _NAMED: Final = re.compile(
     r"(?:no such (?:table|column|function|view|index|trigger|collation sequence|savepoint)"
     r"|ambiguous column name|has no column named|no such table column|misuse of aggregate)"
     r"(?: function)?:? (\S+)"
 )
-SEARCHED_MAX: Final = 64 << 10
-"""Characters of a statement in which a name is searched for."""
+MAX_SEARCH_LENGTH: Final = 64 << 10
+"""Maximum length of a statement in which to search for the name from an error message."""
 
 
 def format_error(message: str, sql: str, position: int, *, line: int = 0, name: str = "") -> str:
-    """Return a message with the statement's line and a caret under the position, if it is known."""
+    """Format an error, adding the offending line and a caret if the position is known."""
     if position < 0:
         position = find_position(message, sql)
     prefix = ""
@@ -262,13 +265,13 @@ def format_error(message: str, sql: str, position: int, *, line: int = 0, name: 
     return text
 
 
-def count_of(number: int, noun: str) -> str:
-    """Return a number with its noun: "1 row", "2,000 rows"."""
+def pluralize(number: int, noun: str) -> str:
+    """Format a count with a singular or plural noun: "1 row", "2,000 rows"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def did_you_mean(name: str, known: Iterable[str], otherwise: str, cutoff: float = 0.6) -> str:
-    """Return a hint at the most similar known name, or `otherwise` if none is similar."""
+    """Suggest the known name most similar to `name`, or return `otherwise` if none is close."""
     import difflib
 
     close = difflib.get_close_matches(name, known, n=1, cutoff=cutoff)
@@ -276,7 +279,7 @@ def did_you_mean(name: str, known: Iterable[str], otherwise: str, cutoff: float 
 
 
 def fold(text: str, screen: int, hang: str = "  ") -> str:
-    """Break the first line, the message, between words to fit the screen."""
+    """Word-wrap the first line of `text` to the screen width, leaving other lines unchanged."""
     import textwrap
 
     message, newline, rest = text.partition("\n")
@@ -290,18 +293,18 @@ def indent(text: str) -> str:
 
 
 def find_position(message: str, sql: str) -> int:
-    """Return the position in a statement of the name that SQLite's message is about, or -1."""
-    found = _NAMED.search(message)
-    if found is None or len(sql) > SEARCHED_MAX:
+    """Return the offset in `sql` of the name that a SQLite error mentions, or -1."""
+    match = _NAMED.search(message)
+    if match is None or len(sql) > MAX_SEARCH_LENGTH:
         return -1
-    name = ascii_capitals(found[1].rstrip("():").strip("\"'"))
+    name = ascii_upper(match[1].rstrip("():").strip("\"'"))
     names = (TokenKind.WORD, TokenKind.QUOTED)
-    positions = {ascii_capitals(t.key): t.start for t in tokenize(sql)[::-1] if t.kind in names}
+    positions = {ascii_upper(t.key): t.start for t in tokenize(sql)[::-1] if t.kind in names}
     return positions.get(name, positions.get(name.rpartition(".")[2], -1))
 
 
 def caret(sql: str, position: int) -> str:
-    """Return the line of a position with a caret under the token there."""
+    """Return the line that contains `position`, followed by carets under the token there."""
     position = min(max(position, 0), len(sql))
     start = sql.rfind("\n", 0, position) + 1
     end = sql.find("\n", position)
@@ -309,7 +312,7 @@ def caret(sql: str, position: int) -> str:
     first = max(start, position - WINDOW // 2)
     last = min(end, first + WINDOW)
     token = re.compile(r"\w+(?:\.\w+)?|.").match(sql, position, last)
-    behind = token.end() if token else position
-    shown = "".join(letter if letter.isprintable() else " " for letter in sql[first:last])
-    under = "^" * max(1, width_of(shown[position - first : behind - first]))
-    return f"{shown}\n{' ' * width_of(shown[: position - first])}{under}"
+    token_end = token.end() if token else position
+    shown = "".join(char if char.isprintable() else " " for char in sql[first:last])
+    carets = "^" * max(1, display_width(shown[position - first : token_end - first]))
+    return f"{shown}\n{' ' * display_width(shown[: position - first])}{carets}"

@@ -1,6 +1,6 @@
-"""`raftsql` without a command: from the command line to an exit code.
+"""The shell's entry point, which runs when `raftsql` is invoked without a subcommand.
 
-Modules that only the prompt needs are imported only for it, so that `raftsql -c` starts quickly.
+The prompt's modules are imported only in interactive mode, so that `raftsql -c` starts quickly.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,23 +19,21 @@ from raftsql_shell.output import OutputClosed
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE, Session, Shell
 from raftsql_shell.statements import parse_value
 
+URL_HELP: Final = "Cluster URL or HOST:PORT (default: $RAFTSQL_URL, or raftsql://127.0.0.1:4001/)"
 DATABASE_FILES: Final = (".db", ".sqlite", ".sqlite3")
 EPILOG: Final = """\
--c and -f run in the order in which they are given. Without them, the shell reads standard input
-if it is not a terminal, and shows a prompt otherwise. Standard output only receives data.
+-c and -f run in the order given. Without them, the shell shows a prompt, or reads standard input if
+that is not a terminal. Results go to standard output, and messages to standard error. A script
+stops at the first error unless it contains `.bail off`.
 
-exit codes: 0 success; 1 a statement or command failed; 2 the command line is wrong; 3 no node can
-be reached. The first error ends a script, unless it says `.bail off`.
-
-Other commands of raftsql: serve, up, status, members, add, remove, transfer, unlock, clock,
-snapshot, backup, restore, history, branch, verify, watch, user, version, recover; try
-`raftsql up --help`.
+exit codes: 0 success; 1 a statement or command failed; 2 invalid arguments; 3 no node is reachable
 """
 
 
-def main(arguments: Sequence[str]) -> int:
+def main(arguments: Sequence[str], subcommands: Mapping[str, str] | None = None) -> int:
+    """Run the shell and return its exit code. `--help` lists `subcommands` with descriptions."""
     try:
-        options = parse(arguments)
+        options = parse(arguments, subcommands)
     except SystemExit as end:
         return int(end.code or 0)
     try:
@@ -44,7 +42,7 @@ def main(arguments: Sequence[str]) -> int:
         print(f"raftsql: {error}", file=sys.stderr)
         return USAGE
     except errors.Error as error:
-        print(f"raftsql: can't connect: {error}", file=sys.stderr)
+        print(f"raftsql: cannot connect: {error}", file=sys.stderr)
         return UNREACHABLE
     try:
         return _run(session, options)
@@ -87,7 +85,7 @@ def _run(session: Session, options: argparse.Namespace) -> int:
             break
     shell.output.restore()
     if session.connection.in_transaction and not shell.exit_code:
-        print("rolled back: the script ended before its transaction did", file=sys.stderr)
+        print("rolled back: the script ended with an open transaction", file=sys.stderr)
     return shell.exit_code
 
 
@@ -95,37 +93,61 @@ def _run(session: Session, options: argparse.Namespace) -> int:
 
 
 class _AppendWork(argparse.Action):
-    """Keeps -c and -f in one list, in their order."""
+    """Collects the -c and -f options in a single list, to preserve their order."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option: str | None = None) -> None:
         namespace.work = [*namespace.work, ((option or "")[1:2], values)]
 
 
 def _parameter(text: str) -> tuple[str, Any]:
-    name, sign, given = text.partition("=")
+    name, equals, value = text.partition("=")
     name = name.lstrip(":@$")
-    if not sign or not name.isidentifier():
-        raise argparse.ArgumentTypeError(f"{text!r}: expected name=value")
-    return name, parse_value(given)
+    if not equals or not name.isidentifier():
+        raise argparse.ArgumentTypeError(f"invalid parameter: {text!r}; expected NAME=VALUE")
+    return name, parse_value(value)
 
 
-def parser() -> argparse.ArgumentParser:
+def _description(subcommands: Mapping[str, str]) -> str:
+    lines = ["A replicated SQL database. Without a command, raftsql opens an SQL shell."]
+    if subcommands:
+        lines += ["", "commands:", *(f"  {name:10}{text}" for name, text in subcommands.items())]
+        lines += ["", "Run `raftsql COMMAND --help` for the options of a command."]
+    return "\n".join(lines)
+
+
+def parser(subcommands: Mapping[str, str] | None = None) -> argparse.ArgumentParser:
     arguments = argparse.ArgumentParser(
         "raftsql",
-        usage="raftsql [URL] [-c SQL]... [-f FILE]... [options]",
-        description="The shell of raftsql: a prompt for SQL, and a tool for scripts.",
+        usage="raftsql [URL] [-c SQL]... [-f FILE]... [options]\n       raftsql COMMAND [options]",
+        description=_description(subcommands or {}),
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = arguments.add_argument
-    add("url", nargs="?", metavar="URL", help="raftsql://host:port,.../ ($RAFTSQL_URL)")
-    add("-c", action=_AppendWork, metavar="SQL", help="run SQL and exit; may be repeated")
-    add("-f", action=_AppendWork, metavar="FILE", help="run a file and exit; - is standard input")
-    add("--format", choices=MODES, metavar="F", help="one of " + ", ".join(MODES))
-    add("--no-headers", action="store_true", help="leave out the names of columns")
-    add("--null", metavar="TEXT", help="the text for NULL")
-    add("--consistency", choices=LEVELS, metavar="L", help="one of " + ", ".join(LEVELS))
-    add("--timeout", type=float, metavar="SECONDS", help="maximum time to wait for a response")
+    add("url", nargs="?", metavar="URL", help=URL_HELP)
+    add("--url", dest="url_option", metavar="URL", help="Alternative to the URL argument")
+    add("-c", action=_AppendWork, metavar="SQL", help="Run SQL and exit (repeatable)")
+    add("-f", action=_AppendWork, metavar="FILE", help="Run a script and exit; - reads stdin")
+    add(
+        "--format",
+        choices=MODES,
+        metavar="F",
+        help=f"Output format: {', '.join(MODES)} (default: box on a terminal, otherwise csv)",
+    )
+    add("--no-headers", action="store_true", help="Omit column headers")
+    add("--null", metavar="TEXT", help="Text that represents NULL in the output")
+    add(
+        "--consistency",
+        choices=LEVELS,
+        metavar="L",
+        help=f"Consistency level for reads: {', '.join(LEVELS)} (default: linearizable)",
+    )
+    add(
+        "--timeout",
+        type=float,
+        metavar="SECONDS",
+        help="Maximum time to wait for a response (default: the URL's timeout)",
+    )
     add(
         "-v",
         action="append",
@@ -133,33 +155,39 @@ def parser() -> argparse.ArgumentParser:
         type=_parameter,
         metavar="NAME=VALUE",
         dest="parameters",
-        help="the value of :NAME in statements; may be repeated",
+        help="Set the value of the parameter :NAME (repeatable)",
     )
-    add("--config", metavar="FILE", help="read this file instead of the user's shell.toml")
+    add("--config", metavar="FILE", help="Settings file (default: ~/.config/raftsql/shell.toml)")
     arguments.set_defaults(work=[])
     return arguments
 
 
-def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    """Parse the command line, or end the process with exit code 2."""
-    command_line = parser()
+def parse(
+    arguments: Sequence[str], subcommands: Mapping[str, str] | None = None
+) -> argparse.Namespace:
+    """Parse the command line. Raises SystemExit with code 2 if it is invalid."""
+    command_line = parser(subcommands)
     options, rest = command_line.parse_known_args(arguments)
     for text in (options.url or "", *rest):
         if hint := _hint(text):
             command_line.error(hint)
     if rest:
         command_line.error(f"unrecognized arguments: {' '.join(rest)}")
+    if options.url_option is not None:
+        if options.url is not None:
+            command_line.error("the URL was given twice, as an argument and with --url")
+        options.url = options.url_option
     return options
 
 
 def _hint(text: str) -> str:
-    """Return what to type instead of an argument that the shell of another database takes."""
+    """Return a hint for an argument in the style of `sqlite3 FILE SQL`, or an empty string."""
     if text.endswith(DATABASE_FILES) and Path(text).is_file():
         return (
-            f"{text} is a file: `raftsql restore {text}` loads it into a cluster, which has a URL"
+            f"{text} is a file, not a URL; use `raftsql restore {text}` to load it into a cluster"
         )
     if len(text.split()) > 1 and "://" not in text and not text.startswith("-"):
-        import shlex  # Imported here because a correct command line does not need it.
+        import shlex  # Imported here because a valid command line does not need it.
 
-        return f"SQL follows -c: raftsql -c {shlex.quote(text)}"
+        return f"use -c to run SQL: raftsql -c {shlex.quote(text)}"
     return ""

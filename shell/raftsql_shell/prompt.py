@@ -1,7 +1,7 @@
-"""The interactive prompt: reads statements, runs them, and survives whatever they raise.
+"""The interactive prompt, with line editing, history, completion and a status line.
 
-A thread asks the connected node for its status every second. The status line shows it,
-and changes of the cluster are printed.
+A background thread polls the connected node once per second. The status line shows the result, and
+events such as a leader change are printed above the prompt.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from pygments.util import ClassNotFound
 
 from raftsql import __version__
 from raftsql_common.tokens import KEYWORDS
-from raftsql_driver.statements import Control, traits_of
+from raftsql_driver.statements import Control, statement_traits
 from raftsql_shell import config as configs
 from raftsql_shell.commands import command_for_alias
 from raftsql_shell.completion import SchemaCache, ShellCompleter
@@ -60,7 +60,7 @@ _CHANGES_SCHEMA = ("create", "drop", "alter", "commit", "rollback", "end")
 
 
 class Prompt:
-    """Reads typed statements for a shell, with completion, history and a status line."""
+    """The read-eval-print loop of an interactive shell."""
 
     def __init__(self, shell: Shell, options: argparse.Namespace) -> None:
         self.shell = shell
@@ -69,12 +69,12 @@ class Prompt:
         self._lock = threading.Lock()
         self._typing = False
         self._running = False
-        """A statement or command is running."""
+        """Whether a statement or command is running."""
         self.monitor = ClusterMonitor(shell.session, self._report)
         self.schema = SchemaCache(shell.session)
 
     def run(self) -> int:
-        """Read and run until the user leaves; return the exit code."""
+        """Read and run input until the user exits, and return the exit code."""
         try:
             config = configs.load(self._options.config)
         except CommandError as error:
@@ -90,7 +90,7 @@ class Prompt:
         shell.output.pager = pager_command(config.pager)
         prompt = self._prompt(config)
         self.monitor.start()
-        print(f"raftsql {__version__}, {shell.session.address}. Type .help, or SQL.")
+        print(f"raftsql {__version__}, {shell.session.address}. Type .help for help.")
         try:
             while not shell.done:
                 try:
@@ -133,10 +133,10 @@ class Prompt:
         )
 
     def _read(self, prompt: PromptSession[str]) -> str | None:
-        """Return the typed text, or None after Ctrl-D."""
+        """Return the next input, or None if the user pressed Ctrl-D."""
         size = screen_size()
         self.shell.options.screen = size.columns
-        # So the last result stays on the screen.
+        # Limit the space for the completion menu, so that the last result stays visible.
         prompt.reserve_space_for_menu = min(8, size.lines // 4)
         with self._lock:
             messages, self._messages, self._typing = self._messages, [], True
@@ -147,7 +147,7 @@ class Prompt:
                 is_open = self.shell.session.connection.in_transaction
                 text = prompt.prompt("raftsql*> " if is_open else "raftsql> ")
             if interrupted_in_typeahead(prompt.app.input):
-                print("cancelled", flush=True)
+                print("canceled", flush=True)
                 return ""
             return text
         except KeyboardInterrupt:
@@ -174,12 +174,12 @@ class Prompt:
         self._running = False
 
     def _interrupted(self) -> None:
-        """Report what Ctrl-C has ended. It may have come too late to end anything."""
+        """Report the effect of Ctrl-C, unless the statement had already finished."""
         running, self._running = self._running, False
         if not running:
             return
         with interrupts_ignored():
-            print("cancelled", flush=True)
+            print("canceled", flush=True)
         connection = self.shell.session.connection
         if connection.in_transaction:
             # An interrupted statement rolls its transaction back.
@@ -187,14 +187,14 @@ class Prompt:
                 connection.rollback()
             message = "the transaction was rolled back"
         elif effect := _possible_effect(self.shell.unconfirmed):
-            message = f"{effect}, now or later: look at the data before you repeat it"
+            message = f"{effect}; check the data before retrying"
         else:
             return
         with interrupts_ignored():
             print(message, flush=True)
 
     def _report(self, text: str) -> None:
-        """Print a message now, above the prompt, or after the running statement."""
+        """Print a message above the prompt, or queue it until the running statement finishes."""
         with self._lock:
             if self._typing:
                 print(f"-- {text}")
@@ -213,12 +213,12 @@ class Prompt:
 
 
 def _possible_effect(sql: str) -> str:
-    """Return what a cancelled statement may have done, since it may be in the log already."""
-    text = traits_of(sql)
-    if text.control in (Control.COMMIT, Control.RELEASE):
-        return "the transaction may be committed"
-    writes = text.keyword and text.control is Control.NONE and not text.reads
-    return "the statement may be done" if writes else ""
+    """Describe the possible effect of a canceled statement, which may already be in the log."""
+    traits = statement_traits(sql)
+    if traits.control in (Control.COMMIT, Control.RELEASE):
+        return "the transaction may have been committed, or may still commit"
+    writes = traits.keyword and traits.control is Control.NONE and not traits.reads
+    return "the statement may have been applied, or may still be applied" if writes else ""
 
 
 def _keys() -> KeyBindings:
@@ -226,7 +226,7 @@ def _keys() -> KeyBindings:
 
     @keys.add("enter", filter=~is_searching)
     def _(event: KeyPressEvent) -> None:
-        """Run a complete text, or add a line."""
+        """Accept the selected completion, run the input if it is complete, or insert a newline."""
         buffer = event.current_buffer
         state = buffer.complete_state
         if state is not None and state.current_completion is not None:
@@ -239,7 +239,7 @@ def _keys() -> KeyBindings:
 
     @keys.add("tab", filter=~is_searching)
     def _(event: KeyPressEvent) -> None:
-        """Insert the first completion, then the next."""
+        """Insert the first completion, or cycle to the next one."""
         buffer = event.current_buffer
         if buffer.complete_state:
             buffer.complete_next()
@@ -248,14 +248,14 @@ def _keys() -> KeyBindings:
 
     @keys.add("escape", "enter")
     def _(event: KeyPressEvent) -> None:
-        """Run the text as it is."""
+        """Run the input even if it is incomplete."""
         event.current_buffer.validate_and_handle()
 
     return keys
 
 
 class _FileHistory(FileHistory):
-    """Ignores entries that can't be written, as on a full disk."""
+    """A history file that ignores write errors, such as a full disk."""
 
     def store_string(self, string: str) -> None:
         with suppress(OSError, UnicodeEncodeError):
@@ -263,11 +263,11 @@ class _FileHistory(FileHistory):
 
 
 def _history(config: Config) -> History:
-    """Return the history, in a file that only its owner can read: it may hold secrets."""
+    """Open the history. A new file is readable only by its owner, since SQL can contain secrets."""
     if config.history == "off":
         return InMemoryHistory()
     file = Path(config.history).expanduser() if config.history else None
-    file = file or configs.state_folder() / "history"
+    file = file or configs.state_directory() / "history"
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch(mode=0o600, exist_ok=True)
@@ -284,24 +284,25 @@ def _style(config: Config) -> BaseStyle | None:
     try:
         return style_from_pygments_cls(get_style_by_name(config.style))
     except ClassNotFound:
-        print(f"there is no style {config.style}; using the default", file=sys.stderr)
+        print(f"unknown style: {config.style}; using the default", file=sys.stderr)
         return None
 
 
-def interrupted_in_typeahead(typed: Input) -> bool:
-    """Whether Ctrl-C was pressed just after Enter, while the terminal still delivered it as a key.
+def interrupted_in_typeahead(terminal: Input) -> bool:
+    """Return whether Ctrl-C was pressed immediately after Enter.
 
-    That key would reach the next prompt, where it cancels nothing. Keys typed after it are kept.
+    At that point the terminal is still in raw mode, so Ctrl-C arrives as a key instead of a signal.
+    The key would otherwise go to the next prompt and cancel nothing. Later keys are preserved.
     """
-    with typed.raw_mode():
-        keys = get_typeahead(typed) + typed.read_keys()
+    with terminal.raw_mode():
+        keys = get_typeahead(terminal) + terminal.read_keys()
     presses = [position for position, press in enumerate(keys) if press.key is Keys.ControlC]
-    store_typeahead(typed, keys[presses[-1] + 1 :] if presses else keys)
+    store_typeahead(terminal, keys[presses[-1] + 1 :] if presses else keys)
     return bool(presses)
 
 
 class SqliteLexer(RegexLexer):  # type: ignore[misc]
-    """Highlights SQL as SQLite reads it, and dot-commands."""
+    """A syntax highlighter for SQLite's SQL dialect and for dot-commands."""
 
     name = "raftsql"
     flags = re.IGNORECASE
@@ -325,44 +326,44 @@ class SqliteLexer(RegexLexer):  # type: ignore[misc]
     }
 
 
-# The cluster, as the status line shows it.
+# Cluster monitoring for the status line.
 
-PERIOD_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 
 
 class ClusterMonitor:
-    """Asks the connected node for its status every second, in a thread.
+    """Polls the status of the connected node once per second in a background thread.
 
-    If it does not answer, another member is asked. The thread imports the client for it, so that
-    the prompt appears sooner.
+    If that node does not respond, the monitor queries the other members. The admin client is
+    imported in the thread, so that loading grpcio doesn't delay the first prompt.
     """
 
     def __init__(self, session: Session, report: Callable[[str], None]) -> None:
         self._session = session
         self._report = report
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         self._admin: AdminClient | None = None
         self._address: object = None
-        self._was_late = False
-        """The last answer was late. A single late answer is ignored: the node may be busy."""
+        self._timed_out = False
+        """Whether the last poll timed out. One timeout is ignored, as the node may only be busy."""
         self.status: NodeStatus | None = None
-        """The connected node's, or else that of another member."""
+        """The latest status of the connected node, or of another member if that node is down."""
         self._thread = threading.Thread(target=self._run, name="raftsql-monitor", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stopped.set()
         self._thread.join(3.0)
 
     def _run(self) -> None:
         while True:
             try:
                 self._poll()
-            except Exception:  # The prompt works without it.
+            except Exception:  # A monitoring failure must not affect the prompt.
                 self._admin = None
-            if self._ended.wait(PERIOD_S):
+            if self._stopped.wait(POLL_INTERVAL_S):
                 return
 
     def _poll(self) -> None:
@@ -372,17 +373,21 @@ class ClusterMonitor:
         if self._admin is None or self._address is not session.address:
             self._admin, self._address = AdminClient(session.address), session.address
             self.status = None
-        own = self._admin.status(session.node, timeout=1.0)
-        was_late, self._was_late = self._was_late, own.late
-        if own.late and not was_late:
+        connected = self._admin.status(session.node, timeout=1.0)
+        timed_out_before, self._timed_out = self._timed_out, connected.timed_out
+        if connected.timed_out and not timed_out_before:
             return
-        answers = [own] if own.state else [each for each in self._admin.statuses() if each.state]
-        found = answers[0] if answers else own
-        if not found.state and self.status is None:
+        responses = (
+            [connected]
+            if connected.state
+            else [status for status in self._admin.statuses() if status.state]
+        )
+        latest = responses[0] if responses else connected
+        if not latest.state and self.status is None:
             return
-        for text in changes(self.status, found):
+        for text in changes(self.status, latest):
             self._report(text)
-        self.status = found
+        self.status = latest
 
 
 def changes(before: NodeStatus | None, after: NodeStatus) -> list[str]:
@@ -390,38 +395,40 @@ def changes(before: NodeStatus | None, after: NodeStatus) -> list[str]:
         return []
     old, new = before.state, after.state
     if not new:
-        return ["connection lost: no node answers; trying again"] if old else []
-    here, messages = f"node {new['node_id']}", []
+        return ["connection lost: no node is responding; retrying"] if old else []
+    node, messages = f"node {new['node_id']}", []
     if not old:
-        messages.append(f"connected again: {here} at {after.address}")
+        messages.append(f"reconnected to {node} at {after.address}")
     elif after.address != before.address:
-        messages.append(f"{before.address} does not answer; now at {here}, {after.address}")
-    was, leader = old.get("leader"), new.get("leader")
-    if leader is None and was is not None:
+        messages.append(
+            f"{before.address} is not responding; switched to {node} at {after.address}"
+        )
+    old_leader, leader = old.get("leader"), new.get("leader")
+    if leader is None and old_leader is not None:
         messages.append("the cluster has no leader")
-    elif leader != was:
-        messages.append(f"node {leader} leads, term {new['term']}")
+    elif leader != old_leader:
+        messages.append(f"node {leader} is now the leader (term {new['term']})")
     return messages
 
 
 def status_line(status: NodeStatus | None, session: Session, seconds: float, width: int) -> str:
-    """Return the facts that fit the width, the most urgent first."""
-    facts = ["IN TRANSACTION"] if session.connection.in_transaction else []
+    """Return the status line, with as many fields as fit in `width`, most important first."""
+    fields = ["IN TRANSACTION"] if session.connection.in_transaction else []
     state = status.state if status else {}
     leader = state.get("leader")
     if status and not state:
-        facts.append("NO NODE ANSWERS")
+        fields.append("DISCONNECTED")
     elif state and leader is None:
-        facts.append("NO LEADER")
-    facts.append(f"node {state['node_id']} {status.address}" if status and state else session.node)
+        fields.append("NO LEADER")
+    fields.append(f"node {state['node_id']} {status.address}" if status and state else session.node)
     if leader is not None:
-        facts.append("leads" if leader == state["node_id"] else f"leader {leader}")
-        facts.append(f"term {state['term']}")
-    facts.append(session.connection.consistency)
+        fields.append("leader" if leader == state["node_id"] else f"leader: node {leader}")
+        fields.append(f"term {state['term']}")
+    fields.append(session.connection.consistency)
     if seconds:
-        facts.append(f"{seconds:.3f} s")
-    line = f" {facts[0]}"
-    for fact in facts[1:]:
-        if len(line) + len(fact) + 3 <= width:
-            line += f" │ {fact}"
+        fields.append(f"{seconds:.3f} s")
+    line = f" {fields[0]}"
+    for field in fields[1:]:
+        if len(line) + len(field) + 3 <= width:
+            line += f" │ {field}"
     return line[: max(1, width)]

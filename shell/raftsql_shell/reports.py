@@ -15,18 +15,22 @@ def member_role(member: dict[str, Any]) -> str:
     return "leader" if member["leader"] else "voter" if member["voter"] else "learner"
 
 
-def describe_holder(held: dict[str, Any]) -> str:
-    """Describe the transaction that has the writer, as far as this user may know it."""
-    text = f"transaction {held['transaction']} for {held['held_seconds']} s"
-    if held.get("client"):
-        text += f", of {'user ' + held['user'] + ', ' if held['user'] else ''}{held['client']}"
-    if held["others_waiting"]:
-        text += f"; {held['others_waiting']} wait, {held['others_waited_seconds']} s by now"
-    return text + (f"; last statement: {held['statement']}" if held.get("statement") else "")
+def describe_holder(holder: dict[str, Any]) -> str:
+    """Describe the transaction that holds the write lock.
+
+    The node omits the client and the statement if the user lacks permission to see them.
+    """
+    text = f"transaction {holder['transaction']} for {holder['held_seconds']} s"
+    if holder.get("client"):
+        user = f"user {holder['user']}, " if holder["user"] else ""
+        text += f" ({user}{holder['client']})"
+    if holder["blocked_writers"]:
+        text += f"; {holder['blocked_writers']} waiting for {holder['blocked_seconds']} s"
+    return text + (f"; last statement: {holder['statement']}" if holder.get("statement") else "")
 
 
 def differences(report: dict[str, Any]) -> Iterator[str]:
-    """Yield a line for each table in which nodes differ, from the result of `verify`."""
-    for each in report["differences"]:
-        what = "the schema" if each["table"] is None else f"table {each['table']}"
-        yield f"{what} differs on {', '.join(f'node {node}' for node in each['nodes'])}"
+    """Yield a line for each table that differs between nodes in a `verify` report."""
+    for difference in report["differences"]:
+        subject = "the schema" if difference["table"] is None else f"table {difference['table']}"
+        yield f"{subject} differs on {', '.join(f'node {node}' for node in difference['nodes'])}"

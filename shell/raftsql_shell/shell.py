@@ -1,6 +1,7 @@
-"""The shell without its prompt: runs statements and commands and prints their results.
+"""The core of the shell, which runs statements and dot-commands and prints their results.
 
-The prompt, `-c`, `-f`, standard input and `.read` differ only in where their lines come from.
+The prompt, `-c`, `-f`, standard input and `.read` all use this code. They differ only in the source
+of their input.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 from urllib.parse import parse_qsl
 
 from raftsql_driver import errors
-from raftsql_driver.conninfo import ConnInfo, parse
+from raftsql_driver.conninfo import ConnInfo
 from raftsql_shell import commands
+from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted
-from raftsql_shell.output import CommandError, Output, count_of, fold, format_error, reason
+from raftsql_shell.output import CommandError, Output, fold, format_error, pluralize, reason
 from raftsql_shell.statements import (
     UNNAMED,
     DotCommand,
@@ -32,20 +34,19 @@ if TYPE_CHECKING:
     from raftsql_shell.admin import AdminClient
 
 BATCH_ROWS: Final = 1_000
-"""Rows that are fetched and written together."""
+"""Number of rows to fetch and format at a time."""
 
 PLAN_COLUMNS: Final = ["id", "parent", "notused", "detail"]
-"""The columns of EXPLAIN QUERY PLAN, whose rows are a tree."""
+"""The result columns of EXPLAIN QUERY PLAN, which the prompt displays as a tree."""
 
 OK, FAILED, USAGE, UNREACHABLE = 0, 1, 2, 3
 """Exit codes."""
 
 
 class Session:
-    """The shell's connection, and the values of named parameters.
+    """The shell's connection and the values of its named parameters.
 
-    The driver finds another node by itself when one fails; the connection is only replaced by
-    `.connect`.
+    The driver fails over automatically, so only `.connect` ever replaces the connection.
     """
 
     def __init__(
@@ -57,15 +58,17 @@ class Session:
     def _open(self, url: str | None, consistency: str | None, timeout: float | None) -> None:
         from raftsql_driver import connect  # Imported here because `--help` does not need it.
 
+        address = parse_and_prompt(url)
         self.connection: Connection = connect(
             url,
+            password=address.password or None,
             autocommit=True,
             consistency=consistency,
             timeout=timeout,
             application_name="raftsql-shell",
         )
         self.url = url
-        self.address: ConnInfo = parse(url)
+        self.address: ConnInfo = address
 
     @property
     def admin(self) -> AdminClient:
@@ -74,34 +77,31 @@ class Session:
         return AdminClient(self.address)
 
     def connect(self, url: str) -> None:
-        """Connect to another cluster, or raise and keep the connection.
+        """Connect to another cluster. If that fails, raise and keep the current connection.
 
-        Consistency and timeout stay as they are, unless the URL has others.
+        The consistency level and the timeout carry over, unless the new URL sets them.
         """
-        old, given = self.connection, dict(parse_qsl(url.partition("?")[2]))
+        old, options = self.connection, dict(parse_qsl(url.partition("?")[2]))
         self._open(
             url,
-            None if "consistency" in given else old.consistency,
-            None if "timeout" in given else old.timeout,
+            None if "consistency" in options else old.consistency,
+            None if "timeout" in options else old.timeout,
         )
         old.close()
 
     def execute(self, sql: str) -> Cursor:
-        wanted = parameters(sql)
-        missing = [name for name in wanted if name not in self.parameters]
+        names = parameters(sql)
+        missing = [name for name in names if name not in self.parameters]
         if UNNAMED in missing:
             raise CommandError(
-                "a ? has no name to give it a value by; write :name, and .parameter set name VALUE"
+                "the shell does not support ? parameters; use :name and .parameter set name VALUE"
             )
         if missing:
             raise CommandError(
-                f"the parameter :{missing[0]} has no value; "
-                f"give it one with .parameter set {missing[0]} VALUE, or at the start with "
-                f"-v {missing[0]}=VALUE"
+                f"no value for parameter :{missing[0]}; use .parameter set {missing[0]} VALUE, or "
+                f"start the shell with -v {missing[0]}=VALUE"
             )
-        return self.connection.execute(
-            sql, {name: self.parameters[name] for name in wanted} or None
-        )
+        return self.connection.execute(sql, {name: self.parameters[name] for name in names} or None)
 
     @property
     def node(self) -> str:
@@ -113,7 +113,7 @@ class Session:
 
 
 class Shell:
-    """A session, its output and its options; the state that commands act on."""
+    """Runs input against a session, and holds the settings that dot-commands change."""
 
     def __init__(
         self,
@@ -136,19 +136,19 @@ class Shell:
         self.echo = False
         self.timer = interactive
         self.done = False
-        """`.quit` was run."""
+        """Whether the user has asked to exit."""
         self.exit_code = OK
         self.last_statement = ""
         self.unconfirmed = ""
-        """The running statement, until its outcome has been reported."""
+        """The SQL of the running statement, until its outcome has been reported."""
         self.last_seconds = 0.0
         self.name = ""
-        """The file that is being read."""
+        """The name of the script that is running, for error messages."""
         self.depth = 0
-        """How many files are being read, each from within another."""
+        """The current nesting depth of `.read`."""
 
     def feed(self, lines: Iterable[str], name: str) -> bool:
-        """Run the statements and commands of a text; return False if an error ended it."""
+        """Run a script. Return False if it stopped because of an error."""
         outer, self.name = self.name, name
         try:
             for item in split(lines):
@@ -160,14 +160,14 @@ class Shell:
             self.fail(f"{name}: error: {error}" if name else f"error: {error}")
             return False
         except UnicodeDecodeError as error:
-            self.fail(f"{name}: error: this is no text in UTF-8: {error.reason}")
+            self.fail(f"{name}: error: invalid UTF-8: {error.reason}")
             return False
         finally:
             self.name = outer
         return True
 
     def run(self, item: Statement | DotCommand) -> bool:
-        """Run one statement or command and print its error; return whether it succeeded."""
+        """Run one statement or command, print any error, and return whether it succeeded."""
         self.unconfirmed = ""
         if self.echo:
             self.output.write([item.text + "\n"])
@@ -190,7 +190,7 @@ class Shell:
                 ),
                 UNREACHABLE if isinstance(error, errors.Unavailable) else FAILED,
             )
-        except (CommandError, OSError) as error:  # From a command's file, or a full disk.
+        except (CommandError, OSError) as error:  # OSError: a missing file or a full disk.
             prefix = f"{self.name}:{item.line}: " if self.name else ""
             self.fail(f"{prefix}error: {reason(error)}")
         return False
@@ -221,8 +221,8 @@ class Shell:
             elif names:
                 self.show(names, fetched(), mode="vertical" if vertical else None)
         if self.interactive:
-            text = f"{count_of(changed, 'row')} changed" if changed >= 0 else "done"
-            text = count_of(count, "row") if names else text
+            text = f"{pluralize(changed, 'row')} changed" if changed >= 0 else "done"
+            text = pluralize(count, "row") if names else text
             self.note(f"{text} ({self.last_seconds:.3f} s)" if self.timer else text)
         elif self.timer:
             self.note(f"time: {self.last_seconds:.3f} s")
@@ -230,7 +230,8 @@ class Shell:
 
     @contextmanager
     def _timed(self) -> Iterator[None]:
-        """Add to the statement's time, which excludes the time spent reading in a pager."""
+        """Add the block's duration to the statement's time. Time spent in a pager is not
+        counted."""
         started = time.perf_counter()
         try:
             yield
@@ -242,7 +243,7 @@ class Shell:
         self.output.write(formatted(columns, rows, options))
 
     def table(self, columns: Sequence[str], rows: Sequence[Row], *, blank: bool = False) -> None:
-        """Write the small result of a command; `blank` leaves NULLs empty."""
+        """Write a command's result as a table. If `blank` is true, NULLs are shown as empty."""
         options = self.options
         if blank and options.null is None:
             options = replace(options, null="")
@@ -257,7 +258,7 @@ class Shell:
         print(text, file=self.notes, flush=True)
 
     def fail(self, text: str, exit_code: int = FAILED) -> None:
-        """Print an error and keep the exit code."""
+        """Print an error, and record the exit code for when the shell exits."""
         self.output.flush()
         if self.interactive and self.options.screen:
             text = fold(text, self.options.screen)

@@ -1,8 +1,8 @@
-r"""SQL as text: a script's statements, their parameters, literals and quoted names.
+r"""Splits scripts into statements and dot-commands, and parses parameter values.
 
-SQLite itself decides where a statement ends. It is only asked at semicolons outside of quotes and
-comments. A line that begins with a dot, outside of a statement, is a command. `\G` ends a statement
-too and asks for vertical rows.
+At each semicolon outside quotes and comments, `sqlite3.complete_statement` decides whether the
+statement ends there. It doesn't end inside a trigger body, for example. `\G` also ends a statement,
+and selects vertical output. A line that starts with a dot between statements is a dot-command.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftsql_common.tokens import terminated as terminated
 
 _BYTE_ORDER_MARK: Final = "\ufeff"
 _UNDECODED: Final = re.compile("[\ud800-\udfff]")
-"""The surrogates that Python decodes invalid UTF-8 to, in arguments and typed text."""
+"""Matches the surrogates that Python substitutes for invalid UTF-8 in arguments and input."""
 _TOKEN: Final = re.compile(
     r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/"""
     r"""|;|\\[Gg](?=\s|\Z)|['"`\[]|/\*""",
@@ -27,7 +27,7 @@ _TOKEN: Final = re.compile(
 )
 _BLANK: Final = re.compile(r"(?:\s|;|--[^\n]*|/\*[^*]*\*+(?:[^/*][^*]*\*+)*/)*\Z")
 _CLOSERS: Final = {"'": "'", '"': '"', "`": "`", "[": "]", "/*": "*/"}
-"""The end of each quote or comment that may span lines."""
+"""The closing delimiter of each kind of quote or comment that can span lines."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,55 +44,55 @@ class DotCommand:
 
 
 class ScriptError(Exception):
-    """A text can't be split: it ends inside of a quote, or is not text at all."""
+    """A script cannot be split, because it has an unterminated quote or contains binary data."""
 
 
 class Splitter:
-    """Takes lines and yields statements and commands as soon as they are complete.
+    """An incremental parser that yields each statement or command as soon as it is complete.
 
-    Each line is read once, however long the statement or literal is that it belongs to.
+    Each line is scanned only once, even in a very long statement or string literal.
     """
 
     def __init__(self) -> None:
         self._lines: list[str] = []
-        """The lines of the open statement."""
+        """The lines of the incomplete statement."""
         self._line = 1
-        """The number of its first line."""
+        """The line number at which the incomplete statement starts."""
         self._closer = ""
-        """The end of the open quote or comment; empty outside of them."""
+        """The delimiter that closes the current quote or comment, or "" outside of one."""
 
     @property
     def pending(self) -> bool:
         return bool(self._lines)
 
     def feed(self, text: str) -> Iterator[Statement | DotCommand]:
-        """Take one or more whole lines."""
-        for line in StringIO(text):  # Only \n ends a line, as it ends a comment of SQLite's.
+        """Consume one or more whole lines, and yield the items that they complete."""
+        for line in StringIO(text):  # Split only at \n, which alone ends a comment in SQLite.
             if not self._lines:
-                line = line.removeprefix(_BYTE_ORDER_MARK)  # Some editors begin a file with it.
+                line = line.removeprefix(_BYTE_ORDER_MARK)  # Some editors write one.
             if not self._lines and line.lstrip().startswith("."):
                 number, self._line = self._line, self._line + line.count("\n")
                 yield DotCommand(line.strip(), number)
                 continue
             if "\0" in line or (not line.isascii() and _UNDECODED.search(line)):
                 number = self._line + "".join(self._lines).count("\n")
-                found = "a NUL character" if "\0" in line else "a byte that is not UTF-8"
-                raise ScriptError(f"{found} on line {number}: this is no SQL")
-            yield from self._take(line)
+                problem = "NUL character" if "\0" in line else "invalid UTF-8"
+                raise ScriptError(f"{problem} on line {number}; the input is not SQL text")
+            yield from self._scan(line)
 
     def finish(self) -> Statement | None:
         text, line, closer = "".join(self._lines), self._line, self._closer
         self._lines, self._closer = [], ""
         if closer:
-            opened = next(each for each in _TOKEN.finditer(text) if each[0] in _CLOSERS)
+            opened = next(token for token in _TOKEN.finditer(text) if token[0] in _CLOSERS)
             if opened[0] != "/*":
                 line += text.count("\n", 0, opened.start())
-                raise ScriptError(f"the {opened[0]} on line {line} is never closed")
-            text = text[: opened.start()]  # SQLite takes the end of the text for the comment's.
+                raise ScriptError(f"unterminated {opened[0]} on line {line}")
+            text = text[: opened.start()]  # SQLite allows an unterminated comment at the end.
         return None if _BLANK.match(text) else _statement(text, line)
 
-    def _take(self, line: str) -> Iterator[Statement]:
-        start = at = 0  # The part of the line that was taken, and the part that was read.
+    def _scan(self, line: str) -> Iterator[Statement]:
+        start = at = 0  # The offsets up to which the line has been consumed and scanned.
         commented = False
         while True:
             if self._closer:
@@ -105,15 +105,15 @@ class Splitter:
             if token is None:
                 break
             at = token.end()
-            sign = token[0]
-            if sign in _CLOSERS:
-                self._closer = _CLOSERS[sign]
-            if sign not in (";", "\\G", "\\g"):
+            lexeme = token[0]
+            if lexeme in _CLOSERS:
+                self._closer = _CLOSERS[lexeme]
+            if lexeme not in (";", "\\G", "\\g"):
                 continue
-            text, vertical = "".join([*self._lines, line[start:at]]), sign != ";"
-            body = text.removesuffix(sign) if vertical else text
+            text, vertical = "".join([*self._lines, line[start:at]]), lexeme != ";"
+            body = text.removesuffix(lexeme) if vertical else text
             is_blank = _BLANK.match(body)
-            if is_blank if vertical else not _is_whole(text):
+            if is_blank if vertical else not _is_complete_statement(text):
                 continue
             first, start = self._line, at
             self._begin_after(text)
@@ -122,7 +122,7 @@ class Splitter:
         self._lines.append(line[start:])
         if not self._closer and (commented or len(self._lines) == 1):
             text = "".join(self._lines)
-            if _BLANK.match(text):  # Only blanks and comments are open.
+            if _BLANK.match(text):  # Only whitespace and comments are pending.
                 self._begin_after(text)
 
     def _begin_after(self, text: str) -> None:
@@ -130,8 +130,8 @@ class Splitter:
         self._lines = []
 
 
-def _is_whole(text: str) -> bool:
-    """Ask SQLite whether a statement is complete; it is imported at the first semicolon."""
+def _is_complete_statement(text: str) -> bool:
+    """Return whether SQLite considers the statement complete. sqlite3 is imported lazily."""
     from sqlite3 import complete_statement
 
     return complete_statement(text)
@@ -143,7 +143,7 @@ def _statement(text: str, line: int, *, vertical: bool = False) -> Statement:
 
 
 def split(lines: Iterable[str]) -> Iterator[Statement | DotCommand]:
-    """Yield statements and commands as their lines arrive; the last needs no semicolon."""
+    """Yield statements and commands as their lines arrive. The final semicolon is optional."""
     splitter = Splitter()
     for line in lines:
         yield from splitter.feed(line)
@@ -152,12 +152,12 @@ def split(lines: Iterable[str]) -> Iterator[Statement | DotCommand]:
 
 
 def is_complete(text: str) -> bool:
-    """Whether Enter runs the typed text instead of adding a line."""
+    """Return whether the input is complete, so that Enter runs it instead of adding a line."""
     splitter = Splitter()
     try:
         for _ in splitter.feed(text):
             pass
-    except ScriptError:  # Running it shows the error.
+    except ScriptError:  # Run the input, so that the user sees the error.
         return True
     return not splitter.pending
 
@@ -166,7 +166,7 @@ UNNAMED: Final = "?"
 
 
 def parameters(sql: str) -> list[str]:
-    """Return the names of a statement's parameters without their signs, and UNNAMED for `?`."""
+    """Return a statement's parameter names without their prefixes. `?` is returned as UNNAMED."""
     from raftsql_driver.statements import numbered_parameters
 
     return list(dict.fromkeys(name[1:] or UNNAMED for name in numbered_parameters(sql)))
@@ -179,7 +179,7 @@ _REAL: Final = re.compile(r"[+-]?(?:\d+\.\d*|\.\d+|\d+(?=[eE]))(?:[eE][+-]?\d+)?
 
 
 def parse_value(text: str) -> Any:
-    """Return the value that a typed parameter looks like: a number, NULL, a blob or a text."""
+    """Parse a parameter value as NULL, a number or a blob if possible, otherwise as a string."""
     if text.upper() == "NULL":
         return None
     if _INTEGER.match(text) and -(2**63) <= int(text) < 2**63:
@@ -194,6 +194,6 @@ def parse_value(text: str) -> Any:
 
 
 def quote_name(name: str) -> str:
-    """Return a name of a table or column, in quotes if it needs them."""
+    """Return a table or column name, quoted if necessary."""
     is_plain = _PLAIN_NAME.match(name) and name.upper() not in KEYWORDS
     return name if is_plain else quoted(name)

@@ -1,8 +1,8 @@
-"""`.import`: reads csv, tsv and jsonl files and loads their rows into a table.
+"""`.import`: loads a CSV, TSV or JSON Lines file into a table.
 
-Rows are sent in chunks, each of which is loaded completely or not at all; other clients can write
-between them. An atomic load is one transaction instead: all of the file or nothing, and other
-clients wait. If a load stops, its error names the line and says what happened to the rows.
+By default, rows are sent in chunks. Each chunk is atomic, and other clients can write between
+chunks. With `--atomic`, the whole file is imported in one transaction, which blocks other writers.
+If an import fails, the error gives the line number and the number of rows that were imported.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftsql_driver import errors
-from raftsql_shell.output import CommandError, count_of
+from raftsql_shell.output import CommandError, pluralize
 from raftsql_shell.statements import quote_name
 
 if TYPE_CHECKING:
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
 CHUNK_ROWS: Final = 5_000
 CHUNK_CHARACTERS: Final = 700_000
-"""With the overhead of packing, one entry of the log."""
+"""Target size of a chunk, chosen so that the encoded chunk fits in one log entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class ImportOptions:
     kind: str = ""
-    """csv, tsv or jsonl; empty: by the file's name."""
+    """The file format: csv, tsv or jsonl. If empty, the file extension determines the format."""
     atomic: bool = False
     ragged: str = "stop"
     """The action for a row with too many or too few fields: stop, fill or skip."""
@@ -40,7 +40,7 @@ class ImportOptions:
     """Whether an unquoted empty CSV field is NULL. A quoted one is always an empty string."""
     separator: str = ","
     header: str = "auto"
-    """Whether the first line names columns; auto: it does if they are columns of the table."""
+    """Whether the first line is a header: yes, no, or auto to compare it with the column names."""
 
 
 _SWITCHES: Final[dict[str, dict[str, Any]]] = {
@@ -54,23 +54,21 @@ _CHOICES: Final = {"--ragged": ("stop", "fill", "skip"), "--header": ("yes", "no
 
 
 def parse_options(arguments: Iterable[str]) -> ImportOptions:
-    given: dict[str, Any] = {}
-    left = iter(arguments)
-    for option in left:
+    values: dict[str, Any] = {}
+    remaining = iter(arguments)
+    for option in remaining:
         if option in _SWITCHES:
-            given |= _SWITCHES[option]
+            values |= _SWITCHES[option]
             continue
-        value = next(left, "")
+        value = next(remaining, "")
         if value not in _CHOICES.get(option, ()) and (option, len(value)) != ("--separator", 1):
-            raise CommandError(
-                f"{option}: unknown option, or its value is missing; see .help import"
-            )
-        given[option[2:]] = value
-    return ImportOptions(**given)
+            raise CommandError(f"unknown option or invalid value: {option}; see .help import")
+        values[option[2:]] = value
+    return ImportOptions(**values)
 
 
 class Import:
-    """One load into a table, which is created if it does not exist."""
+    """An import of one file into a table, which is created if it does not exist."""
 
     def __init__(
         self, connection: Connection, path: Path, table: str, options: ImportOptions
@@ -79,42 +77,42 @@ class Import:
         self.skipped = 0
         self.filled = 0
         self.created = False
-        """The load has created the table."""
+        """Whether the import created the table."""
         self._connection = connection
         self._path = path
         self._table = table
         self._options = options
         self._source: NumberedRows = iter(())
         self._json_columns: list[str] | None = None
-        """The column names of a jsonl file, whose quotes distinguish texts from numbers."""
+        """The column names of a JSON Lines file, or None for other formats."""
         self._numeric_columns: dict[int, str] = {}
-        """The numeric columns of a new table, whose types follow from its first rows."""
+        """The columns of a new table that were inferred to be numeric, by position."""
 
     def run(self) -> Iterator[float]:
-        """Load chunk after chunk, in a transaction if the load is atomic; yield the fraction of
-        the file that was read."""
+        """Import the file, yielding the fraction of it that has been read after each chunk."""
         with self._path.open("rb") as file:
             size_bytes = max(1, self._path.stat().st_size)
             try:
                 kind = self._options.kind or _KINDS.get(self._path.suffix[1:].lower())
                 if not kind:
                     raise CommandError(
-                        f"{self._path.name}: its name does not say its format; add --csv, --tsv or "
-                        "--jsonl"
+                        f"{self._path.name}: cannot determine the format from the file name; use "
+                        "--csv, --tsv or --jsonl"
                     )
                 self._json_columns, self._source = open_source(file, kind, self._options)
-            except BadLine as bad:
-                reason = f"{self._path.name}, line {bad.line}: {bad}; nothing was loaded"
+            except LineError as error:
+                reason = f"{self._path.name}, line {error.line}: {error}; nothing was imported"
                 raise CommandError(reason) from None
             if self._options.atomic:
                 if self._connection.in_transaction:
                     raise CommandError(
-                        "a transaction is open; leave out --atomic, and the load joins it"
+                        "cannot use --atomic inside a transaction; omit it to import as part of "
+                        "the open transaction"
                     )
                 self._connection.execute("BEGIN IMMEDIATE")
             try:
                 for _ in self._load_chunks():
-                    done = file.tell() / size_bytes if file.seekable() else 0.0  # A pipe has none.
+                    done = file.tell() / size_bytes if file.seekable() else 0.0  # Pipes can't seek.
                     yield min(1.0, done)
                 if self._options.atomic:
                     self._connection.execute("COMMIT")
@@ -126,82 +124,83 @@ class Import:
     def _load_chunks(self) -> Iterator[None]:
         try:
             rows, columns = self._prepare_table()
-        except BadLine as bad:
-            raise self._stopped(bad.line, str(bad)) from None
-        into = ",".join(quote_name(each) for each in columns)
-        marks = ",".join("?" * len(columns))
-        sql = f"INSERT INTO {quote_name(self._table)}({into}) VALUES({marks})"
-        for chunk in self._chunked(self._fitted(rows, len(columns))):
+        except LineError as error:
+            raise self._failure(error.line, str(error)) from None
+        column_list = ",".join(quote_name(column) for column in columns)
+        placeholders = ",".join("?" * len(columns))
+        sql = f"INSERT INTO {quote_name(self._table)}({column_list}) VALUES({placeholders})"
+        for chunk in self._chunked(self._validated(rows, len(columns))):
             self._send(sql, chunk)
             yield
 
     def _prepare_table(self) -> tuple[NumberedRows, list[str]]:
-        """Return the rows without a header, and their columns."""
-        found = self._connection.execute(
+        """Create the table if necessary, and return the data rows and their column names."""
+        cursor = self._connection.execute(
             "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 0 ORDER BY cid", (self._table,)
         )
-        existing = [row[0] for row in found.fetchall()]
+        existing = [row[0] for row in cursor.fetchall()]
         known = {column.casefold() for column in existing}
         sample: list[NumberedRow] = []
         for line, row in self._source:  # Read up to the first line that is not blank.
             sample.append((line, row))
             if row:
                 break
-        named, header = self._json_columns, self._options.header
-        if named is None and sample and sample[-1][1]:
-            first = [str(each).strip() if each else "" for each in sample[-1][1]]
-            fits = not existing or all(each.casefold() in known for each in first)
+        names, header = self._json_columns, self._options.header
+        if names is None and sample and sample[-1][1]:
+            first = [str(field).strip() if field else "" for field in sample[-1][1]]
+            fits = not existing or all(field.casefold() in known for field in first)
             if header == "yes" or (header == "auto" and fits):
-                named = first
+                names = first
                 sample.clear()
         if not existing:
             sample += itertools.islice(self._source, 1000 - len(sample))
         rows = itertools.chain(sample, self._source)
         if not existing:
-            if named is None:
+            if names is None:
                 raise CommandError(
-                    f"there is no table {self._table}, and the file names no columns to make one of"
+                    f"no such table: {self._table}, and it cannot be created because the file has "
+                    "no header"
                 )
-            self._create(named, [row for _, row in sample])
-            return rows, named
-        folded = [each.casefold() for each in named or ()]
-        for each, name in zip(folded, named or (), strict=True):
-            if each not in known:
+            self._create(names, [row for _, row in sample])
+            return rows, names
+        folded = [field.casefold() for field in names or ()]
+        for field, name in zip(folded, names or (), strict=True):
+            if field not in known:
                 raise CommandError(
-                    f"{self._path.name}: the table {self._table} has no column {name}; "
-                    f"it has {', '.join(existing)}"
+                    f"{self._path.name}: table {self._table} has no column {name}; its columns are "
+                    f"{', '.join(existing)}"
                 )
-            if folded.count(each) > 1:  # SQLite would silently take one of them.
+            if folded.count(field) > 1:  # SQLite would silently ignore one of the values.
                 raise CommandError(
-                    f"{self._path.name}: the first line names the column {each} twice; correct it, "
-                    "or say --header no if it is a row"
+                    f"{self._path.name}: duplicate column in the header: {field}; fix the header, "
+                    "or use --header no if the first line is data"
                 )
-        return rows, named or existing
+        return rows, names or existing
 
     def _create(self, names: list[str], sample: list[list[Any]]) -> None:
-        for sign in ";|\t":
-            if len(names) == 1 and sign in names[0]:
-                option = "--tsv" if sign == "\t" else f"--separator '{sign}'"
+        for separator in ";|\t":
+            if len(names) == 1 and separator in names[0]:
+                option = "--tsv" if separator == "\t" else f"--separator '{separator}'"
                 raise CommandError(
-                    f"{self._path.name}: its first line is one field with {sign!r} in it; if that "
-                    f"stands between fields, say {option}; if not, make the table first"
+                    f"{self._path.name}: the header is a single field that contains {separator!r}; "
+                    f"if that is the separator, use {option}, otherwise create the table first"
                 )
-        if "" in names or len({each.casefold() for each in names}) < len(names):
+        if "" in names or len({name.casefold() for name in names}) < len(names):
             raise CommandError(
-                f"{self._path.name}: the first line has an empty name or one twice; make the table "
-                "first, or correct it"
+                f"{self._path.name}: the header has an empty or duplicate column name; fix the "
+                "header, or create the table first"
             )
-        columns_of = [[row[k] for row in sample if k < len(row)] for k in range(len(names))]
-        types = [type_of(values, quoted=self._json_columns is not None) for values in columns_of]
-        self._numeric_columns = {k: each for k, each in enumerate(names) if types[k] != "TEXT"}
+        samples = [[row[k] for row in sample if k < len(row)] for k in range(len(names))]
+        types = [infer_type(values, quoted=self._json_columns is not None) for values in samples]
+        self._numeric_columns = {k: name for k, name in enumerate(names) if types[k] != "TEXT"}
         columns = ", ".join(
-            f"{quote_name(each)} {kind}" for each, kind in zip(names, types, strict=True)
+            f"{quote_name(name)} {kind}" for name, kind in zip(names, types, strict=True)
         )
         self._connection.execute(f"CREATE TABLE {quote_name(self._table)}({columns})")
         self.created = True
 
-    def _fitted(self, rows: NumberedRows, count: int) -> NumberedRows:
-        """Yield rows of the right length, handle others as --ragged says, and check the numbers."""
+    def _validated(self, rows: NumberedRows, count: int) -> NumberedRows:
+        """Validate the length and numeric values of each row, applying the --ragged option."""
         for line, row in rows:
             if not row:  # A blank CSV line is a row only if rows have a single field.
                 if count > 1:
@@ -212,16 +211,17 @@ class Import:
                     self.skipped += 1
                     continue
                 if self._options.ragged != "fill":
-                    fields = count_of(len(row), "field")
-                    raise BadLine(line, f"{fields} where {count} are wanted (see --ragged)")
+                    fields = pluralize(count, "field")
+                    raise LineError(line, f"expected {fields}, found {len(row)} (see --ragged)")
                 self.filled += 1
                 row = (row + [None] * (count - len(row)))[:count]
             for position, column in self._numeric_columns.items():
-                if is_changed(row[position], quoted=self._json_columns is not None):
-                    raise BadLine(
+                if altered_by_affinity(row[position], quoted=self._json_columns is not None):
+                    raise LineError(
                         line,
-                        f"{row[position]!r} would become a number in {column}, as the rows before "
-                        "have there: make the table first, with TEXT for that column",
+                        f"{row[position]!r} would be converted to a number, because column "
+                        f"{column} was inferred to be numeric (create the table first, with TEXT "
+                        "for that column)",
                     )
             yield line, row
 
@@ -229,7 +229,7 @@ class Import:
         """Group the rows into chunks."""
         chunk: list[NumberedRow] = []
         characters = 0
-        bad: BadLine | None = None
+        bad: LineError | None = None
         try:
             for line, row in rows:
                 chunk.append((line, row))
@@ -237,12 +237,12 @@ class Import:
                 if len(chunk) >= CHUNK_ROWS or characters >= CHUNK_CHARACTERS:
                     yield chunk
                     chunk, characters = [], 0
-        except BadLine as error:
+        except LineError as error:
             bad = error
         if chunk and not (bad and self._options.atomic):
             yield chunk
         if bad is not None:
-            raise self._stopped(bad.line, str(bad)) from None
+            raise self._failure(bad.line, str(bad)) from None
 
     def _send(self, sql: str, chunk: list[NumberedRow]) -> None:
         first, last = chunk[0][0], chunk[-1][0]
@@ -251,8 +251,8 @@ class Import:
             self._connection.executemany(sql, [row for _, row in chunk])
         except errors.OutcomeUnknown as error:
             raise CommandError(
-                f"{self._path.name}: {count_of(self.rows, 'row')} loaded before; what became of "
-                f"lines {first} to {last} is not known: {error}"
+                f"{self._path.name}: lines {first} to {last} may or may not have been imported "
+                f"({pluralize(self.rows, 'earlier row')} imported): {error}"
             ) from error
         except errors.Error as error:
             # Under autocommit, a failed executemany() writes no row.
@@ -260,38 +260,38 @@ class Import:
             self.rows += written
             line = chunk[written][0]
             is_exact = line == last or error.row == written
-            reason = str(error) if is_exact else f"in the lines up to {last}: {error}"
+            reason = str(error) if is_exact else f"between this line and line {last}: {error}"
             is_open = self._connection.in_transaction and not self._connection.transaction_lost
             rolled_back = in_transaction and not is_open
-            raise self._stopped(line, reason, rolled_back=rolled_back) from error
+            raise self._failure(line, reason, rolled_back=rolled_back) from error
         self.rows += len(chunk)
 
-    def _stopped(self, line: int, reason: str, *, rolled_back: bool = False) -> CommandError:
-        """Return the error that ends the load, with what happened to the rows before."""
-        rows = f"{count_of(self.rows, 'row')} before it"
+    def _failure(self, line: int, reason: str, *, rolled_back: bool = False) -> CommandError:
+        """Return the error for a failed import, stating which rows were imported."""
+        rows = pluralize(self.rows, "earlier row")
         if self._options.atomic:
-            kept = "nothing was loaded"
+            outcome = "nothing was imported"
         elif rolled_back:
-            kept = "the transaction was rolled back, so nothing was loaded"
+            outcome = "the transaction was rolled back, so nothing was imported"
         elif self._connection.in_transaction:
-            kept = f"{rows} are in the open transaction, nothing after"
+            outcome = f"stopped with {rows} in the open transaction"
         else:
-            kept = f"{rows} loaded, nothing after"
-        return CommandError(f"{self._path.name}, line {line}: {reason}; {kept}")
+            outcome = f"stopped with {rows} imported"
+        return CommandError(f"{self._path.name}, line {line}: {reason}; {outcome}")
 
 
-# The files. They are read as bytes and decoded a line at a time, so that an error has its line.
+# File parsers. Files are decoded line by line, so that a decoding error has a line number.
 
-FIELD_BYTES_MAX: Final = 64 << 20
+MAX_FIELD_BYTES: Final = 64 << 20
 NumberedRow: TypeAlias = tuple[int, list[Any]]
-"""A row, after the number of the line on which it begins."""
+"""A tuple of the line number at which a row starts, and the row's values."""
 NumberedRows: TypeAlias = Iterator[NumberedRow]
 _KINDS: Final = {"csv": "csv", "tsv": "tsv", "tab": "tsv", "jsonl": "jsonl", "ndjson": "jsonl"}
 _ESCAPE: Final = re.compile(r"\\(.)")
 _UNESCAPED: Final = {"t": "\t", "n": "\n", "r": "\r", "\\": "\\"}
 
 
-class BadLine(Exception):
+class LineError(Exception):
     def __init__(self, line: int, reason: str) -> None:
         super().__init__(reason)
         self.line = line
@@ -315,17 +315,19 @@ def _lines(file: IO[bytes]) -> Iterator[str]:
         if number == 1:
             line = line.removeprefix(b"\xef\xbb\xbf")
         if b"\0" in line:
-            raise BadLine(number, "a NUL byte is not allowed (use UTF-8, or jsonl for such values)")
+            raise LineError(
+                number, "a NUL byte is not allowed (use UTF-8, or jsonl for such values)"
+            )
         try:
             yield line.decode()
         except UnicodeDecodeError as error:
             byte = error.object[error.start]
-            raise BadLine(number, f"byte 0x{byte:02x} is not UTF-8") from None
+            raise LineError(number, f"byte 0x{byte:02x} is not UTF-8") from None
 
 
 def _csv_rows(lines: Iterator[str], options: ImportOptions) -> NumberedRows:
     """Yield the rows of a CSV file. A blank line yields a row without fields."""
-    csv.field_size_limit(FIELD_BYTES_MAX)
+    csv.field_size_limit(MAX_FIELD_BYTES)
     lines, raw_lines = itertools.tee(lines)
     reader = csv.reader(lines, strict=True, delimiter=options.separator)
     begins = 1
@@ -337,8 +339,8 @@ def _csv_rows(lines: Iterator[str], options: ImportOptions) -> NumberedRows:
     except csv.Error as error:
         reason = str(error)
         if "end of data" in reason:
-            reason = "a quote that is opened here is never closed"
-        raise BadLine(begins, reason) from None
+            reason = "unterminated quoted field"
+        raise LineError(begins, reason) from None
 
 
 def _with_nulls(row: list[str], record: str) -> list[Any]:
@@ -357,13 +359,13 @@ def _with_nulls(row: list[str], record: str) -> list[Any]:
 
 
 def _tsv_rows(lines: Iterator[str]) -> NumberedRows:
-    def found(escape: re.Match[str]) -> str:
+    def unescape(escape: re.Match[str]) -> str:
         return _UNESCAPED.get(escape[1], escape[0])
 
     for number, line in enumerate(lines, 1):
         fields: list[Any] = line.rstrip("\r\n").split("\t")
         if "\\" in line:
-            fields = [None if each == "\\N" else _ESCAPE.sub(found, each) for each in fields]
+            fields = [None if field == "\\N" else _ESCAPE.sub(unescape, field) for field in fields]
         yield number, fields
 
 
@@ -374,8 +376,8 @@ def _json_rows(lines: Iterator[str]) -> tuple[list[str] | None, NumberedRows]:
         return None, iter(())
     columns = list(first[1])
     if not columns:
-        raise BadLine(first[0], "the first object names the columns, and it is empty")
-    return columns, ((n, _row(each, columns)) for n, each in itertools.chain([first], objects))
+        raise LineError(first[0], "the first object is empty, but its keys must name the columns")
+    return columns, ((n, _row(record, columns)) for n, record in itertools.chain([first], objects))
 
 
 def _parsed(lines: Iterator[str]) -> Iterator[tuple[int, dict[str, Any]]]:
@@ -383,23 +385,23 @@ def _parsed(lines: Iterator[str]) -> Iterator[tuple[int, dict[str, Any]]]:
         if not line.strip():
             continue
         try:
-            found = json.loads(line)
-            if isinstance(found, dict):
-                found = {name: _value(value) for name, value in found.items()}
+            record = json.loads(line)
+            if isinstance(record, dict):
+                record = {name: _value(value) for name, value in record.items()}
         except ValueError as error:
-            raise BadLine(number, f"this is no JSON: {error}") from None
+            raise LineError(number, f"invalid JSON: {error}") from None
         except RecursionError:
-            raise BadLine(number, "its values are nested too deeply") from None
-        if not isinstance(found, dict):
-            raise BadLine(number, "an object is wanted, as {...}")
-        yield number, found
+            raise LineError(number, "the JSON is nested too deeply") from None
+        if not isinstance(record, dict):
+            raise LineError(number, "expected a JSON object")
+        yield number, record
 
 
-def _row(found: dict[str, Any], columns: list[str]) -> list[Any]:
-    """Return values in the order of the columns: missing ones are NULL, unknown ones come last."""
-    row = [found.get(each) for each in columns]
-    if len(found) > len(columns) or not found.keys() <= set(columns):
-        row += [found[each] for each in found if each not in columns]
+def _row(record: dict[str, Any], columns: list[str]) -> list[Any]:
+    """Return an object's values in column order, with None for missing keys and extra keys last."""
+    row = [record.get(key) for key in columns]
+    if len(record) > len(columns) or not record.keys() <= set(columns):
+        row += [record[key] for key in record if key not in columns]
     return row
 
 
@@ -409,24 +411,28 @@ def _value(value: Any) -> Any:
     return int(value) if isinstance(value, bool) else value
 
 
-def type_of(values: list[Any], *, quoted: bool = False) -> str:
-    """Return the type for a new column with these first values. If they are `quoted`, a text is one
-    although it looks like a number."""
-    seen = [each for each in values if each is not None]
-    texts = [each for each in seen if isinstance(each, str)]
-    # Of 3.9 and 3.10 the second is a version: prices have the same number of decimals.
-    decimals = {len(each.partition(".")[2]) for each in texts if "." in each}
+def infer_type(values: list[Any], *, quoted: bool = False) -> str:
+    """Infer the type of a new column from a sample of its values.
+
+    If `quoted` is true, the file format distinguishes strings from numbers, so a string is TEXT
+    even if it looks like a number.
+    """
+    seen = [value for value in values if value is not None]
+    texts = [value for value in seen if isinstance(value, str)]
+    # A mix such as 3.9 and 3.10 suggests version numbers. Prices have a fixed number of decimals.
+    decimals = {len(value.partition(".")[2]) for value in texts if "." in value}
     if texts and (quoted or (len(decimals) > 1 and any(map(_ENDS_IN_0.search, texts)))):
         return "TEXT"
     for name, kind in (("INTEGER", int), ("REAL", float)):
-        if seen and all(_is_number(each, kind) for each in seen):
+        if seen and all(_is_number(value, kind) for value in seen):
             return name
     return "TEXT"
 
 
 _ENDS_IN_0: Final = re.compile(r"\.\d+0\Z")
 _CODE: Final = re.compile(r"\d+[eE]\d")
-"""12E4 is a code; a program writes the number as 1.2e5 or 12e+4."""
+"""Matches a value such as 12E4, which is probably an identifier. Numbers are usually exported as
+1.2e5 or 12e+4."""
 
 
 def _is_number(value: Any, kind: Callable[[Any], Any]) -> bool:
@@ -434,7 +440,7 @@ def _is_number(value: Any, kind: Callable[[Any], Any]) -> bool:
         return isinstance(value, int) or (kind is float and isinstance(value, float))
     digits = value.removeprefix("-")
     if not digits[:1].isdigit() or (digits[0] == "0" and digits[1:2].isdigit()):
-        return False  # 00501 is a postcode, +49151 a phone number; nan and inf are words.
+        return False  # Keep postal codes (00501), phone numbers (+49151), nan and inf as text.
     try:
         kind(value)
         if digits.isdigit() and not -(2**63) <= int(value) < 2**63:
@@ -449,7 +455,7 @@ def _is_number(value: Any, kind: Callable[[Any], Any]) -> bool:
 
 
 def _is_exact(value: Decimal) -> bool:
-    """Whether a float keeps all digits of this number."""
+    """Return whether a float can represent the number without losing digits."""
     number = float(value)
     return value in (
         Decimal(repr(number)),
@@ -457,13 +463,13 @@ def _is_exact(value: Decimal) -> bool:
     )
 
 
-def is_changed(value: Any, *, quoted: bool = False) -> bool:
-    """Whether a numeric column would change a text, such as 007."""
+def altered_by_affinity(value: Any, *, quoted: bool = False) -> bool:
+    """Return whether storing a string such as "007" in a numeric column would alter it."""
     if type(value) is str and quoted:
-        return type_of([value]) != "TEXT" or is_changed(value)
+        return infer_type([value]) != "TEXT" or altered_by_affinity(value)
     if type(value) is not str or (value.isdecimal() and value[0] != "0" and len(value) < 19):
         return False
-    if type_of([value]) != "TEXT" or "_" in value or not any(map(str.isdecimal, value)):
+    if infer_type([value]) != "TEXT" or "_" in value or not any(map(str.isdecimal, value)):
         return False
     try:
         float(value)

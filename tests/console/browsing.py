@@ -1,4 +1,4 @@
-"""A node's console in this process, and a browser for it: bare HTTP, with a cookie jar."""
+"""Runs a node with its console in-process, and provides a minimal HTTP client with cookies."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.ports import free_port
-from raftsql.console.app import Console
+from raftsql.console.service import Console
 from raftsql.http.api import Api
 from raftsql.server.node import NodeServer
-from raftsql.server.web import Web
+from raftsql.server.web import HttpServer
 from raftsql.storage.files import Files
 from raftsql_common import scram
 from raftsql_proto import users_pb2
 from tests.calling import call_method
-from tests.server.test_node import led, made
+from tests.server.test_node import create_server, wait_until_leader
 
 SECONDS = 60.0
 PASSWORD = "a long enough word"
 
 
 _opened: list[asyncio.StreamWriter] = []
-"""By the browsers of a test; closed at its end."""
+"""The connections that the current test has opened, which are closed when it finishes."""
 
 
 @dataclass
-class Reply:
-    """What came back."""
+class Response:
+    """A complete HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -52,8 +52,8 @@ class Reply:
         return str(self.json["error"]["kind"])
 
 
-class Open:
-    """A response that is being read."""
+class ResponseStream:
+    """An HTTP response whose body is read incrementally."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -61,7 +61,7 @@ class Open:
         self.headers: dict[str, str] = {}
         self._rest = b""
 
-    async def head(self) -> Open:
+    async def head(self) -> ResponseStream:
         text = (await self.reader.readuntil(b"\r\n\r\n")).decode()
         first, *others = text.strip().split("\r\n")
         self.status = int(first.split()[1])
@@ -70,8 +70,8 @@ class Open:
             self.headers[name.lower()] = value
         return self
 
-    async def pieces(self) -> AsyncIterator[bytes]:
-        """The content as it comes."""
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yield the chunks of the body as they arrive."""
         if self.headers.get("transfer-encoding") != "chunked":
             length = int(self.headers.get("content-length", "0"))
             if length:
@@ -82,14 +82,14 @@ class Open:
             await self.reader.readexactly(2)
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """The content, line by line."""
-        async for piece in self.pieces():
-            *whole, self._rest = (self._rest + piece).split(b"\n")
+        """Yield the body line by line."""
+        async for chunk in self.chunks():
+            *whole, self._rest = (self._rest + chunk).split(b"\n")
             for line in whole:
                 yield line
 
     async def events(self) -> AsyncIterator[tuple[str, Any]]:
-        """Server-sent events."""
+        """Yield the name and decoded data of each server-sent event."""
         name = ""
         async for line in self.lines():
             if line.startswith(b"event: "):
@@ -97,14 +97,14 @@ class Open:
             elif line.startswith(b"data: "):
                 yield name, json.loads(line[6:])
 
-    def leave(self) -> None:
-        """Go away without a word."""
+    def abort(self) -> None:
+        """Abort the connection."""
         self.writer.transport.abort()
 
 
 @dataclass
 class Browser:
-    """Somebody's."""
+    """An HTTP client that sends the same headers and cookies as the console's page."""
 
     address: str
     cookies: dict[str, str] = field(default_factory=dict)
@@ -112,48 +112,48 @@ class Browser:
 
     async def open(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
-    ) -> Open:
+    ) -> ResponseStream:
         host, _, port = self.address.rpartition(":")
         reader, writer = await asyncio.open_connection(
             host, int(port), ssl=self.tls, limit=1 << 24, server_hostname=host if self.tls else None
         )
         content = body if isinstance(body, bytes) else json.dumps(body or {}).encode()
-        given = {"host": self.address, "connection": "close"}
+        request_headers = {"host": self.address, "connection": "close"}
         if method not in ("GET", "HEAD"):
-            given |= {"x-raftsql-console": "1", "content-type": "application/json"}
-            given["content-length"] = str(len(content))
+            request_headers |= {"x-raftsql-console": "1", "content-type": "application/json"}
+            request_headers["content-length"] = str(len(content))
         if self.cookies:
-            given["cookie"] = "; ".join(f"{k}={v}" for k, v in self.cookies.items())
-        given |= headers or {}
-        head = "".join(f"{name}: {value}\r\n" for name, value in given.items() if value)
+            request_headers["cookie"] = "; ".join(f"{k}={v}" for k, v in self.cookies.items())
+        request_headers |= headers or {}
+        head = "".join(f"{name}: {value}\r\n" for name, value in request_headers.items() if value)
         request = f"{method} /console{path} HTTP/1.1\r\n{head}\r\n".encode()
         _opened.append(writer)
         writer.write(request + (content if method not in ("GET", "HEAD") else b""))
-        answer = await Open(reader, writer).head()
-        if cookie := answer.headers.get("set-cookie"):
+        response = await ResponseStream(reader, writer).head()
+        if cookie := response.headers.get("set-cookie"):
             name, _, value = cookie.partition(";")[0].partition("=")
             self.cookies[name] = value
-        return answer
+        return response
 
     async def ask(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
-    ) -> Reply:
+    ) -> Response:
         async with asyncio.timeout(SECONDS):
-            answer = await self.open(method, path, body, headers)
-            content = b"" if method == "HEAD" else b"".join([p async for p in answer.pieces()])
-            answer.writer.close()
-            return Reply(answer.status, answer.headers, content)
+            response = await self.open(method, path, body, headers)
+            content = b"" if method == "HEAD" else b"".join([p async for p in response.chunks()])
+            response.writer.close()
+            return Response(response.status, response.headers, content)
 
-    async def get(self, path: str, **headers: str) -> Reply:
+    async def get(self, path: str, **headers: str) -> Response:
         return await self.ask("GET", path, None, headers)
 
-    async def post(self, path: str, body: Any = None, **headers: str) -> Reply:
+    async def post(self, path: str, body: Any = None, **headers: str) -> Response:
         return await self.ask("POST", path, body, headers)
 
     async def query(self, sql: str, **more: Any) -> list[Any]:
-        reply = await self.post("/api/query", {"sql": sql, **more})
-        assert reply.status == 200, reply.body
-        return reply.lines
+        response = await self.post("/api/query", {"sql": sql, **more})
+        assert response.status == 200, response.body
+        return response.lines
 
     async def rows(self, sql: str, **more: Any) -> list[Any]:
         lines = await self.query(sql, **more)
@@ -161,14 +161,14 @@ class Browser:
         return [row for line in lines for row in line.get("rows", [])]
 
     async def login(self, user: str, password: str = PASSWORD) -> Browser:
-        reply = await self.post("/api/login", {"user": user, "password": password})
-        assert reply.status == 200, reply.body
+        response = await self.post("/api/login", {"user": user, "password": password})
+        assert response.status == 200, response.body
         return self
 
 
 @dataclass
 class Served:
-    """One node with its console."""
+    """A running node and its console."""
 
     host: NodeServer
     console: Console
@@ -176,54 +176,54 @@ class Served:
     sql: Api | None = None
 
     async def browser(self, user: str = "") -> Browser:
-        made = Browser(self.address)
+        browser = Browser(self.address)
         if user:
-            return await made.login(user)
-        assert (await made.get("/api/me")).status == 200
-        return made
+            return await browser.login(user)
+        assert (await browser.get("/api/me")).status == 200
+        return browser
 
     async def add(self, user: str, role: str = "none") -> None:
-        """Make a user, as an operator on this machine does."""
+        """Create a user with the password PASSWORD."""
         request = users_pb2.AddUser(password=PASSWORD, role=f"ROLE_{role.upper()}")
         await self.change(user, add=request)
 
-    async def change(self, user: str, **what: Any) -> None:
+    async def change(self, user: str, **fields: Any) -> None:
         authenticator = self.host.authenticator
-        by = "root" if "root" in authenticator.access().users else ""
-        request = users_pb2.ChangeRequest(user=user, **what)
-        await call_method(authenticator, self.host.users.Change, request, user=by)
+        actor = "root" if "root" in authenticator.access().users else ""
+        request = users_pb2.ChangeRequest(user=user, **fields)
+        await call_method(authenticator, self.host.users.Change, request, user=actor)
 
 
 @asynccontextmanager
-async def served(folder: Path, *flags: str) -> AsyncIterator[Served]:
-    """A node of its own that leads, and serves its console."""
+async def served(directory: Path, *flags: str) -> AsyncIterator[Served]:
+    """Start a single-node cluster with the console enabled, and wait until it has a leader."""
     address = f"127.0.0.1:{free_port()}"
-    host = made(folder, "--http", address, "--console", *flags)
-    web = Web(host, address)
+    host = create_server(directory, "--http", address, "--console", *flags)
+    web = HttpServer(host, address)
     web.start()
     cost = patch.object(scram, "COST", 4)
-    cost.start()  # Passwords take long to hash on purpose, and these tests are not about that.
+    cost.start()  # Password hashing is deliberately slow, which these tests don't need.
     try:
         host.start(await host.bootstrap.data_dir(), Files())
-        await led(host)
+        await wait_until_leader(host)
         assert web.console is not None
         yield Served(host, web.console, address, web.sql)
     finally:
-        leave_all()  # `web.close()` waits for open connections.
+        abort_connections()  # `web.close()` waits for open connections.
         await web.close()
         await host.close()
         cost.stop()
 
 
-def leave_all() -> None:
-    """Close what the browsers of this test have opened."""
+def abort_connections() -> None:
+    """Abort all connections that the current test has opened."""
     for writer in _opened:
         writer.transport.abort()
     _opened.clear()
 
 
-async def until(happened: Callable[[], bool]) -> None:
-    """Wait for what can't be awaited; it has an end."""
+async def until(condition: Callable[[], bool]) -> None:
+    """Poll until a condition is true. Raises TimeoutError after SECONDS."""
     async with asyncio.timeout(SECONDS):
-        while not happened():  # noqa: ASYNC110
+        while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.005)

@@ -1,4 +1,4 @@
-"""What an administrator does from the page: the same calls as from the command line."""
+"""The console's admin actions, backups and archive history."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from typing import Any
 import pytest
 
 from raftsql.console import admin
-from raftsql.server.archive import Archive, Content, Piece
-from tests.console.browsing import SECONDS, Browser, leave_all, served, until
+from raftsql.server.archive import Archive, Segment, SegmentContent
+from tests.console.browsing import SECONDS, Browser, abort_connections, served, until
 
 
-async def test_a_backup_is_the_database(tmp_path: Path) -> None:
+async def test_backup_downloads_database(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         await browser.query("CREATE TABLE t(a); INSERT INTO t VALUES ('kept')")
-        reply = await browser.get("/api/backup")
-        assert reply.status == 200
-        assert ".db" in reply.headers["content-disposition"]
+        response = await browser.get("/api/backup")
+        assert response.status == 200
+        assert ".db" in response.headers["content-disposition"]
         file = tmp_path / "backup.db"
-        file.write_bytes(reply.body)
+        file.write_bytes(response.body)
         connection = sqlite3.connect(file)
         assert connection.execute("SELECT a FROM t").fetchall() == [("kept",)]
         connection.close()
@@ -33,7 +33,7 @@ async def test_a_backup_is_the_database(tmp_path: Path) -> None:
         assert (cross.status, cross.kind) == (403, "csrf")
 
 
-async def test_a_login_is_used_while_its_backup_is_loaded() -> None:
+async def test_backup_download_keeps_session_alive() -> None:
     session: Any = SimpleNamespace(touched=0.0)
 
     async def parts() -> AsyncGenerator[Any, None]:
@@ -44,28 +44,30 @@ async def test_a_login_is_used_while_its_backup_is_loaded() -> None:
     assert session.touched > 0
 
 
-async def test_actions_answer_as_the_command_line_does(tmp_path: Path) -> None:
+async def test_actions_report_results_and_errors(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
-        assert "durable up to" in (await browser.post("/api/actions/snapshot")).json["text"]
+        assert "snapshot created" in (await browser.post("/api/actions/snapshot")).json["text"]
         verified = (await browser.post("/api/actions/verify")).json
-        assert "all nodes are equal" in verified["text"]
+        assert "all nodes are identical" in verified["text"]
         for name, body in (
             ("transfer", {"node_id": 9}),
             ("promote", {"node_id": 9}), ("remove", {"node_id": 9}), ("remove", {"node_id": 1}),
         ):  # fmt: skip
-            reply = await browser.post(f"/api/actions/{name}", body)
-            assert (reply.status, reply.kind) == (409, "conflict"), (name, body)
+            response = await browser.post(f"/api/actions/{name}", body)
+            assert (response.status, response.kind) == (409, "conflict"), (name, body)
         assert (await browser.post("/api/actions/remove", {"node_id": -1})).kind == "bad_request"
-        after_weeks = await browser.post("/api/actions/unlock", {"transaction": 1 << 32})
-        assert "already ended" in after_weeks.json["text"]
-        happened = (await browser.get("/api/timeline")).json["happened"]
-        assert any(one["kind"] == "snapshot" for one in happened)
-        assert any(one["kind"] == "election" and "leads" in one["text"] for one in happened)
+        large_id = await browser.post("/api/actions/unlock", {"transaction": 1 << 32})
+        assert "already ended" in large_id.json["text"]
+        events = (await browser.get("/api/timeline")).json["events"]
+        assert any(event["kind"] == "snapshot" for event in events)
+        assert any(
+            event["kind"] == "election" and "is the leader" in event["text"] for event in events
+        )
 
 
 @pytest.mark.long
-async def test_only_administrators_see_whose_transaction_has_the_writer(tmp_path: Path) -> None:
+async def test_only_admins_see_details_of_write_lock_holder(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         await node.add("root", role="admin")
         await node.add("ann", role="write")
@@ -73,45 +75,45 @@ async def test_only_administrators_see_whose_transaction_has_the_writer(tmp_path
         await ann.query("CREATE TABLE t(a)")
         lines = await ann.query("BEGIN; INSERT INTO t VALUES (1)")
         name = lines[-1]["end"]["transaction"]
-        seen = await _held(root)
-        assert (seen["user"], seen["statement"]) == ("ann", "INSERT INTO t VALUES (1)")
-        assert seen["client"].startswith("raftsql-console at ")
-        assert (await _held(ann)).keys() == seen.keys() - {"user", "client", "statement"}
-        this = {"transaction": seen["transaction"]}
-        refused = await ann.post("/api/actions/unlock", this)
-        assert refused.status == 403
-        assert "rolled back" in (await root.post("/api/actions/unlock", this)).json["text"]
-        assert "already ended" in (await root.post("/api/actions/unlock", this)).json["text"]
+        holder = await _lock_holder(root)
+        assert (holder["user"], holder["statement"]) == ("ann", "INSERT INTO t VALUES (1)")
+        assert holder["client"].startswith("raftsql-console at ")
+        assert (await _lock_holder(ann)).keys() == holder.keys() - {"user", "client", "statement"}
+        body = {"transaction": holder["transaction"]}
+        rejected = await ann.post("/api/actions/unlock", body)
+        assert rejected.status == 403
+        assert "rolled back" in (await root.post("/api/actions/unlock", body)).json["text"]
+        assert "already ended" in (await root.post("/api/actions/unlock", body)).json["text"]
         (end,) = await ann.query("INSERT INTO t VALUES (2)", transaction=name)
-        assert "an administrator has ended it" in end["error"]["message"]
+        assert "an administrator rolled it back" in end["error"]["message"]
 
 
-async def _held(browser: Browser) -> Any:
-    """The transaction that has the writer, as a page is told."""
+async def _lock_holder(browser: Browser) -> Any:
+    """Return the write lock holder as reported on the browser's event stream."""
     stream = await browser.open("GET", "/api/events")
     async with asyncio.timeout(SECONDS):
-        async for name, told in stream.events():
-            if name == "cluster" and told["writer_held_by"]:
-                stream.leave()
+        async for name, data in stream.events():
+            if name == "cluster" and data["write_lock_holder"]:
+                stream.abort()
                 break
-        return told["writer_held_by"]
+        return data["write_lock_holder"]
 
 
 async def _written(browser: Browser, table: str, lines: int) -> Any:
-    """What a page is told of a table, once so many lines are in the archive."""
+    """Wait until the archive lists `lines` writes to a table, and return the response."""
     async with asyncio.timeout(SECONDS):
         while True:
-            reply = await browser.get(f"/api/archive?table={table}")
-            if reply.status == 200 and len(reply.json["writes"]) == lines:
-                return reply.json
+            response = await browser.get(f"/api/archive?table={table}")
+            if response.status == 200 and len(response.json["writes"]) == lines:
+                return response.json
             await asyncio.sleep(0.05)
 
 
 @pytest.mark.long
-async def test_the_archive_tells_who_wrote_what_and_since_when(
+async def test_archive_lists_writes_with_user_and_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flags = "--archive-to", str(tmp_path / "archive"), "--archive-every-seconds", "1"
+    flags = "--archive-to", str(tmp_path / "archive"), "--archive-interval-seconds", "1"
     async with served(tmp_path / "node", *flags) as node:
         await node.add("root", role="admin")
         await node.add("ann", role="write")
@@ -121,13 +123,17 @@ async def test_the_archive_tells_who_wrote_what_and_since_when(
         await _written(root, "", 2)
         for sql in ("INSERT INTO t VALUES ('?')", "INSERT INTO t VALUES ('?')", "DELETE\nFROM t"):
             await ann.query(sql)
-        told = await _written(root, "T", 3)
-        deleted, inserted, _ = told["writes"]
-        assert (deleted["user"], deleted["times"], deleted["text"]) == ("ann", 1, "DELETE FROM t")
-        assert (inserted["times"], inserted["text"]) == (2, "INSERT INTO t VALUES ('?')")
+        data = await _written(root, "T", 3)
+        deleted, inserted, _ = data["writes"]
+        assert (deleted["user"], deleted["executions"], deleted["text"]) == (
+            "ann",
+            1,
+            "DELETE FROM t",
+        )
+        assert (inserted["executions"], inserted["text"]) == (2, "INSERT INTO t VALUES ('?')")
         assert inserted["entry"] < deleted["entry"]
-        assert told["moments"].startswith("moments from entry ")
-        assert told["since"] is None
+        assert data["range"].startswith("restorable from ")
+        assert data["since"] is None
         monkeypatch.setattr(admin, "HISTORY_SECONDS", 0.0)
         partly = (await root.get("/api/archive?table=other")).json
         assert partly["writes"] == []
@@ -135,37 +141,37 @@ async def test_the_archive_tells_who_wrote_what_and_since_when(
 
 
 @pytest.mark.long
-async def test_a_slow_archive_delays_no_other_request_and_is_left_with_its_page(
+async def test_slow_archive_blocks_no_requests_and_stops_on_disconnect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flags = "--archive-to", str(tmp_path / "archive"), "--archive-every-seconds", "1"
+    flags = "--archive-to", str(tmp_path / "archive"), "--archive-interval-seconds", "1"
     async with served(tmp_path / "node", *flags) as node:
         browser = await node.browser()
         await browser.query("CREATE TABLE t(a)")
         await _written(browser, "t", 1)
-        reads, answer = [], threading.Event()
+        reads, release = [], threading.Event()
         read = Archive.read
 
-        def slow(archive: Archive, piece: Piece) -> Content:
+        def slow(archive: Archive, piece: Segment) -> SegmentContent:
             reads.append(piece)
-            answer.wait(SECONDS)
+            release.wait(SECONDS)
             return read(archive, piece)
 
         monkeypatch.setattr(Archive, "read", slow)
-        asking = asyncio.create_task(browser.open("GET", "/api/archive"))
+        request = asyncio.create_task(browser.open("GET", "/api/archive"))
         await until(lambda: bool(reads))
         assert await browser.rows("SELECT count(*) FROM t") == [[0]]
         assert node.console.admin.running == 1
-        asking.cancel()
-        leave_all()
+        request.cancel()
+        abort_connections()
         await until(lambda: node.console.admin.running == 0)
-        answer.set()
+        release.set()
 
 
-async def test_a_cluster_without_an_archive_says_so(tmp_path: Path) -> None:
+async def test_archive_endpoint_reports_missing_archive(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         assert not (await browser.get("/api/me")).json["archive"]
-        reply = await browser.get("/api/archive")
-        assert (reply.status, reply.kind) == (409, "conflict")
-        assert "archive_to" in reply.json["error"]["message"]
+        response = await browser.get("/api/archive")
+        assert (response.status, response.kind) == (409, "conflict")
+        assert "archive_to" in response.json["error"]["message"]

@@ -1,4 +1,4 @@
-"""Values as JSON, and results as files."""
+"""Encoding of results as JSON for the browser and as export files."""
 
 from __future__ import annotations
 
@@ -10,60 +10,60 @@ from typing import Any
 
 import pytest
 from hypothesis import given
-from hypothesis import strategies as some
+from hypothesis import strategies as st
 
 from raftsql.console import results as cells
 from raftsql.console.results import ResultFile
 from raftsql.http.errors import HttpError
 from raftsql.http.messages import json_line, parameters
 
-VALUES = some.one_of(
-    some.none(),
-    some.integers(-(1 << 63), (1 << 63) - 1),
-    some.floats(allow_nan=False),
-    some.text(some.characters(exclude_categories=["Cs"]), max_size=cells.TEXT_MAX),
-    some.binary(max_size=cells.BLOB_MAX),
+VALUES = st.one_of(
+    st.none(),
+    st.integers(-(1 << 63), (1 << 63) - 1),
+    st.floats(allow_nan=False),
+    st.text(st.characters(exclude_categories=["Cs"]), max_size=cells.MAX_TEXT_LENGTH),
+    st.binary(max_size=cells.MAX_BLOB_BYTES),
 )
 
 
-@given(some.lists(VALUES, max_size=20))
-def test_what_is_not_cut_comes_back_as_it_was(values: list[Any]) -> None:
-    shown = json.loads(json_line(cells.row(values)[0]))
-    assert parameters(shown) == values
+@given(st.lists(VALUES, max_size=20))
+def test_untruncated_values_round_trip(values: list[Any]) -> None:
+    encoded = json.loads(json_line(cells.row(values)[0]))
+    assert parameters(encoded) == values
 
 
 @pytest.mark.long
-@given(some.lists(some.lists(VALUES, min_size=3, max_size=3), max_size=600))
-def test_chunks_hold_all_rows_in_order(rows: list[list[Any]]) -> None:
+@given(st.lists(st.lists(VALUES, min_size=3, max_size=3), max_size=600))
+def test_chunks_contain_all_rows_in_order(rows: list[list[Any]]) -> None:
     lines = list(cells.chunks(rows))
-    found = [row for line in lines for row in json.loads(line)["rows"]]
-    assert [parameters(row) for row in found] == rows
+    decoded = [row for line in lines for row in json.loads(line)["rows"]]
+    assert [parameters(row) for row in decoded] == rows
     assert all(line.count(b"\n") == 1 and line.endswith(b"\n") for line in lines)
 
 
-COLUMN = some.sampled_from(
+COLUMN = st.sampled_from(
     [
-        some.integers(-3, 3),
-        some.integers(-(1 << 63), (1 << 63) - 1),
-        some.floats() | some.integers(-3, 3).map(float),
-        some.text("aé\n", max_size=3) | some.just("x" * (cells.TEXT_MAX + 1)),
-        some.binary(max_size=3),
+        st.integers(-3, 3),
+        st.integers(-(1 << 63), (1 << 63) - 1),
+        st.floats() | st.integers(-3, 3).map(float),
+        st.text("aé\n", max_size=3) | st.just("x" * (cells.MAX_TEXT_LENGTH + 1)),
+        st.binary(max_size=3),
     ]
 )
 
 
 @pytest.mark.long
 @given(
-    some.lists(COLUMN, min_size=1, max_size=4).flatmap(
-        lambda columns: some.lists(some.tuples(*(some.none() | one for one in columns)))
+    st.lists(COLUMN, min_size=1, max_size=4).flatmap(
+        lambda columns: st.lists(st.tuples(*(st.none() | strategy for strategy in columns)))
     )
 )
-def test_a_chunk_of_columns_of_one_kind_shows_what_each_cell_would(rows: list[Any]) -> None:
-    found = [row for line in cells.chunks(rows) for row in json.loads(line)["rows"]]
-    assert found == [json.loads(json_line(cells.row(values)[0])) for values in rows]
+def test_fast_path_matches_cell_encoding(rows: list[Any]) -> None:
+    decoded = [row for line in cells.chunks(rows) for row in json.loads(line)["rows"]]
+    assert decoded == [json.loads(json_line(cells.row(values)[0])) for values in rows]
 
 
-def test_what_a_browser_can_not_hold_is_named() -> None:
+def test_tags_numbers_that_javascript_cannot_represent() -> None:
     assert cells.cell(1 << 53) == 1 << 53
     assert cells.cell((1 << 53) + 1) == {"int": "9007199254740993"}
     assert cells.cell(-(1 << 63)) == {"int": "-9223372036854775808"}
@@ -71,18 +71,18 @@ def test_what_a_browser_can_not_hold_is_named() -> None:
     assert cells.cell(float("nan")) == {"real": "nan"}
 
 
-def test_what_is_long_is_cut_with_its_length() -> None:
+def test_truncated_values_include_full_length() -> None:
     assert cells.cell("x" * 4097) == {"text": "x" * 4096, "length": 4097}
-    shown = cells.cell(b"\xff" * 300)
-    assert (base64.b64decode(shown["blob"]), shown["length"]) == (b"\xff" * 256, 300)
-    assert cells.cut("c" * 5000, cells.NAME_MAX) == "c" * 1024 + "…"
+    encoded = cells.cell(b"\xff" * 300)
+    assert (base64.b64decode(encoded["blob"]), encoded["length"]) == (b"\xff" * 256, 300)
+    assert cells.truncate("c" * 5000, cells.MAX_NAME_LENGTH) == "c" * 1024 + "…"
 
 
-def test_chunks_are_bounded_however_wide_or_long_rows_are() -> None:
+def test_chunk_size_is_limited_for_any_row_shape() -> None:
     wide = [tuple(range(2000))] * 100
     assert all(len(line) < 64 << 10 for line in cells.chunks(wide))
     long = [("x" * 10_000,) * 2000] * 4
-    assert all(len(line) < 2 * cells.ROW_BYTES_MAX + (200 << 10) for line in cells.chunks(long))
+    assert all(len(line) < 2 * cells.MAX_ROW_BYTES + (200 << 10) for line in cells.chunks(long))
     many = [(1,)] * 1000
     assert [len(json.loads(line)["rows"]) for line in cells.chunks(many)] == [256, 256, 256, 232]
 
@@ -99,13 +99,13 @@ def test_chunks_are_bounded_however_wide_or_long_rows_are() -> None:
         [{}],
     ],
 )
-def test_other_parameters_are_refused(given: Any) -> None:
+def test_rejects_invalid_parameters(given: Any) -> None:
     with pytest.raises(HttpError) as caught:
         parameters(given)
     assert caught.value.kind == "bad_request"
 
 
-def test_truth_is_a_number() -> None:
+def test_converts_booleans_and_tagged_text() -> None:
     assert parameters([True, False]) == [1, 0]
     assert parameters({"a": {"text": "x"}}) == {"a": "x"}
     assert parameters(None) is None
@@ -120,9 +120,9 @@ def written(kind: str, names: list[str], *batches: list[Any]) -> str:
 
 
 @pytest.mark.parametrize("batches", [[ROWS], [ROWS[:1], ROWS[1:]]])
-def test_a_file_holds_all_rows_however_they_came(batches: list[Any]) -> None:
-    found = json.loads(written("json", ["a", "b", "a"], *batches))
-    assert found == [
+def test_export_is_independent_of_batch_boundaries(batches: list[Any]) -> None:
+    decoded = json.loads(written("json", ["a", "b", "a"], *batches))
+    assert decoded == [
         {"a": 1, "b": None, "a_2": "é"},
         {"a": 2, "b": "", "a_2": 'a "b",\nc'},
         {"a": 3, "b": "00ff", "a_2": float("inf")},
@@ -132,6 +132,6 @@ def test_a_file_holds_all_rows_however_they_came(batches: list[Any]) -> None:
     assert list(csv.reader(io.StringIO(text, newline="")))[2] == ["2", "", 'a "b",\nc']
 
 
-def test_no_rows_are_a_header_or_an_empty_array() -> None:
+def test_empty_export_is_header_or_empty_array() -> None:
     assert written("csv", ["a,b"]) == '"a,b"\n'
     assert json.loads(written("json", ["a"])) == []

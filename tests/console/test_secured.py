@@ -1,4 +1,4 @@
-"""The consoles of a cluster with certificates and users: what one node shows of all."""
+"""The console on a cluster with TLS and users."""
 
 from __future__ import annotations
 
@@ -11,58 +11,58 @@ from pathlib import Path
 import pytest
 
 from benchmarks.ports import free_ports
-from tests.console.browsing import Browser, leave_all
+from tests.console.browsing import Browser, abort_connections
 from tests.security.secured import PASSWORDS, Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 class Consoles(Secured):
-    """Three of them, each with a page."""
+    """A secured three-node cluster in which every node serves the console."""
 
-    def __init__(self, folder: Path) -> None:
-        self.places = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        super().__init__(folder, 3)
+    def __init__(self, directory: Path) -> None:
+        self.console_addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+        super().__init__(directory, 3)
 
     def flags(self, number: int) -> list[str]:
-        return [*super().flags(number), "--console", "--http", self.places[number - 1]]
+        return [*super().flags(number), "--console", "--http", self.console_addresses[number - 1]]
 
     def browser(self, number: int) -> Browser:
         trusted = ssl.create_default_context(cafile=str(self.clients.certificate))
-        return Browser(self.places[number - 1], tls=trusted)
+        return Browser(self.console_addresses[number - 1], tls=trusted)
 
 
 @pytest.fixture(scope="module")
 def consoles(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consoles]:
-    made = Consoles(tmp_path_factory.mktemp("consoles"))
+    cluster = Consoles(tmp_path_factory.mktemp("consoles"))
     try:
-        yield made.start().people()
+        yield cluster.start().with_users()
     finally:
-        made.stop()
+        cluster.stop()
 
 
 @pytest.fixture(autouse=True)
-async def _leaving() -> AsyncIterator[None]:
+async def _close_connections() -> AsyncIterator[None]:
     yield
-    leave_all()
+    abort_connections()
 
 
-async def test_every_member_is_seen_from_every_node(consoles: Consoles) -> None:
+async def test_every_node_reaches_every_member(consoles: Consoles) -> None:
     for number in (1, 2, 3):
         browser = consoles.browser(number)
         await browser.login("eva", PASSWORDS["eva"])
         stream = await browser.open("GET", "/api/events")
         async with asyncio.timeout(30):
-            async for name, told in stream.events():
-                if name == "cluster" and all(m["reachable"] for m in told["members"]):
+            async for name, state in stream.events():
+                if name == "cluster" and all(m["reachable"] for m in state["members"]):
                     break
-        assert [member["node_id"] for member in told["members"]] == [1, 2, 3]
-        assert all(member["memory_bytes"] for member in told["members"])
-        assert told["members"][0]["console"] == f"https://{consoles.places[0]}/console/"
-        stream.leave()
+        assert [member["node_id"] for member in state["members"]] == [1, 2, 3]
+        assert all(member["memory_bytes"] for member in state["members"])
+        assert state["members"][0]["console"] == f"https://{consoles.console_addresses[0]}/console/"
+        stream.abort()
 
 
-async def test_every_node_shows_whose_transaction_has_the_writer(consoles: Consoles) -> None:
+async def test_every_node_shows_write_lock_holder(consoles: Consoles) -> None:
     ann = await consoles.browser(1).login("ann", PASSWORDS["ann"])
     lines = await ann.query("BEGIN; INSERT INTO orders(what) VALUES ('held')")
     for number in (1, 2, 3):
@@ -70,14 +70,14 @@ async def test_every_node_shows_whose_transaction_has_the_writer(consoles: Conso
         stream = await root.open("GET", "/api/events")
         async with asyncio.timeout(30):
             async for name, state in stream.events():
-                if name == "cluster" and state["writer_held_by"]:
+                if name == "cluster" and state["write_lock_holder"]:
                     break
-        assert state["writer_held_by"]["user"] == "ann"
-        stream.leave()
+        assert state["write_lock_holder"]["user"] == "ann"
+        stream.abort()
     await ann.post(f"/api/transactions/{lines[-1]['end']['transaction']}/rollback")
 
 
-async def test_rights_are_the_same_at_every_node(consoles: Consoles) -> None:
+async def test_every_node_enforces_same_permissions(consoles: Consoles) -> None:
     for number in (1, 2, 3):
         ann = consoles.browser(number)
         await ann.login("ann", PASSWORDS["ann"])
@@ -94,17 +94,17 @@ async def test_rights_are_the_same_at_every_node(consoles: Consoles) -> None:
             ("remove", {"node_id": 3}),
             ("transfer", {"node_id": 1}),
         ):
-            reply = await ann.post(f"/api/actions/{path}", body)
-            assert (reply.status, reply.kind) == (403, "forbidden")
+            response = await ann.post(f"/api/actions/{path}", body)
+            assert (response.status, response.kind) == (403, "forbidden")
         root = consoles.browser(number)
         await root.login("root", PASSWORDS["root"])
         verified = await root.post("/api/actions/verify")
-        assert "all nodes are equal" in verified.json["text"]
+        assert "all nodes are identical" in verified.json["text"]
         assert await root.rows("SELECT * FROM secrets") == [["hidden"]]
         assert (await root.get("/api/backup")).body.startswith(b"SQLite format 3\0")
 
 
-async def test_what_administrators_do_is_noted_with_their_place(consoles: Consoles) -> None:
+async def test_admin_actions_are_audited_with_client_address(consoles: Consoles) -> None:
     root = consoles.browser(1)
     await root.login("root", PASSWORDS["root"])
     assert (await root.post("/api/actions/snapshot")).status == 200

@@ -1,18 +1,18 @@
-"""SQL from the page: running, checking, transactions."""
+"""Running, canceling and validating SQL through the console, including transactions."""
 
 from __future__ import annotations
 
 import asyncio
 from pathlib import Path
 
-from raftsql.console.sql import STATEMENTS_MAX, TIMEOUT_SECONDS, problem_in, verdicts
+from raftsql.console.sql import MAX_STATEMENTS, TIMEOUT_SECONDS, locate_error, validate_script
 from raftsql.sql.classify import Mode
-from raftsql_common.tokens import Piece
+from raftsql_common.tokens import ScriptStatement
 from raftsql_driver.errors import OperationalError
-from tests.console.browsing import leave_all, served, until
+from tests.console.browsing import abort_connections, served, until
 
 
-async def test_rows_and_ends_of_several_statements(tmp_path: Path) -> None:
+async def test_streams_rows_and_summary_of_each_statement(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         lines = await browser.query(
@@ -30,7 +30,7 @@ async def test_rows_and_ends_of_several_statements(tmp_path: Path) -> None:
         ]  # fmt: skip
 
 
-async def test_an_error_points_at_its_place_in_the_whole_text(tmp_path: Path) -> None:
+async def test_error_position_is_relative_to_whole_script(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         text = "SELECT 'é';\nSELECT * FRM t; SELECT 3"
@@ -41,26 +41,26 @@ async def test_an_error_points_at_its_place_in_the_whole_text(tmp_path: Path) ->
         assert not any("SELECT 3" in line.get("sql", "") for line in lines)
         named = (await browser.query("SELECT 1, x FROM y"))[-1]["error"]
         assert "SELECT 1, x FROM y"[named["start"] : named["end"]] == "y"
-        refused = (await browser.query("SELECT 1; ATTACH 'x' AS y"))[-1]["error"]
-        assert (refused["kind"], refused["start"]) == ("refused", 10)
+        rejected = (await browser.query("SELECT 1; ATTACH 'x' AS y"))[-1]["error"]
+        assert (rejected["kind"], rejected["start"]) == ("refused", 10)
         unplaced = (await browser.query("SELECT json('{')"))[-1]["error"]
         assert (unplaced["start"], unplaced["end"]) == (None, None)
 
 
-def test_an_error_points_at_a_token() -> None:
-    def place(position: int, sql: str, start: int = 0) -> tuple[int | None, int | None]:
+def test_error_range_covers_token() -> None:
+    def error_range(position: int, sql: str, start: int = 0) -> tuple[int | None, int | None]:
         error = OperationalError("syntax error")
         error.position = position
-        problem = problem_in(Piece(sql, start, start + len(sql)), error)
-        return problem.start, problem.end
+        http_error = locate_error(ScriptStatement(sql, start, start + len(sql)), error)
+        return http_error.start, http_error.end
 
-    assert place(9, "SELECT * FRM t", start=100) == (109, 112)
-    assert place(-1, "x") == place(50, "x") == (None, None)
-    assert place(1, "x") == (1, 1)
-    assert place(0, "'open") == (0, 5)
+    assert error_range(9, "SELECT * FRM t", start=100) == (109, 112)
+    assert error_range(-1, "x") == error_range(50, "x") == (None, None)
+    assert error_range(1, "x") == (1, 1)
+    assert error_range(0, "'open") == (0, 5)
 
 
-async def test_parameters_of_every_kind(tmp_path: Path) -> None:
+async def test_accepts_every_parameter_type(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         given = [1, None, "x", {"int": "9223372036854775807"}, {"real": "-inf"}, {"blob": "AAE="}]
@@ -68,13 +68,15 @@ async def test_parameters_of_every_kind(tmp_path: Path) -> None:
         assert row == [1, None, "x", {"int": "9223372036854775807"}, {"real": "-inf"}, "blob"]
         assert await browser.rows("SELECT :a + @b", parameters={"a": 1, "b": 2}) == [[3]]
         for wrong in ([[1]], [{"blob": "%"}], [{"int": "x"}], [{"other": 1}], {"a": {"text": 1}}):
-            reply = await browser.post("/api/query", {"sql": "SELECT ?", "parameters": wrong})
-            assert (reply.status, reply.kind) == (400, "bad_request")
-        reply = await browser.post("/api/query", {"sql": "SELECT ?; SELECT 1", "parameters": [1]})
-        assert reply.kind == "bad_request"
+            response = await browser.post("/api/query", {"sql": "SELECT ?", "parameters": wrong})
+            assert (response.status, response.kind) == (400, "bad_request")
+        response = await browser.post(
+            "/api/query", {"sql": "SELECT ?; SELECT 1", "parameters": [1]}
+        )
+        assert response.kind == "bad_request"
 
 
-async def test_no_statement_at_all_is_no_error(tmp_path: Path) -> None:
+async def test_empty_script_succeeds(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         for text in ("", "  ", "-- nothing", ";;"):
@@ -82,13 +84,13 @@ async def test_no_statement_at_all_is_no_error(tmp_path: Path) -> None:
             assert line["end"]["rows"] == 0
 
 
-async def test_a_long_query_is_cancelled_where_it_runs(tmp_path: Path) -> None:
+async def test_cancel_stops_query_on_node(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         endless = (
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
         )
-        asking = asyncio.create_task(browser.query(endless, id="mine"))
+        request = asyncio.create_task(browser.query(endless, id="mine"))
         streams = node.host.clients.streams
         await until(lambda: any(stream.requests for stream in streams))
         twice = await browser.post("/api/query", {"sql": "SELECT 1", "id": "mine"})
@@ -96,70 +98,70 @@ async def test_a_long_query_is_cancelled_where_it_runs(tmp_path: Path) -> None:
         stranger = await node.browser()
         assert (await stranger.ask("DELETE", "/api/query/mine")).status == 404
         assert (await browser.ask("DELETE", "/api/query/mine")).status == 200
-        lines = await asking
+        lines = await request
         assert lines[-1]["error"]["kind"] == "cancelled"
         await until(lambda: not any(stream.requests for stream in streams))
         assert (await browser.ask("DELETE", "/api/query/mine")).status == 404
         assert await browser.rows("SELECT 1") == [[1]]
 
 
-async def test_a_page_that_goes_away_ends_its_query(tmp_path: Path) -> None:
+async def test_disconnect_cancels_query(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
-        answer = await browser.open("POST", "/api/query", {"sql": sql})
+        response = await browser.open("POST", "/api/query", {"sql": sql})
         read = 0
-        async for line in answer.lines():
+        async for line in response.lines():
             read += len(line)
             if read > 1_000_000:
                 break
         assert node.console.queries == 1
-        answer.leave()
+        response.abort()
         await until(lambda: not node.console.queries)
         (stream,) = node.host.clients.streams
         await until(lambda: not stream.cursors and not stream.requests)
 
 
-async def test_a_page_that_goes_away_ends_an_export_that_has_no_rows_yet(tmp_path: Path) -> None:
+async def test_disconnect_cancels_export_before_first_row(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         endless = (
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
         )
-        asked = {"sql": endless, "format": "csv", "timeout": 3600}
-        asking = asyncio.create_task(browser.open("POST", "/api/export", asked))
+        body = {"sql": endless, "format": "csv", "timeout": 3600}
+        request = asyncio.create_task(browser.open("POST", "/api/export", body))
         streams = node.host.clients.streams
         await until(lambda: any(stream.requests for stream in streams))
-        asking.cancel()
-        leave_all()
+        request.cancel()
+        abort_connections()
         await until(lambda: not node.console.queries)
         await until(lambda: not any(stream.requests for stream in streams))
 
 
-def test_words_are_marked_at_their_place_in_the_whole_text() -> None:
+def test_validation_spans_are_relative_to_whole_script() -> None:
     sql = "SELECT 'é'; INSERT INTO t VALUES (random(), datetime('now')); VACUUM INTO 'x'"
-    found = verdicts(sql, Mode.PINNED)
-    assert [one["verdict"] for one in found] == ["pure", "pinned", "refused"]
-    for one in found:
-        assert sql[one["start"] : one["end"]].startswith(("SELECT", "INSERT", "VACUUM"))
-        for word in one["words"]:
-            assert sql[word["start"] : word["end"]] == word["text"]
-    assert [word["text"] for word in found[1]["words"]] == ["random", "datetime"]
+    statements = validate_script(sql, Mode.PINNED)
+    assert [statement["status"] for statement in statements] == ["pure", "pinned", "refused"]
+    for statement in statements:
+        assert sql[statement["start"] : statement["end"]].startswith(("SELECT", "INSERT", "VACUUM"))
+        for span in statement["spans"]:
+            assert sql[span["start"] : span["end"]] == span["text"]
+    assert [span["text"] for span in statements[1]["spans"]] == ["random", "datetime"]
 
 
-def test_strict_mode_is_the_clusters_own() -> None:
+def test_validation_honors_strict_mode() -> None:
     sql = "INSERT INTO t VALUES (random())"
-    assert verdicts(sql, Mode.PINNED)[0]["verdict"] == "pinned"
-    assert verdicts(sql, Mode.STRICT)[0]["verdict"] == "refused"
+    assert validate_script(sql, Mode.PINNED)[0]["status"] == "pinned"
+    assert validate_script(sql, Mode.STRICT)[0]["status"] == "refused"
 
 
-def test_hostile_and_unfinished_texts_have_a_verdict_too() -> None:
+def test_validates_malformed_and_incomplete_sql() -> None:
     for sql in ("", ";;;", "'open", "SELECT \0", "(" * 10_000, "/*", "\ufeff", "x" * 5000):
-        assert isinstance(verdicts(sql, Mode.PINNED), list)
-    assert len(verdicts("SELECT 1;" * 1000, Mode.PINNED)) == STATEMENTS_MAX
+        assert isinstance(validate_script(sql, Mode.PINNED), list)
+    assert len(validate_script("SELECT 1;" * 1000, Mode.PINNED)) == MAX_STATEMENTS
 
 
-async def test_a_transaction_is_seen_by_others_when_it_is_committed(tmp_path: Path) -> None:
+async def test_transaction_is_visible_to_others_only_after_commit(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         await browser.query("CREATE TABLE t(a)")
@@ -168,8 +170,8 @@ async def test_a_transaction_is_seen_by_others_when_it_is_committed(tmp_path: Pa
         assert end["end"]["transaction"] == name
         assert await browser.rows("SELECT * FROM t", transaction=name) == [[1]]
         assert await browser.rows("SELECT * FROM t", consistency="stale") == []
-        reply = await browser.post(f"/api/transactions/{name}/commit")
-        assert (reply.status, reply.json) == (200, {"transaction": None})
+        response = await browser.post(f"/api/transactions/{name}/commit")
+        assert (response.status, response.json) == (200, {"transaction": None})
         assert await browser.rows("SELECT * FROM t") == [[1]]
         gone = await browser.post(f"/api/transactions/{name}/commit")
         assert (gone.status, gone.kind) == (404, "transaction_lost")
@@ -179,7 +181,7 @@ async def test_a_transaction_is_seen_by_others_when_it_is_committed(tmp_path: Pa
         assert await browser.rows("SELECT * FROM t") == [[1]]
 
 
-async def test_a_transaction_may_be_begun_and_ended_by_text(tmp_path: Path) -> None:
+async def test_transaction_can_be_controlled_with_sql(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         await browser.query("CREATE TABLE t(a)")
@@ -195,8 +197,8 @@ async def test_a_transaction_may_be_begun_and_ended_by_text(tmp_path: Path) -> N
         assert node.console.queries == 0
 
 
-async def test_a_commit_does_not_wait_as_long_as_the_last_statement_might(tmp_path: Path) -> None:
-    """Without a majority no request could end the transaction, and no login would succeed."""
+async def test_commit_does_not_inherit_statement_timeout(tmp_path: Path) -> None:
+    """Without a majority, a commit with a long timeout would block the session for an hour."""
     async with served(tmp_path) as node:
         browser = await node.browser()
         name = (await browser.post("/api/transactions")).json["transaction"]
@@ -207,7 +209,7 @@ async def test_a_commit_does_not_wait_as_long_as_the_last_statement_might(tmp_pa
         assert connection.timeout == TIMEOUT_SECONDS
 
 
-async def test_a_constraint_leaves_the_transaction_open(tmp_path: Path) -> None:
+async def test_constraint_violation_leaves_transaction_open(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         await browser.query("CREATE TABLE t(a UNIQUE)")
@@ -220,27 +222,27 @@ async def test_a_constraint_leaves_the_transaction_open(tmp_path: Path) -> None:
         assert await browser.rows("SELECT * FROM t") == [[1]]
 
 
-async def test_transactions_of_one_session_are_few(tmp_path: Path) -> None:
+async def test_limits_transactions_per_session(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         replies = [await browser.post("/api/transactions") for _ in range(5)]
-        assert [reply.status for reply in replies] == [200] * 4 + [429]
+        assert [response.status for response in replies] == [200] * 4 + [429]
         lines = await browser.query("BEGIN")
         assert lines[-1]["error"]["kind"] == "busy"
         assert lines[-1]["error"]["transaction"] is None
         stranger = await node.browser()
         name = replies[0].json["transaction"]
-        reply = await stranger.post(f"/api/transactions/{name}/commit")
-        assert (reply.status, reply.kind) == (404, "transaction_lost")
+        response = await stranger.post(f"/api/transactions/{name}/commit")
+        assert (response.status, response.kind) == (404, "transaction_lost")
 
 
-async def test_a_plan_sees_what_the_open_transaction_has_made(tmp_path: Path) -> None:
+async def test_plan_sees_schema_changes_in_open_transaction(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         name = (await browser.post("/api/transactions")).json["transaction"]
         await browser.query("CREATE TABLE fresh(a)", transaction=name)
-        asked = {"sql": "SELECT * FROM fresh"}
-        (step,) = (await browser.post("/api/plan", asked | {"transaction": name})).json["nodes"]
+        body = {"sql": "SELECT * FROM fresh"}
+        (step,) = (await browser.post("/api/plan", body | {"transaction": name})).json["nodes"]
         assert step["detail"] == "SCAN fresh"
-        assert "no such table" in (await browser.post("/api/plan", asked)).json["error"]["message"]
+        assert "no such table" in (await browser.post("/api/plan", body)).json["error"]["message"]
         assert await browser.rows("SELECT * FROM fresh", transaction=name) == []

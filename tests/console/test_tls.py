@@ -1,4 +1,4 @@
-"""The console over TLS: where clients have it, as clients have it."""
+"""The console over TLS, which uses the same certificates and rules as the client port."""
 
 from __future__ import annotations
 
@@ -25,14 +25,16 @@ def trusting(authority: Authority) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=str(authority.certificate))
 
 
-async def test_with_certificates_the_page_is_https_alone(tmp_path: Path) -> None:
+async def test_serves_only_https_with_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "ca")
     async with served(tmp_path, *flags(authority)) as node:
         await node.add("root", role="admin")
         browser = Browser(node.address, tls=trusting(authority))
-        reply = await browser.post("/api/login", {"user": "root", "password": "a long enough word"})
-        assert reply.status == 200
-        assert "Secure" in reply.headers["set-cookie"]
+        response = await browser.post(
+            "/api/login", {"user": "root", "password": "a long enough word"}
+        )
+        assert response.status == 200
+        assert "Secure" in response.headers["set-cookie"]
         own = {"origin": f"https://{node.address}"}
         assert (await browser.post("/api/query", {"sql": "SELECT 1"}, **own)).status == 200
         plain = {"origin": f"http://{node.address}"}
@@ -43,7 +45,7 @@ async def test_with_certificates_the_page_is_https_alone(tmp_path: Path) -> None
             await Browser(node.address, tls=ssl.create_default_context()).get("/api/me")
 
 
-async def test_a_new_certificate_serves_the_next_browser(tmp_path: Path) -> None:
+async def test_reloads_renewed_certificate(tmp_path: Path) -> None:
     old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
     async with served(tmp_path, *flags(old)) as node:
         assert (await Browser(node.address, tls=trusting(old)).get("/api/me")).status == 200
@@ -53,19 +55,19 @@ async def test_a_new_certificate_serves_the_next_browser(tmp_path: Path) -> None
         assert (await Browser(node.address, tls=trusting(new)).get("/api/me")).status == 200
 
 
-async def test_where_clients_need_a_certificate_browsers_do(tmp_path: Path) -> None:
+async def test_requires_client_certificate_if_configured(tmp_path: Path) -> None:
     authority, clients = Authority(tmp_path, "ca"), Authority(tmp_path, "clients")
     more = ("--tls-client-ca", str(clients.certificate))
     async with served(tmp_path, *flags(authority, *more)) as node:
         bare = trusting(authority)
         with pytest.raises((OSError, EOFError)):
             await Browser(node.address, tls=bare).get("/api/me")
-        shown = trusting(authority)
-        shown.load_cert_chain(*clients.sign("somebody"))
-        assert (await Browser(node.address, tls=shown).get("/api/me")).status == 200
+        with_certificate = trusting(authority)
+        with_certificate.load_cert_chain(*clients.sign("somebody"))
+        assert (await Browser(node.address, tls=with_certificate).get("/api/me")).status == 200
 
 
-async def test_an_authority_that_was_replaced_is_believed_no_more(tmp_path: Path) -> None:
+async def test_stops_trusting_replaced_client_ca(tmp_path: Path) -> None:
     authority, clients = Authority(tmp_path, "ca"), Authority(tmp_path, "clients")
     more = ("--tls-client-ca", str(clients.certificate))
     async with served(tmp_path, *flags(authority, *more)) as node:
@@ -83,7 +85,7 @@ async def test_limits_apply_to_unfinished_handshakes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 0.05 if limit == "time" else 60)
-    monkeypatch.setattr(web, "PAGES_MAX", 1 if limit == "connections" else 10)
+    monkeypatch.setattr(web, "MAX_CLIENT_CONNECTIONS", 1 if limit == "connections" else 10)
     async with served(tmp_path, *flags(Authority(tmp_path, "ca"))) as node:
         _, first = await asyncio.open_connection(*node.address.split(":"))
         reader, second = await asyncio.open_connection(*node.address.split(":"))

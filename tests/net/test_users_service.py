@@ -55,8 +55,8 @@ CONTEXT: Any = LocalContext()
 class UsersNode:
     """A single-node cluster with an authenticator and a Users service."""
 
-    def __init__(self, folder: Path) -> None:
-        self.solo = Solo(folder)
+    def __init__(self, directory: Path) -> None:
+        self.solo = Solo(directory)
         self.authenticator = Authenticator(Audit())
         self.authenticator.attach(lambda: self.solo.replica_loop.machine.access)
         self.users = UsersService(self.authenticator)
@@ -136,8 +136,8 @@ async def test_leader_authorizes_a_forwarded_change(
     await node.change(FORWARDED, "root", user="eve", add=ADMIN)
 
 
-def contents(folder: Path) -> list[bytes]:
-    return [path.read_bytes() for path in folder.rglob("*") if path.is_file()]
+def contents(directory: Path) -> list[bytes]:
+    return [path.read_bytes() for path in directory.rglob("*") if path.is_file()]
 
 
 async def test_passwords_are_not_stored_in_any_file(node: UsersNode, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A fake cluster, and a shell on it whose words are kept."""
+"""Fixtures for a fake cluster, and for a shell that captures its output."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.shell.fake import ShellConnection, ShellServer
 
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """No test reads or writes the real home folder."""
+    """Use a temporary home directory, so that tests never touch the user's files."""
     monkeypatch.setenv("HOME", str(tmp_path))
     for name in ("XDG_CONFIG_HOME", "XDG_STATE_HOME", "RAFTSQL_URL", "NO_COLOR", "PAGER"):
         monkeypatch.delenv(name, raising=False)
@@ -33,36 +33,36 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ShellServer]:
 
 
 @pytest.fixture
-def three(monkeypatch: pytest.MonkeyPatch) -> Iterator[ShellServer]:
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[ShellServer]:
     monkeypatch.setattr(driver_fake, "Connection", ShellConnection)
     server = ShellServer(3).start()
     yield server
     server.stop()
 
 
-class Kept(Shell):
-    """A shell that keeps what it says."""
+class CapturingShell(Shell):
+    """A shell that captures its results, messages and errors in one buffer."""
 
     def __init__(self, url: str) -> None:
-        self.said = StringIO()
+        self.captured = StringIO()
         super().__init__(
             Session(url, timeout=10),
             DisplayOptions(mode="table"),
-            output=Output(self.said),
-            notes=self.said,
+            output=Output(self.captured),
+            notes=self.captured,
         )
         self.bail = False
 
     def type(self, text: str) -> str:
-        """Type something; what came of it."""
-        self.said.seek(0)
-        self.said.truncate()
+        """Run the input and return everything that the shell printed."""
+        self.captured.seek(0)
+        self.captured.truncate()
         self.feed([text], "")
-        return self.said.getvalue()
+        return self.captured.getvalue()
 
 
 @pytest.fixture
-def shell(server: ShellServer) -> Iterator[Kept]:
-    shell = Kept(server.url)
+def shell(server: ShellServer) -> Iterator[CapturingShell]:
+    shell = CapturingShell(server.url)
     yield shell
     shell.session.connection.close()

@@ -1,4 +1,4 @@
-"""Real nodes for the shell to talk to, known by their addresses."""
+"""A cluster of real nodes for the shell tests, indexed by address."""
 
 from __future__ import annotations
 
@@ -15,19 +15,21 @@ from tests.nodes import BOUND_SECONDS, Cluster, status_of
 
 
 def short_ports(count: int) -> list[int]:
-    """Free ports of four digits, as those in the documents."""
-    places = random.sample(range(4100, 5200), 1100)  # Several workers look at the same time.
-    return list(itertools.islice(filter(is_free, places), count))
+    """Return free four-digit ports, which are as wide as the ports in the documentation."""
+    candidates = random.sample(
+        range(4100, 5200), 1100
+    )  # Shuffle, so parallel workers rarely collide.
+    return list(itertools.islice(filter(is_free, candidates), count))
 
 
 class Nodes:
-    """Real nodes, in processes of their own."""
+    """A cluster in which each node runs in a separate process."""
 
-    def __init__(self, count: int, folder: Path, *, short: bool = False) -> None:
+    def __init__(self, count: int, directory: Path, *, short: bool = False) -> None:
         ports = short_ports(count) if short else free_ports(count)
         self.addresses = [f"127.0.0.1:{port}" for port in ports]
         self.url = f"raftsql://{','.join(self.addresses)}/"
-        self._cluster = Cluster(folder)
+        self._cluster = Cluster(directory)
         flags = ["--join", ",".join(self.addresses), "--bootstrap-expect", str(count)]
         self._nodes = {
             address: self._cluster.node(*(flags if count > 1 else []), address=address).start()
@@ -36,14 +38,14 @@ class Nodes:
 
     @property
     def processes(self) -> dict[str, subprocess.Popen[bytes]]:
-        """Those that run."""
-        return {each.address: each.process for each in self._cluster.nodes if each.process}
+        """The running processes, by address."""
+        return {node.address: node.process for node in self._cluster.nodes if node.process}
 
     def status(self, address: str) -> dict[str, Any]:
         return status_of(address)
 
-    def until_led(self) -> str:
-        """Wait until one node leads, and all vote; the leader's address."""
+    def wait_for_leader(self) -> str:
+        """Wait until there is a leader and all nodes are voters. Return the leader's address."""
         leader = self._cluster.leader()
         count = len(self.addresses)
         leader.wait_for(
@@ -52,26 +54,26 @@ class Nodes:
         )
         return leader.address
 
-    def until_busy(self, address: str) -> None:
-        """Wait until a node works hard: its processor time grows beyond what asking it costs."""
-        begun, give_up_at = self._work_s(address), time.monotonic() + BOUND_SECONDS
-        while self._work_s(address) < begun + 0.3:
-            assert time.monotonic() < give_up_at, "the node does nothing"
+    def wait_until_busy(self, address: str) -> None:
+        """Wait until a node has used much more CPU time than the status requests account for."""
+        initial, deadline = self._cpu_seconds(address), time.monotonic() + BOUND_SECONDS
+        while self._cpu_seconds(address) < initial + 0.3:
+            assert time.monotonic() < deadline, "the node never became busy"
             self.status(address)
 
-    def until_idle(self, address: str) -> None:
-        """Wait until a node rests, as it does when a long statement has ended."""
-        give_up_at = time.monotonic() + BOUND_SECONDS
+    def wait_until_idle(self, address: str) -> None:
+        """Wait until a node's CPU usage drops below 5%."""
+        deadline = time.monotonic() + BOUND_SECONDS
         while True:
-            work_s, at = self._work_s(address), time.monotonic()
+            cpu_seconds, at = self._cpu_seconds(address), time.monotonic()
             for _ in range(2):
                 self.status(address)
-            if self._work_s(address) - work_s < 0.05 * (time.monotonic() - at):
+            if self._cpu_seconds(address) - cpu_seconds < 0.05 * (time.monotonic() - at):
                 return
-            assert time.monotonic() < give_up_at, "the node still works"
+            assert time.monotonic() < deadline, "the node never became idle"
 
-    def _work_s(self, address: str) -> float:
-        """The CPU time of a node and its workers."""
+    def _cpu_seconds(self, address: str) -> float:
+        """Return the CPU time of a node and its worker processes."""
         return sum(map(usage.cpu_seconds, usage.family([self.processes[address].pid])))
 
     def kill(self, address: str) -> None:

@@ -1,7 +1,7 @@
-"""A terminal that a shell runs in: keys go in, and what a person would see can be looked at.
+"""Runs a program in a pseudo-terminal, sends it keys, and inspects its screen.
 
-A thread plays the terminal: it draws what comes at once, and answers at once when it is asked
-where the cursor is, as real terminals do. A late answer would look like something typed.
+A background thread emulates the terminal with pyte. It replies to cursor position requests
+immediately, as a real terminal does, because the program would mistake a late reply for input.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ import pyte
 from tests import nodes
 
 WAIT_S = float(os.environ.get("TERMINAL_WAIT_S", "50"))
-"""How long something may take to appear; generous, as the machine may be busy."""
+"""Timeout for all waits. It is generous, because the machine may be under load."""
 PROMPTS = ("raftsql>", "raftsql*>", "...")
 
 
 class _Screen(pyte.Screen):
-    """Answers when a program asks where the cursor is, as real terminals do."""
+    """A screen that replies to cursor position requests."""
 
-    def __init__(self, columns: int, lines: int, answer: Callable[[str], object]) -> None:
+    def __init__(self, columns: int, lines: int, reply: Callable[[str], object]) -> None:
         super().__init__(columns, lines)
-        self._answer = answer
+        self._reply = reply
 
     def write_process_input(self, data: str) -> None:
-        self._answer(data)
+        self._reply(data)
 
 
 class Terminal:
-    """A pseudo-terminal, the program in it, and its screen."""
+    """A program running in a pseudo-terminal, with an emulated screen."""
 
     def __init__(
         self,
@@ -46,19 +46,19 @@ class Terminal:
         columns: int = 100,
         lines: int = 30,
         environment: Mapping[str, str] | None = None,
-        folder: Path | None = None,
+        directory: Path | None = None,
         program: str = "raftsql",
     ) -> None:
-        self._own, other = os.openpty()
-        fcntl.ioctl(other, termios.TIOCSWINSZ, struct.pack("HHHH", lines, columns, 0, 0))
-        assert nodes.forks is not None, "tests have a fork server"
+        self._controller, device = os.openpty()
+        fcntl.ioctl(device, termios.TIOCSWINSZ, struct.pack("HHHH", lines, columns, 0, 0))
+        assert nodes.forks is not None, "the fork server has not been started"
         self._process = nodes.forks.start(
             [sys.executable, "-m", program, *arguments],
-            (other, other, other),
+            (device, device, device),
             {**os.environ, "TERM": "xterm-256color", "LESS": "-SRX", **(environment or {})},
-            folder,
+            directory,
         )
-        os.close(other)
+        os.close(device)
         self.raw = b""
         self._screen = _Screen(columns, lines, self.type)
         self._stream = pyte.ByteStream(self._screen)
@@ -68,19 +68,19 @@ class Terminal:
         self._drawer.start()
 
     def type(self, text: str) -> Terminal:
-        """Press keys, without Enter."""
-        os.write(self._own, text.encode())
+        """Send keys without pressing Enter."""
+        os.write(self._controller, text.encode())
         return self
 
     def enter(self, text: str) -> Terminal:
-        """Press keys at an empty prompt, and Enter when they stand on the screen."""
+        """Wait for an empty prompt, type the text, and press Enter once it has been echoed."""
         return self.prompted().type(text).see(text[-20:]).type("\r")
 
     def prompted(self) -> Terminal:
-        """Wait until the cursor stands at an empty prompt.
+        """Wait until the cursor is at an empty prompt.
 
-        What is typed earlier goes to a terminal that still edits lines itself, where a Ctrl-D is
-        swallowed and a Ctrl-C goes to whatever runs.
+        Before that, the terminal is still in canonical mode, where Ctrl-D is lost and Ctrl-C
+        interrupts the running statement.
         """
         return self._until(lambda: self._line_at_cursor() in PROMPTS, "an empty prompt")
 
@@ -88,25 +88,26 @@ class Terminal:
         return self._screen.display[self._screen.cursor.y].strip()
 
     def see(self, text: str, *, times: int = 1) -> Terminal:
-        """Wait until a text is on the screen."""
+        """Wait until `text` appears on the screen at least `times` times."""
         return self._until(lambda: self.screen().count(text) >= times, f"{text!r} to appear")
 
     def insist(self, key: str, text: str) -> Terminal:
-        """Press a key until a text appears, as people do with Ctrl-C.
+        """Press a key repeatedly until `text` appears.
 
-        Python loses a signal that comes in the microseconds before a thread sleeps on a lock.
+        This is needed for Ctrl-C, because Python misses a signal that arrives just before a thread
+        blocks on a lock.
         """
-        give_up_at = time.monotonic() + WAIT_S
+        deadline = time.monotonic() + WAIT_S
         with self._drawn:
             while text not in self.screen():
-                if time.monotonic() > give_up_at:
-                    raise self._waited_for(f"{text!r} to appear")
+                if time.monotonic() > deadline:
+                    raise self._timeout_error(f"{text!r} to appear")
                 self.type(key)
                 self._drawn.wait_for(lambda: text in self.screen(), 2.0)
         return self
 
     def screen(self) -> str:
-        """What a person sees."""
+        """Return the visible text."""
         with self._drawn:
             return "\n".join(line.rstrip() for line in self._screen.display).rstrip()
 
@@ -115,28 +116,30 @@ class Terminal:
         self._process.send_signal(number)
 
     def end(self) -> int:
-        """Wait until the program ends; its exit code."""
+        """Wait for the program to exit, and return its exit code."""
         self._drawer.join(WAIT_S)
         if not self._ended:
-            raise self._waited_for("the program to end")
+            raise self._timeout_error("the program to exit")
         return self._process.wait(WAIT_S)
 
     def close(self) -> None:
-        """End the program, whatever it does."""
+        """Kill the program and close the terminal."""
         self._process.kill()
         self._process.wait()
         self._drawer.join(WAIT_S)
-        os.close(self._own)
+        os.close(self._controller)
 
-    def _until(self, done: Callable[[], bool], what: str) -> Terminal:
+    def _until(self, done: Callable[[], bool], description: str) -> Terminal:
         with self._drawn:
             self._drawn.wait_for(lambda: done() or self._ended, WAIT_S)
             if not done():
-                raise self._waited_for(what)
+                raise self._timeout_error(description)
         return self
 
-    def _waited_for(self, what: str) -> AssertionError:
-        return AssertionError(f"waited for {what}; the screen shows:\n{self.screen()}")
+    def _timeout_error(self, description: str) -> AssertionError:
+        return AssertionError(
+            f"timed out waiting for {description}; the screen shows:\n{self.screen()}"
+        )
 
     def _draw(self) -> None:
         while data := self._next():
@@ -150,6 +153,6 @@ class Terminal:
 
     def _next(self) -> bytes:
         try:
-            return os.read(self._own, 65536)
-        except OSError:  # The program has ended.
+            return os.read(self._controller, 65536)
+        except OSError:  # The program has exited.
             return b""

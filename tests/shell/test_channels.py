@@ -31,17 +31,17 @@ Serve = Callable[..., str]
 class Service(AdminServicer):
     def __init__(self) -> None:
         self.started = threading.Event()
-        self.cancelled = threading.Event()
+        self.canceled = threading.Event()
 
     def Status(self, request: Any, context: Any) -> Any:
-        return admin_pb2.StatusReply(node_id=7)
+        return admin_pb2.StatusResponse(node_id=7)
 
     def Verify(self, request: Any, context: Any) -> Any:
         """Block until the client cancels the call."""
-        context.add_callback(self.cancelled.set)
+        context.add_callback(self.canceled.set)
         self.started.set()
-        self.cancelled.wait(BOUND_SECONDS)
-        return admin_pb2.VerifyReply()
+        self.canceled.wait(BOUND_SECONDS)
+        return admin_pb2.VerifyResponse()
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def service() -> Service:
 
 @pytest.fixture
 def serve(service: Service) -> Iterator[Serve]:
-    """A function that starts a server and returns its address."""
+    """Yield a function that starts a gRPC server and returns its address."""
     with ThreadPoolExecutor(2) as threads:
         server = grpc.server(threads)
         add_AdminServicer_to_server(service, server)
@@ -172,7 +172,7 @@ def test_ctrl_c_cancels_call(serve: Serve, service: Service) -> None:
         program.send_signal(signal.SIGINT)
         _, errors = program.communicate(timeout=BOUND_SECONDS)
     assert (program.returncode, errors) == (130, "")
-    assert service.cancelled.wait(BOUND_SECONDS)
+    assert service.canceled.wait(BOUND_SECONDS)
 
 
 def test_shell_imports_grpcio_only_for_admin_commands(server: ShellServer) -> None:
@@ -183,5 +183,5 @@ for command in (".tables", ".leader"):
     assert main([{server.url!r}, "-c", command]) == 0
     print("grpc" in sys.modules, file=sys.stderr)
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
-    assert done.stderr.split() == [b"False", b"True"]
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert result.stderr.split() == [b"False", b"True"]

@@ -1,4 +1,4 @@
-"""What completion offers: the cursor is the `|` in each text."""
+"""Tab completion. In each test input, `|` marks the position of the cursor."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 
-from raftsql_shell.completion import Expected, Schema, ShellCompleter, analyse
+from raftsql_shell.completion import Expected, Schema, ShellCompleter, analyze
 
 SCHEMA = Schema(
     {
@@ -20,16 +20,16 @@ SCHEMA = Schema(
 )
 
 
-def offers(text: str, *, asked: bool = True) -> list[str]:
+def suggestions(text: str, *, requested: bool = True) -> list[str]:
     cursor = text.index("|")
     document = Document(text.replace("|", ""), cursor)
     completer = ShellCompleter(lambda: SCHEMA, lambda: ["mine"], lambda: ["1", "2"])
-    found = completer.get_completions(document, CompleteEvent(completion_requested=asked))
-    return [completion.text for completion in found]
+    candidates = completer.get_completions(document, CompleteEvent(completion_requested=requested))
+    return [completion.text for completion in candidates]
 
 
 def expected(text: str) -> Expected:
-    return analyse(text.replace("|", ""), text.index("|"), SCHEMA).expected
+    return analyze(text.replace("|", ""), text.index("|"), SCHEMA).expected
 
 
 @pytest.mark.parametrize(
@@ -72,32 +72,34 @@ def expected(text: str) -> Expected:
         ("select * from author whe|", ["where"]),
     ],
 )
-def test_the_first_offers_fit_the_place(text: str, first: list[str]) -> None:
-    found = offers(text)
+def test_best_suggestions_match_context(text: str, first: list[str]) -> None:
+    candidates = suggestions(text)
     if first == ["SELECT"]:
-        found = [each.upper() for each in found]
-    assert found[: len(first)] == first
+        candidates = [word.upper() for word in candidates]
+    assert candidates[: len(first)] == first
 
 
 @pytest.mark.parametrize(
     "text", ["SELECT 'FROM |'", "SELECT 'it''s FROM |", "SELECT * FROM author WHERE name = '|"]
 )
-def test_nothing_is_offered_inside_of_a_text(text: str) -> None:
-    assert offers(text) == []
+def test_no_suggestions_inside_string_literal(text: str) -> None:
+    assert suggestions(text) == []
 
 
-def test_columns_of_tables_that_a_query_can_not_see_are_not_offered() -> None:
-    assert "born" not in offers("SELECT * FROM (SELECT id FROM author) AS s WHERE s.|")
-    assert "title" not in offers("SELECT | FROM author WHERE id IN (SELECT author_id FROM book)")
+def test_does_not_suggest_columns_outside_scope() -> None:
+    assert "born" not in suggestions("SELECT * FROM (SELECT id FROM author) AS s WHERE s.|")
+    assert "title" not in suggestions(
+        "SELECT | FROM author WHERE id IN (SELECT author_id FROM book)"
+    )
 
 
-def test_a_new_statement_is_only_offered_when_something_is_typed_or_asked_for() -> None:
-    assert offers("SELECT 1; |", asked=False) == []
-    assert "SELECT" in offers("SELECT 1; |")
+def test_suggests_statement_keywords_only_on_request() -> None:
+    assert suggestions("SELECT 1; |", requested=False) == []
+    assert "SELECT" in suggestions("SELECT 1; |")
 
 
-def test_letters_in_their_order_are_enough() -> None:
-    assert "author_id" in offers("SELECT atid| FROM book")
+def test_fuzzy_matching() -> None:
+    assert "author_id" in suggestions("SELECT atid| FROM book")
 
 
 @pytest.mark.parametrize(
@@ -117,20 +119,20 @@ def test_letters_in_their_order_are_enough() -> None:
         (".nothing |", []),
     ],
 )
-def test_commands_and_their_arguments(text: str, expected: list[str]) -> None:
-    found = offers(text)
-    assert found[: len(expected)] == expected
-    assert bool(found) == bool(expected)
+def test_completes_commands_and_arguments(text: str, expected: list[str]) -> None:
+    candidates = suggestions(text)
+    assert candidates[: len(expected)] == expected
+    assert bool(candidates) == bool(expected)
 
 
 @pytest.mark.parametrize(
     "text", ["SELECT (((|", "SELECT * FROM (|", ")|", '"|', "WITH x AS (|", ".|"]
 )
-def test_unfinished_text_is_no_trouble(text: str) -> None:
-    offers(text)
+def test_handles_incomplete_sql(text: str) -> None:
+    suggestions(text)
 
 
-def test_a_comma_in_from_asks_for_a_table_and_elsewhere_for_a_column() -> None:
+def test_comma_expects_table_in_from_clause_and_column_elsewhere() -> None:
     assert expected("SELECT a FROM t, |") is Expected.TABLE
     assert expected("SELECT a, |") is Expected.COLUMN
     assert expected("SELECT f(a, |") is Expected.COLUMN

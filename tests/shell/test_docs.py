@@ -1,4 +1,4 @@
-"""The documentation names everything that there is, and help fits on a screen."""
+"""Checks that the shell reference is complete, and that the help text fits on the screen."""
 
 from __future__ import annotations
 
@@ -15,48 +15,50 @@ from raftsql_shell.config import Config
 from raftsql_shell.formats import FORMATS
 from raftsql_shell.program import parser
 
-TEXT = (Path(__file__).parents[2] / "docs/guides/shell.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "docs/reference/shell.md").read_text(encoding="utf-8")
 PLAIN = TEXT.replace("\\|", "|")
 
 
 def problems(known: Iterable[commands.Command], text: str) -> list[str]:
-    """What a newcomer would miss in the help or the document."""
-    found = []
-    for each in known:
-        if f"| `{each.usage}` |" not in text:
-            found.append(f"{each.name} is not documented with its usage")
-        if not each.summary.endswith(".") or len(each.summary) > 66:
-            found.append(f"{each.name}: the first line of its help is no short sentence")
-        if any(len(line) > 96 for line in each.help.splitlines()):
-            found.append(f"{each.name}: its help is too wide")
-    return found
+    """Return the problems with the commands' help text and documentation."""
+    messages = []
+    for command in known:
+        if f"| `{command.usage}` |" not in text:
+            messages.append(f"{command.name} is not documented with its usage")
+        if not command.summary.endswith(".") or len(command.summary) > 66:
+            messages.append(f"{command.name}: the summary must be one short sentence")
+        if any(len(line) > 96 for line in command.help.splitlines()):
+            messages.append(f"{command.name}: the help text is too wide")
+    return messages
 
 
 def test_every_command_has_help_and_is_documented() -> None:
     assert problems(commands.registry().values(), PLAIN) == []
 
 
-def test_a_command_without_help_or_document_would_be_noticed() -> None:
-    def silent(shell: object, arguments: list[str]) -> None:
+def test_detects_command_without_help_or_documentation() -> None:
+    def undocumented(shell: object, arguments: list[str]) -> None:
         pass
 
-    new = commands.Command(".new", ".new [THING]", silent, raw=False)
+    new = commands.Command(".new", ".new [THING]", undocumented, raw=False)
     assert problems([new], PLAIN) == [
         ".new is not documented with its usage",
-        ".new: the first line of its help is no short sentence",
+        ".new: the summary must be one short sentence",
     ]
     with pytest.raises(AssertionError, match=r"\.new has no help"):
-        commands.command(".new [THING]")(silent)
+        commands.command(".new [THING]")(undocumented)
 
 
-def test_every_documented_command_is_there() -> None:
+def test_every_documented_command_exists() -> None:
     documented = set(re.findall(r"^\| `(\.\w+)", PLAIN, re.MULTILINE))
     assert documented == set(commands.registry())
 
 
 def test_every_format_is_documented() -> None:
     missing = [
-        mode for mode, (_, about) in FORMATS.items() if f"| `{mode}` | {about[:20]}" not in PLAIN
+        mode
+        for mode, (_, description) in FORMATS.items()
+        if f"| `{mode}` | {description[:20]}" not in PLAIN
     ]
     assert missing == []
 
@@ -71,7 +73,7 @@ def test_every_option_is_documented() -> None:
     assert [flag for flag in flags if f"`{flag}" not in PLAIN] == []
 
 
-def test_every_option_of_import_is_documented() -> None:
+def test_every_import_option_is_documented() -> None:
     flags = re.findall(r"--[a-z-]+", commands.registry()[".import"].help)
     assert [flag for flag in flags if f"`{flag}" not in PLAIN] == []
 
@@ -81,5 +83,5 @@ def test_every_setting_is_documented() -> None:
     assert [name for name in names if f"| `{name}` |" not in PLAIN] == []
 
 
-def test_every_level_is_documented() -> None:
+def test_every_consistency_level_is_documented() -> None:
     assert [level for level in LEVELS if f"`{level}`" not in PLAIN] == []

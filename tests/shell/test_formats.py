@@ -1,4 +1,4 @@
-"""Formats: what the transcripts can't show."""
+"""Properties of the output formats. The transcripts cover their exact appearance."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from raftsql_shell.formats import (
     SAMPLE_ROWS,
     DisplayOptions,
     Row,
-    cut,
+    display_width,
     format_float,
+    format_value,
     formatted,
-    text_of,
-    width_of,
+    truncate,
 )
 from raftsql_shell.statements import literal
 from tests.marks import sample
@@ -38,7 +38,7 @@ VALUES = st.one_of(
 TABLES = st.integers(1, 4).flatmap(lambda n: st.lists(st.tuples(*[VALUES] * n), max_size=6))
 
 
-def written(mode: str, columns: list[str], rows: list[Row], **options_: object) -> str:
+def render(mode: str, columns: list[str], rows: list[Row], **options_: object) -> str:
     options = DisplayOptions(mode, **options_)  # type: ignore[arg-type]
     return "".join(formatted(columns, iter([rows] if rows else []), options))
 
@@ -48,14 +48,14 @@ def names(rows: list[Row]) -> list[str]:
 
 
 @given(TABLES)
-def test_csv_is_read_back_as_what_was_written(rows: list[Row]) -> None:
-    text = written("csv", names(rows), rows)
-    found = [row or [""] for row in csv.reader(StringIO(text, newline=""), strict=True)]
+def test_csv_round_trip(rows: list[Row]) -> None:
+    text = render("csv", names(rows), rows)
+    parsed = [row or [""] for row in csv.reader(StringIO(text, newline=""), strict=True)]
     shown = [
         ["" if v is None else v.hex() if isinstance(v, bytes) else plain(v) for v in row]
         for row in rows
     ]
-    assert found == [names(rows), *shown]
+    assert parsed == [names(rows), *shown]
 
 
 def plain(value: object) -> str:
@@ -65,58 +65,56 @@ def plain(value: object) -> str:
 
 
 @given(TABLES)
-def test_json_is_read_back_as_what_was_written(rows: list[Row]) -> None:
+def test_json_round_trip(rows: list[Row]) -> None:
     expected = [
         dict(zip(names(rows), [v.hex() if isinstance(v, bytes) else v for v in row], strict=True))
         for row in rows
     ]
-    assert json.loads(written("json", names(rows), rows)) == expected
-    lines = written("jsonl", names(rows), rows).split("\n")
+    assert json.loads(render("json", names(rows), rows)) == expected
+    lines = render("jsonl", names(rows), rows).split("\n")
     assert [json.loads(line) for line in lines if line] == expected
 
 
 @given(TABLES)
-def test_rows_of_a_grid_are_equally_wide_and_without_control_characters(rows: list[Row]) -> None:
+def test_tables_contain_no_control_characters(rows: list[Row]) -> None:
     for mode in ("box", "table", "markdown"):
-        lines = written(mode, names(rows), rows).split("\n")[:-1]
+        lines = render(mode, names(rows), rows).split("\n")[:-1]
         assert all(line.isprintable() or "�" in line or " " in line for line in lines)
-        assert not any(
-            ord(letter) < 32 or letter in "\x7f\x9b" for line in lines for letter in line
-        )
+        assert not any(ord(char) < 32 or char in "\x7f\x9b" for line in lines for char in line)
 
 
 @given(VALUES)
-def test_a_literal_is_read_back_by_sqlite(value: object) -> None:
+def test_literal_round_trips_through_sqlite(value: object) -> None:
     import sqlite3
 
     connection = sqlite3.connect(":memory:")
-    found = connection.execute(f"SELECT {literal(value)}").fetchone()[0]
+    parsed = connection.execute(f"SELECT {literal(value)}").fetchone()[0]
     connection.close()
-    # Of very small numbers SQLite may miss the last bit.
+    # SQLite may parse the last bit of a very small number incorrectly.
     tiny = isinstance(value, float) and abs(value) < 1e-290
-    assert found == (pytest.approx(value, rel=1e-15, abs=0) if tiny else value)
-    assert type(found) is type(value)
+    assert parsed == (pytest.approx(value, rel=1e-15, abs=0) if tiny else value)
+    assert type(parsed) is type(value)
 
 
-def test_wide_letters_keep_the_lines_of_a_grid_straight() -> None:
-    text = written("box", ["日本"], [("e\u0301",), ("👍",), ("語語語",)])
-    assert {width_of(line) for line in text.splitlines()} == {10}
+def test_wide_characters_keep_columns_aligned() -> None:
+    text = render("box", ["日本"], [("e\u0301",), ("👍",), ("語語語",)])
+    assert {display_width(line) for line in text.splitlines()} == {10}
 
 
-def test_what_would_program_the_terminal_is_shown_as_a_picture() -> None:
+def test_escapes_terminal_control_sequences() -> None:
     for mode in ("box", "table", "column", "markdown", "vertical", "line"):
-        text = written(mode, ["a\x1b[2J"], [("\x1b]0;title\x07",), ("\x9b31m",), ("\u202eabc",)])
+        text = render(mode, ["a\x1b[2J"], [("\x1b]0;title\x07",), ("\x9b31m",), ("\u202eabc",)])
         assert not {"\x1b", "\x07", "\x9b", "\u202e"} & set(text)
 
 
-def test_a_row_that_is_wider_than_the_screen_turns_the_result_vertical() -> None:
+def test_switches_to_vertical_format_if_row_exceeds_screen() -> None:
     row = ("x" * 30, "y" * 30)
-    assert "│" in written("box", ["a", "b"], [row], screen=67)
-    assert "1. row" in written("box", ["a", "b"], [row], screen=66)
-    assert "|" in written("markdown", ["a", "b"], [row], screen=20)
+    assert "│" in render("box", ["a", "b"], [row], screen=67)
+    assert "1. row" in render("box", ["a", "b"], [row], screen=66)
+    assert "|" in render("markdown", ["a", "b"], [row], screen=20)
 
 
-def test_a_longer_value_after_the_sample_is_shown_whole() -> None:
+def test_does_not_truncate_long_value_after_sample() -> None:
     sample = [("x",)] * SAMPLE_ROWS
     batches: Iterator[list[Row]] = iter([sample, [("a longer one",)]])
     text = "".join(formatted(["c"], batches, DisplayOptions("box")))
@@ -124,7 +122,7 @@ def test_a_longer_value_after_the_sample_is_shown_whole() -> None:
 
 
 def peak_bytes(mode: str, batches: int) -> int:
-    """Return the peak memory of formatting so many batches."""
+    """Return the peak memory used to format the given number of batches."""
     batch: list[Row] = [(k, f"name {k}", k * 1.5, None) for k in range(1000)]
     tracemalloc.start()
     for _ in formatted(["a", "b", "c", "d"], repeat(batch, batches), DisplayOptions(mode)):
@@ -135,39 +133,39 @@ def peak_bytes(mode: str, batches: int) -> int:
 
 
 @pytest.mark.parametrize("mode", sample(MODES, 5))
-def test_a_result_is_streamed_in_constant_memory(mode: str) -> None:
+def test_streams_result_in_constant_memory(mode: str) -> None:
     small = peak_bytes(mode, 12)
-    assert peak_bytes(mode, 36) - small < 24_000 * 8, "the text of each row takes more"
+    assert peak_bytes(mode, 36) - small < 24_000 * 8, "memory grows with the number of rows"
 
 
-def test_names_that_json_escapes_are_names_like_others() -> None:
-    name = "a ||\n'\"\\'"  # As SQLite names a column by its expression.
+def test_json_escapes_column_names() -> None:
+    name = "a ||\n'\"\\'"  # SQLite names a column without an alias after its expression.
     rows: list[Row] = [(1, b"\0"), (None, float("inf"))]
     expected = [{name: 1, "b": "00"}, {name: None, "b": float("inf")}]
-    assert json.loads(written("json", [name, "b"], rows)) == expected
-    assert list(map(json.loads, written("jsonl", [name, "b"], rows).splitlines())) == expected
+    assert json.loads(render("json", [name, "b"], rows)) == expected
+    assert list(map(json.loads, render("jsonl", [name, "b"], rows).splitlines())) == expected
 
 
-def test_a_text_is_cut_by_the_cells_that_it_takes() -> None:
-    assert [cut("日本語", width) for width in (0, 6, 5, 4, 1)] == [
+def test_truncates_by_display_width() -> None:
+    assert [truncate("日本語", width) for width in (0, 6, 5, 4, 1)] == [
         "日本語",
         "日本語",
         "日本…",
         "日…",
         "…",
     ]
-    assert cut("abcdef", 4) == "abc…"
-    assert text_of("a\tb", "") == "a␉b"
+    assert truncate("abcdef", 4) == "abc…"
+    assert format_value("a\tb", "") == "a␉b"
 
 
-def test_the_short_way_and_the_long_way_write_the_same() -> None:
+def test_csv_fast_path_matches_slow_path() -> None:
     plain: list[Row] = [(1, "a b", 1e22, None), (-5, "]", 0.1, None), (7, "null", 2.0, None)]
-    short = written("csv", ["a", "b", "c", "d"], plain, headers=False)
-    long = written("csv", ["a", "b", "c", "d"], [*plain, (0, '"', 0.0, b"")], headers=False)
-    assert long.startswith(short)
-    assert short == "1,a b,1e22,\n-5,],0.1,\n7,null,2.0,\n"
+    fast = render("csv", ["a", "b", "c", "d"], plain, headers=False)
+    slow = render("csv", ["a", "b", "c", "d"], [*plain, (0, '"', 0.0, b"")], headers=False)
+    assert slow.startswith(fast)
+    assert fast == "1,a b,1e22,\n-5,],0.1,\n7,null,2.0,\n"
 
 
-def test_columns_of_one_name_are_numbered_in_json() -> None:
-    (row,) = json.loads(written("json", ["a", "b", "a", "a_2", "a"], [(1, 2, 3, 4, 5)]))
+def test_json_numbers_duplicate_column_names() -> None:
+    (row,) = json.loads(render("json", ["a", "b", "a", "a_2", "a"], [(1, 2, 3, 4, 5)]))
     assert list(row) == ["a", "b", "a_2", "a_2_2", "a_3"]

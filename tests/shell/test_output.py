@@ -1,4 +1,4 @@
-"""Where results go, and how errors are shown."""
+"""Output redirection, pipes and paging."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from raftsql_shell import output as outputs
 from raftsql_shell.output import CommandError, Output, OutputClosed
 
 
-class Gone(StringIO):
-    """A stream whose reader has left."""
+class ClosedPipe(StringIO):
+    """A stream whose reader has closed the pipe."""
 
     def write(self, text: str) -> int:
         raise BrokenPipeError
 
 
-def test_a_result_goes_to_standard_output_unless_told_otherwise(tmp_path: Path) -> None:
+def test_writes_to_stdout_unless_redirected(tmp_path: Path) -> None:
     standard = StringIO()
     output = Output(standard)
     output.write(["a", "b\n"])
@@ -34,7 +34,7 @@ def test_a_result_goes_to_standard_output_unless_told_otherwise(tmp_path: Path) 
     assert (tmp_path / "file").read_text() == "in the file\n"
 
 
-def test_once_ends_with_the_next_result_even_when_that_fails(tmp_path: Path) -> None:
+def test_once_ends_after_failed_command(tmp_path: Path) -> None:
     output = Output(StringIO())
     output.redirect(str(tmp_path / "file"), once=True)
     with pytest.raises(CommandError), output.one_result():
@@ -42,22 +42,22 @@ def test_once_ends_with_the_next_result_even_when_that_fails(tmp_path: Path) -> 
     assert not output.redirected
 
 
-def test_a_closed_standard_output_is_reported_to_the_caller() -> None:
+def test_closed_stdout_raises_output_closed() -> None:
     with pytest.raises(OutputClosed):
-        Output(Gone()).write(["a"])
+        Output(ClosedPipe()).write(["a"])
 
 
-def test_a_program_that_fails_is_reported() -> None:
-    """A nightly dump could be empty for months."""
-    output, told = Output(StringIO()), list[str]()
-    output.report = told.append
+def test_reports_failure_of_output_program() -> None:
+    """Without a report, a nightly dump could be empty for months before anyone noticed."""
+    output, messages = Output(StringIO()), list[str]()
+    output.report = messages.append
     output.redirect("|cat >/no/such/folder/file 2>/dev/null")
     output.write(["a"])
     output.restore()
-    assert "the result may be lost" in told[0]
+    assert "the result may be lost" in messages[0]
 
 
-def test_a_timeout_of_the_database_is_no_error_of_the_output(tmp_path: Path) -> None:
+def test_database_timeout_is_not_treated_as_write_error(tmp_path: Path) -> None:
     def rows() -> Iterator[str]:
         yield "a"
         raise TimedOut("too slow")
@@ -70,21 +70,21 @@ def test_a_timeout_of_the_database_is_no_error_of_the_output(tmp_path: Path) -> 
     output.restore()
 
 
-def test_a_program_that_stops_reading_ends_its_result_and_nothing_else() -> None:
+def test_program_that_stops_reading_ends_only_current_result() -> None:
     standard = StringIO()
     output = Output(standard)
     output.redirect("|true")
 
-    def pieces() -> Iterator[str]:
+    def chunks() -> Iterator[str]:
         while output.redirected:
             yield "x" * 65536
 
-    output.write(pieces())
+    output.write(chunks())
     output.write(["after\n"])
     assert standard.getvalue() == "after\n"
 
 
-def test_what_fits_the_screen_is_shown_without_a_pager(
+def test_short_output_bypasses_pager(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LINES", "10")
@@ -93,32 +93,30 @@ def test_what_fits_the_screen_is_shown_without_a_pager(
     assert capsys.readouterr().out == "line\n" * 8
 
 
-def test_what_does_not_fit_goes_to_the_pager_whole(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_long_output_goes_to_pager_in_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LINES", "10")
     monkeypatch.setenv("COLUMNS", "80")
     outputs.write_paged(["line\n"] * 12, f"cat > {tmp_path}/paged")
     assert (tmp_path / "paged").read_text() == "line\n" * 12
 
 
-def test_what_is_left_unread_is_ended_at_once() -> None:
-    ended = []
+def test_closes_generator_when_reader_disconnects() -> None:
+    closed = []
 
-    def pieces() -> Iterator[str]:
+    def chunks() -> Iterator[str]:
         try:
             yield "a"
             yield "b"
         finally:
-            ended.append(True)
+            closed.append(True)
 
-    with pytest.raises(OutputClosed) as gone:
-        Output(Gone()).write(pieces())
-    assert ended == [True], gone
+    with pytest.raises(OutputClosed) as raised:
+        Output(ClosedPipe()).write(chunks())
+    assert closed == [True], raised
 
 
-def test_once_outlives_what_writes_no_result(tmp_path: Path) -> None:
-    """As `.mode csv` does between it and the statement, or another `.once`."""
+def test_once_survives_command_without_output(tmp_path: Path) -> None:
+    """For example, `.mode csv` or a second `.once` may come between `.once` and the statement."""
     standard = StringIO()
     output = Output(standard)
     output.redirect(str(tmp_path / "mistyped"), once=True)
@@ -133,26 +131,26 @@ def test_once_outlives_what_writes_no_result(tmp_path: Path) -> None:
     assert standard.getvalue() == "after\n"
 
 
-def test_ctrl_c_in_a_program_that_goes_on_is_for_that_one_alone(tmp_path: Path) -> None:
-    """As in a pager, which would else have to share the terminal with the next prompt."""
+def test_ctrl_c_is_ignored_while_output_program_keeps_running(tmp_path: Path) -> None:
+    """Otherwise, a pager that handles Ctrl-C would share the terminal with the next prompt."""
     output = Output(StringIO())
-    place = tmp_path / "read"
-    output.redirect(f"|trap '' INT; cat > {place}; kill -INT $PPID; echo more >> {place}")
+    path = tmp_path / "read"
+    output.redirect(f"|trap '' INT; cat > {path}; kill -INT $PPID; echo more >> {path}")
     output.write(["a\n"])
     output.restore()
-    assert place.read_text() == "a\nmore\n"
+    assert path.read_text() == "a\nmore\n"
     output.redirect("|cat; kill -INT $$")
     with pytest.raises(KeyboardInterrupt):
         output.restore()
 
 
-@pytest.mark.parametrize("said", [(0, 0), (0, 40), (120, 0)])
-def test_a_terminal_that_does_not_know_its_size_is_taken_for_a_common_one(
-    monkeypatch: pytest.MonkeyPatch, said: tuple[int, int]
+@pytest.mark.parametrize("reported", [(0, 0), (0, 40), (120, 0)])
+def test_uses_default_size_if_terminal_reports_zero(
+    monkeypatch: pytest.MonkeyPatch, reported: tuple[int, int]
 ) -> None:
     monkeypatch.delenv("COLUMNS", raising=False)
     monkeypatch.delenv("LINES", raising=False)
-    monkeypatch.setattr("os.get_terminal_size", lambda _=1: os.terminal_size(said))
+    monkeypatch.setattr("os.get_terminal_size", lambda _=1: os.terminal_size(reported))
     size = outputs.screen_size()
     assert size.columns > 0
     assert size.lines > 0

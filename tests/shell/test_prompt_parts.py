@@ -1,4 +1,4 @@
-"""Parts of the prompt, without a terminal."""
+"""Unit tests for the components of the prompt, which need no terminal."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftsql_shell.statements import parse_value, quote_name
     ("typed", "interrupted", "left"),
     [("", False, ""), ("abc", False, "abc"), ("\x03", True, ""), ("ab\x03c\x03de", True, "de")],
 )
-def test_a_press_behind_enter_is_heard_and_the_rest_is_kept(
+def test_detects_ctrl_c_after_enter_and_keeps_later_keys(
     typed: str, interrupted: bool, left: str
 ) -> None:
     with create_pipe_input() as terminal:
@@ -36,7 +36,7 @@ def test_a_press_behind_enter_is_heard_and_the_rest_is_kept(
         assert "".join(press.data for press in get_typeahead(terminal)) == left
 
 
-def test_what_the_prompt_has_read_too_far_is_looked_at_first() -> None:
+def test_checks_stored_typeahead_before_new_input() -> None:
     with create_pipe_input() as terminal:
         clear_typeahead(terminal)
         store_typeahead(terminal, [KeyPress("x"), KeyPress(Keys.ControlC), KeyPress("y")])
@@ -63,13 +63,13 @@ def test_what_the_prompt_has_read_too_far_is_looked_at_first() -> None:
         ("a b", "a b"),
     ],
 )
-def test_a_parameter_is_what_it_looks_like(text: str, expected: object) -> None:
+def test_parses_parameter_value_types(text: str, expected: object) -> None:
     assert parse_value(text) == expected
     assert type(parse_value(text)) is type(expected)
 
 
-def test_names_are_quoted_where_they_must_be() -> None:
-    assert [quote_name(each) for each in ("a1", "table", "two words", 'a"b', "1a")] == [
+def test_quotes_names_only_when_necessary() -> None:
+    assert [quote_name(name) for name in ("a1", "table", "two words", 'a"b', "1a")] == [
         "a1",
         '"table"',
         '"two words"',
@@ -93,13 +93,11 @@ def test_names_are_quoted_where_they_must_be() -> None:
         ("no such table: t", "SELECT * FROM t" + " " * 100_000, None),
     ],
 )
-def test_the_place_of_an_error_is_found_by_its_message(
-    message: str, sql: str, at: str | None
-) -> None:
+def test_finds_error_position_from_message(message: str, sql: str, at: str | None) -> None:
     assert find_position(message, sql) == (sql.rindex(at) if at else -1)
 
 
-def test_a_mark_stands_under_its_token_in_a_long_line() -> None:
+def test_caret_aligns_with_token_in_long_line() -> None:
     sql = "SELECT " + ", ".join(f"column_{k}" for k in range(100)) + " FROM t"
     line, mark = caret(sql, sql.index("column_50")).split("\n")
     assert line[mark.index("^") :].startswith("column_50")
@@ -107,27 +105,32 @@ def test_a_mark_stands_under_its_token_in_a_long_line() -> None:
     assert len(line) <= 76
 
 
-def test_an_error_in_a_file_names_its_own_line() -> None:
+def test_script_error_reports_line_of_token() -> None:
     text = format_error("no such column: b", "SELECT a,\n b", -1, line=7, name="f.sql")
     assert text.startswith("f.sql:8: error: no such column: b\n")
 
 
-def test_only_the_message_is_folded_and_not_the_place() -> None:
+def test_wraps_message_but_not_sql() -> None:
     text = fold("error: many words in a row\n  SELECT a statement that is long", 20)
     assert text == "error: many words in\n  a row\n  SELECT a statement that is long"
 
 
-def test_a_plan_is_a_tree() -> None:
+def test_formats_plan_as_tree() -> None:
     rows = [(1, 0, 0, "a"), (2, 1, 0, "b"), (3, 1, 0, "c"), (4, 0, 0, "d")]
     assert plan_tree(rows) == "├─ a\n│  ├─ b\n│  └─ c\n└─ d"
-    assert "reads no table" in plan_tree([])
+    assert "no query plan" in plan_tree([])
 
 
-def test_settings_are_read_and_checked(tmp_path: Path) -> None:
+def test_loads_settings(tmp_path: Path) -> None:
     file = tmp_path / "shell.toml"
     file.write_text('mode = "csv"\nnull = "-"\nwidth = [10, 20]\nsuggest = false\n')
-    found = config.load(str(file))
-    assert (found.mode, found.null, found.width, found.suggest) == ("csv", "-", [10, 20], False)
+    settings = config.load(str(file))
+    assert (settings.mode, settings.null, settings.width, settings.suggest) == (
+        "csv",
+        "-",
+        [10, 20],
+        False,
+    )
     assert config.load() == config.Config()
 
 
@@ -135,73 +138,80 @@ def test_settings_are_read_and_checked(tmp_path: Path) -> None:
     ("text", "problem"),
     [
         ('mod = "csv"', "did you mean mode"),
-        ('mode = "jason"', "mode is one of"),
-        ("timer = 1", "timer is a bool"),
+        ('mode = "jason"', "mode must be one of"),
+        ("timer = 1", "timer must be of type bool"),
         ("= 1", "Invalid"),
     ],
 )
-def test_a_wrong_setting_is_named(tmp_path: Path, text: str, problem: str) -> None:
+def test_rejects_invalid_setting(tmp_path: Path, text: str, problem: str) -> None:
     file = tmp_path / "shell.toml"
     file.write_text(text)
     with pytest.raises(CommandError, match=problem):
         config.load(str(file))
 
 
-def test_a_settings_file_that_was_named_must_be_there(tmp_path: Path) -> None:
+def test_explicit_settings_file_must_exist(tmp_path: Path) -> None:
     with pytest.raises(CommandError, match="no such file"):
         config.load(str(tmp_path / "nothing.toml"))
 
 
-def test_favorites_keep_any_text() -> None:
-    kept = {"a b": "SELECT 'ä\n\t\"\\'", "x": "SELECT 1", "\U0001f600": "SELECT '\U0001f600\x7f'"}
-    config.save_favorites(kept)
-    assert config.favorites() == kept
+def test_favorites_round_trip_any_text() -> None:
+    saved = {"a b": "SELECT 'ä\n\t\"\\'", "x": "SELECT 1", "\U0001f600": "SELECT '\U0001f600\x7f'"}
+    config.save_favorites(saved)
+    assert config.favorites() == saved
 
 
-def test_the_toolbar_says_the_urgent_first_and_only_what_fits() -> None:
+def test_status_line_drops_least_important_fields() -> None:
     view = NodeStatus("a:1", {"node_id": 1, "leader": 2, "term": 7})
     stale = SimpleNamespace(consistency="stale", in_transaction=True)
     session: Any = SimpleNamespace(node="a:1", connection=stale)
-    whole = " IN TRANSACTION │ node 1 a:1 │ leader 2 │ term 7 │ stale │ 0.250 s"
+    whole = " IN TRANSACTION │ node 1 a:1 │ leader: node 2 │ term 7 │ stale │ 0.250 s"
     assert status_line(view, session, 0.25, width=100) == whole
     assert status_line(view, session, 0.25, width=20) == " IN TRANSACTION"
     stale.in_transaction = False
     lost = status_line(NodeStatus("a:1"), session, 0, width=100)
-    assert lost == " NO NODE ANSWERS │ a:1 │ stale"
+    assert lost == " DISCONNECTED │ a:1 │ stale"
 
 
-HERE = NodeStatus("a:1", {"node_id": 1, "leader": 1, "term": 3})
-THERE = NodeStatus("b:1", {"node_id": 2, "leader": 2, "term": 4})
-NOWHERE = NodeStatus("a:1")
+NODE_1 = NodeStatus("a:1", {"node_id": 1, "leader": 1, "term": 3})
+NODE_2 = NodeStatus("b:1", {"node_id": 2, "leader": 2, "term": 4})
+NO_RESPONSE = NodeStatus("a:1")
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "told"),
+    ("before", "after", "expected"),
     [
-        (None, HERE, []),
-        (HERE, HERE, []),
-        (HERE, NOWHERE, ["connection lost: no node answers; trying again"]),
-        (NOWHERE, NOWHERE, []),
-        (NOWHERE, HERE, ["connected again: node 1 at a:1", "node 1 leads, term 3"]),
+        (None, NODE_1, []),
+        (NODE_1, NODE_1, []),
+        (NODE_1, NO_RESPONSE, ["connection lost: no node is responding; retrying"]),
+        (NO_RESPONSE, NO_RESPONSE, []),
         (
-            HERE,
-            THERE,
-            ["a:1 does not answer; now at node 2, b:1", "node 2 leads, term 4"],
+            NO_RESPONSE,
+            NODE_1,
+            ["reconnected to node 1 at a:1", "node 1 is now the leader (term 3)"],
         ),
         (
-            HERE,
+            NODE_1,
+            NODE_2,
+            [
+                "a:1 is not responding; switched to node 2 at b:1",
+                "node 2 is now the leader (term 4)",
+            ],
+        ),
+        (
+            NODE_1,
             NodeStatus("a:1", {"node_id": 1, "leader": None, "term": 4}),
             ["the cluster has no leader"],
         ),
     ],
 )
-def test_a_change_of_the_cluster_is_reported_once(
-    before: NodeStatus | None, after: NodeStatus, told: list[str]
+def test_reports_each_cluster_change_once(
+    before: NodeStatus | None, after: NodeStatus, expected: list[str]
 ) -> None:
-    assert changes(before, after) == told
+    assert changes(before, after) == expected
 
 
-def test_a_pager_that_is_not_there_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ignores_missing_pager(monkeypatch: pytest.MonkeyPatch) -> None:
     assert outputs.pager_command("off") == ""
     assert outputs.pager_command("no-such-program -x") == ""
     assert outputs.pager_command("'unclosed") == ""
@@ -209,20 +219,20 @@ def test_a_pager_that_is_not_there_is_not_used(monkeypatch: pytest.MonkeyPatch) 
     assert outputs.pager_command("") == "cat -A"
 
 
-def test_a_pause_is_a_number_of_seconds() -> None:
+def test_parses_watch_interval() -> None:
     assert parse_seconds("0.5") == 0.5
     for text in ("0", "-1", "x", "nan", "1e9"):
         with pytest.raises(CommandError):
             parse_seconds(text)
 
 
-def test_the_screen_is_not_cleared_before_there_is_something_to_draw(
+def test_watch_clears_screen_only_after_reading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Otherwise the screen would be empty while a dead node is asked."""
-    done: list[str] = []
-    output = SimpleNamespace(redirected=False, write=lambda _: done.append("cleared"))
-    shell: Any = SimpleNamespace(output=output, note=done.append, interactive=True)
+    """Otherwise, the screen would stay blank while a request to a dead node times out."""
+    calls: list[str] = []
+    output = SimpleNamespace(redirected=False, write=lambda _: calls.append("cleared"))
+    shell: Any = SimpleNamespace(output=output, note=calls.append, interactive=True)
 
     def interrupted(_: float) -> None:
         raise KeyboardInterrupt
@@ -230,5 +240,5 @@ def test_the_screen_is_not_cleared_before_there_is_something_to_draw(
     terminal = SimpleNamespace(isatty=lambda: True)
     monkeypatch.setattr(sql_commands, "sys", SimpleNamespace(stdout=terminal))
     monkeypatch.setattr(sql_commands, "time", SimpleNamespace(sleep=interrupted))
-    sql_commands.repeat(shell, 1.0, lambda: done.append("looked"), lambda _: done.append("drawn"))
-    assert done == ["looked", "cleared", "drawn", "every 1 s; Ctrl-C to stop", ""]
+    sql_commands.repeat(shell, 1.0, lambda: calls.append("looked"), lambda _: calls.append("drawn"))
+    assert calls == ["looked", "cleared", "drawn", "every 1 s; Ctrl-C to stop", ""]

@@ -1,8 +1,8 @@
-"""The screens in the documentation are what the shell shows on a real cluster.
+"""Checks the screens in the shell guide against the shell's output on a real cluster.
 
-A screen stands under a line `<!-- screen: NAME -->`. `pytest tests/shell/test_screens.py
---rewrite` writes all of them anew; read the difference like code. What differs from run to run
-(times, terms, ports) is replaced by something of the same width.
+Each screen follows a `<!-- screen: NAME -->` marker. To regenerate the screens, run
+`pytest tests/shell/test_screens.py --rewrite` and review the diff. Values that vary between runs
+(times, terms and ports) are replaced with fixed values of the same width.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ Screen = Callable[[Terminal], Terminal]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    """Three nodes of which the third leads."""
+    """Three nodes, with node 3 as the leader."""
     nodes = Nodes(3, tmp_path_factory.mktemp("screens"), short=True)
     try:
-        leader = nodes.until_led()
+        leader = nodes.wait_for_leader()
         run(f"raftsql://{leader}/", "-c", BOOKS, "-c", ".transfer 3")
         yield nodes
     finally:
@@ -52,9 +52,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 @pytest.fixture
 def terminal(cluster: Nodes) -> Iterator[Terminal]:
-    first = next(each for each in cluster.addresses if cluster.status(each)["node_id"] == 1)
+    first = next(
+        address for address in cluster.addresses if cluster.status(address)["node_id"] == 1
+    )
     terminal = Terminal(f"raftsql://{first}/", columns=96, lines=26)
-    yield terminal.prompted().see("leader 3")
+    yield terminal.prompted().see("leader: node 3")
     terminal.close()
 
 
@@ -87,14 +89,14 @@ SCREENS: dict[str, Screen] = {
 }
 
 
-def steady(text: str, cluster: Nodes) -> str:
-    """The screen without what differs from run to run, each thing in the width that it had."""
+def normalize(text: str, cluster: Nodes) -> str:
+    """Replace the values that vary between runs with fixed values of the same width."""
     for address in cluster.addresses:
         number = cluster.status(address)["node_id"]
         text = text.replace(address, f"127.0.0.1:400{number}")
     text = re.sub(r"\d+\.\d{3} s\b", "0.004 s", text)
     text = re.sub(r"\bterm \d+", "term 3", text)
-    lines = [_steady_row(line.rstrip()) for line in text.splitlines()]
+    lines = [_normalize_row(line.rstrip()) for line in text.splitlines()]
     start = next((k for k, line in enumerate(lines) if line.startswith(("raftsql", "┌"))), 0)
     banner = lines[start].startswith("raftsql ")
     runs = groupby(lines[start + banner :], key=bool)
@@ -102,19 +104,19 @@ def steady(text: str, cluster: Nodes) -> str:
     return "\n".join(shown).strip("\n") + "\n"
 
 
-def _steady_row(line: str) -> str:
-    """A row of `.status`: a term, an applied index, a lag and a latency that are always these."""
+def _normalize_row(line: str) -> str:
+    """Replace the term, applied index, lag and latency in a `.status` row with fixed values."""
     cells = line.split("│")
     if len(cells) != 9 or not cells[1].strip().isdecimal():
         return line
-    for place, value in ((4, "3"), (5, "482"), (6, "0"), (7, f"{2.7 * int(cells[1]):.1f}")):
-        cells[place] = f" {value:>{len(cells[place]) - 2}} "
+    for column, value in ((4, "3"), (5, "482"), (6, "0"), (7, f"{2.7 * int(cells[1]):.1f}")):
+        cells[column] = f" {value:>{len(cells[column]) - 2}} "
     return "│".join(cells)
 
 
 def _compare(name: str, shown: str, request: pytest.FixtureRequest) -> None:
     document = DOCUMENT.read_text(encoding="utf-8")
-    block = next((each for each in BLOCK.finditer(document) if each["name"] == name), None)
+    block = next((match for match in BLOCK.finditer(document) if match["name"] == name), None)
     assert block is not None, f"docs/guides/shell.md has no screen {name}"
     if request.config.getoption("rewrite", default=False):
         start, end = block.span("text")
@@ -124,19 +126,19 @@ def _compare(name: str, shown: str, request: pytest.FixtureRequest) -> None:
 
 
 @pytest.mark.parametrize("name", SCREENS)
-def test_the_documented_screen_is_what_is_shown(
+def test_documented_screen_matches_output(
     name: str, cluster: Nodes, terminal: Terminal, request: pytest.FixtureRequest
 ) -> None:
     terminal = SCREENS[name](terminal)
     if name != "status":
-        terminal.see("│ linearizable")  # The line at the bottom is drawn with the prompt.
-    _compare(name, steady(terminal.screen(), cluster), request)
+        terminal.see("│ linearizable")  # Wait until the status line has been drawn.
+    _compare(name, normalize(terminal.screen(), cluster), request)
 
 
-def test_no_screen_is_copied_by_hand() -> None:
+def test_every_screen_in_guide_is_generated() -> None:
     document = DOCUMENT.read_text(encoding="utf-8")
-    made = {block["name"] for block in BLOCK.finditer(document)}
-    assert made == {*SCREENS}
+    names = {block["name"] for block in BLOCK.finditer(document)}
+    assert names == {*SCREENS}
     rest = BLOCK.sub("", document)
     assert not re.search(r"[┌│└├]", rest)
     assert "\n    raftsql> " not in rest

@@ -1,4 +1,4 @@
-"""Statements and commands in a shell without a prompt."""
+"""Statements and dot-commands, run in-process without a prompt."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from raftsql_shell.output import CommandError
 from raftsql_shell.program import parse
 from raftsql_shell.prompt import SqliteLexer, _history
 from raftsql_shell.shell import FAILED, UNREACHABLE
-from tests.shell.conftest import Kept
+from tests.shell.conftest import CapturingShell
 from tests.shell.fake import ShellServer
 
 
-def test_the_lexer_knows_sqlites_words() -> None:
+def test_lexer_recognizes_sqlite_tokens() -> None:
     text = "pragma x; SELECT 'it''s', 0x1f -- end"
     tokens = {word: kind for kind, word in SqliteLexer().get_tokens(text)}
     assert tokens["pragma"] in Keyword
@@ -29,12 +29,12 @@ def test_the_lexer_knows_sqlites_words() -> None:
     assert tokens["-- end"] in Comment
 
 
-def test_a_history_that_can_not_be_kept_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_falls_back_to_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not hasattr(_history(Config(history="off")), "filename")
     assert not hasattr(_history(Config(history="/proc/no/such/place")), "filename")
 
 
-def test_what_no_history_takes_is_no_error(tmp_path: Path) -> None:
+def test_history_ignores_write_errors(tmp_path: Path) -> None:
     history = _history(Config(history=str(tmp_path / "history")))
     history.append_string("SELECT '\udcff';")
     (tmp_path / "history").unlink()
@@ -43,13 +43,13 @@ def test_what_no_history_takes_is_no_error(tmp_path: Path) -> None:
     assert history.get_strings() == ["SELECT '\udcff';", "SELECT 1;"]
 
 
-def test_work_is_kept_in_its_order() -> None:
-    chosen = parse(["-c", "a", "-f", "b", "raftsql://x/", "-c", "c", "-v", ":n=1"])
-    assert chosen.work == [("c", "a"), ("f", "b"), ("c", "c")]
-    assert (chosen.url, chosen.parameters) == ("raftsql://x/", [("n", 1)])
+def test_parser_preserves_order_of_c_and_f() -> None:
+    options = parse(["-c", "a", "-f", "b", "raftsql://x/", "-c", "c", "-v", ":n=1"])
+    assert options.work == [("c", "a"), ("f", "b"), ("c", "c")]
+    assert (options.url, options.parameters) == ("raftsql://x/", [("n", 1)])
 
 
-def test_the_worst_exit_code_is_kept(server: ShellServer, shell: Kept) -> None:
+def test_keeps_highest_exit_code(server: ShellServer, shell: CapturingShell) -> None:
     shell.type("SELECT wrong;")
     assert shell.exit_code == FAILED
     server.kill(1)
@@ -59,16 +59,16 @@ def test_the_worst_exit_code_is_kept(server: ShellServer, shell: Kept) -> None:
     server.revive(1)
 
 
-def test_a_shell_stays_where_it_is_when_another_cluster_can_not_be_reached(
-    server: ShellServer, shell: Kept
+def test_failed_connect_keeps_current_connection(
+    server: ShellServer, shell: CapturingShell
 ) -> None:
-    assert "no node can be reached" in shell.type(".connect raftsql://127.0.0.1:9/")
+    assert "127.0.0.1:9" in shell.type(".connect raftsql://127.0.0.1:9/")
     assert "│ 1 │" not in shell.type("SELECT 1;")
     assert "| 1 |" in shell.type("SELECT 1;")
 
 
-def test_what_was_chosen_holds_in_another_cluster_but_for_what_its_url_says(
-    server: ShellServer, shell: Kept
+def test_connect_keeps_settings_unless_url_overrides_them(
+    server: ShellServer, shell: CapturingShell
 ) -> None:
     shell.type(".consistency quorum\n.timeout 77\n")
     shell.type(f".connect {server.url}")
@@ -77,36 +77,36 @@ def test_what_was_chosen_holds_in_another_cluster_but_for_what_its_url_says(
     assert shell.type(".consistency\n.timeout\n") == "stale\n5\n"
 
 
-def test_a_node_number_of_any_length_is_no_reason_for_a_trace(shell: Kept) -> None:
-    for command in (".transfer", ".add", ".remove"):
-        assert "there is no node 99999999999999999999" in shell.type(f"{command} {'9' * 20}")
+def test_rejects_oversized_node_id(shell: CapturingShell) -> None:
+    for command in (".transfer", ".promote", ".demote", ".remove"):
+        assert "no such node: 99999999999999999999" in shell.type(f"{command} {'9' * 20}")
 
 
-def test_a_semicolon_is_no_part_of_a_commands_last_word(shell: Kept) -> None:
+def test_strips_trailing_semicolon_from_command(shell: CapturingShell) -> None:
     shell.type(".parameter set x 5;\n.parameter set y ';'\n")
     assert shell.session.parameters == {"x": 5, "y": ";"}
 
 
-def test_a_cluster_is_not_left_inside_of_a_transaction(shell: Kept) -> None:
-    said = shell.type("BEGIN; SELECT 1;\n.connect raftsql://127.0.0.1:9/\n")
-    assert "a transaction is open" in said
+def test_rejects_connect_inside_transaction(shell: CapturingShell) -> None:
+    output = shell.type("BEGIN; SELECT 1;\n.connect raftsql://127.0.0.1:9/\n")
+    assert "a transaction is open" in output
 
 
-def test_a_view_whose_table_is_gone_does_not_hide_the_other_tables(shell: Kept) -> None:
+def test_schema_cache_tolerates_invalid_view(shell: CapturingShell) -> None:
     shell.type("CREATE TABLE a(b); CREATE TABLE gone(c); CREATE VIEW v AS SELECT * FROM gone;")
     shell.type("DROP TABLE gone;")
-    found = SchemaCache(shell.session).current()
-    assert (found.tables, found.views) == ({"a": ["b"], "v": []}, {"v"})
+    schema = SchemaCache(shell.session).current()
+    assert (schema.tables, schema.views) == ({"a": ["b"], "v": []}, {"v"})
 
 
 @pytest.mark.parametrize("name", ["~no-such-user/file", "a" * 300])
-def test_a_file_that_can_not_be_there_is_an_error_and_no_trace(shell: Kept, name: str) -> None:
+def test_invalid_path_prints_error_without_traceback(shell: CapturingShell, name: str) -> None:
     for command in (".read {}", ".import {} t --csv", ".backup {}", ".restore {} --yes"):
         assert shell.type(command.format(name)).startswith("error: ")
     assert "error: " in shell.type(f".output {name}/file")
 
 
-def test_an_editor_needs_room_for_its_file(shell: Kept, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_edit_reports_full_disk(shell: CapturingShell, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object, **__: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -133,27 +133,27 @@ def test_an_editor_needs_room_for_its_file(shell: Kept, monkeypatch: pytest.Monk
         ("", ""),
     ],
 )
-def test_a_habit_is_known_by_what_is_meant(text: str, command: str) -> None:
+def test_translates_aliases(text: str, command: str) -> None:
     assert commands.command_for_alias(text) == command
 
 
-def test_all_that_is_meant_exists() -> None:
-    meant = {command.split()[0] for _, command in commands.ALIASES}
-    assert meant <= set(commands.registry())
+def test_every_alias_targets_existing_command() -> None:
+    targets = {command.split()[0] for _, command in commands.ALIASES}
+    assert targets <= set(commands.registry())
 
 
 @pytest.mark.parametrize("name", sorted(commands.SQLITE3_COMMANDS))
-def test_a_command_of_sqlite3s_shell_names_its_equivalent(name: str) -> None:
+def test_sqlite3_command_hints_name_existing_commands(name: str) -> None:
     assert name not in commands.registry()
-    with pytest.raises(CommandError) as told:
+    with pytest.raises(CommandError) as raised:
         commands.find(name)
-    instead = str(told.value).partition("; ")[2]
-    named = {word.strip(",") for word in instead.split() if word.startswith(".")}
-    assert named <= set(commands.registry())
+    hint = str(raised.value).partition("; ")[2]
+    mentioned = {word.strip(",") for word in hint.split() if word.startswith(".")}
+    assert mentioned <= set(commands.registry())
 
 
-def test_an_error_in_a_last_statement_without_semicolon_names_its_file(
-    shell: Kept, tmp_path: Path
+def test_error_in_unterminated_last_statement_names_file(
+    shell: CapturingShell, tmp_path: Path
 ) -> None:
     script = tmp_path / "script.sql"
     script.write_text("SELECT 1;\nSELEKT 2\n")

@@ -1,4 +1,4 @@
-"""Where statements and commands begin and end."""
+"""Splitting of scripts into statements and dot-commands."""
 
 from __future__ import annotations
 
@@ -42,20 +42,20 @@ def texts(source: str) -> list[str]:
         ("\ufeffBEGIN;\n\ufeffCOMMIT;", ["BEGIN;", "COMMIT;"]),
     ],
 )
-def test_a_text_is_cut_at_its_statements(source: str, expected: list[str]) -> None:
+def test_splits_script_into_statements(source: str, expected: list[str]) -> None:
     assert texts(source) == expected
     by_line = Splitter()
-    found = [item.text for line in source.splitlines(keepends=True) for item in by_line.feed(line)]
+    items = [item.text for line in source.splitlines(keepends=True) for item in by_line.feed(line)]
     last = by_line.finish()
-    assert [*found, *([last.text] if last else [])] == expected
+    assert [*items, *([last.text] if last else [])] == expected
 
 
-def test_only_a_newline_ends_a_comment() -> None:
-    for sign in "\v\f\x1c\x85\u2028":
-        assert texts(f"-- it{sign}isn't over\nSELECT 1;") == ["SELECT 1;"]
+def test_only_newline_ends_comment() -> None:
+    for char in "\v\f\x1c\x85\u2028":
+        assert texts(f"-- it{char}isn't over\nSELECT 1;") == ["SELECT 1;"]
 
 
-def test_backslash_g_asks_for_rows_vertical() -> None:
+def test_backslash_g_selects_vertical_output() -> None:
     assert list(split(["SELECT 1 \\G\nSELECT 2 \\g"])) == [
         Statement("SELECT 1", 1, vertical=True),
         Statement("SELECT 2", 2, vertical=True),
@@ -63,16 +63,16 @@ def test_backslash_g_asks_for_rows_vertical() -> None:
     assert texts("SELECT '\\G'") == ["SELECT '\\G'"]
 
 
-def test_items_know_their_lines() -> None:
+def test_items_carry_line_numbers() -> None:
     items = list(split(["\n.a\n\n  SELECT\n1;\n-- x\nSELECT 2;.b\n"]))
     assert items[0] == DotCommand(".a", 2)
     assert [item.line for item in items] == [2, 4, 7, 7]
 
 
-def test_a_quote_that_is_never_closed_is_an_error_with_its_line() -> None:
-    with pytest.raises(ScriptError, match="the ' on line 2"):
+def test_unterminated_quote_reports_line() -> None:
+    with pytest.raises(ScriptError, match="' on line 2"):
         list(split(["SELECT 1;\nSELECT 'open;\n"]))
-    with pytest.raises(ScriptError, match='the " on line 1'):
+    with pytest.raises(ScriptError, match='" on line 1'):
         list(split(['SELECT "open']))
 
 
@@ -93,29 +93,29 @@ def test_a_quote_that_is_never_closed_is_an_error_with_its_line() -> None:
         ("SELECT '\udcff';", True),
     ],
 )
-def test_enter_runs_what_is_complete(text: str, complete: bool) -> None:
+def test_detects_complete_input(text: str, complete: bool) -> None:
     assert is_complete(text) == complete
 
 
-def test_a_long_script_is_cut_in_time_that_grows_with_its_length() -> None:
+def test_splits_statement_with_many_lines() -> None:
     rows = ",\n".join(f"({k}, 'a;b')" for k in range(20_000))
     assert len(texts(f"INSERT INTO t VALUES {rows};\nSELECT 1;")) == 2
 
 
-def test_a_long_text_of_many_lines_is_read_once() -> None:
-    """Scanned again with each of its lines, a megabyte took two minutes."""
+def test_scans_long_string_literal_once() -> None:
+    """Rescanning the literal for each of its lines would take minutes."""
     text = "INSERT INTO t VALUES('" + "words; and more\n" * 60_000 + "');\n"
     splitter = Splitter()
     lines = [*text.splitlines(keepends=True), "SELECT 1;\n"]
-    found = [item for line in lines for item in splitter.feed(line)]
-    assert [(len(item.text), item.line) for item in found] == [(len(text) - 1, 1), (9, 60_002)]
+    items = [item for line in lines for item in splitter.feed(line)]
+    assert [(len(item.text), item.line) for item in items] == [(len(text) - 1, 1), (9, 60_002)]
 
 
-def test_a_comment_ends_where_it_ends() -> None:
+def test_empty_block_comment_is_closed() -> None:
     assert texts("/**/ SELECT 1\n*/;") == ["/**/ SELECT 1\n*/;"]
 
 
-def test_parameters_are_found_outside_of_texts_and_comments() -> None:
+def test_ignores_parameters_in_strings_and_comments() -> None:
     sql = "SELECT :a, @b, $c, ':d', \"@e\", -- :f\n :a /* $g */, x'00', a::b"
     assert parameters(sql)[:3] == ["a", "b", "c"]
     assert not {"d", "e", "f", "g"} & set(parameters(sql))

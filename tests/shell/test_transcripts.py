@@ -1,4 +1,7 @@
-"""Plays each transcript at a shell, and compares what it says with what was approved."""
+"""Replays each transcript in a shell, and compares the output with the approved version.
+
+To regenerate the transcripts, run this file with `--rewrite` and review the diff.
+"""
 
 from __future__ import annotations
 
@@ -10,28 +13,31 @@ import pytest
 
 from raftsql_shell import commands
 from raftsql_shell.formats import MODES
-from tests.shell.conftest import Kept
+from tests.shell.conftest import CapturingShell
 from tests.shell.fake import ShellServer
 
-FOLDER = Path(__file__).parent / "transcripts"
-TRANSCRIPTS = sorted(FOLDER.glob("*.txt"))
+DIRECTORY = Path(__file__).parent / "transcripts"
+TRANSCRIPTS = sorted(DIRECTORY.glob("*.txt"))
 PROMPT, MORE = "raftsql> ", "    ...> "
 
 
-def played(shell: Kept, text: str, folder: Path) -> str:
-    """The transcript with what the shell says now; {folder} is a place for files."""
+def replay(shell: CapturingShell, text: str, directory: Path) -> str:
+    """Run a transcript's input, and return the transcript with the shell's current output.
+
+    The placeholder `{directory}` stands for a temporary directory.
+    """
     lines: list[str] = []
     typed: list[str] = []
 
     def run() -> None:
         if typed:
-            source = "\n".join(typed).replace("{folder}", str(folder))
-            said = shell.type(source + "\n").replace(str(folder), "{folder}")
-            for node in re.findall(r"127\.0\.0\.1:\d+", said):
-                said = said.replace(node, "a.node:4001".ljust(len(node)))
-            said = said.replace("a.node:4001    /", "a.node:4001/")
-            said = re.sub(r"in \d+\.\d s \([\d,]+ rows", "in 0.0 s (0 rows", said)
-            lines.extend(line.rstrip() for line in said.splitlines())
+            source = "\n".join(typed).replace("{directory}", str(directory))
+            output = shell.type(source + "\n").replace(str(directory), "{directory}")
+            for node in re.findall(r"127\.0\.0\.1:\d+", output):
+                output = output.replace(node, "a.node:4001".ljust(len(node)))
+            output = output.replace("a.node:4001    /", "a.node:4001/")
+            output = re.sub(r"in \d+\.\d s \([\d,]+ rows", "in 0.0 s (0 rows", output)
+            lines.extend(line.rstrip() for line in output.splitlines())
             typed.clear()
 
     for line in text.splitlines():
@@ -51,26 +57,30 @@ def played(shell: Kept, text: str, folder: Path) -> str:
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_the_shell_says_what_was_approved(
-    path: Path, server: ShellServer, shell: Kept, tmp_path: Path, request: pytest.FixtureRequest
+def test_output_matches_transcript(
+    path: Path,
+    server: ShellServer,
+    shell: CapturingShell,
+    tmp_path: Path,
+    request: pytest.FixtureRequest,
 ) -> None:
-    server.named = True
+    server.hide_ports = True
     approved = path.read_text(encoding="utf-8")
-    now = played(shell, approved, tmp_path)
+    actual = replay(shell, approved, tmp_path)
     if request.config.getoption("rewrite", default=False):
-        path.write_text(now, encoding="utf-8")
+        path.write_text(actual, encoding="utf-8")
         return
     difference = difflib.unified_diff(
-        approved.splitlines(), now.splitlines(), "approved", "now", lineterm=""
+        approved.splitlines(), actual.splitlines(), "approved", "now", lineterm=""
     )
-    assert now == approved, "\n".join(difference)
+    assert actual == approved, "\n".join(difference)
 
 
-def test_every_command_is_in_a_transcript() -> None:
+def test_every_command_has_transcript() -> None:
     text = "".join(path.read_text(encoding="utf-8") for path in TRANSCRIPTS)
     typed = set(re.findall(rf"^{re.escape(PROMPT)}(\.\w+)", text, re.MULTILINE))
     assert set(commands.registry()) <= typed
 
 
-def test_every_format_has_a_transcript() -> None:
+def test_every_format_has_transcript() -> None:
     assert {f"format_{mode}" for mode in MODES} <= {path.stem for path in TRANSCRIPTS}

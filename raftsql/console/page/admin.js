@@ -1,8 +1,8 @@
 // @ts-check
-/** An administrator's actions. Each explains itself and asks for confirmation first. */
+/** Administrative actions. Each opens a dialog that explains the action and asks for confirmation. */
 
 import { message, request } from './api.js';
-import { closeButtons, count, download, fill, h, list, question, showDialog, tableHead } from './dom.js';
+import { closeButtons, count, download, fill, h, joinWithAnd, confirmAction, showDialog, tableHead } from './dom.js';
 
 /** @typedef {import('./api.js').Member} Member */
 
@@ -19,32 +19,32 @@ export class Actions {
     this.me = me;
     this.live = live;
     this.buttons = h('div', { class: 'actions' },
-      this.button('Add a member', () => this.add()),
+      this.button('Add member', () => this.add()),
       this.button('Snapshot', () => this.snapshot()),
       this.button('Verify', () => this.verify()),
       this.button('Backup', () => this.backup()),
       me.archive ? this.button('Archive', showArchive) : null);
     this.note = this.allowed ? null : h('p', { class: 'note' },
-      `Changing the cluster needs the role admin; ${me.user} has the role ${me.role}.`);
+      `Changing the cluster requires the admin role; ${me.user} has the ${me.role} role.`);
   }
 
-  /** @param {string} text @param {() => void} onclick @param {string} [name] in the list of Ctrl-K */
+  /** @param {string} text @param {() => void} onclick @param {string} [name] the label in the command palette */
   button(text, onclick, name = text) {
     return h('button', { class: 'small', onclick, disabled: !this.allowed, 'data-action': name }, text);
   }
 
-  /** Buttons for a member. @param {number} id */
-  ofMember(id) {
-    const lead = this.button('Make leader', () => this.transfer(id), `Make node ${id} leader`);
-    const vote = this.button('Give a vote', () => this.promote(id), `Give node ${id} a vote`);
+  /** Create the action buttons for a member. @param {number} id */
+  memberButtons(id) {
+    const transferButton = this.button('Make leader', () => this.transfer(id), `Make node ${id} leader`);
+    const promoteButton = this.button('Promote', () => this.promote(id), `Promote node ${id}`);
     const remove = this.button('Remove', () => this.remove(id), `Remove node ${id}`);
     return {
-      element: h('div', { class: 'actions' }, lead, vote, remove),
+      element: h('div', { class: 'actions' }, transferButton, promoteButton, remove),
       /** @param {Member} member @param {number | null} leader */
       update: (member, leader) => {
-        lead.hidden = member.role === 'leader' || member.role === 'learner';
-        vote.hidden = member.role !== 'learner';
-        lead.disabled = !this.allowed || leader === null || !member.reachable;
+        transferButton.hidden = member.role === 'leader' || member.role === 'learner';
+        promoteButton.hidden = member.role !== 'learner';
+        transferButton.disabled = !this.allowed || leader === null || !member.reachable;
       },
     };
   }
@@ -52,22 +52,22 @@ export class Actions {
   /** @param {number} to */
   transfer(to) {
     const from = this.live.cluster?.leader ?? null;
-    void question({
-      title: `Make node ${to} the leader?`,
-      says: [`Node ${from} stops taking writes, waits until node ${to} has everything, and hands over. `
-        + 'Writes wait for some milliseconds; none is lost. Open transactions are rolled back.'],
-      confirm: `Make node ${to} the leader`,
+    void confirmAction({
+      title: `Transfer leadership to node ${to}?`,
+      paragraphs: [`Node ${from} stops accepting writes, waits for node ${to} to catch up, and transfers leadership. `
+        + 'Writes pause for a few milliseconds, and none are lost. Open transactions are rolled back.'],
+      confirm: 'Transfer leadership',
       act: () => act('transfer', { node_id: to }),
     });
   }
 
   /** @param {number} transaction */
   unlock(transaction) {
-    void question({
-      title: 'Roll this transaction back?',
-      says: ['Nothing of it is written. Its program gets an error that says so, and may run it again. Other writers '
-        + 'continue at once.'],
-      confirm: 'Roll it back',
+    void confirmAction({
+      title: 'Roll back this transaction?',
+      paragraphs: ['All of its changes are discarded, and blocked writes resume immediately. The application that '
+        + 'owns the transaction receives an error and can retry it.'],
+      confirm: 'Roll back transaction',
       danger: true,
       act: () => act('unlock', { transaction }),
     });
@@ -75,120 +75,119 @@ export class Actions {
 
   /** @param {number} node_id */
   promote(node_id) {
-    void question({
-      title: `Give node ${node_id} a vote?`,
-      says: [`Node ${node_id} has a copy and no vote. With a vote it counts for majorities: it should `
-        + 'be as reliable as the others.'],
-      confirm: `Give node ${node_id} a vote`,
+    void confirmAction({
+      title: `Promote node ${node_id} to a voter?`,
+      paragraphs: [`Node ${node_id} is a learner, so it has a copy of the data but no vote. As a voter it counts `
+        + 'toward the majority, so it should be as reliable as the other voters.'],
+      confirm: `Promote node ${node_id}`,
       act: () => act('promote', { node_id }),
     });
   }
 
   /** @param {number} node_id */
   remove(node_id) {
-    const left = (this.live.cluster?.members ?? []).filter((m) => m.node_id !== node_id && m.role !== 'learner');
-    void question({
+    const remainingVoters = (this.live.cluster?.members ?? []).filter((m) => m.node_id !== node_id && m.role !== 'learner');
+    void confirmAction({
       title: `Remove node ${node_id} from the cluster?`,
-      says: [`Node ${node_id} is told, stops, and is refused from then on; its data directory stays on its `
-        + 'machine, but its number is never used again.',
-      left.length === 0 ? 'It is the last one with a vote: the cluster will refuse.'
-        : `Left with a vote: ${list(left.map((m) => `node ${m.node_id}`))}; `
-          + `${Math.floor((left.length - 1) / 2)} of them may fail before writes stop.`],
+      paragraphs: [`Node ${node_id} shuts down, and the cluster rejects it from then on. Its data directory is not `
+        + 'deleted, but its ID cannot be reused.',
+      remainingVoters.length === 0 ? 'This node is the last voter, so the cluster will reject the request.'
+        : `Remaining voters: ${joinWithAnd(remainingVoters.map((m) => `node ${m.node_id}`))}. `
+          + `The cluster can then tolerate the failure of ${Math.floor((remainingVoters.length - 1) / 2)} of them.`],
       confirm: `Remove node ${node_id}`,
       danger: true,
       act: () => act('remove', { node_id }),
     });
   }
 
-  /** A node joins by itself; this shows how to start one. */
+  /** Show the command that starts a new node, which then joins automatically. */
   add() {
-    const joins = (this.live.cluster?.members ?? []).filter((m) => m.reachable).map((m) => m.address);
-    void question({
+    const addresses = (this.live.cluster?.members ?? []).filter((m) => m.reachable).map((m) => m.address);
+    void confirmAction({
       title: 'Add a member',
-      says: ['Start a node on its machine, and it appears here by itself. It comes in without a vote, is sent '
-        + 'what it lacks, and votes once it has caught up; no write waits for it. With --learner it '
-        + 'never votes.'],
-      command: `raftsql serve --data-dir ./raftsql-data --listen HOST:4001 --join ${joins.join(',')}`,
+      paragraphs: ['Run this command on the new machine. The node joins as a learner, receives a copy of the data, '
+        + 'and becomes a voter once it has caught up. Writes continue in the meantime. With --learner, '
+        + 'the node remains a learner.'],
+      command: `raftsql serve --data-dir ./raftsql-data --listen HOST:4001 --join ${addresses.join(',')}`,
     });
   }
 
   snapshot() {
-    const here = this.me.node_id;
-    void question({
-      title: `Take a snapshot on node ${here}?`,
-      says: [`Node ${here} makes its database durable up to the newest entry and drops the log before it, but `
-        + 'for a tail. Nodes do this by themselves when their log grows long. Writes go on.'],
+    const nodeId = this.me.node_id;
+    void confirmAction({
+      title: `Take a snapshot on node ${nodeId}?`,
+      paragraphs: [`Node ${nodeId} syncs its database to disk and discards all but the most recent log entries. `
+        + 'Nodes also do this automatically as the log grows. Writes are not blocked.'],
       confirm: 'Take a snapshot',
       act: () => act('snapshot'),
     });
   }
 
   verify() {
-    void question({
-      title: 'Compare all copies?',
-      says: ['A marker goes through the log, and at exactly that place every node reads all of its rows and '
-        + 'sums them up. The sums are compared; a difference names the tables and raises an alarm. '
-        + 'Reading takes a while with much data; writes go on.'],
-      confirm: 'Compare all copies',
+    void confirmAction({
+      title: 'Verify the replicas?',
+      paragraphs: ['Every node computes a checksum of all its rows at the same log index. If the checksums differ, '
+        + 'the cluster raises an alert. This can take a while for a large database. Writes are not blocked.'],
+      confirm: 'Verify replicas',
       act: () => act('verify'),
     });
   }
 
   backup() {
-    void question({
+    void confirmAction({
       title: 'Download a backup?',
-      says: ['This node copies its database as it is at one moment and sends it: a plain SQLite file, with '
-        + 'every table that there is. Writes go on.'],
+      paragraphs: ['The backup is a consistent copy of the whole database in an ordinary SQLite file. '
+        + 'Writes are not blocked while it is taken.'],
       confirm: 'Download a backup',
       act: async () => {
         await request('GET', 'me');
         download('api/backup');
-        return 'The download of the backup has begun.';
+        return 'The download has started.';
       },
     });
   }
 }
 
-/** Show the time that the archive covers, and the last writes with the commands that undo each. */
+/** Show the archive's time range and latest writes, with the commands that restore to before each write. */
 function showArchive() {
-  let reading = new AbortController();
-  const table = h('input', { type: 'search', placeholder: 'All tables', 'aria-label': 'Only writes that name this table',
+  let controller = new AbortController();
+  const table = h('input', { type: 'search', placeholder: 'All tables', 'aria-label': 'Filter by table',
     spellcheck: 'false', autocapitalize: 'none' });
-  const found = h('div', { 'aria-live': 'polite' });
+  const content = h('div', { 'aria-live': 'polite' });
 
   async function read() {
-    reading.abort();
-    reading = new AbortController();
-    const { signal } = reading;
-    fill(found, h('p', {}, 'Reading the archive …'));
+    controller.abort();
+    controller = new AbortController();
+    const { signal } = controller;
+    fill(content, h('p', {}, 'Reading the archive …'));
     try {
-      const { moments, since, writes } = await request('GET', `archive?table=${encodeURIComponent(table.value.trim())}`, undefined, signal);
-      fill(found, h('p', {}, `There are ${moments}.`),
-        since && h('p', {}, `Only what was written since ${since} was read; raftsql history reads on.`),
+      const { range, since, writes } = await request('GET', `archive?table=${encodeURIComponent(table.value.trim())}`, undefined, signal);
+      fill(content, h('p', {}, `Archive: ${range}.`),
+        since && h('p', {}, `Only writes since ${since} were searched. Use raftsql history to search further back.`),
         writes.length ? h('div', { class: 'scroll' }, h('table', { class: 'columns-table writes' },
-          tableHead(['Entry', 'Time (UTC)', 'User', 'Times', 'Statement']),
+          tableHead(['Index', 'Time (UTC)', 'User', 'Executions', 'Statement']),
           h('tbody', {}, writes.map(writeRow)))) : h('p', { class: 'empty' }, 'No writes.'));
     } catch (error) {
-      if (!signal.aborted) fill(found, h('p', { class: 'trouble', role: 'alert' }, message(error)));
+      if (!signal.aborted) fill(content, h('p', { class: 'error', role: 'alert' }, message(error)));
     }
   }
 
   const dialog = h('dialog', { class: 'keys', 'aria-labelledby': 'archive' },
     h('h2', { id: 'archive' }, 'Archive'),
-    h('form', { class: 'inline narrowing', onsubmit: (/** @type {Event} */ event) => { event.preventDefault(); void read(); } },
+    h('form', { class: 'inline filter', onsubmit: (/** @type {Event} */ event) => { event.preventDefault(); void read(); } },
       table, h('button', {}, 'Show')),
-    found,
+    content,
     closeButtons());
-  void showDialog(dialog).then(() => reading.abort());
+  void showDialog(dialog).then(() => controller.abort());
   void read();
 }
 
-/** @param {{entry: number, time: string, user: string, times: number, text: string}} write */
-function writeRow({ entry, time, user, times, text }) {
-  // Missing and damaged pieces have a line too, and no times.
-  const statement = times === 0 ? text : h('details', {}, h('summary', {}, text),
-    h('p', {}, 'The moment before, beside the cluster, or in its place:'),
+/** @param {{entry: number, time: string, user: string, executions: number, text: string}} write */
+function writeRow({ entry, time, user, executions, text }) {
+  // A missing or corrupted segment is listed as a row with zero executions.
+  const statement = executions === 0 ? text : h('details', {}, h('summary', {}, text),
+    h('p', {}, 'To restore the state before this write, either in a separate cluster or in this one:'),
     [`raftsql branch before --entry ${entry - 1}`, `raftsql restore --entry ${entry - 1}`].map((command) =>
       h('pre', { class: 'command', tabIndex: 0 }, command)));
-  return h('tr', {}, [entry, time.replace(' UTC', ''), user, times && count(times), statement].map((cell) => h('td', {}, cell)));
+  return h('tr', {}, [entry, time.replace(' UTC', ''), user, executions && count(executions), statement].map((cell) => h('td', {}, cell)));
 }

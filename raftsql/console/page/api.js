@@ -1,36 +1,36 @@
 // @ts-check
 /**
- * Requests to the node that served this page, and its stream of events.
+ * The client for the console's HTTP API and event stream.
  *
- * A refusal is a `Refused` with the node's message, a missing answer a `ConnectionLost`. An expired login
- * is announced by `events`.
+ * An error response throws an `ApiError` with the node's message, and a network failure throws a
+ * `ConnectionLost`. If the session has expired, `events` also dispatches `expired`.
  */
 
-/** The node refused the request. */
-export class Refused extends Error {
-  /** @param {number} status @param {Record<string, any>} problem */
-  constructor(status, problem) {
-    super(String(problem.message ?? `the node answered with status ${status}`));
+/** The node responded with an error. */
+export class ApiError extends Error {
+  /** @param {number} status @param {Record<string, any>} details */
+  constructor(status, details) {
+    super(String(details.message ?? `the node responded with status ${status}`));
     this.status = status;
-    this.kind = String(problem.kind ?? 'unknown');
-    /** In code points. @type {number | null} */
-    this.start = problem.start ?? null;
+    this.kind = String(details.kind ?? 'unknown');
+    /** The offset of the error in the SQL, in code points. @type {number | null} */
+    this.start = details.start ?? null;
     /** @type {number | null} */
-    this.end = problem.end ?? null;
-    this.hint = String(problem.hint ?? '');
+    this.end = details.end ?? null;
+    this.hint = String(details.hint ?? '');
   }
 }
 
-/** The node did not answer. */
+/** The node did not respond. */
 export class ConnectionLost extends Error {}
 
-/** Dispatches `expired` when a request finds that the login has expired. */
+/** Dispatches `expired` when a request fails because the session has expired. */
 export const events = new EventTarget();
 
-/** A page of another origin can't set the first: the node allows no CORS. */
+/** The custom header prevents CSRF: the node doesn't enable CORS, so other origins cannot set it. */
 const HEADERS = { 'X-Raftsql-Console': '1', 'Content-Type': 'application/json' };
 
-/** Send a request that outlives the page; its answer is lost. @param {string} path */
+/** Send a request that completes even if the page unloads, and ignore the response. @param {string} path */
 export function sendBeacon(path) {
   fetch(`api/${path}`, { method: 'POST', headers: HEADERS, body: '{}', keepalive: true }).catch(() => {});
 }
@@ -54,28 +54,28 @@ export async function send(method, path, body, signal) {
     });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new ConnectionLost('the node does not answer');
+    throw new ConnectionLost('the node is not responding');
   }
-  if (!response.ok) throw await refusal(response, path);
+  if (!response.ok) throw await toApiError(response, path);
   return response;
 }
 
 /** @param {Response} response @param {string} path */
-async function refusal(response, path) {
-  let problem = {};
+async function toApiError(response, path) {
+  let details = {};
   try {
-    problem = (await response.json()).error ?? {};
+    details = (await response.json()).error ?? {};
   } catch {
-    // Not ours: a proxy's page, perhaps. Only its status is known.
+    // The body is not the node's JSON. It may be a proxy's error page, so use only the status.
   }
-  // These two requests handle the answer themselves.
-  const own = path === 'login' || path === 'me';
-  if (response.status === 401 && !own) events.dispatchEvent(new Event('expired'));
-  return new Refused(response.status, problem);
+  // The callers of these two endpoints handle status 401 themselves.
+  const handledByCaller = path === 'login' || path === 'me';
+  if (response.status === 401 && !handledByCaller) events.dispatchEvent(new Event('expired'));
+  return new ApiError(response.status, details);
 }
 
 /**
- * Send a request, and return its whole answer.
+ * Send a request, and return the parsed JSON response.
  * @param {string} method @param {string} path @param {unknown} [body] @param {AbortSignal} [signal]
  * @returns {Promise<any>}
  */
@@ -84,19 +84,19 @@ export async function request(method, path, body, signal) {
 }
 
 /**
- * The lines of a streamed answer, each with its length. Leaving the loop ends the request.
+ * Yield each parsed line of a streamed response with its length. Stopping early cancels the request.
  * @param {Response} response
  * @returns {AsyncGenerator<[any, number]>}
  */
 export async function* lines(response) {
   if (response.body === null) return;
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  let unfinished = '';
+  let buffer = '';
   try {
     for (;;) {
       const { value, done } = await read(reader);
-      const parts = (unfinished + (done ? '\n' : value)).split('\n');
-      unfinished = parts.pop() ?? '';
+      const parts = (buffer + (done ? '\n' : value)).split('\n');
+      buffer = parts.pop() ?? '';
       for (const line of parts) if (line.trim()) yield [JSON.parse(line), line.length];
       if (done) return;
     }
@@ -111,11 +111,11 @@ async function read(reader) {
     return await reader.read();
   } catch (error) {
     if (error instanceof DOMException && error.name === 'AbortError') throw error;
-    throw new ConnectionLost('the node went away in the middle of its answer');
+    throw new ConnectionLost('the connection was lost during the response');
   }
 }
 
-/** The message of anything that was thrown. @param {unknown} error */
+/** Return the message of any thrown value. @param {unknown} error */
 export function message(error) {
   return error instanceof Error ? error.message : String(error);
 }
@@ -125,12 +125,12 @@ export function sleep(ms) {
   return new Promise((done) => setTimeout(done, ms));
 }
 
-// Events of the node: the cluster's state every second, and others when they happen.
+// The event stream delivers the cluster state once per second, and timeline events as they occur.
 //
-// A browser allows six connections to a node for all of its pages, and a stream takes one. So a page that
-// is left closes its stream, and a hidden page does when another one listens or a table is live. Shown
-// again, it continues and dispatches `resumed`. When a stream ends, `user` has the logged-in user, who may
-// have changed.
+// Browsers allow only six connections per host across all tabs, and each stream uses one. A tab therefore
+// closes its stream when it unloads. A hidden tab also closes it if another tab opens a stream, or if it is
+// watching a table. When the tab becomes visible, it reconnects and dispatches `resumed`. After a stream
+// ends, the `user` event reports the logged-in user, who may have changed in another tab.
 
 /**
  * @typedef {object} Member
@@ -145,14 +145,14 @@ export function sleep(ms) {
  * @property {number | null} memory_bytes
  * @property {string | null} version
  * @property {boolean} reachable
- * @property {string | null} [console] the URL of its own console
+ * @property {string | null} [console] the URL of the member's console
  */
 /**
- * The transaction that has the writer. Only administrators get its user, client and statement.
+ * The transaction that holds the write lock. Only administrators see its user, client and statement.
  * @typedef {object} Holder
  * @property {number} transaction
  * @property {number} held_seconds
- * @property {number} others_waiting
+ * @property {number} blocked_writers
  * @property {string | null} [user]
  * @property {string} [client]
  * @property {string} [statement]
@@ -163,14 +163,14 @@ export function sleep(ms) {
  * @property {number} term
  * @property {Member[]} members
  * @property {{writes: number, reads: number, write_p50_ms: number | null, write_p99_ms: number | null}} rates
- * @property {string[]} alarms
- * @property {Holder | null} writer_held_by
+ * @property {string[]} alerts
+ * @property {Holder | null} write_lock_holder
  */
-/** @typedef {{at_ms: number, kind: string, text: string}} Happened */
+/** @typedef {{at_ms: number, kind: string, text: string}} TimelineEvent */
 
-const PAUSE_MS = { first: 250, most: 4000 };
-/** A node without an event for this long is unreachable; it sends one every second. */
-const SILENCE_MS = 5000;
+const BACKOFF_MS = { initial: 250, max: 4000 };
+/** Time without an event after which the node is considered unreachable. It sends one every second. */
+const IDLE_TIMEOUT_MS = 5000;
 
 export class Live extends EventTarget {
   /** @type {EventSource | null} */
@@ -179,17 +179,17 @@ export class Live extends EventTarget {
   mode = 'stopped';
   connected = true;
   lastEventAt = Date.now();
-  pause = PAUSE_MS.first;
+  backoff = BACKOFF_MS.initial;
   timer = 0;
   /** @type {Cluster | null} */
   cluster = null;
-  /** The table whose rows are sent whenever they change. */
+  /** The name of the watched table, whose rows the node sends after every change. */
   table = '';
-  others = new BroadcastChannel('raftsql.listening');
+  otherTabs = new BroadcastChannel('raftsql.listening');
 
   constructor() {
     super();
-    this.others.addEventListener('message', () => document.hidden && this.suspend());
+    this.otherTabs.addEventListener('message', () => document.hidden && this.suspend());
     addEventListener('pagehide', () => this.suspend());
     addEventListener('pageshow', () => this.resume());
     document.addEventListener('visibilitychange', () => {
@@ -197,7 +197,7 @@ export class Live extends EventTarget {
       else if (this.table) this.suspend();
     });
     // A node may hang while its connection stays open.
-    setInterval(() => this.source !== null && Date.now() - this.lastEventAt > SILENCE_MS && this.reconnect(), 1000);
+    setInterval(() => this.source !== null && Date.now() - this.lastEventAt > IDLE_TIMEOUT_MS && this.reconnect(), 1000);
   }
 
   /** @param {string} name @param {(detail: any) => unknown} listener */
@@ -214,16 +214,16 @@ export class Live extends EventTarget {
   start() {
     this.stop();
     this.mode = 'running';
-    this.others.postMessage('');
+    this.otherTabs.postMessage('');
     this.source = new EventSource(`api/events?table=${encodeURIComponent(this.table)}`);
     this.lastEventAt = Date.now();
-    for (const name of ['cluster', 'happened', 'table']) {
+    for (const name of ['cluster', 'timeline', 'table']) {
       this.source.addEventListener(name, (event) => this.receive(name, JSON.parse(event.data)));
     }
     this.source.addEventListener('error', () => this.reconnect());
   }
 
-  /** Receive a table's rows, now and whenever they change; '' ends that. @param {string} table */
+  /** Watch a table, or stop watching if the name is empty. @param {string} table */
   follow(table) {
     if (!table && !this.table) return;
     this.table = table;
@@ -237,7 +237,7 @@ export class Live extends EventTarget {
     this.source = null;
   }
 
-  /** Close the stream until this page is shown again. */
+  /** Close the stream until this tab becomes visible again. */
   suspend() {
     if (this.mode !== 'running') return;
     this.stop();
@@ -252,13 +252,13 @@ export class Live extends EventTarget {
   }
 
   async checkUser() {
-    this.emit('user', await request('GET', 'me', undefined, AbortSignal.timeout(SILENCE_MS)));
+    this.emit('user', await request('GET', 'me', undefined, AbortSignal.timeout(IDLE_TIMEOUT_MS)));
   }
 
   /** @param {string} name @param {any} detail */
   receive(name, detail) {
     this.lastEventAt = Date.now();
-    this.pause = PAUSE_MS.first;
+    this.backoff = BACKOFF_MS.initial;
     if (name === 'cluster') this.cluster = detail;
     this.setConnected(true);
     this.emit(name, detail);
@@ -272,15 +272,15 @@ export class Live extends EventTarget {
     try {
       await this.checkUser();
     } catch (error) {
-      if (error instanceof Refused && error.status === 401) {
-        this.stop(); // The login starts it again.
+      if (error instanceof ApiError && error.status === 401) {
+        this.stop(); // A successful login restarts the stream.
         events.dispatchEvent(new Event('expired'));
       }
     }
     if (this.mode !== 'running') return;
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.source === null && this.start(), this.pause);
-    this.pause = Math.min(this.pause * 2, PAUSE_MS.most);
+    this.timer = setTimeout(() => this.source === null && this.start(), this.backoff);
+    this.backoff = Math.min(this.backoff * 2, BACKOFF_MS.max);
   }
 
   /** @param {boolean} connected */

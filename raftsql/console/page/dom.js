@@ -1,9 +1,9 @@
 // @ts-check
 /**
- * Elements, dialogs, numbers, and settings in this browser.
+ * Helpers for DOM elements, dialogs, number formatting and browser storage.
  *
- * Only `h` makes elements, and it parses no markup. So the browser never interprets the name of a table, a
- * value or an error.
+ * Elements are created with `h`, which never parses markup. Table names, values and error messages
+ * therefore cannot inject HTML.
  */
 
 import { ConnectionLost, message } from './api.js';
@@ -13,20 +13,20 @@ import { ConnectionLost, message } from './api.js';
 /** @typedef {Record<string, any>} Attributes */
 
 const SVG = 'http://www.w3.org/2000/svg';
-/** The elements of a drawing. */
-const DRAWN = new Set(['svg', 'path']);
-/** Set as properties: as attributes they would only be initial values. */
+/** Tags that must be created in the SVG namespace. */
+const SVG_TAGS = new Set(['svg', 'path']);
+/** Names that are set as properties, because the attribute would only set the initial value. */
 const PROPERTIES = new Set(['value', 'checked', 'disabled', 'hidden', 'open', 'tabIndex', 'readOnly']);
 
 /**
- * An element; `on…` attributes are listeners, and those that are null or false are left out.
+ * Create an element. Attributes that start with `on` add listeners. Null and false attributes are omitted.
  * @param {string} tag
  * @param {Attributes} [attributes]
  * @param {...Children} children
  * @returns {any}
  */
 export function h(tag, attributes = {}, ...children) {
-  const element = DRAWN.has(tag) ? document.createElementNS(SVG, tag) : document.createElement(tag);
+  const element = SVG_TAGS.has(tag) ? document.createElementNS(SVG, tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined || value === false) continue;
     if (name.startsWith('on')) element.addEventListener(name.slice(2), value);
@@ -49,7 +49,7 @@ export function fill(element, ...children) {
 }
 
 /**
- * Set a text only if it differs, since screen readers announce each change.
+ * Set an element's text only if it has changed, because screen readers announce every update.
  * @param {Element} element
  * @param {string} text
  */
@@ -57,7 +57,7 @@ export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-/** Paths of 16 by 16, drawn in the colour of the text. */
+/** SVG paths on a 16 by 16 grid, drawn in the current text color. */
 const ICONS = {
   run: 'M4 2.5v11l9-5.5z',
   stop: 'M3.5 3.5h9v9h-9z',
@@ -72,68 +72,68 @@ const ICONS = {
   election: 'M2.5 12.5h11M3 11 2 4.5l3.5 3L8 3l2.5 4.5L14 4.5 13 11z',
   membership: 'M6 7.5a2.5 2.5 0 1 0 0-5 2.5 2.5 0 0 0 0 5zM1.5 13.5c0-2.5 2-4 4.5-4s4.5 1.5 4.5 4M12.5 5v5M10 7.5h5',
   snapshot: 'M2.5 4.5h3l1-2h3l1 2h3v9h-11zM8 6.5a2.300 2.300 0 1 0 0 4.600 2.300 2.300 0 0 0 0-4.600z',
-  alarm: 'M8 2 1.5 13.5h13zM8 6.5v3.5M8 12v.1',
+  alert: 'M8 2 1.5 13.5h13zM8 6.5v3.5M8 12v.1',
   transfer: 'M2 5.5h10M9.5 3 12 5.5 9.5 8M14 10.5H4M6.5 8 4 10.5 6.5 13',
 };
 
-/** An icon, hidden from screen readers: it needs a text or a label. @param {string} name */
+/** Create an icon. Screen readers ignore it, so its parent needs a label. @param {string} name */
 export function icon(name) {
   const path = ICONS[/** @type {keyof typeof ICONS} */ (name)] ?? ICONS.help;
   return h('svg', { viewBox: '0 0 16 16', class: `icon icon-${name}`, 'aria-hidden': 'true' },
     h('path', { d: path }));
 }
 
-// Dialogs that ask before something is done, and short notices of what was done.
+// Confirmation dialogs and temporary notices.
 
 const NOTICE_MS = 9000;
 
 /**
- * @typedef {object} Question
+ * @typedef {object} Confirmation
  * @property {string} title
- * @property {string[]} says the paragraphs that explain the action
+ * @property {string[]} paragraphs the paragraphs that explain the action
  * @property {string} [command] a command line to copy
  * @property {string} [confirm] the button's label, which names the action
  * @property {boolean} [danger]
- * @property {() => Promise<string | void>} [act] returns the notice; without it the dialog only informs
+ * @property {() => Promise<string | void>} [act] performs the action and returns a notice; omit for an informational dialog
  */
 
 /**
- * Ask for confirmation, act, and show the outcome. Resolves when the dialog closes.
- * @param {Question} question
+ * Ask for confirmation, run the action, and show its outcome. Resolves when the dialog closes.
+ * @param {Confirmation} confirmAction
  */
-export function question({ title, says, command, confirm = 'Close', danger = false, act }) {
-  const trouble = h('p', { class: 'trouble', role: 'alert' });
-  const go = h('button', { type: 'submit', class: danger ? 'strong danger' : 'strong' }, confirm);
-  const leave = h('button', { type: 'button', onclick: () => dialog.close() }, 'Leave it');
-  const form = h('form', { method: 'dialog', onsubmit: submitted },
+export function confirmAction({ title, paragraphs, command, confirm = 'Close', danger = false, act }) {
+  const errorBox = h('p', { class: 'error', role: 'alert' });
+  const confirmButton = h('button', { type: 'submit', class: danger ? 'strong danger' : 'strong' }, confirm);
+  const cancelButton = h('button', { type: 'button', onclick: () => dialog.close() }, 'Cancel');
+  const form = h('form', { method: 'dialog', onsubmit: onSubmit },
     h('h2', { id: 'question' }, title),
-    says.map((text) => h('p', {}, text)),
+    paragraphs.map((text) => h('p', {}, text)),
     command ? h('pre', { class: 'command', tabIndex: 0 }, command) : null,
-    trouble,
-    h('div', { class: 'buttons' }, act ? leave : null, go));
+    errorBox,
+    h('div', { class: 'buttons' }, act ? cancelButton : null, confirmButton));
   const dialog = h('dialog', { class: 'question', 'aria-labelledby': 'question' }, form);
 
   /** @param {SubmitEvent} event */
-  async function submitted(event) {
+  async function onSubmit(event) {
     event.preventDefault();
     if (act === undefined) return dialog.close();
-    go.disabled = true;
-    fill(trouble);
-    const since = Date.now();
+    confirmButton.disabled = true;
+    fill(errorBox);
+    const startedAt = Date.now();
     const timer = setInterval(() => {
-      fill(go, `${confirm} … ${Math.round((Date.now() - since) / 1000)} s`);
+      fill(confirmButton, `${confirm} … ${Math.round((Date.now() - startedAt) / 1000)} s`);
     }, 1000);
     try {
       const outcome = await act();
       dialog.close();
       if (outcome) notice(outcome);
     } catch (error) {
-      fill(trouble, error instanceof ConnectionLost
-        ? `${message(error)}: whether it was done is not known` : message(error));
+      fill(errorBox, error instanceof ConnectionLost
+        ? `${message(error)}; the action may or may not have been performed` : message(error));
     } finally {
       clearInterval(timer);
-      fill(go, confirm);
-      go.disabled = false;
+      fill(confirmButton, confirm);
+      confirmButton.disabled = false;
     }
   }
 
@@ -141,7 +141,7 @@ export function question({ title, says, command, confirm = 'Close', danger = fal
 }
 
 /**
- * Put a dialog on the page until it closes.
+ * Show a modal dialog, and remove it from the document when it closes.
  * @param {HTMLDialogElement} dialog
  * @returns {Promise<void>}
  */
@@ -156,42 +156,42 @@ export function showDialog(dialog) {
   });
 }
 
-/** The buttons at the end of a dialog; the last one closes it. @param {...Children} others */
+/** Create a dialog's footer with the given buttons and a Close button. @param {...Children} others */
 export function closeButtons(...others) {
   return h('form', { method: 'dialog', class: 'buttons' }, ...others, h('button', { class: 'strong' }, 'Close'));
 }
 
-/** The head of a table. @param {string[]} names */
+/** Create a table header. @param {string[]} names */
 export function tableHead(names) {
   return h('thead', {}, h('tr', {}, names.map((name) => h('th', { scope: 'col' }, name))));
 }
 
-/** Show a notice for a while. @param {string} text @param {'done' | 'bad'} [kind] */
+/** Show a notice that disappears after a few seconds. @param {string} text @param {'done' | 'bad'} [kind] */
 export function notice(text, kind = 'done') {
   const box = h('div', { class: `notice ${kind}` }, h('span', {}, text),
-    h('button', { class: 'quiet', 'aria-label': 'Close the notice', onclick: () => box.remove() },
+    h('button', { class: 'quiet', 'aria-label': 'Dismiss', onclick: () => box.remove() },
       icon('close')));
   document.getElementById('notices')?.append(box);
   setTimeout(() => box.remove(), NOTICE_MS);
 }
 
-// Numbers, sizes and times as text. An unknown value is a dash.
+// Formatting of numbers, sizes and times. An unknown value is shown as a dash.
 
-const WHOLE = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
+const INTEGER_FORMAT = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
 const UNITS = ['B', 'KB', 'MB', 'GB', 'TB', 'PB'];
 export const UNKNOWN = '–';
 
 /** @param {number | null | undefined} value */
 export function count(value) {
-  return value === null || value === undefined ? UNKNOWN : WHOLE.format(value);
+  return value === null || value === undefined ? UNKNOWN : INTEGER_FORMAT.format(value);
 }
 
-/** Three digits are enough to see a change. @param {number | null | undefined} value */
+/** Format a rate with about three significant digits. @param {number | null | undefined} value */
 export function rate(value) {
   if (value === null || value === undefined) return UNKNOWN;
   if (value >= 1e6) return `${(value / 1e6).toFixed(2)} M`;
   if (value >= 1e4) return `${(value / 1e3).toFixed(1)} k`;
-  return value > 0 && value < 10 ? value.toFixed(1) : WHOLE.format(value);
+  return value > 0 && value < 10 ? value.toFixed(1) : INTEGER_FORMAT.format(value);
 }
 
 /** @param {number | null | undefined} value */
@@ -202,14 +202,14 @@ export function bytes(value) {
     value /= 1000;
     unit += 1;
   }
-  return `${unit === 0 || value >= 100 ? WHOLE.format(value) : value.toFixed(1)} ${UNITS[unit]}`;
+  return `${unit === 0 || value >= 100 ? INTEGER_FORMAT.format(value) : value.toFixed(1)} ${UNITS[unit]}`;
 }
 
 /** @param {number | null | undefined} value */
 export function milliseconds(value) {
   if (value === null || value === undefined) return UNKNOWN;
   if (value >= 1000) return `${(value / 1000).toFixed(1)} s`;
-  return `${value >= 100 ? WHOLE.format(value) : value.toFixed(value >= 10 ? 1 : 2)} ms`;
+  return `${value >= 100 ? INTEGER_FORMAT.format(value) : value.toFixed(value >= 10 ? 1 : 2)} ms`;
 }
 
 /** @param {number} value */
@@ -221,23 +221,23 @@ export function seconds(value) {
   return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
-/** The local time of day. @param {number} ms */
+/** Format a timestamp as the local time of day. @param {number} ms */
 export function clock(ms) {
   return new Date(ms).toTimeString().slice(0, 8);
 }
 
-/** One or several. @param {number} n @param {string} one @param {string} [many] */
-export function many(n, one, many = `${one}s`) {
-  return `${count(n)} ${n === 1 ? one : many}`;
+/** Format a count with a singular or plural noun. @param {number} n @param {string} noun */
+export function pluralize(n, noun) {
+  return `${count(n)} ${noun}${n === 1 ? '' : 's'}`;
 }
 
-/** "1, 2 and 3" @param {(string | number)[]} things */
-export function list(things) {
-  if (things.length < 2) return things.join('');
-  return `${things.slice(0, -1).join(', ')} and ${things[things.length - 1]}`;
+/** Join items as in "1, 2 and 3". @param {(string | number)[]} items */
+export function joinWithAnd(items) {
+  if (items.length < 2) return items.join('');
+  return `${items.slice(0, -1).join(', ')} and ${items[items.length - 1]}`;
 }
 
-/** Give a file to the browser's downloads. @param {string} href @param {string} [name] */
+/** Start a download. @param {string} href @param {string} [name] */
 export function download(href, name = '') {
   const link = h('a', { href, download: name });
   document.body.append(link);
@@ -245,29 +245,29 @@ export function download(href, name = '') {
   link.remove();
 }
 
-// Settings in this browser. Without storage the page works and forgets them.
+// Settings in browser storage. If storage is unavailable, settings are not persisted.
 
 /**
  * @template T
  * @param {string} name
- * @param {T} otherwise
+ * @param {T} fallback
  * @param {'localStorage' | 'sessionStorage'} [storage]
  * @returns {T}
  */
-export function recall(name, otherwise, storage = 'localStorage') {
+export function loadSetting(name, fallback, storage = 'localStorage') {
   try {
-    const kept = window[storage].getItem(`raftsql.${name}`);
-    return kept === null ? otherwise : JSON.parse(kept);
+    const stored = window[storage].getItem(`raftsql.${name}`);
+    return stored === null ? fallback : JSON.parse(stored);
   } catch {
-    return otherwise;
+    return fallback;
   }
 }
 
 /** @param {string} name @param {unknown} value @param {'localStorage' | 'sessionStorage'} [storage] */
-export function keep(name, value, storage = 'localStorage') {
+export function saveSetting(name, value, storage = 'localStorage') {
   try {
     window[storage].setItem(`raftsql.${name}`, JSON.stringify(value));
   } catch {
-    // Full or forbidden.
+    // The storage is full or disabled.
   }
 }

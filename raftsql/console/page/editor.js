@@ -1,20 +1,20 @@
 // @ts-check
 /**
- * The SQL field: colours, completion and tokens.
+ * The SQL editor, with syntax highlighting and completion.
  *
- * It is a textarea with invisible letters over the same text in colours. Selection, undo and screen
- * readers work as in any field.
+ * The editor is a textarea with transparent text, placed over a highlighted copy of that text. Selection,
+ * undo and screen readers therefore work as they do in any textarea.
  */
 
 import { fill, h, setText } from './dom.js';
 
 export class Editor {
   /**
-   * @param {Catalogue} catalogue
+   * @param {Catalog} catalog
    * @param {() => void} onChange
-   * @param {(by: number) => void} onHistory asks for an earlier (1) or a later (-1) statement
+   * @param {(by: number) => void} onHistory called to load an earlier (1) or a later (-1) statement
    */
-  constructor(catalogue, onChange, onHistory) {
+  constructor(catalog, onChange, onHistory) {
     this.onChange = onChange;
     this.onHistory = onHistory;
     /** @type {Mark[]} */
@@ -23,15 +23,15 @@ export class Editor {
     this.field = h('textarea', {
       class: 'text', id: 'sql', 'aria-label': 'SQL', spellcheck: 'false', autocomplete: 'off',
       autocapitalize: 'off', wrap: 'off', rows: 6,
-      placeholder: 'SELECT …    Ctrl-Enter runs it',
+      placeholder: 'SELECT …    (Ctrl-Enter to run)',
       oninput: () => this.inserting || this.changed(), onscroll: () => { this.syncScroll(); this.completion.close(); },
-      onkeydown: (/** @type {KeyboardEvent} */ event) => this.pressed(event),
+      onkeydown: (/** @type {KeyboardEvent} */ event) => this.onKeyDown(event),
     });
     this.code = h('code');
     this.numbers = h('pre', { class: 'numbers', 'aria-hidden': 'true' });
-    this.shade = h('pre', { class: 'shade', 'aria-hidden': 'true' }, this.code);
-    this.element = h('div', { class: 'editor' }, h('div', { class: 'frame' }, this.numbers, this.shade, this.field));
-    this.completion = new Completion(this, catalogue);
+    this.highlightLayer = h('pre', { class: 'highlight', 'aria-hidden': 'true' }, this.code);
+    this.element = h('div', { class: 'editor' }, h('div', { class: 'frame' }, this.numbers, this.highlightLayer, this.field));
+    this.completion = new Completion(this, catalog);
     this.element.append(this.completion.element);
     this.draw();
   }
@@ -40,14 +40,14 @@ export class Editor {
     return this.field.value;
   }
 
-  /** The selection if there is one, else all; and where it starts. @returns {{sql: string, start: number}} */
-  get chosen() {
+  /** The selected text and its offset, or the whole text if nothing is selected. @returns {{sql: string, start: number}} */
+  get selection() {
     const { selectionStart, selectionEnd, value } = this.field;
-    const some = value.slice(selectionStart, selectionEnd);
-    return some.trim() ? { sql: some, start: selectionStart } : { sql: value, start: 0 };
+    const selected = value.slice(selectionStart, selectionEnd);
+    return selected.trim() ? { sql: selected, start: selectionStart } : { sql: value, start: 0 };
   }
 
-  /** Replace the text, so that it can be undone. @param {string} text */
+  /** Replace the whole text as an edit that can be undone. @param {string} text */
   replace(text) {
     this.field.focus();
     this.field.select();
@@ -55,11 +55,11 @@ export class Editor {
     this.field.setSelectionRange(text.length, text.length);
   }
 
-  /** Type a text where the cursor is. @param {string} text */
+  /** Insert text at the cursor. @param {string} text */
   insert(text) {
-    // Browsers fire an event for each line; the text is handled once, at the end.
+    // Browsers fire one input event per line. Ignore them, and handle the change once at the end.
     this.inserting = true;
-    // The one way that keeps the field's undo; deprecated, and without a successor.
+    // execCommand is deprecated, but no other API preserves the undo history.
     if (!document.execCommand('insertText', false, text)) {
       const { selectionStart, selectionEnd } = this.field;
       this.field.setRangeText(text, selectionStart, selectionEnd, 'end');
@@ -77,7 +77,7 @@ export class Editor {
   changed() {
     this.marks = [];
     this.draw();
-    this.completion.offer(LETTERS_MIN);
+    this.completion.offer(MIN_PREFIX_LENGTH);
     this.onChange();
   }
 
@@ -100,21 +100,21 @@ export class Editor {
   }
 
   draw() {
-    // A last line without letters has no height unless something is in it.
-    fill(this.code, coloured(this.text, this.marks), '\n');
+    // Append a newline, because an empty last line would otherwise have no height.
+    fill(this.code, highlight(this.text, this.marks), '\n');
     const lines = this.text.split('\n').length;
     setText(this.numbers, Array.from({ length: lines }, (_, at) => at + 1).join('\n'));
     this.syncScroll();
   }
 
-  /** Scroll the coloured text and the line numbers with the field. */
+  /** Scroll the highlighted text and the line numbers along with the textarea. */
   syncScroll() {
-    this.shade.scrollTop = this.field.scrollTop;
-    this.shade.scrollLeft = this.field.scrollLeft;
+    this.highlightLayer.scrollTop = this.field.scrollTop;
+    this.highlightLayer.scrollLeft = this.field.scrollLeft;
     this.numbers.scrollTop = this.field.scrollTop;
   }
 
-  /** The position of a character on the page. @param {number} at @returns {DOMRect} */
+  /** Return the bounding box of the character at an offset. @param {number} at @returns {DOMRect} */
   rectOf(at) {
     const walker = document.createTreeWalker(this.code, NodeFilter.SHOW_TEXT);
     let left = at;
@@ -132,17 +132,17 @@ export class Editor {
   }
 
   /** @param {KeyboardEvent} event */
-  pressed(event) {
-    if (this.completion.pressed(event)) return event.preventDefault();
-    const held = event.ctrlKey || event.metaKey;
-    if (held && event.key === '/') this.comment();
+  onKeyDown(event) {
+    if (this.completion.onKeyDown(event)) return event.preventDefault();
+    const modifier = event.ctrlKey || event.metaKey;
+    if (modifier && event.key === '/') this.comment();
     else if (event.altKey && event.key === 'ArrowUp') this.onHistory(1);
     else if (event.altKey && event.key === 'ArrowDown') this.onHistory(-1);
     else return;
     event.preventDefault();
   }
 
-  /** Comment the lines of the selection out; in again, if all of them are. */
+  /** Comment out the selected lines, or uncomment them if they are all comments. */
   comment() {
     const { selectionStart, selectionEnd, value } = this.field;
     const from = value.lastIndexOf('\n', selectionStart - 1) + 1;
@@ -158,10 +158,10 @@ export class Editor {
   }
 }
 
-// SQL in colours, as elements.
+// Syntax highlighting.
 
-/** A longer text is shown plain: colouring it would make typing slow. */
-const COLOURED_MAX = 60_000;
+/** Maximum length of text to highlight. Highlighting more would make typing slow. */
+const MAX_HIGHLIGHT_LENGTH = 60_000;
 
 /** @typedef {{start: number, end: number, kind: 'error' | 'refused' | 'pinned'}} Mark offsets in UTF-16 units */
 
@@ -170,8 +170,8 @@ const COLOURED_MAX = 60_000;
  * @param {Mark[]} [marks]
  * @returns {(Node | string)[]}
  */
-export function coloured(sql, marks = []) {
-  const parts = sql.length > COLOURED_MAX
+export function highlight(sql, marks = []) {
+  const parts = sql.length > MAX_HIGHLIGHT_LENGTH
     ? [{ kind: 'space', start: 0, end: sql.length }] : tokens(sql);
   const edges = [...new Set(marks.flatMap(({ start, end }) => [start, end]))].sort((a, b) => a - b);
   /** @type {(Node | string)[]} */
@@ -180,7 +180,7 @@ export function coloured(sql, marks = []) {
     const cuts = [start, ...edges.filter((edge) => edge > start && edge < end), end];
     for (let at = 0; at + 1 < cuts.length; at += 1) {
       const text = sql.slice(cuts[at], cuts[at + 1]);
-      const mark = marks.find((each) => each.start <= cuts[at] && cuts[at + 1] <= each.end);
+      const mark = marks.find((candidate) => candidate.start <= cuts[at] && cuts[at + 1] <= candidate.end);
       const classes = [kind === 'space' || kind === 'name' ? '' : `t-${kind}`, mark ? `m-${mark.kind}` : '']
         .filter(Boolean).join(' ');
       out.push(classes ? h('span', { class: classes }, text) : text);
@@ -189,52 +189,52 @@ export function coloured(sql, marks = []) {
   return out;
 }
 
-/** A definition to read. @param {string} sql */
+/** Create a read-only, highlighted code block. @param {string} sql */
 export function listing(sql) {
-  return h('pre', { class: 'listing', tabIndex: 0 }, h('code', {}, coloured(sql)));
+  return h('pre', { class: 'listing', tabIndex: 0 }, h('code', {}, highlight(sql)));
 }
 
-// Completion: tables after FROM, columns of the named tables, and words of SQL.
+// Completion of table names, column names, keywords and functions.
 
-/** @typedef {{text: string, kind: string, aside: string}} Offer */
-/** @typedef {import('./schema.js').Catalogue} Catalogue */
+/** @typedef {{text: string, kind: string, detail: string}} Suggestion */
+/** @typedef {import('./schema.js').Catalog} Catalog */
 
-const SHOWN_MAX = 12;
-/** Letters to type before completions appear by themselves. */
-const LETTERS_MIN = 2;
+const MAX_SUGGESTIONS = 12;
+/** Number of characters after which suggestions appear automatically. */
+const MIN_PREFIX_LENGTH = 2;
 const BEFORE_TABLE = new Set(['FROM', 'JOIN', 'INTO', 'UPDATE', 'TABLE', 'REFERENCES']);
-/** Text further from the cursor than this is ignored. */
-const NEAR = 20_000;
+/** Number of characters on each side of the cursor that completion examines. */
+const CONTEXT_LENGTH = 20_000;
 
 class Completion {
-  /** @param {Editor} editor @param {Catalogue} catalogue */
-  constructor(editor, catalogue) {
+  /** @param {Editor} editor @param {Catalog} catalog */
+  constructor(editor, catalog) {
     this.editor = editor;
-    this.catalogue = catalogue;
-    /** @type {Offer[]} */
-    this.offers = [];
+    this.catalog = catalog;
+    /** @type {Suggestion[]} */
+    this.suggestions = [];
     this.at = 0;
     this.from = 0;
     this.moved = false;
-    this.element = h('ul', { class: 'offers', role: 'listbox', id: 'offers', hidden: true, 'aria-label': 'Completions' });
+    this.element = h('ul', { class: 'suggestions', role: 'listbox', id: 'suggestions', hidden: true, 'aria-label': 'Completions' });
     const { field } = editor;
-    field.setAttribute('aria-controls', 'offers');
+    field.setAttribute('aria-controls', 'suggestions');
     field.setAttribute('aria-autocomplete', 'list');
     field.addEventListener('blur', () => this.close());
     field.addEventListener('click', () => this.close());
   }
 
-  /** Offer completions of the word at the cursor. @param {number} least the word's least length */
-  offer(least) {
+  /** Show suggestions for the word at the cursor. @param {number} minLength the minimum length of the word */
+  offer(minLength) {
     const { field } = this.editor;
     const cursor = field.selectionStart;
-    const near = Math.max(0, cursor - NEAR);
+    const near = Math.max(0, cursor - CONTEXT_LENGTH);
     const text = field.value.slice(near, cursor);
-    const found = offersFor(text, field.value.slice(cursor, cursor + NEAR), this.catalogue, least);
-    this.from = near + found.from;
-    this.offers = found.offers.slice(0, SHOWN_MAX);
-    const word = text.slice(found.from);
-    if (this.offers.length === 0 || (this.offers.length === 1 && this.offers[0].text === word)) return this.close();
+    const result = suggestionsFor(text, field.value.slice(cursor, cursor + CONTEXT_LENGTH), this.catalog, minLength);
+    this.from = near + result.from;
+    this.suggestions = result.suggestions.slice(0, MAX_SUGGESTIONS);
+    const word = text.slice(result.from);
+    if (this.suggestions.length === 0 || (this.suggestions.length === 1 && this.suggestions[0].text === word)) return this.close();
     this.at = 0;
     this.moved = false;
     this.element.hidden = false;
@@ -243,20 +243,20 @@ class Completion {
   }
 
   draw() {
-    fill(this.element, this.offers.map(({ text, kind, aside }, place) =>
-      h('li', { role: 'option', id: `offer${place}`, 'aria-selected': String(place === this.at), class: `o-${kind}`,
-        onmousedown: (/** @type {Event} */ event) => { event.preventDefault(); this.take(place); } },
-      h('span', {}, text), h('small', {}, aside))));
-    this.editor.field.setAttribute('aria-activedescendant', `offer${this.at}`);
+    fill(this.element, this.suggestions.map(({ text, kind, detail }, place) =>
+      h('li', { role: 'option', id: `suggestion${place}`, 'aria-selected': String(place === this.at), class: `o-${kind}`,
+        onmousedown: (/** @type {Event} */ event) => { event.preventDefault(); this.accept(place); } },
+      h('span', {}, text), h('small', {}, detail))));
+    this.editor.field.setAttribute('aria-activedescendant', `suggestion${this.at}`);
     this.element.children[this.at]?.scrollIntoView({ block: 'nearest' });
   }
 
   place() {
-    const letter = this.editor.rectOf(this.from);
+    const charBox = this.editor.rectOf(this.from);
     const box = this.editor.element.getBoundingClientRect();
-    const left = Math.min(letter.left - box.left, box.width - this.element.offsetWidth - 8);
+    const left = Math.min(charBox.left - box.left, box.width - this.element.offsetWidth - 8);
     this.element.style.left = `${Math.max(4, left)}px`;
-    this.element.style.top = `${letter.bottom - box.top + 4}px`;
+    this.element.style.top = `${charBox.bottom - box.top + 4}px`;
   }
 
   close() {
@@ -266,17 +266,17 @@ class Completion {
   }
 
   /** @param {number} place */
-  take(place) {
+  accept(place) {
     const { field } = this.editor;
-    const offer = this.offers[place];
+    const offer = this.suggestions[place];
     field.setSelectionRange(this.from, field.selectionStart);
     this.close();
     this.editor.insert(offer.text);
     this.close();
   }
 
-  /** Whether a key was for the offers. @param {KeyboardEvent} event */
-  pressed(event) {
+  /** Handle a key for the suggestion list, and return whether it was consumed. @param {KeyboardEvent} event */
+  onKeyDown(event) {
     if (event.ctrlKey && event.key === ' ') {
       this.offer(0);
       return true;
@@ -285,9 +285,9 @@ class Completion {
     if (event.key === 'Escape') this.close();
     else if (event.key === 'ArrowDown') this.move(1);
     else if (event.key === 'ArrowUp') this.move(-1);
-    else if (event.key === 'Tab' && !event.shiftKey) this.take(this.at);
-    // Enter ends the line, unless an offer was chosen with the arrows.
-    else if (event.key === 'Enter' && this.moved) this.take(this.at);
+    else if (event.key === 'Tab' && !event.shiftKey) this.accept(this.at);
+    // Enter inserts a newline, unless the user has selected a suggestion with the arrow keys.
+    else if (event.key === 'Enter' && this.moved) this.accept(this.at);
     else return false;
     event.stopPropagation();
     return true;
@@ -295,7 +295,7 @@ class Completion {
 
   /** @param {number} by */
   move(by) {
-    this.at = (this.at + by + this.offers.length) % this.offers.length;
+    this.at = (this.at + by + this.suggestions.length) % this.suggestions.length;
     this.moved = true;
     this.draw();
   }
@@ -304,99 +304,99 @@ class Completion {
 /**
  * @param {string} before the text before the cursor
  * @param {string} after
- * @param {Catalogue} catalogue
- * @param {number} least
+ * @param {Catalog} catalog
+ * @param {number} minLength
  */
-function offersFor(before, after, catalogue, least) {
+function suggestionsFor(before, after, catalog, minLength) {
   const all = tokens(before);
   const statement = all.slice(all.findLastIndex(({ text }) => text === ';') + 1);
   const last = statement.at(-1);
-  const nothing = { from: before.length, offers: [] };
-  if (last && ['comment', 'text', 'number', 'parameter'].includes(last.kind)) return nothing;
-  const begun = last && ['name', 'keyword', 'function'].includes(last.kind);
-  const word = begun ? last.text : '';
+  const empty = { from: before.length, suggestions: [] };
+  if (last && ['comment', 'text', 'number', 'parameter'].includes(last.kind)) return empty;
+  const partial = last && ['name', 'keyword', 'function'].includes(last.kind);
+  const word = partial ? last.text : '';
   const from = before.length - word.length;
-  const real = statement.filter(({ kind }) => kind !== 'space' && kind !== 'comment');
-  const earlier = begun ? real.slice(0, -1) : real;
+  const significant = statement.filter(({ kind }) => kind !== 'space' && kind !== 'comment');
+  const earlier = partial ? significant.slice(0, -1) : significant;
   const previous = earlier.at(-1);
   const rest = tokens(after.split(';')[0]).filter(({ kind }) => kind !== 'space');
-  const tables = tablesIn([...real, ...rest], catalogue);
-  /** @type {Offer[]} */
-  let offers;
+  const tables = tablesIn([...significant, ...rest], catalog);
+  /** @type {Suggestion[]} */
+  let suggestions;
   if (previous?.text === '.') {
     const owner = earlier.at(-2);
-    offers = owner ? columnsOf(bare(owner), tables, catalogue) : [];
-  } else if (word.length < least) {
-    return nothing;
+    suggestions = owner ? columnsOf(unquote(owner), tables, catalog) : [];
+  } else if (word.length < minLength) {
+    return empty;
   } else if (previous?.kind === 'keyword' && BEFORE_TABLE.has(previous.text.toUpperCase())) {
-    offers = tableOffers(catalogue);
+    suggestions = tableSuggestions(catalog);
   } else {
     const names = [...new Set([...tables.values()])];
-    offers = [...names.flatMap((name) => columnsOf(name, tables, catalogue)), ...words(word),
-      ...tableOffers(catalogue)];
+    suggestions = [...names.flatMap((name) => columnsOf(name, tables, catalog)), ...words(word),
+      ...tableSuggestions(catalog)];
   }
-  return { from, offers: fitting(offers, word) };
+  return { from, suggestions: matching(suggestions, word) };
 }
 
-/** The tables that a statement names, by name and by alias. @param {Token[]} real @param {Catalogue} catalogue */
-function tablesIn(real, catalogue) {
+/** Map the table names and aliases in a statement to their tables. @param {Token[]} significant @param {Catalog} catalog */
+function tablesIn(significant, catalog) {
   /** @type {Map<string, string>} */
-  const found = new Map();
-  real.forEach((token, at) => {
+  const result = new Map();
+  significant.forEach((token, at) => {
     if (token.kind !== 'name' && token.kind !== 'quoted') return;
-    const table = catalogue.find(bare(token));
-    if (table === undefined || real[at - 1]?.text === '.') return;
-    found.set(table.name.toLowerCase(), table.name);
-    const next = real[at + 1];
-    const alias = next?.text.toUpperCase() === 'AS' ? real[at + 2] : next;
+    const table = catalog.find(unquote(token));
+    if (table === undefined || significant[at - 1]?.text === '.') return;
+    result.set(table.name.toLowerCase(), table.name);
+    const next = significant[at + 1];
+    const alias = next?.text.toUpperCase() === 'AS' ? significant[at + 2] : next;
     if (alias && (alias.kind === 'name' || alias.kind === 'quoted')) {
-      found.set(bare(alias).toLowerCase(), table.name);
+      result.set(unquote(alias).toLowerCase(), table.name);
     }
   });
-  return found;
+  return result;
 }
 
-/** @param {string} owner @param {Map<string, string>} tables @param {Catalogue} catalogue @returns {Offer[]} */
-function columnsOf(owner, tables, catalogue) {
-  const table = catalogue.find(tables.get(owner.toLowerCase()) ?? owner);
+/** @param {string} owner @param {Map<string, string>} tables @param {Catalog} catalog @returns {Suggestion[]} */
+function columnsOf(owner, tables, catalog) {
+  const table = catalog.find(tables.get(owner.toLowerCase()) ?? owner);
   return (table?.columns ?? []).map(({ name, type }) =>
-    ({ text: quoted(name), kind: 'column', aside: `${table?.name} ${type ?? ''}`.trim() }));
+    ({ text: quoted(name), kind: 'column', detail: `${table?.name} ${type ?? ''}`.trim() }));
 }
 
-/** @param {Catalogue} catalogue @returns {Offer[]} */
-function tableOffers(catalogue) {
-  return catalogue.tables.map(({ name, kind }) => ({ text: quoted(name), kind: 'table', aside: kind }));
+/** @param {Catalog} catalog @returns {Suggestion[]} */
+function tableSuggestions(catalog) {
+  return catalog.tables.map(({ name, kind }) => ({ text: quoted(name), kind: 'table', detail: kind }));
 }
 
-/** Words of SQL, in the case of the typed letters. @param {string} begun @returns {Offer[]} */
-function words(begun) {
-  const small = begun !== '' && begun === begun.toLowerCase();
+/** Return keywords and functions, matching the case of the prefix. @param {string} partial @returns {Suggestion[]} */
+function words(partial) {
+  const lowercase = partial !== '' && partial === partial.toLowerCase();
   return [
-    ...[...keywords].map((word) => ({ text: small ? word.toLowerCase() : word, kind: 'keyword', aside: '' })),
-    ...[...functions].map((name) => ({ text: `${name}(`, kind: 'function', aside: 'function' })),
+    ...[...keywords].map((word) => ({ text: lowercase ? word.toLowerCase() : word, kind: 'keyword', detail: '' })),
+    ...[...functions].map((name) => ({ text: `${name}(`, kind: 'function', detail: 'function' })),
   ];
 }
 
-/** @param {Offer[]} offers @param {string} word */
-function fitting(offers, word) {
-  const wanted = word.toLowerCase();
+/** @param {Suggestion[]} suggestions @param {string} word */
+function matching(suggestions, word) {
+  const prefix = word.toLowerCase();
   const seen = new Set();
-  return offers.filter(({ text }) => {
+  return suggestions.filter(({ text }) => {
     const plain = text.replace(/^"/, '').toLowerCase();
-    if (!plain.startsWith(wanted) || seen.has(text)) return false;
+    if (!plain.startsWith(prefix) || seen.has(text)) return false;
     seen.add(text);
     return true;
   });
 }
 
-// Tokens, as far as colours and completion need them. The node decides what SQL means.
+// A simple tokenizer that is sufficient for highlighting and completion. The node does the real parsing.
 
 /**
  * @typedef {'space' | 'comment' | 'text' | 'quoted' | 'parameter' | 'number' | 'keyword' | 'function' | 'name' | 'sign'} Kind
  */
 /** @typedef {{kind: Kind, start: number, end: number, text: string}} Token */
 
-const PARTS = new RegExp([
+const TOKEN_PATTERN = new RegExp([
   String.raw`(?<space>\s+)`,
   String.raw`(?<comment>--[^\n]*|\/\*[^]*?(?:\*\/|$))`,
   String.raw`(?<text>[xX]?'(?:[^']|'')*(?:'|$))`,
@@ -407,13 +407,13 @@ const PARTS = new RegExp([
   String.raw`(?<sign>[^])`,
 ].join('|'), 'yu');
 
-/** SQLite's keywords and functions, which the node sends with the login. @type {Set<string>} */
+/** SQLite's keywords, which the node sends at login along with the function names. @type {Set<string>} */
 let keywords = new Set();
 /** @type {Set<string>} */
 let functions = new Set();
 
 /** @param {string[]} words @param {string[]} called */
-export function setWords(words, called) {
+export function setKeywords(words, called) {
   keywords = new Set(words);
   functions = new Set(called);
 }
@@ -421,17 +421,17 @@ export function setWords(words, called) {
 /** @param {string} sql @returns {Token[]} */
 function tokens(sql) {
   /** @type {Token[]} */
-  const found = [];
-  PARTS.lastIndex = 0;
-  for (let match = PARTS.exec(sql); match !== null && match[0] !== ''; match = PARTS.exec(sql)) {
+  const result = [];
+  TOKEN_PATTERN.lastIndex = 0;
+  for (let match = TOKEN_PATTERN.exec(sql); match !== null && match[0] !== ''; match = TOKEN_PATTERN.exec(sql)) {
     const text = match[0];
     const named = Object.entries(match.groups ?? {}).find(([, value]) => value !== undefined);
     const part = named?.[0] ?? 'sign';
     const start = match.index;
     const kind = part === 'word' ? wordKind(text, sql, start + text.length) : part;
-    found.push({ kind: /** @type {Kind} */ (kind), start, end: start + text.length, text });
+    result.push({ kind: /** @type {Kind} */ (kind), start, end: start + text.length, text });
   }
-  return found;
+  return result;
 }
 
 /** @param {string} word @param {string} sql @param {number} end @returns {Kind} */
@@ -441,21 +441,21 @@ function wordKind(word, sql, end) {
   return keywords.has(word.toUpperCase()) ? 'keyword' : 'name';
 }
 
-/** A name, quoted if a statement needs that. @param {string} name */
+/** Quote an identifier if necessary. @param {string} name */
 export function quoted(name) {
   const plain = /^[\p{L}_][\p{L}\p{N}_$]*$/u.test(name) && !keywords.has(name.toUpperCase());
   return plain ? name : `"${name.replaceAll('"', '""')}"`;
 }
 
-/** A name as the catalogue has it. @param {Token} token */
-function bare({ kind, text }) {
+/** Return an identifier without its quotes. @param {Token} token */
+function unquote({ kind, text }) {
   if (kind !== 'quoted') return text;
   const mark = text[0];
   const inside = text.slice(1, -1);
   return mark === '[' ? inside : inside.replaceAll(mark + mark, mark);
 }
 
-/** Convert an offset in code points, as the node counts, to JavaScript's. @param {string} text @param {number} points */
+/** Convert the node's offset in code points to UTF-16 units. @param {string} text @param {number} points */
 export function utf16Offset(text, points) {
   let at = 0;
   for (let left = points; left > 0 && at < text.length; left -= 1) {
@@ -465,14 +465,14 @@ export function utf16Offset(text, points) {
 }
 
 /**
- * The parameters that a text has: names, or positions.
+ * Return the named or positional parameters of a statement.
  * @param {string} sql
  */
 export function parameters(sql) {
-  const found = tokens(sql).filter(({ kind }) => kind === 'parameter').map(({ text }) => text);
-  const names = [...new Set(found.filter((text) => text[0] !== '?').map((text) => text.slice(1)))];
+  const result = tokens(sql).filter(({ kind }) => kind === 'parameter').map(({ text }) => text);
+  const names = [...new Set(result.filter((text) => text[0] !== '?').map((text) => text.slice(1)))];
   if (names.length > 0) return { named: true, names };
-  let most = 0;
-  for (const text of found) most = text === '?' ? most + 1 : Math.max(most, Number(text.slice(1)));
-  return { named: false, names: Array.from({ length: Math.min(most, 999) }, (_, at) => `?${at + 1}`) };
+  let highest = 0;
+  for (const text of result) highest = text === '?' ? highest + 1 : Math.max(highest, Number(text.slice(1)));
+  return { named: false, names: Array.from({ length: Math.min(highest, 999) }, (_, at) => `?${at + 1}`) };
 }

@@ -1,10 +1,10 @@
 // @ts-check
-/** The page: login, views, keys, and the field that jumps to everything (Ctrl-K). */
+/** The application shell: login, routing between views, keyboard shortcuts and the command palette. */
 
-import { ConnectionLost, events, Live, message, Refused, request, sleep } from './api.js';
+import { ConnectionLost, events, Live, message, ApiError, request, sleep } from './api.js';
 import { ClusterView } from './cluster.js';
-import { clock, closeButtons, fill, h, icon, keep, recall, setText, showDialog } from './dom.js';
-import { setWords } from './editor.js';
+import { clock, closeButtons, fill, h, icon, saveSetting, loadSetting, setText, showDialog } from './dom.js';
+import { setKeywords } from './editor.js';
 import { SchemaView } from './schema.js';
 import { SqlView } from './sql.js';
 
@@ -13,7 +13,7 @@ import { SqlView } from './sql.js';
  * @property {string} name
  * @property {string} title
  * @property {HTMLElement} element
- * @property {(rest: string) => void} shown gets the rest of the URL's hash
+ * @property {(rest: string) => void} onShow called with the rest of the URL fragment when the view is shown
  */
 
 const main = /** @type {HTMLElement} */ (document.getElementById('main'));
@@ -32,12 +32,12 @@ let renewing = false;
 
 async function start() {
   me = await whoami((text) => fill(main, h('p', { class: 'empty' }, text)));
-  setWords(me.keywords, me.functions);
+  setKeywords(me.keywords, me.functions);
   const schema = new SchemaView(live, (text) => {
     location.hash = 'sql';
     sql.open(text);
   });
-  sql = new SqlView(me, schema.catalogue);
+  sql = new SqlView(me, schema.catalog);
   views = [new ClusterView(live, me), sql, schema];
   fill(document.getElementById('views') ?? main, views.map(({ name, title }) =>
     h('a', { href: `#${name}`, 'data-view': name }, title)));
@@ -46,66 +46,66 @@ async function start() {
   showTools();
   route();
   addEventListener('hashchange', route);
-  addEventListener('keydown', pressed);
+  addEventListener('keydown', onKeyDown);
   events.addEventListener('expired', () => void expired());
   live.on('cluster', showNodeState);
   live.on('connected', showNodeState);
   live.on('user', ({ user }) => user !== me.user && expired());
   live.start();
-  schema.catalogue.refresh();
+  schema.catalog.refresh();
 }
 
-/** Show the view that the address names. */
+/** Show the view that the URL fragment selects. */
 function route() {
   const [name, ...rest] = location.hash.slice(1).split('/');
-  const view = views.find((each) => each.name === name) ?? views[0];
-  for (const each of views) each.element.hidden = each !== view;
+  const view = views.find((candidate) => candidate.name === name) ?? views[0];
+  for (const candidate of views) candidate.element.hidden = candidate !== view;
   if (view.name !== 'schema') live.follow('');
   for (const link of document.querySelectorAll('#views a')) {
     if (link.getAttribute('data-view') === view.name) link.setAttribute('aria-current', 'page');
     else link.removeAttribute('aria-current');
   }
   document.title = `${view.title} · raftsql node ${me.node_id}`;
-  let behind = rest.join('/');
+  let path = rest.join('/');
   try {
-    behind = decodeURIComponent(behind);
+    path = decodeURIComponent(path);
   } catch {
-    // It was typed by hand.
+    // The fragment is not valid percent-encoding, so use it as is.
   }
-  view.shown(behind);
+  view.onShow(path);
 }
 
-/** Show the node of this page, and whether it answers. */
+/** Show the connected node, and a banner if it is not responding. */
 function showNodeState() {
   const dot = h('span', { class: live.connected ? 'dot live' : 'dot lost' });
   const text = `node ${me.node_id}`;
   fill(nodeState, dot, h('span', {}, text), h('span', { class: 'wide' }, me.address));
   if (live.connected) return setText(banner, '');
-  setText(banner, `Node ${me.node_id} at ${location.host} does not answer since `
-    + `${clock(live.lastEventAt)}. What you see is from then; trying again.`);
-  const elsewhere = live.cluster?.members.filter((m) => m.console && m.node_id !== me.node_id) ?? [];
-  banner.append(...elsewhere.map((m) => h('a', { href: m.console }, `Go to node ${m.node_id}`)));
+  setText(banner, `Node ${me.node_id} at ${location.host} has not responded since `
+    + `${clock(live.lastEventAt)}. The data below may be out of date. Reconnecting …`);
+  const otherNodes = live.cluster?.members.filter((m) => m.console && m.node_id !== me.node_id) ?? [];
+  banner.append(...otherNodes.map((m) => h('a', { href: m.console }, `Go to node ${m.node_id}`)));
 }
 
 function showTools() {
   const box = document.getElementById('tools') ?? main;
-  const theme = h('button', { class: 'quiet', id: 'theme', onclick: () => turn(1) });
-  const turn = (/** @type {number} */ by) => {
-    const now = recall('theme', 'auto');
+  const theme = h('button', { class: 'quiet', id: 'theme', onclick: () => cycleTheme(1) });
+  const cycleTheme = (/** @type {number} */ by) => {
+    const now = loadSetting('theme', 'auto');
     const next = THEMES[(THEMES.indexOf(/** @type {any} */ (now)) + by) % THEMES.length] ?? 'auto';
     if (next === 'auto') delete document.documentElement.dataset.theme;
     else document.documentElement.dataset.theme = next;
-    keep('theme', next);
-    const names = { auto: 'as the system', light: 'light', dark: 'dark' };
-    theme.setAttribute('aria-label', `Colours: ${names[next]}`);
-    theme.title = `Colours: ${names[next]}`;
+    saveSetting('theme', next);
+    const names = { auto: 'system', light: 'light', dark: 'dark' };
+    theme.setAttribute('aria-label', `Theme: ${names[next]}`);
+    theme.title = `Theme: ${names[next]}`;
     fill(theme, icon({ auto: 'auto', light: 'sun', dark: 'moon' }[next]));
   };
-  turn(0);
+  cycleTheme(0);
   fill(box,
-    h('button', { class: 'quiet', title: 'Jump (Ctrl-K)', 'aria-label': 'Jump to a table, a view or an action', onclick: jump }, icon('search')),
+    h('button', { class: 'quiet', title: 'Search (Ctrl-K)', 'aria-label': 'Search tables, views and actions', onclick: openPalette }, icon('search')),
     theme,
-    h('button', { class: 'quiet', title: 'Keys (?)', 'aria-label': 'Keys', onclick: showKeys }, icon('help')),
+    h('button', { class: 'quiet', title: 'Keyboard shortcuts (?)', 'aria-label': 'Keyboard shortcuts', onclick: showKeys }, icon('help')),
     me.users ? h('span', { class: 'who wide' }, me.user ?? '', h('small', {}, me.role ?? '')) : null,
     me.users ? h('button', { class: 'quiet', title: 'Log out', 'aria-label': 'Log out', onclick: logout }, icon('leave')) : null);
   showNodeState();
@@ -118,43 +118,43 @@ async function logout() {
   location.reload();
 }
 
-/** The login has expired: log in again, and continue if the user is the same. */
+/** Handle an expired session: log in again, and reload the page if the user has changed. */
 async function expired() {
   if (renewing) return;
   renewing = true;
   live.stop();
-  const again = await renewLogin();
+  const renewed = await renewLogin();
   renewing = false;
-  if (again.user !== me.user) {
+  if (renewed.user !== me.user) {
     sessionStorage.clear();
     location.reload();
     return;
   }
-  me = again;
+  me = renewed;
   live.start();
 }
 
-/** Without users one request is enough: the node was restarted and has lost its sessions. */
+/** Start a new session. If authentication is disabled, this needs no login dialog. */
 async function renewLogin() {
   try {
     return await request('GET', 'me');
   } catch {
-    return login('Your login has expired. What you typed is still here.', me.user ?? '');
+    return login('Your session has expired. Log in again to continue where you left off.', me.user ?? '');
   }
 }
 
 /** @param {KeyboardEvent} event */
-function pressed(event) {
+function onKeyDown(event) {
   if (document.querySelector('dialog[open]')) return;
-  const held = event.ctrlKey || event.metaKey;
-  if (held && event.key.toLowerCase() === 'k') {
+  const modifier = event.ctrlKey || event.metaKey;
+  if (modifier && event.key.toLowerCase() === 'k') {
     event.preventDefault();
-    jump();
-  } else if (!held && !event.altKey && !isTyping(event.target)) {
+    openPalette();
+  } else if (!modifier && !event.altKey && !isTyping(event.target)) {
     const view = views[Number(event.key) - 1];
     if (view) location.hash = view.name;
     else if (event.key === '?') showKeys();
-    else if (event.key === '/') jump();
+    else if (event.key === '/') openPalette();
     else return;
     event.preventDefault();
   }
@@ -162,74 +162,74 @@ function pressed(event) {
 
 void start();
 
-// Login: at the start, and again when a login has expired.
+// Login, both on the first visit and after a session expires.
 
 /**
  * @typedef {object} Me
  * @property {string | null} user
- * @property {string | null} role `admin`, `write` or `read`; null where the cluster has no users
+ * @property {string | null} role `admin`, `write`, `read` or `none`; null if the cluster has no users
  * @property {boolean} users
  * @property {number} node_id
  * @property {string} address
- * @property {boolean} archive whether the cluster has one
- * @property {string[]} keywords SQLite's
+ * @property {boolean} archive whether the cluster has an archive
+ * @property {string[]} keywords SQLite's keywords
  * @property {string[]} functions the functions that statements may call
  */
 
-const TRY_AGAIN_MS = 1000;
+const RETRY_MS = 1000;
 
 /**
- * Return the user. Waits for a login, or for a node that does not answer.
- * @param {(text: string) => void} waiting gets the reason for a wait
+ * Return the current user, showing the login dialog if necessary. Retries until the node responds.
+ * @param {(text: string) => void} onRetry called with a message before each retry
  * @returns {Promise<Me>}
  */
-async function whoami(waiting) {
+async function whoami(onRetry) {
   for (;;) {
     try {
       return await request('GET', 'me');
     } catch (error) {
-      if (error instanceof Refused && error.status === 401) return login('');
-      waiting(error instanceof ConnectionLost ? 'This node does not answer; trying again.' : message(error));
-      await sleep(TRY_AGAIN_MS);
+      if (error instanceof ApiError && error.status === 401) return login('');
+      onRetry(error instanceof ConnectionLost ? 'This node is not responding. Retrying …' : message(error));
+      await sleep(RETRY_MS);
     }
   }
 }
 
 /**
- * Ask for a name and a password until they are right.
- * @param {string} why shown above the fields
- * @param {string} [name] known already
+ * Show the login dialog until a login succeeds.
+ * @param {string} reason a message to show above the fields
+ * @param {string} [name] the user name to fill in
  * @returns {Promise<Me>}
  */
-async function login(why, name = '') {
+async function login(reason, name = '') {
   /** @type {Me | null} */
   let me = null;
-  const trouble = h('p', { class: 'trouble', role: 'alert' });
+  const errorBox = h('p', { class: 'error', role: 'alert' });
   const button = h('button', { class: 'strong', type: 'submit' }, 'Log in');
   const user = h('input', { name: 'user', autocomplete: 'username', required: true, value: name,
     autofocus: !name, spellcheck: 'false', autocapitalize: 'none' });
   const password = h('input', { name: 'password', type: 'password', required: true,
     autocomplete: 'current-password', autofocus: Boolean(name) });
-  const form = h('form', { onsubmit: submitted },
+  const form = h('form', { onsubmit: onSubmit },
     h('h1', { id: 'login' }, 'raftsql'),
-    h('p', {}, why || `The console of the node at ${location.host}.`),
+    h('p', {}, reason || `Log in to the console at ${location.host}.`),
     h('label', { class: 'field' }, h('span', {}, 'User'), user),
     h('label', { class: 'field' }, h('span', {}, 'Password'), password),
-    trouble, h('div', { class: 'buttons' }, button));
+    errorBox, h('div', { class: 'buttons' }, button));
   const dialog = h('dialog', { class: 'login', 'aria-labelledby': 'login', closedby: 'none',
     oncancel: (/** @type {Event} */ event) => event.preventDefault() }, form);
 
   /** @param {SubmitEvent} event */
-  async function submitted(event) {
+  async function onSubmit(event) {
     event.preventDefault();
     button.disabled = true;
-    fill(trouble);
+    fill(errorBox);
     try {
       await request('POST', 'login', { user: user.value, password: password.value });
       me = await request('GET', 'me');
       dialog.close();
     } catch (error) {
-      fill(trouble, message(error));
+      fill(errorBox, message(error));
       password.value = '';
       password.focus();
     } finally {
@@ -241,31 +241,31 @@ async function login(why, name = '') {
   return me;
 }
 
-// Ctrl-K: one field that leads to views, tables, actions and earlier statements.
+// The command palette (Ctrl-K), which searches views, tables, actions and the statement history.
 
-/** @typedef {{kind: string, text: string, go: () => void}} Target */
+/** @typedef {{kind: string, text: string, run: () => void}} Target */
 
-const SHOWN_MAX = 40;
+const MAX_RESULTS = 40;
 
-function jump() {
+function openPalette() {
   const actions = document.querySelectorAll('[data-action]');
   /** @type {Target[]} */
   const targets = [
-    ...views.map(({ name, title }) => ({ kind: 'view', text: title, go: to(name) })),
+    ...views.map(({ name, title }) => ({ kind: 'view', text: title, run: to(name) })),
     ...sql.schema.tables.map(({ name, kind }) => ({
-      kind, text: name, go: to(`schema/${encodeURIComponent(name)}`),
+      kind, text: name, run: to(`schema/${encodeURIComponent(name)}`),
     })),
     ...[...actions].filter((button) => !(/** @type {HTMLButtonElement} */ (button).disabled))
       .map((button) => ({
         kind: 'action',
         text: button.getAttribute('data-action') ?? '',
-        go: () => {
+        run: () => {
           location.hash = 'cluster';
           /** @type {HTMLElement} */ (button).click();
         },
       })),
     ...sql.history.entries.map((text) => ({
-      kind: 'statement', text, go: () => { location.hash = 'sql'; sql.open(text); },
+      kind: 'statement', text, run: () => { location.hash = 'sql'; sql.open(text); },
     })),
   ];
   void showDialog(picker(targets));
@@ -278,47 +278,47 @@ function to(hash) {
 
 /** @param {Target[]} targets */
 function picker(targets) {
-  let found = targets;
+  let matches = targets;
   let at = 0;
-  const results = h('ul', { role: 'listbox', id: 'goals', 'aria-label': 'Where to' });
-  const field = h('input', { type: 'search', 'aria-label': 'Jump to', placeholder: 'Jump to a table, a view, an action, an earlier statement',
-    role: 'combobox', 'aria-expanded': 'true', 'aria-controls': 'goals', autocomplete: 'off',
-    spellcheck: 'false', oninput: search, onkeydown: pressed });
-  const dialog = h('dialog', { class: 'jump', 'aria-label': 'Jump' }, field, results);
+  const results = h('ul', { role: 'listbox', id: 'matches', 'aria-label': 'Search results' });
+  const field = h('input', { type: 'search', 'aria-label': 'Search', placeholder: 'Search tables, views, actions and history',
+    role: 'combobox', 'aria-expanded': 'true', 'aria-controls': 'matches', autocomplete: 'off',
+    spellcheck: 'false', oninput: search, onkeydown: onKeyDown });
+  const dialog = h('dialog', { class: 'jump', 'aria-label': 'Command palette' }, field, results);
 
   function search() {
-    const wanted = field.value.trim().toLowerCase();
-    found = targets.map((target) => ({ target, fit: fit(target.text.toLowerCase(), wanted) }))
-      .filter((each) => each.fit >= 0).sort((a, b) => a.fit - b.fit).map((each) => each.target);
+    const query = field.value.trim().toLowerCase();
+    matches = targets.map((target) => ({ target, score: score(target.text.toLowerCase(), query) }))
+      .filter((candidate) => candidate.score >= 0).sort((a, b) => a.score - b.score).map((candidate) => candidate.target);
     at = 0;
     draw();
   }
 
   function draw() {
-    fill(results, found.slice(0, SHOWN_MAX).map((target, place) =>
-      h('li', { role: 'option', id: `goal${place}`, 'aria-selected': String(place === at),
-        onclick: () => take(target) },
+    fill(results, matches.slice(0, MAX_RESULTS).map((target, index) =>
+      h('li', { role: 'option', id: `match${index}`, 'aria-selected': String(index === at),
+        onclick: () => select(target) },
       h('span', { class: 'name' }, target.text.slice(0, 200)), h('small', {}, target.kind))),
-    found.length ? null : h('li', { class: 'empty' }, 'Nothing is called that.'));
-    field.setAttribute('aria-activedescendant', found.length ? `goal${at}` : '');
+    matches.length ? null : h('li', { class: 'empty' }, 'No matches.'));
+    field.setAttribute('aria-activedescendant', matches.length ? `match${at}` : '');
     results.children[at]?.scrollIntoView({ block: 'nearest' });
   }
 
   /** @param {KeyboardEvent} event */
-  function pressed(event) {
-    const last = Math.min(found.length, SHOWN_MAX) - 1;
+  function onKeyDown(event) {
+    const last = Math.min(matches.length, MAX_RESULTS) - 1;
     if (event.key === 'ArrowDown') at = Math.min(at + 1, last);
     else if (event.key === 'ArrowUp') at = Math.max(at - 1, 0);
-    else if (event.key === 'Enter' && found[at]) return take(found[at]);
+    else if (event.key === 'Enter' && matches[at]) return select(matches[at]);
     else return;
     event.preventDefault();
     draw();
   }
 
   /** @param {Target} target */
-  function take(target) {
+  function select(target) {
     dialog.close();
-    target.go();
+    target.run();
   }
 
   draw();
@@ -326,60 +326,60 @@ function picker(targets) {
 }
 
 /**
- * How well a text fits, the less the better; -1 if its letters are not there in this order.
+ * Return a fuzzy-match score, where lower is better, or -1 if `text` doesn't contain the characters in order.
  * @param {string} text
- * @param {string} wanted
+ * @param {string} query
  */
-function fit(text, wanted) {
-  if (!wanted) return 0;
-  const whole = text.indexOf(wanted);
-  if (whole >= 0) return whole;
+function score(text, query) {
+  if (!query) return 0;
+  const position = text.indexOf(query);
+  if (position >= 0) return position;
   let at = -1;
-  for (const letter of wanted) {
-    at = text.indexOf(letter, at + 1);
+  for (const char of query) {
+    at = text.indexOf(char, at + 1);
     if (at < 0) return -1;
   }
   return 1000 + at;
 }
 
-// The list of keys that `?` shows.
+// The keyboard shortcuts dialog.
 
 /** @type {[string, [string[], string][]][]} */
 const KEYS = [
   ['Everywhere', [
-    [['1', '2', '3'], 'cluster, SQL, schema'],
-    [['/', 'Ctrl K'], 'jump to a table, a view, an action or an earlier statement'],
-    [['?'], 'these keys'],
-    [['Esc'], 'close what is open'],
+    [['1', '2', '3'], 'Show the Cluster, SQL or Schema view'],
+    [['/', 'Ctrl K'], 'Search tables, views, actions and history'],
+    [['?'], 'Show these shortcuts'],
+    [['Esc'], 'Close the dialog'],
   ]],
   ['In the editor', [
-    [['Ctrl Enter'], 'run the selection, or all of it'],
-    [['Esc'], 'cancel what runs'],
-    [['Ctrl /'], 'comment the lines out, and in again'],
-    [['Ctrl Space'], 'complete; Tab takes, ↑ and ↓ choose'],
-    [['Alt ↑', 'Alt ↓'], 'earlier and later statements'],
-    [['Ctrl Shift E'], 'the plan'],
+    [['Ctrl Enter'], 'Run the selection, or the whole text'],
+    [['Esc'], 'Cancel the running statement'],
+    [['Ctrl /'], 'Comment or uncomment lines'],
+    [['Ctrl Space'], 'Show completions (↑ and ↓ select, Tab accepts)'],
+    [['Alt ↑', 'Alt ↓'], 'Previous or next statement in the history'],
+    [['Ctrl Shift E'], 'Show the query plan'],
   ]],
   ['In a table', [
-    [['↑', '↓', '←', '→'], 'another cell'],
-    [['Home', 'End', 'Page ↑', 'Page ↓'], 'further'],
-    [['Ctrl C'], 'copy the cell'],
-    [['Enter'], 'the whole cell'],
+    [['↑', '↓', '←', '→'], 'Move between cells'],
+    [['Home', 'End', 'Page ↑', 'Page ↓'], 'Move to the first or last column, or by a page'],
+    [['Ctrl C'], 'Copy the cell'],
+    [['Enter'], 'Show the full value'],
   ]],
 ];
 
-/** Keys typed here are text. @param {EventTarget | null} target */
+/** Return whether the target is a form field, where keys are not shortcuts. @param {EventTarget | null} target */
 function isTyping(target) {
   return target instanceof HTMLElement && target.matches('input, textarea, select');
 }
 
 function showKeys() {
   const dialog = h('dialog', { class: 'keys', 'aria-labelledby': 'keys' },
-    h('h2', { id: 'keys' }, 'Keys'),
+    h('h2', { id: 'keys' }, 'Keyboard shortcuts'),
     h('div', { class: 'columns' }, KEYS.map(([where, keys]) => h('section', {},
       h('h3', {}, where),
-      h('dl', {}, keys.map(([pressed, does]) => [
-        h('dt', {}, pressed.map((key) => h('kbd', {}, key))), h('dd', {}, does),
+      h('dl', {}, keys.map(([combination, description]) => [
+        h('dt', {}, combination.map((key) => h('kbd', {}, key))), h('dd', {}, description),
       ]).flat())))),
     closeButtons());
   void showDialog(dialog);

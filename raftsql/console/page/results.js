@@ -1,167 +1,167 @@
 // @ts-check
-/** Results of statements as tables, and their export to files. */
+/** Display of query results in a grid, and export to files. */
 
 import { message, send } from './api.js';
-import { bytes, closeButtons, count, download, fill, h, many, notice, seconds, setText, showDialog } from './dom.js';
+import { bytes, closeButtons, count, download, fill, h, pluralize, notice, seconds, setText, showDialog } from './dom.js';
 
-/** So many rows of a run are kept on the page, and so many letters of JSON; then it is ended. */
-const ROWS_MAX = 100_000;
-const LETTERS_MAX = 96 << 20;
-/** Tables of a run that are kept. */
-const TABLES_MAX = 50;
+/** Maximum number of rows, and of characters of JSON, per run. At either limit, the query is canceled. */
+const MAX_ROWS = 100_000;
+const MAX_CHARS = 96 << 20;
+/** Maximum number of result sets to keep per run. */
+const MAX_RESULT_SETS = 50;
 
-/** @typedef {{number: number, sql: string, grid: Grid | null, done: string, running: boolean}} Answer */
+/** @typedef {{number: number, sql: string, grid: Grid | null, done: string, running: boolean}} ResultSet */
 
 export class Results {
-  /** @type {Answer[]} */
-  answers = [];
+  /** @type {ResultSet[]} */
+  resultSets = [];
   rows = 0;
-  letters = 0;
+  chars = 0;
   statements = 0;
   changes = 0;
-  began = 0;
-  cancelling = false;
+  startedAt = 0;
+  canceling = false;
 
   constructor() {
     this.summary = h('p', { class: 'summary', role: 'status', 'aria-live': 'polite' });
     this.progress = h('p', { class: 'progress', 'aria-hidden': 'true' });
-    this.trouble = h('div', { class: 'result-trouble', role: 'alert' });
-    this.chips = h('div', { class: 'chips', role: 'group', 'aria-label': 'Answers of the statements' });
-    this.place = h('div', { class: 'table-place' }, h('p', { class: 'empty hints' },
-      h('kbd', {}, 'Ctrl Enter'), ' runs what is written or selected', h('br'), h('kbd', {}, 'Ctrl Space'), ' completes it', h('br'),
-      h('kbd', {}, '?'), ' lists the other keys, outside the editor'));
-    this.element = h('div', { class: 'results' }, this.trouble, this.chips, this.place);
+    this.errorBox = h('div', { class: 'result-error', role: 'alert' });
+    this.chips = h('div', { class: 'chips', role: 'group', 'aria-label': 'Result sets' });
+    this.container = h('div', { class: 'table-container' }, h('p', { class: 'empty hints' },
+      h('kbd', {}, 'Ctrl Enter'), ' runs the selection or the whole text', h('br'), h('kbd', {}, 'Ctrl Space'), ' shows completions', h('br'),
+      h('kbd', {}, '?'), ' lists all shortcuts (outside the editor)'));
+    this.element = h('div', { class: 'results' }, this.errorBox, this.chips, this.container);
     this.line = h('div', { class: 'line' }, this.progress, this.summary);
   }
 
   start() {
-    this.answers = [];
-    this.rows = this.letters = this.statements = this.changes = 0;
-    this.cancelling = false;
-    this.began = performance.now();
-    fill(this.trouble);
+    this.resultSets = [];
+    this.rows = this.chars = this.statements = this.changes = 0;
+    this.canceling = false;
+    this.startedAt = performance.now();
+    fill(this.errorBox);
     fill(this.chips);
-    fill(this.place);
+    fill(this.container);
     setText(this.summary, '');
     this.progress.hidden = false;
     this.tick();
   }
 
-  /** Show the progress. */
+  /** Update the elapsed time and the row count. */
   tick() {
-    const rows = this.rows ? ` · ${many(this.rows, 'row')}` : '';
-    setText(this.progress, `${this.cancelling ? 'cancelling' : 'running'} ${((performance.now() - this.began) / 1000).toFixed(1)} s${rows}`);
+    const rows = this.rows ? ` · ${pluralize(this.rows, 'row')}` : '';
+    setText(this.progress, `${this.canceling ? 'canceling' : 'running'} ${((performance.now() - this.startedAt) / 1000).toFixed(1)} s${rows}`);
   }
 
-  /** Whether the page keeps no more rows. */
+  /** Whether the result has reached a size limit. */
   get full() {
-    return this.rows >= ROWS_MAX || this.letters >= LETTERS_MAX;
+    return this.rows >= MAX_ROWS || this.chars >= MAX_CHARS;
   }
 
   /**
-   * Take one line of the node's response.
+   * Process one line of the node's response.
    * @param {any} line
-   * @param {number} letters
+   * @param {number} chars
    */
-  take(line, letters) {
-    this.letters += letters;
+  handleLine(line, chars) {
+    this.chars += chars;
     if ('statement' in line) this.begin(line.statement, line.sql);
     else if ('columns' in line) this.columns(line.columns);
-    else if ('rows' in line) this.more(line.rows);
+    else if ('rows' in line) this.addRows(line.rows);
     else if ('end' in line) this.ended(line.end);
   }
 
   /** @param {number} number @param {string} sql */
   begin(number, sql) {
-    const answer = { number, sql, grid: null, done: '', running: true };
-    this.answers.push(answer);
-    return answer;
+    const resultSet = { number, sql, grid: null, done: '', running: true };
+    this.resultSets.push(resultSet);
+    return resultSet;
   }
 
-  /** The statement that is being answered. @returns {Answer} */
+  /** The result of the running statement. @returns {ResultSet} */
   get current() {
-    const last = this.answers.at(-1);
+    const last = this.resultSets.at(-1);
     return last?.running ? last : this.begin(this.statements, '');
   }
 
   /** @param {string[]} names */
   columns(names) {
-    const answer = this.current;
-    answer.grid = new Grid('Result', names);
-    this.show(answer);
+    const resultSet = this.current;
+    resultSet.grid = new Grid('Result', names);
+    this.show(resultSet);
   }
 
   /** @param {Cell[][]} rows */
-  more(rows) {
-    const free = Math.max(0, ROWS_MAX - this.rows);
+  addRows(rows) {
+    const free = Math.max(0, MAX_ROWS - this.rows);
     this.current.grid?.add(rows.length > free ? rows.slice(0, free) : rows);
     this.rows += Math.min(rows.length, free);
   }
 
   /** @param {{rows: number, changes: number | null, seconds: number}} end */
   ended(end) {
-    const answer = this.current;
-    answer.running = false;
+    const resultSet = this.current;
+    resultSet.running = false;
     this.statements += 1;
     this.changes += end.changes ?? 0;
-    const changed = end.changes ? `${many(end.changes, 'row')} changed` : '';
-    const had = answer.grid ? many(end.rows, 'row') : '';
-    answer.done = `${[had, changed].filter(Boolean).join(', ') || 'done'} in ${seconds(end.seconds)}`;
-    const tables = this.answers.filter(({ grid }) => grid !== null);
-    if (answer.grid === null && this.answers.length > 1) this.answers.pop();
-    else if (tables.length > TABLES_MAX) this.answers.splice(this.answers.indexOf(tables[0]), 1);
+    const changed = end.changes ? `${pluralize(end.changes, 'row')} changed` : '';
+    const returned = resultSet.grid ? pluralize(end.rows, 'row') : '';
+    resultSet.done = `${[returned, changed].filter(Boolean).join(', ') || 'done'} in ${seconds(end.seconds)}`;
+    const tables = this.resultSets.filter(({ grid }) => grid !== null);
+    if (resultSet.grid === null && this.resultSets.length > 1) this.resultSets.pop();
+    else if (tables.length > MAX_RESULT_SETS) this.resultSets.splice(this.resultSets.indexOf(tables[0]), 1);
     this.drawChips();
   }
 
-  /** @param {Answer} answer */
-  show(answer) {
-    fill(this.place, answer.grid?.element);
-    answer.grid?.soon();
+  /** @param {ResultSet} resultSet */
+  show(resultSet) {
+    fill(this.container, resultSet.grid?.element);
+    resultSet.grid?.schedule();
     this.drawChips();
   }
 
   drawChips() {
-    const tables = this.answers.filter(({ grid }) => grid !== null);
-    fill(this.chips, tables.length < 2 ? null : tables.map((answer) => h('button', {
-      class: 'chip', 'aria-pressed': String(answer.grid?.element.isConnected), title: answer.sql.slice(0, 500),
-      onclick: () => this.show(answer),
-    }, h('b', {}, answer.number + 1), ` ${answer.sql.replace(/\s+/g, ' ').slice(0, 28)}`)));
+    const tables = this.resultSets.filter(({ grid }) => grid !== null);
+    fill(this.chips, tables.length < 2 ? null : tables.map((resultSet) => h('button', {
+      class: 'chip', 'aria-pressed': String(resultSet.grid?.element.isConnected), title: resultSet.sql.slice(0, 500),
+      onclick: () => this.show(resultSet),
+    }, h('b', {}, resultSet.number + 1), ` ${resultSet.sql.replace(/\s+/g, ' ').slice(0, 28)}`)));
   }
 
-  /** The run has ended. @param {string} [why] if it did not end by itself */
-  finish(why = '') {
+  /** Show the summary of a finished run. @param {string} [reason] the reason, if the run stopped early */
+  finish(reason = '') {
     this.progress.hidden = true;
-    const last = this.answers.at(-1);
-    const several = this.statements > 1
-      ? `${many(this.statements, 'statement')}, ${many(this.changes, 'row')} changed in ${seconds((performance.now() - this.began) / 1000)}` : '';
-    setText(this.summary, why || several || last?.done || '');
-    if (!this.place.hasChildNodes() && !this.trouble.hasChildNodes()) {
-      fill(this.place, h('p', { class: 'empty' }, last?.done ?? 'Done.'));
+    const last = this.resultSets.at(-1);
+    const total = this.statements > 1
+      ? `${pluralize(this.statements, 'statement')}, ${pluralize(this.changes, 'row')} changed in ${seconds((performance.now() - this.startedAt) / 1000)}` : '';
+    setText(this.summary, reason || total || last?.done || '');
+    if (!this.container.hasChildNodes() && !this.errorBox.hasChildNodes()) {
+      fill(this.container, h('p', { class: 'empty' }, last?.done ?? 'Done.'));
     }
   }
 
   get fullMessage() {
-    return this.rows >= ROWS_MAX
-      ? `Stopped after ${count(this.rows)} rows: a page keeps no more. The result is longer; export has all of it.`
-      : `Stopped after ${many(this.rows, 'row')}, which are all that this page can hold. Export has all of the result.`;
+    return this.rows >= MAX_ROWS
+      ? `Stopped after ${count(this.rows)} rows, which is the display limit. Export the result to get all rows.`
+      : `Stopped after ${pluralize(this.rows, 'row')} because the result is too large to display. Export it to get all rows.`;
   }
 }
 
-// A table of which only the visible cells exist, so that 100,000 rows are as fast as ten.
+// A virtualized grid. Only the visible cells exist in the DOM, so 100,000 rows scroll as fast as ten.
 //
-// All rows have the same height, and the first rows decide the widths of the columns, so the position of a
-// cell is arithmetic. Elements are reused for other rows.
+// All rows have the same height, and column widths are computed from the first rows, so the position of any
+// cell can be calculated. Row elements are recycled during scrolling.
 
 const ROW_PX = 26;
 const HEAD_PX = 28;
 const SCROLLBAR_PX = 18;
-/** The width of a character in the table's font; measured once a table is on the page. */
-let letterPx = 7.6;
-const WIDTH_PX = { least: 56, most: 380, padding: 22 };
-/** Rows that decide how wide columns are. */
+/** The width of one character in the grid's font. It is measured once a grid is in the document. */
+let charPx = 7.6;
+const WIDTH_PX = { min: 56, max: 380, padding: 22 };
+/** Number of rows from which the column widths are computed. */
 const SAMPLE_ROWS = 100;
-/** Rows and columns drawn beyond the visible ones. */
-const BEYOND = { rows: 6, columns: 2 };
+/** Number of rows and columns to render outside the visible area. */
+const OVERSCAN = { rows: 6, columns: 2 };
 
 export class Grid {
   /** @param {string} label @param {string[]} names */
@@ -169,7 +169,7 @@ export class Grid {
     this.names = names;
     /** @type {Cell[][]} */
     this.rows = [];
-    /** @type {number[]} the left edge of each column, and the right of the last */
+    /** @type {number[]} the left edge of each column, followed by the right edge of the last column */
     this.edges = [];
     this.gutter = 48;
     this.active = { row: 0, column: 0 };
@@ -181,49 +181,49 @@ export class Grid {
     this.body = h('div', { class: 'grid-body', role: 'presentation' });
     this.element = h('div', {
       class: 'grid', role: 'grid', tabIndex: 0, 'aria-label': label, 'aria-readonly': 'true', 'aria-colcount': names.length,
-      onscroll: () => this.soon(),
-      onkeydown: (/** @type {KeyboardEvent} */ event) => this.pressed(event),
-      onclick: (/** @type {MouseEvent} */ event) => this.clicked(event),
+      onscroll: () => this.schedule(),
+      onkeydown: (/** @type {KeyboardEvent} */ event) => this.onKeyDown(event),
+      onclick: (/** @type {MouseEvent} */ event) => this.onClick(event),
       ondblclick: () => this.open(),
     }, this.head, this.body);
-    new ResizeObserver(() => this.soon()).observe(this.element);
+    new ResizeObserver(() => this.schedule()).observe(this.element);
     this.measure();
   }
 
   /** @param {Cell[][]} rows */
   add(rows) {
-    const few = this.rows.length < SAMPLE_ROWS;
+    const needsMeasuring = this.rows.length < SAMPLE_ROWS;
     for (const row of rows) this.rows.push(row);
-    if (few) this.measure();
-    this.soon();
+    if (needsMeasuring) this.measure();
+    this.schedule();
   }
 
   /** @param {Cell[][]} rows */
   replace(rows) {
     this.rows = rows;
     this.measure();
-    this.soon();
+    this.schedule();
   }
 
   /** Compute the widths of the columns. */
   measure() {
-    letterPx = letterWidth(this.element) ?? letterPx;
+    charPx = charWidth(this.element) ?? charPx;
     const sample = this.rows.slice(0, SAMPLE_ROWS);
     this.gutter = 28 + 8 * String(Math.max(this.rows.length, 1000)).length;
     let left = this.gutter;
     this.edges = [left];
     this.names.forEach((name, column) => {
-      let letters = name.length + 1;
-      for (const row of sample) letters = Math.max(letters, wide(brief(row[column]).text));
-      const width = letters * letterPx + WIDTH_PX.padding;
-      left += Math.round(Math.min(Math.max(width, WIDTH_PX.least), WIDTH_PX.most));
+      let chars = name.length + 1;
+      for (const row of sample) chars = Math.max(chars, displayWidth(formatCell(row[column]).text));
+      const width = chars * charPx + WIDTH_PX.padding;
+      left += Math.round(Math.min(Math.max(width, WIDTH_PX.min), WIDTH_PX.max));
       this.edges.push(left);
     });
     this.drawn = '';
   }
 
-  /** Draw with the next frame, once, however often it is asked for. */
-  soon() {
+  /** Schedule a redraw for the next animation frame. Repeated calls are coalesced. */
+  schedule() {
     this.frame ||= requestAnimationFrame(() => {
       this.frame = 0;
       this.draw();
@@ -232,26 +232,26 @@ export class Grid {
 
   draw() {
     const { scrollTop, scrollLeft, clientHeight, clientWidth } = this.element;
-    const most = this.rows.length;
-    const first = Math.max(0, Math.floor(scrollTop / ROW_PX) - BEYOND.rows);
-    const last = Math.min(most, Math.ceil((scrollTop + clientHeight) / ROW_PX) + BEYOND.rows);
-    const from = Math.max(0, this.edges.findIndex((edge) => edge > scrollLeft) - 1 - BEYOND.columns);
+    const max = this.rows.length;
+    const first = Math.max(0, Math.floor(scrollTop / ROW_PX) - OVERSCAN.rows);
+    const last = Math.min(max, Math.ceil((scrollTop + clientHeight) / ROW_PX) + OVERSCAN.rows);
+    const from = Math.max(0, this.edges.findIndex((edge) => edge > scrollLeft) - 1 - OVERSCAN.columns);
     let to = this.edges.findIndex((edge) => edge > scrollLeft + clientWidth);
-    to = Math.min(this.names.length, (to < 0 ? this.names.length : to) + BEYOND.columns);
-    const what = `${first} ${last} ${from} ${to} ${this.active.row} ${this.active.column} ${this.edges.length}`;
-    this.body.style.height = `${most * ROW_PX}px`;
+    to = Math.min(this.names.length, (to < 0 ? this.names.length : to) + OVERSCAN.columns);
+    const renderKey = `${first} ${last} ${from} ${to} ${this.active.row} ${this.active.column} ${this.edges.length}`;
+    this.body.style.height = `${max * ROW_PX}px`;
     const width = `${this.edges.at(-1)}px`;
     this.body.style.width = width;
-    this.element.style.maxHeight = `${most * ROW_PX + HEAD_PX + SCROLLBAR_PX}px`;
+    this.element.style.maxHeight = `${max * ROW_PX + HEAD_PX + SCROLLBAR_PX}px`;
     this.head.style.width = width;
-    this.element.setAttribute('aria-rowcount', String(most + 1));
-    if (what === this.drawn) return;
-    this.drawn = what;
+    this.element.setAttribute('aria-rowcount', String(max + 1));
+    if (renderKey === this.drawn) return;
+    this.drawn = renderKey;
     this.drawHead(from, to);
     while (this.pool.length < last - first) this.pool.push(h('div', { class: 'grid-row', role: 'row' }));
     this.pool.length = Math.max(last - first, 0);
     for (let row = first; row < last; row += 1) this.drawRow(this.pool[row - first], row, from, to);
-    // Rows that are inserted again lose their selection.
+    // Avoid reinserting the rows, because that would clear the text selection.
     if (this.body.children.length !== this.pool.length) this.body.replaceChildren(...this.pool);
   }
 
@@ -261,16 +261,16 @@ export class Grid {
     corner.style.width = `${this.gutter}px`;
     fill(this.head, corner, this.names.slice(from, to).map((name, at) => {
       const cell = h('div', { class: 'cell', role: 'columnheader', title: name, 'aria-colindex': from + at + 1 }, name);
-      this.put(cell, from + at);
+      this.positionCell(cell, from + at);
       if (this.numeric(from + at)) cell.classList.add('c-number');
       return cell;
     }));
   }
 
-  /** Whether a column's values are numbers, by the first that is there. @param {number} column */
+  /** Return whether the first non-NULL value in a column is a number. @param {number} column */
   numeric(column) {
-    const found = this.rows.slice(0, SAMPLE_ROWS).find((row) => row[column] !== null);
-    return found !== undefined && brief(found[column]).kind === 'number';
+    const sampleRow = this.rows.slice(0, SAMPLE_ROWS).find((row) => row[column] !== null);
+    return sampleRow !== undefined && formatCell(sampleRow[column]).kind === 'number';
   }
 
   /** @param {HTMLElement} element @param {number} row @param {number} from @param {number} to */
@@ -288,7 +288,7 @@ export class Grid {
     number.textContent = String(row + 1);
     for (let column = from; column < to; column += 1) {
       const cell = /** @type {HTMLElement} */ (element.children[column - from + 1]);
-      const { text, kind } = brief(this.rows[row][column]);
+      const { text, kind } = formatCell(this.rows[row][column]);
       const active = row === this.active.row && column === this.active.column;
       cell.className = `cell c-${kind}${active ? ' active' : ''}`;
       if (cell.textContent !== text) cell.textContent = text;
@@ -297,47 +297,47 @@ export class Grid {
         cell.id = 'active-cell';
         this.element.setAttribute('aria-activedescendant', cell.id);
       } else if (cell.id) cell.removeAttribute('id');
-      this.put(cell, column);
+      this.positionCell(cell, column);
     }
   }
 
   /** @param {HTMLElement} cell @param {number} column */
-  put(cell, column) {
+  positionCell(cell, column) {
     cell.style.left = `${this.edges[column]}px`;
     cell.style.width = `${this.edges[column + 1] - this.edges[column]}px`;
   }
 
   /** @param {MouseEvent} event */
-  clicked(event) {
+  onClick(event) {
     const cell = /** @type {HTMLElement} */ (event.target).closest('.grid-row .cell');
     const row = Number(cell?.parentElement?.getAttribute('aria-rowindex')) - 2;
     const column = Number(cell?.getAttribute('aria-colindex')) - 1;
-    if (cell && row >= 0 && column >= 0) this.go(row, column);
+    if (cell && row >= 0 && column >= 0) this.moveTo(row, column);
   }
 
   /** @param {KeyboardEvent} event */
-  pressed(event) {
+  onKeyDown(event) {
     const { row, column } = this.active;
     const page = Math.max(1, Math.floor(this.element.clientHeight / ROW_PX) - 2);
-    const held = event.ctrlKey || event.metaKey;
-    if (held && event.key === 'c') return this.copy();
+    const modifier = event.ctrlKey || event.metaKey;
+    if (modifier && event.key === 'c') return this.copy();
     switch (event.key) {
-      case 'ArrowDown': this.go(row + 1, column); break;
-      case 'ArrowUp': this.go(row - 1, column); break;
-      case 'ArrowRight': this.go(row, column + 1); break;
-      case 'ArrowLeft': this.go(row, column - 1); break;
-      case 'PageDown': this.go(row + page, column); break;
-      case 'PageUp': this.go(row - page, column); break;
-      case 'Home': this.go(held ? 0 : row, 0); break;
-      case 'End': this.go(held ? this.rows.length - 1 : row, this.names.length - 1); break;
+      case 'ArrowDown': this.moveTo(row + 1, column); break;
+      case 'ArrowUp': this.moveTo(row - 1, column); break;
+      case 'ArrowRight': this.moveTo(row, column + 1); break;
+      case 'ArrowLeft': this.moveTo(row, column - 1); break;
+      case 'PageDown': this.moveTo(row + page, column); break;
+      case 'PageUp': this.moveTo(row - page, column); break;
+      case 'Home': this.moveTo(modifier ? 0 : row, 0); break;
+      case 'End': this.moveTo(modifier ? this.rows.length - 1 : row, this.names.length - 1); break;
       case 'Enter': this.open(); break;
       default: return;
     }
     event.preventDefault();
   }
 
-  /** Make a cell the active one, and bring it into view. @param {number} row @param {number} column */
-  go(row, column) {
+  /** Activate a cell and scroll it into view. @param {number} row @param {number} column */
+  moveTo(row, column) {
     if (this.rows.length === 0) return;
     row = Math.min(Math.max(row, 0), this.rows.length - 1);
     column = Math.min(Math.max(column, 0), this.names.length - 1);
@@ -351,14 +351,14 @@ export class Grid {
     else if (this.edges[column + 1] > element.scrollLeft + element.clientWidth) {
       element.scrollLeft = Math.min(left, this.edges[column + 1] - element.clientWidth);
     }
-    this.soon();
+    this.schedule();
   }
 
   /** Show the active cell in a dialog. */
   open() {
     const row = this.rows[this.active.row];
     if (row === undefined) return;
-    const { text, note } = whole(row[this.active.column]);
+    const { text, note } = formatFullValue(row[this.active.column]);
     void showDialog(h('dialog', { class: 'value', 'aria-label': 'Value' },
       h('h2', {}, this.names[this.active.column], h('small', {}, `row ${this.active.row + 1}`)),
       h('pre', { tabIndex: 0 }, text), h('p', { class: 'note' }, note),
@@ -368,99 +368,99 @@ export class Grid {
   copy() {
     const row = this.rows[this.active.row];
     if (row === undefined) return;
-    const { text, note } = whole(row[this.active.column]);
+    const { text, note } = formatFullValue(row[this.active.column]);
     const copied = navigator.clipboard?.writeText(text)
-      ?? Promise.reject(new Error('a browser lends its clipboard to pages over TLS, or of its own machine'));
+      ?? Promise.reject(new Error('the clipboard is available only over HTTPS or on localhost'));
     copied.then(() => note.startsWith('the first') && notice(`Copied ${note}.`, 'bad'))
       .catch((error) => notice(`Not copied: ${message(error)}.`, 'bad'));
   }
 }
 
-/** The width of a text in characters; those of some scripts are twice as wide. @param {string} text */
-function wide(text) {
+/** Estimate the width of a string in characters, allowing for wide CJK characters. @param {string} text */
+function displayWidth(text) {
   let width = 0;
-  for (const letter of text.slice(0, 60)) width += (letter.codePointAt(0) ?? 0) > 0x2e80 ? 1.8 : 1;
+  for (const char of text.slice(0, 60)) width += (char.codePointAt(0) ?? 0) > 0x2e80 ? 1.8 : 1;
   return width;
 }
 
-/** The width of a character in an element's font. @param {HTMLElement} element */
-function letterWidth(element) {
-  const pen = element.isConnected ? document.createElement('canvas').getContext('2d') : null;
-  if (pen === null) return null;
+/** Measure the width of one character in an element's font. @param {HTMLElement} element */
+function charWidth(element) {
+  const context = element.isConnected ? document.createElement('canvas').getContext('2d') : null;
+  if (context === null) return null;
   const { fontSize, fontFamily } = getComputedStyle(element);
-  pen.font = `${fontSize} ${fontFamily}`;
-  return pen.measureText('0'.repeat(50)).width / 50;
+  context.font = `${fontSize} ${fontFamily}`;
+  return context.measureText('0'.repeat(50)).width / 50;
 }
 
-// Values as text. None can be taken for another one.
+// Formatting of values.
 
 /** @typedef {null | number | string | {int: string} | {real: string} | {text: string, length: number} | {blob: string, length: number}} Cell */
-/** @typedef {{text: string, kind: 'null' | 'number' | 'text' | 'blob'}} Shown */
+/** @typedef {{text: string, kind: 'null' | 'number' | 'text' | 'blob'}} FormattedCell */
 
-/** Characters of a value in a table; Enter shows the rest. */
-const SHOWN_MAX = 300;
-const HEX_SHOWN_MAX = 24;
+/** Maximum number of characters to show in a cell. Enter opens the full value. */
+const MAX_CELL_LENGTH = 300;
+const MAX_HEX_LENGTH = 24;
 
-/** One line for a table. @param {Cell} cell @returns {Shown} */
-function brief(cell) {
+/** Format a value as a single line for the grid. @param {Cell} cell @returns {FormattedCell} */
+function formatCell(cell) {
   if (cell === null || cell === undefined) return { text: 'NULL', kind: 'null' };
   if (typeof cell === 'number') return { text: String(cell), kind: 'number' };
   if (typeof cell === 'string') return { text: line(cell), kind: 'text' };
   if ('int' in cell) return { text: cell.int, kind: 'number' };
   if ('real' in cell) return { text: cell.real, kind: 'number' };
   if ('blob' in cell) {
-    const hex = inHex(cell.blob);
-    const cut = hex.length > HEX_SHOWN_MAX || 2 * cell.length > hex.length;
-    return { text: `x'${hex.slice(0, HEX_SHOWN_MAX)}${cut ? '…' : ''}' ${bytes(cell.length)}`, kind: 'blob' };
+    const hex = toHex(cell.blob);
+    const cut = hex.length > MAX_HEX_LENGTH || 2 * cell.length > hex.length;
+    return { text: `x'${hex.slice(0, MAX_HEX_LENGTH)}${cut ? '…' : ''}' ${bytes(cell.length)}`, kind: 'blob' };
   }
   return { text: `${count(cell.length)} characters: ${line(cell.text)}`, kind: 'text' };
 }
 
 /** @param {string} text */
 function line(text) {
-  const cut = text.length > SHOWN_MAX ? `${text.slice(0, SHOWN_MAX)}…` : text;
+  const cut = text.length > MAX_CELL_LENGTH ? `${text.slice(0, MAX_CELL_LENGTH)}…` : text;
   return cut.replaceAll('\r\n', '↵').replaceAll('\n', '↵').replaceAll('\r', '↵').replaceAll('\t', '⇥').replaceAll('\0', '␀');
 }
 
-/** A value as far as the page has it, with a note on its length. @param {Cell} cell @returns {{text: string, note: string}} */
-function whole(cell) {
-  if (cell === null || typeof cell === 'number') return { text: brief(cell).text, note: '' };
+/** Format a value for the detail dialog, with a note about its length. @param {Cell} cell @returns {{text: string, note: string}} */
+function formatFullValue(cell) {
+  if (cell === null || typeof cell === 'number') return { text: formatCell(cell).text, note: '' };
   if (typeof cell === 'string') return { text: cell, note: `${count([...cell].length)} characters` };
   if ('blob' in cell) {
-    const hex = inHex(cell.blob);
+    const hex = toHex(cell.blob);
     const all = 2 * cell.length <= hex.length;
-    const note = all ? bytes(cell.length) : `the first ${hex.length / 2} of ${count(cell.length)} bytes; export has all of it`;
+    const note = all ? bytes(cell.length) : `the first ${hex.length / 2} of ${count(cell.length)} bytes; export the result to get the full value`;
     return { text: (hex.match(/.{1,32}/g) ?? []).map(hexLine).join('\n'), note };
   }
   if ('text' in cell) {
-    return { text: cell.text, note: `the first ${count([...cell.text].length)} of ${count(cell.length)} characters; export has all of it` };
+    return { text: cell.text, note: `the first ${count([...cell.text].length)} of ${count(cell.length)} characters; export the result to get the full value` };
   }
-  return { text: brief(cell).text, note: '' };
+  return { text: formatCell(cell).text, note: '' };
 }
 
-/** Sixteen bytes, as hex and as letters. @param {string} hex @param {number} at */
+/** Format up to 16 bytes as one line of a hex dump. @param {string} hex @param {number} at the line number */
 function hexLine(hex, at) {
   const pairs = hex.match(/../g) ?? [];
-  const letters = pairs.map((pair) => {
+  const chars = pairs.map((pair) => {
     const code = parseInt(pair, 16);
     return code >= 32 && code < 127 ? String.fromCharCode(code) : '·';
   }).join('');
-  return `${(16 * at).toString(16).padStart(4, '0')}  ${pairs.join(' ').padEnd(47)}  ${letters}`;
+  return `${(16 * at).toString(16).padStart(4, '0')}  ${pairs.join(' ').padEnd(47)}  ${chars}`;
 }
 
 /** @param {string} base64 */
-function inHex(base64) {
+function toHex(base64) {
   return [...atob(base64)].map((byte) => byte.charCodeAt(0).toString(16).padStart(2, '0')).join('');
 }
 
-// Export: a whole result as a file. It goes to the browser's storage, not to the page's memory.
+// Export of a complete result. The data is collected in blobs, outside the JavaScript heap.
 
-const PIECE_BYTES = 4 << 20;
+const CHUNK_BYTES = 4 << 20;
 
 /**
  * @param {'csv' | 'json'} format
  * @param {object} query `sql`, `parameters`, `consistency`
- * @param {HTMLElement} progress shows the size so far, and a button to stop
+ * @param {HTMLElement} progress a container for the progress text and the Stop button
  */
 export async function exportResult(format, query, progress) {
   const controller = new AbortController();
@@ -475,35 +475,35 @@ export async function exportResult(format, query, progress) {
     setTimeout(() => URL.revokeObjectURL(url), 60_000);
     notice(`Exported ${bytes(file.size)} as result.${format}.`);
   } catch (error) {
-    if (!controller.signal.aborted) notice(`The export ended: ${message(error)}`, 'bad');
+    if (!controller.signal.aborted) notice(`The export failed: ${message(error)}`, 'bad');
   } finally {
     progress.hidden = true;
   }
 }
 
-/** A blob of pieces: browsers put large ones on disk. @param {Response} response @param {(size: number) => void} onProgress */
+/** Read a response into a blob, which the browser can spill to disk. @param {Response} response @param {(size: number) => void} onProgress */
 async function readFile(response, onProgress) {
   const type = response.headers.get('Content-Type') ?? 'application/octet-stream';
   const reader = /** @type {ReadableStream<Uint8Array<ArrayBuffer>>} */ (response.body).getReader();
   /** @type {Blob[]} */
-  const pieces = [];
+  const chunks = [];
   /** @type {Uint8Array<ArrayBuffer>[]} */
-  let waiting = [];
-  let waits = 0;
+  let pending = [];
+  let pendingBytes = 0;
   let size = 0;
   for (;;) {
     const { value, done } = await reader.read();
     if (value) {
-      waiting.push(value);
-      waits += value.length;
+      pending.push(value);
+      pendingBytes += value.length;
       size += value.length;
     }
-    if (waits > PIECE_BYTES || done) {
-      pieces.push(new Blob(waiting));
-      waiting = [];
-      waits = 0;
+    if (pendingBytes > CHUNK_BYTES || done) {
+      chunks.push(new Blob(pending));
+      pending = [];
+      pendingBytes = 0;
       onProgress(size);
     }
-    if (done) return new Blob(pieces, { type });
+    if (done) return new Blob(chunks, { type });
   }
 }

@@ -1,19 +1,19 @@
 // @ts-check
-/** The schema view, and the schema that completion and Ctrl-K use. */
+/** The schema view, and the cached schema that completion and the command palette use. */
 
 import { message, request } from './api.js';
-import { fill, h, many, notice, tableHead } from './dom.js';
+import { fill, h, pluralize, notice, tableHead } from './dom.js';
 import { listing, quoted } from './editor.js';
 import { Grid } from './results.js';
 
 export class SchemaView {
-  /** @param {import('./api.js').Live} live @param {(sql: string) => void} open puts a text into the editor */
+  /** @param {import('./api.js').Live} live @param {(sql: string) => void} open loads SQL into the editor */
   constructor(live, open) {
     this.name = 'schema';
     this.title = 'Schema';
     this.live = live;
     this.open = open;
-    this.catalogue = new Catalogue(() => this.draw());
+    this.catalog = new Catalog(() => this.draw());
     this.wanted = '';
     this.filter = h('input', { type: 'search', placeholder: 'Filter', 'aria-label': 'Filter the tables', oninput: () => this.drawList() });
     this.list = h('ul', { class: 'tables', 'aria-label': 'Tables' });
@@ -30,29 +30,29 @@ export class SchemaView {
   }
 
   /** @param {string} name */
-  shown(name) {
+  onShow(name) {
     this.wanted = name;
-    void this.catalogue.refresh();
+    void this.catalog.refresh();
   }
 
   draw() {
     this.drawList();
     if (this.element.hidden) return;
-    const { tables, problem } = this.catalogue;
-    const table = this.catalogue.find(this.wanted) ?? (this.wanted ? undefined : tables[0]);
+    const { tables, problem } = this.catalog;
+    const table = this.catalog.find(this.wanted) ?? (this.wanted ? undefined : tables[0]);
     this.element.classList.toggle('chosen', Boolean(this.wanted));
     this.table = table;
     if (table !== undefined) return this.show(table);
     this.live.follow('');
-    const why = problem || (this.wanted ? `There is no table ${this.wanted}.` : 'There is no table yet, or none that you may read.');
-    return fill(this.detail, h('p', { class: 'empty' }, why));
+    const reason = problem || (this.wanted ? `No such table: ${this.wanted}` : 'There are no tables yet, or none that you have permission to read.');
+    return fill(this.detail, h('p', { class: 'empty' }, reason));
   }
 
   drawList() {
     const wanted = this.filter.value.toLowerCase();
-    const found = this.catalogue.tables.filter(({ name }) => name.toLowerCase().includes(wanted));
-    const current = this.catalogue.find(this.wanted) ?? this.catalogue.tables[0];
-    fill(this.list, found.map(({ name, kind }) => h('li', {},
+    const result = this.catalog.tables.filter(({ name }) => name.toLowerCase().includes(wanted));
+    const current = this.catalog.find(this.wanted) ?? this.catalog.tables[0];
+    fill(this.list, result.map(({ name, kind }) => h('li', {},
       h('a', { href: `#schema/${encodeURIComponent(name)}`, 'aria-current': name === current?.name ? 'true' : null },
         h('span', { class: 'name' }, name), kind === 'table' ? null : h('small', {}, kind)))));
   }
@@ -66,8 +66,8 @@ export class SchemaView {
     fill(this.detail,
       h('header', {}, h('a', { class: 'back', href: '#schema' }, 'All tables'),
         h('h1', {}, table.name), h('small', {}, table.kind), this.rows, h('span', { class: 'space' }),
-        table.kind === 'table' ? h('label', { class: 'switch', title: 'Show changes as they happen. For an hour, writes cost the nodes a third more.' }, this.switch, 'Live') : null,
-        h('button', { class: 'small', onclick: () => this.open(`SELECT * FROM ${quoted(table.name)} LIMIT 100`) }, 'Query it')),
+        table.kind === 'table' ? h('label', { class: 'switch', title: 'Show changes as they happen. This makes writes about a third more expensive for the next hour.' }, this.switch, 'Live') : null,
+        h('button', { class: 'small', onclick: () => this.open(`SELECT * FROM ${quoted(table.name)} LIMIT 100`) }, 'Query')),
       h('div', { class: 'split' }, this.columns(table), h('section', {}, h('h2', {}, 'Definition'), listing(table.sql ?? ''))),
       this.parts('Indexes', table.indexes), this.parts('Triggers', table.triggers),
       h('section', {}, h('h2', {}, 'First rows'), this.first));
@@ -91,37 +91,37 @@ export class SchemaView {
     if (parts.length === 0) return null;
     return h('section', {}, h('h2', {}, title), parts.map(({ name, sql, unique }) => h('details', { open: parts.length < 4 },
       h('summary', {}, h('span', { class: 'name' }, name), unique ? h('span', { class: 'tag' }, 'unique') : null),
-      sql ? listing(sql) : h('p', { class: 'note' }, 'Made by a constraint of the table.'))));
+      sql ? listing(sql) : h('p', { class: 'note' }, 'Created automatically for a constraint.'))));
   }
 
-  /** Follow the table's changes, if the switch is on. */
+  /** Watch the current table for changes if the Live switch is on. */
   follow() {
     this.live.follow(this.switch.checked && this.table?.kind === 'table' ? this.table.name : '');
   }
 
-  /** Show the newest rows of a live table. */
+  /** Show the latest rows of the watched table. */
   refresh = () => {
     if (!this.liveRows.error) return this.put(this.liveRows);
-    notice(`Not live any more: ${this.liveRows.error.message}`, 'bad');
+    notice(`Live updates stopped: ${this.liveRows.error.message}`, 'bad');
     this.switch.checked = false;
-    return void this.catalogue.refresh();
+    return void this.catalog.refresh();
   };
 
   /** @param {Table} table */
   async load(table) {
     const { first } = this;
     try {
-      const found = await request('GET', `table?name=${encodeURIComponent(table.name)}`);
-      if (first === this.first) this.put(found);
+      const result = await request('GET', `table?name=${encodeURIComponent(table.name)}`);
+      if (first === this.first) this.put(result);
     } catch (error) {
-      fill(first, h('p', { class: 'result-trouble' }, message(error)));
+      fill(first, h('p', { class: 'result-error' }, message(error)));
     }
   }
 
-  /** @param {{rows: number | null, columns: string[], first: any[][]}} found */
+  /** @param {{rows: number | null, columns: string[], first: any[][]}} result */
   put({ rows, columns, first }) {
-    fill(this.rows, rows === null ? 'too many rows to count in a second' : many(rows, 'row'));
-    if (this.grid && String(this.grid.names) !== String(columns)) return void this.catalogue.refresh();
+    fill(this.rows, rows === null ? 'row count unavailable (timed out)' : pluralize(rows, 'row'));
+    if (this.grid && String(this.grid.names) !== String(columns)) return void this.catalog.refresh();
     if (this.grid) return this.grid.replace(first);
     if (first.length === 0) return fill(this.first, h('p', { class: 'empty' }, 'No rows.'));
     this.grid = new Grid(`First rows of ${this.table?.name}`, columns);
@@ -130,7 +130,7 @@ export class SchemaView {
   }
 }
 
-// The schema as the page knows it.
+// The cached schema.
 
 /** @typedef {{name: string, type: string | null, notnull: boolean, default: string | null, pk: number | boolean}} Column */
 /** @typedef {{name: string, sql: string | null, unique: boolean}} Index */
@@ -145,7 +145,7 @@ export class SchemaView {
  * @property {Trigger[]} triggers
  */
 
-export class Catalogue {
+export class Catalog {
   /** @param {() => void} onChange */
   constructor(onChange) {
     this.onChange = onChange;

@@ -1,72 +1,72 @@
 // @ts-check
-/** The SQL view: run, cancel, check and explain statements; parameters, transaction, history. */
+/** The SQL view, which runs, validates and explains statements, with parameters, transactions and history. */
 
-import { ConnectionLost, lines, message, Refused, request, send, sendBeacon, sleep } from './api.js';
-import { fill, h, icon, keep, notice, recall, setText } from './dom.js';
-import { coloured, Editor, parameters, utf16Offset } from './editor.js';
+import { ConnectionLost, lines, message, ApiError, request, send, sendBeacon, sleep } from './api.js';
+import { fill, h, icon, saveSetting, notice, loadSetting, setText } from './dom.js';
+import { highlight, Editor, parameters, utf16Offset } from './editor.js';
 import { exportResult, Results } from './results.js';
 
 /** @typedef {import('./editor.js').Mark} Mark */
 
-const DRAFT_MAX = 1_000_000;
+const MAX_DRAFT_LENGTH = 1_000_000;
 const CONSISTENCIES = {
-  linearizable: 'sees every write that was acknowledged before, on any node',
-  quorum: 'like linearizable, but asks a majority for every read instead of relying on clocks',
-  session: 'your own writes, and never back in time',
-  stale: 'what this node has',
+  linearizable: 'Reads see every acknowledged write',
+  quorum: 'Like linearizable, but checks with a majority instead of relying on clocks',
+  session: 'Reads see your own writes and never go back in time',
+  stale: "Reads return this node's data, which may be out of date",
 };
-/** The time for the node to confirm a cancel. */
+/** Maximum time to wait for the node to confirm a cancellation. */
 const CANCEL_MS = 15_000;
-/** The pause before a cancel is repeated for a query that the node did not know yet. */
-const CANCEL_AGAIN_MS = 100;
+/** Delay before retrying the cancellation of a query that has not reached the node yet. */
+const CANCEL_RETRY_MS = 100;
 const TIMEOUT_SECONDS = 3600;
-/** The label in front of the node's message, by the kind of the problem. @type {Record<string, string>} */
+/** The label that precedes an error message, by error kind. @type {Record<string, string>} */
 const KINDS = {
-  gone: 'no answer', cancelled: 'cancelled', refused: 'refused', forbidden: 'not allowed', constraint: 'constraint',
-  timeout: 'too long', unavailable: 'unavailable', unknown: 'outcome unknown', expired: 'not logged in',
+  gone: 'no response', cancelled: 'canceled', refused: 'rejected', forbidden: 'permission denied', constraint: 'constraint',
+  timeout: 'timeout', unavailable: 'unavailable', unknown: 'outcome unknown', expired: 'not logged in',
   login: 'not logged in', transaction_lost: 'transaction lost', serialization: 'conflict', too_stale: 'too stale', busy: 'busy',
 };
 
 export class SqlView {
-  /** @param {import('./main.js').Me} me @param {import('./schema.js').Catalogue} schema */
+  /** @param {import('./main.js').Me} me @param {import('./schema.js').Catalog} schema */
   constructor(me, schema) {
     this.name = 'sql';
     this.title = 'SQL';
     this.schema = schema;
-    /** @type {{id: string, controller: AbortController, cancelled: boolean} | null} */
+    /** @type {{id: string, controller: AbortController, canceled: boolean} | null} */
     this.running = null;
     /** @type {Mark[]} */
     this.errorMarks = [];
     /** @type {Mark[]} */
-    this.verdictMarks = [];
+    this.validationMarks = [];
     this.editor = new Editor(schema, () => this.edited(), (by) => this.step(by));
     this.history = new History(me.user, (sql) => this.open(sql));
     this.parameters = new Parameters();
     this.results = new Results();
     this.transaction = new Transaction((open) => this.element.classList.toggle('in-transaction', open));
-    this.verdict = new Verdict(this.editor, (marks) => {
-      this.verdictMarks = marks;
+    this.validator = new Validator(this.editor, (marks) => {
+      this.validationMarks = marks;
       this.mark();
     });
-    this.plan = h('div', { class: 'plan-place', hidden: true });
+    this.plan = h('div', { class: 'plan-container', hidden: true });
     this.history.element.hidden = true;
     this.exporting = h('p', { class: 'exporting', hidden: true });
-    this.element = h('div', { class: 'view sql', onkeydown: (/** @type {KeyboardEvent} */ event) => this.pressed(event) },
-      this.toolbar(), this.editor.element, this.parameters.element, this.verdict.element, this.tabs(),
+    this.element = h('div', { class: 'view sql', onkeydown: (/** @type {KeyboardEvent} */ event) => this.onKeyDown(event) },
+      this.toolbar(), this.editor.element, this.parameters.element, this.validator.element, this.tabs(),
       this.exporting, this.results.element, this.plan, this.history.element);
     this.restore();
   }
 
   toolbar() {
-    this.go = h('button', { class: 'strong run', id: 'run', title: 'Ctrl-Enter', onclick: () => this.run() }, icon('run'), 'Run');
-    this.stop = h('button', { class: 'run', id: 'cancel', title: 'Esc', hidden: true, onclick: () => this.cancel() }, icon('stop'), 'Cancel');
+    this.runButton = h('button', { class: 'strong run', id: 'run', title: 'Ctrl-Enter', onclick: () => this.run() }, icon('run'), 'Run');
+    this.cancelButton = h('button', { class: 'run', id: 'cancel', title: 'Esc', hidden: true, onclick: () => this.cancel() }, icon('stop'), 'Cancel');
     this.consistency = h('select', { id: 'consistency', onchange: () => this.chooseConsistency() },
       Object.keys(CONSISTENCIES).map((level) => h('option', {}, level)));
-    this.consistency.value = recall('consistency', 'linearizable');
-    this.staleness = h('input', { class: 'staleness', inputmode: 'decimal', 'aria-label': 'At most so many seconds old', placeholder: 'any age', title: 'At most so many seconds old' });
+    this.consistency.value = loadSetting('consistency', 'linearizable');
+    this.staleness = h('input', { class: 'staleness', inputmode: 'decimal', 'aria-label': 'Maximum staleness in seconds', placeholder: 'no limit', title: 'Maximum staleness in seconds' });
     this.chooseConsistency();
-    return h('div', { class: 'toolbar', role: 'toolbar', 'aria-label': 'Statement' }, this.go, this.stop,
-      h('label', { class: 'inline' }, h('span', {}, 'Reads'), this.consistency), this.staleness,
+    return h('div', { class: 'toolbar', role: 'toolbar', 'aria-label': 'Statement' }, this.runButton, this.cancelButton,
+      h('label', { class: 'inline' }, h('span', {}, 'Consistency'), this.consistency), this.staleness,
       h('span', { class: 'space' }), this.transaction.element);
   }
 
@@ -74,7 +74,7 @@ export class SqlView {
     const level = /** @type {keyof typeof CONSISTENCIES} */ (this.consistency.value);
     this.staleness.hidden = level !== 'stale';
     this.consistency.title = CONSISTENCIES[level] ?? '';
-    keep('consistency', level);
+    saveSetting('consistency', level);
   }
 
   tabs() {
@@ -87,9 +87,9 @@ export class SqlView {
     };
     return h('div', { class: 'tabs' }, Object.values(this.tabButtons), this.results.line,
       h('span', { class: 'space' }),
-      h('span', { class: 'unseen', id: 'export' }, 'Export'),
+      h('span', { class: 'visually-hidden', id: 'export' }, 'Export'),
       ['csv', 'json'].map((format) => h('button', { class: 'small export', 'aria-describedby': 'export',
-        title: `All of the result as a file: runs the statement again`,
+        title: 'Run the statement again and download the full result',
         onclick: () => this.export(/** @type {'csv' | 'json'} */ (format)) }, icon('down'), format)));
   }
 
@@ -97,32 +97,32 @@ export class SqlView {
     const { text } = this.editor;
     this.errorMarks = [];
     this.parameters.follow(text);
-    this.verdict.soon();
+    this.validator.schedule();
     this.mark();
-    if (text.length < DRAFT_MAX) keep('draft', text, 'sessionStorage');
+    if (text.length < MAX_DRAFT_LENGTH) saveSetting('draft', text, 'sessionStorage');
   }
 
   /** @param {KeyboardEvent} event */
-  pressed(event) {
-    const held = event.ctrlKey || event.metaKey;
-    if (held && event.key === 'Enter') void this.run();
-    else if (held && event.shiftKey && event.key.toLowerCase() === 'e') void this.explain();
+  onKeyDown(event) {
+    const modifier = event.ctrlKey || event.metaKey;
+    if (modifier && event.key === 'Enter') void this.run();
+    else if (modifier && event.shiftKey && event.key.toLowerCase() === 'e') void this.explain();
     else if (event.key === 'Escape' && this.running) void this.cancel();
     else return;
     event.preventDefault();
   }
 
-  /** Text survives a reload of the page, and a login in between. */
+  /** Restore the draft, which survives a page reload or a new login. */
   restore() {
-    const text = recall('draft', '', 'sessionStorage');
+    const text = loadSetting('draft', '', 'sessionStorage');
     this.editor.restore(text);
     this.parameters.follow(text);
-    if (text) this.verdict.soon();
+    if (text) this.validator.schedule();
   }
 
-  shown() {
+  onShow() {
     if (matchMedia('(hover: hover)').matches) this.editor.field.focus();
-    this.verdict.soon();
+    this.validator.schedule();
   }
 
   /** @param {'result' | 'plan' | 'history'} name */
@@ -131,8 +131,8 @@ export class SqlView {
     this.plan.hidden = name !== 'plan';
     this.history.element.hidden = name !== 'history';
     if (name === 'history') this.history.draw();
-    for (const [each, button] of Object.entries(this.tabButtons ?? {})) {
-      button.setAttribute('aria-pressed', String(each === name));
+    for (const [item, button] of Object.entries(this.tabButtons ?? {})) {
+      button.setAttribute('aria-pressed', String(item === name));
     }
   }
 
@@ -149,10 +149,10 @@ export class SqlView {
   }
 
   mark() {
-    this.editor.mark([...this.errorMarks, ...this.verdictMarks]);
+    this.editor.mark([...this.errorMarks, ...this.validationMarks]);
   }
 
-  /** The options of a statement. @param {string} sql */
+  /** Return the request body for running a statement. @param {string} sql */
   optionsOf(sql) {
     const stale = this.consistency.value === 'stale' && Number(this.staleness.value) > 0;
     return {
@@ -166,9 +166,9 @@ export class SqlView {
   }
 
   async run() {
-    const { sql, start } = this.editor.chosen;
+    const { sql, start } = this.editor.selection;
     if (this.running || !sql.trim()) return;
-    const running = { id: randomId(), controller: new AbortController(), cancelled: false };
+    const running = { id: randomId(), controller: new AbortController(), canceled: false };
     this.show('result');
     this.errorMarks = [];
     this.mark();
@@ -177,11 +177,11 @@ export class SqlView {
     this.results.start();
     const timer = setInterval(() => this.results.tick(), 100);
     try {
-      const asked = { id: running.id, ...this.optionsOf(sql) };
-      const response = await send('POST', 'query', asked, running.controller.signal);
+      const body = { id: running.id, ...this.optionsOf(sql) };
+      const response = await send('POST', 'query', body, running.controller.signal);
       this.results.finish(await this.read(response, running.id));
     } catch (error) {
-      this.failed(error, sql, start, running.cancelled);
+      this.failed(error, sql, start, running.canceled);
     } finally {
       clearInterval(timer);
       this.setRunning(null);
@@ -190,17 +190,17 @@ export class SqlView {
   }
 
   /**
-   * Show the lines of the response as they come.
-   * @param {Response} response @param {string} id of the query
-   * @returns {Promise<string>} why the page stopped reading, if it did
+   * Display the lines of the response as they arrive.
+   * @param {Response} response @param {string} id the query's ID
+   * @returns {Promise<string>} the reason for stopping early, or an empty string
    */
   async read(response, id) {
     let yieldedAt = performance.now();
-    for await (const [line, letters] of lines(response)) {
+    for await (const [line, chars] of lines(response)) {
       const outcome = line.end ?? line.error;
       if (outcome !== undefined) this.transaction.setId(outcome.transaction);
-      if (line.error) throw new Refused(200, line.error);
-      this.results.take(line, letters);
+      if (line.error) throw new ApiError(200, line.error);
+      this.results.handleLine(line, chars);
       if (this.results.full && !line.end) {
         request('DELETE', `query/${id}`).catch(() => {});
         return this.results.fullMessage;
@@ -216,85 +216,85 @@ export class SqlView {
   /** @param {SqlView['running']} running */
   setRunning(running) {
     this.running = running;
-    this.go.hidden = running !== null;
-    this.stop.hidden = running === null;
-    this.stop.disabled = false;
+    this.runButton.hidden = running !== null;
+    this.cancelButton.hidden = running === null;
+    this.cancelButton.disabled = false;
     this.element.classList.toggle('running', running !== null);
   }
 
-  /** Cancel the query on the node; if that fails, drop the request. */
+  /** Cancel the query on the node. If that fails, abort the HTTP request. */
   async cancel() {
     const { running } = this;
-    if (running === null || running.cancelled) return;
-    running.cancelled = true;
-    this.stop.disabled = true;
-    this.results.cancelling = true;
+    if (running === null || running.canceled) return;
+    running.canceled = true;
+    this.cancelButton.disabled = true;
+    this.results.canceling = true;
     this.results.tick();
     setTimeout(() => running.controller.abort(), CANCEL_MS);
-    // This may overtake the statement, which the node does not know yet then.
-    while (this.running === running && !await this.stopped(running)) {
-      await sleep(CANCEL_AGAIN_MS);
+    // The cancellation can reach the node before the query does, so retry until the node finds the query.
+    while (this.running === running && !await this.requestCancel(running)) {
+      await sleep(CANCEL_RETRY_MS);
     }
   }
 
-  /** Send a cancel; return false if it should be repeated. @param {NonNullable<SqlView['running']>} running */
-  async stopped(running) {
+  /** Request cancellation, and return false if it should be retried. @param {NonNullable<SqlView['running']>} running */
+  async requestCancel(running) {
     try {
       await request('DELETE', `query/${running.id}`, undefined, running.controller.signal);
     } catch (error) {
-      if (error instanceof ConnectionLost || (error instanceof Refused && error.kind === 'not_found')) return false;
+      if (error instanceof ConnectionLost || (error instanceof ApiError && error.kind === 'not_found')) return false;
       running.controller.abort();
     }
     return true;
   }
 
-  /** @param {unknown} error @param {string} sql @param {number} before @param {boolean} cancelled */
-  failed(error, sql, before, cancelled) {
-    const { trouble } = this.results;
-    const refused = error instanceof Refused ? error : null;
-    const unanswered = error instanceof ConnectionLost || error instanceof DOMException;
-    const kind = KINDS[refused?.kind ?? (unanswered ? 'gone' : '')] ?? 'error';
+  /** @param {unknown} error @param {string} sql @param {number} before @param {boolean} canceled */
+  failed(error, sql, before, canceled) {
+    const { errorBox } = this.results;
+    const apiError = error instanceof ApiError ? error : null;
+    const noResponse = error instanceof ConnectionLost || error instanceof DOMException;
+    const kind = KINDS[apiError?.kind ?? (noResponse ? 'gone' : '')] ?? 'error';
     if (kind === KINDS.transaction_lost) this.transaction.setId(null);
-    fill(trouble, h('p', {}, h('span', { class: 'kind' }, kind), ' ',
-      error instanceof DOMException ? 'the node did not say in time that it stopped' : message(error), ' ',
-      refused === null || refused.start === null ? null : this.placeOf(refused, sql, before)),
-    refused?.hint ? h('p', { class: 'hint' }, refused.hint) : null,
-    error instanceof ConnectionLost ? h('p', { class: 'hint' }, 'If it was a write, look at the data before you run it again.') : null);
-    this.results.finish(cancelled ? 'Cancelled.' : ' ');
+    fill(errorBox, h('p', {}, h('span', { class: 'kind' }, kind), ' ',
+      error instanceof DOMException ? 'the node did not confirm the cancellation in time' : message(error), ' ',
+      apiError === null || apiError.start === null ? null : this.errorLocation(apiError, sql, before)),
+    apiError?.hint ? h('p', { class: 'hint' }, apiError.hint) : null,
+    error instanceof ConnectionLost ? h('p', { class: 'hint' }, 'If this was a write, it may have been applied. Check the data before retrying.') : null);
+    this.results.finish(canceled ? 'Canceled.' : ' ');
   }
 
-  /** Mark the error's position, and return a button that goes there. @param {Refused} refused @param {string} sql @param {number} before */
-  placeOf(refused, sql, before) {
-    const place = refused.start ?? 0;
-    const start = before + utf16Offset(sql, place);
-    const end = before + utf16Offset(sql, refused.end ?? place + 1);
+  /** Mark the error in the editor, and return a button that jumps to it. @param {ApiError} apiError @param {string} sql @param {number} before */
+  errorLocation(apiError, sql, before) {
+    const position = apiError.start ?? 0;
+    const start = before + utf16Offset(sql, position);
+    const end = before + utf16Offset(sql, apiError.end ?? position + 1);
     this.errorMarks = [{ start, end: Math.max(end, start + 1), kind: 'error' }];
     this.mark();
     const lines = this.editor.text.slice(0, start).split('\n');
-    return h('button', { class: 'small', id: 'error-place', onclick: () => this.editor.goTo(start) },
+    return h('button', { class: 'small', id: 'error-location', onclick: () => this.editor.goTo(start) },
       `line ${lines.length}, column ${[...lines.at(-1)].length + 1}`);
   }
 
   async explain() {
     this.show('plan');
-    const { sql } = this.editor.chosen;
-    if (!sql.trim()) return fill(this.plan, h('p', { class: 'empty' }, 'Write a query; its plan is drawn here.'));
+    const { sql } = this.editor.selection;
+    if (!sql.trim()) return fill(this.plan, h('p', { class: 'empty' }, 'Enter a query to see its plan.'));
     try {
       const { nodes } = await request('POST', 'plan', this.optionsOf(sql));
       fill(this.plan, tree(nodes));
     } catch (error) {
-      fill(this.plan, h('p', { class: 'result-trouble' }, message(error)));
+      fill(this.plan, h('p', { class: 'result-error' }, message(error)));
     }
   }
 
-  /** Export runs the statement again: one that writes is not run twice by a button. @param {'csv' | 'json'} format */
+  /** Export a query's result. Writes are rejected, because exporting runs the statement again. @param {'csv' | 'json'} format */
   async export(format) {
-    const { sql } = this.editor.chosen;
+    const { sql } = this.editor.selection;
     if (!sql.trim()) return;
     try {
       const { statements } = await request('POST', 'check', { sql });
-      if (statements.length !== 1) return notice('An export is of one statement: select it.', 'bad');
-      if (statements[0].kind !== 'read') return notice('An export runs the statement again, and this one is no query.', 'bad');
+      if (statements.length !== 1) return notice('Select a single statement to export.', 'bad');
+      if (statements[0].kind !== 'read') return notice('Only queries can be exported, because exporting runs the statement again.', 'bad');
       await exportResult(format, this.optionsOf(sql), this.exporting);
     } catch (error) {
       notice(message(error), 'bad');
@@ -302,12 +302,12 @@ export class SqlView {
   }
 }
 
-/** A name for a query that no other page has. */
+/** Return a random query ID, which is unique across tabs. */
 function randomId() {
   return [...crypto.getRandomValues(new Uint8Array(12))].map((byte) => byte.toString(16).padStart(2, '0')).join('');
 }
 
-// The page's open transaction, with buttons to end it.
+// The transaction indicator, with Begin, Commit and Roll back buttons.
 
 class Transaction {
   /** @param {(open: boolean) => void} onChange */
@@ -327,8 +327,8 @@ class Transaction {
 
   tick() {
     if (this.id === null) return;
-    const old = Math.floor((Date.now() - this.since) / 1000);
-    setText(this.age, `${Math.floor(old / 60)}:${String(old % 60).padStart(2, '0')}`);
+    const seconds = Math.floor((Date.now() - this.since) / 1000);
+    setText(this.age, `${Math.floor(seconds / 60)}:${String(seconds % 60).padStart(2, '0')}`);
   }
 
   draw() {
@@ -338,12 +338,12 @@ class Transaction {
     fill(this.element, this.state, this.age,
       open ? [h('button', { class: 'small', onclick: () => this.end('commit') }, 'Commit'),
         h('button', { class: 'small', onclick: () => this.end('rollback') }, 'Roll back')]
-        : h('button', { class: 'small', title: 'What runs from here on is one transaction, until it is committed', onclick: () => this.begin() }, 'Begin'));
+        : h('button', { class: 'small', title: 'Run the following statements in one transaction', onclick: () => this.begin() }, 'Begin'));
     setText(this.age, '');
     this.tick();
   }
 
-  /** Take the name of the open transaction after a statement. @param {string | null} id */
+  /** Set the ID of the open transaction, or null if there is none. @param {string | null} id */
   setId(id) {
     if (id === this.id) return;
     if (id !== null) this.since = Date.now();
@@ -352,7 +352,7 @@ class Transaction {
     this.onChange(id !== null);
   }
 
-  /** Roll back when the page is closed, so that other writers need not wait. */
+  /** Roll back when the page unloads, so that the transaction doesn't block other writers. */
   abandon() {
     if (this.id === null) return;
     sendBeacon(`transactions/${this.id}/rollback`);
@@ -365,84 +365,84 @@ class Transaction {
     try {
       this.setId((await request('POST', 'transactions')).transaction);
     } catch (error) {
-      notice(`No transaction was begun: ${message(error)}`, 'bad');
+      notice(`Cannot begin a transaction: ${message(error)}`, 'bad');
     } finally {
       this.beginning = false;
     }
   }
 
-  /** @param {'commit' | 'rollback'} how */
-  async end(how) {
+  /** @param {'commit' | 'rollback'} action */
+  async end(action) {
     try {
-      await request('POST', `transactions/${this.id}/${how}`);
-      notice(how === 'commit' ? 'Committed.' : 'Rolled back: nothing of the transaction happened.');
+      await request('POST', `transactions/${this.id}/${action}`);
+      notice(action === 'commit' ? 'Committed.' : 'Rolled back.');
       this.setId(null);
     } catch (error) {
-      notice(`${how === 'commit' ? 'Not committed' : 'Not rolled back'}: ${message(error)}`, 'bad');
-      // A constraint keeps it open; anything else is its end.
-      if (error instanceof Refused && error.kind !== 'constraint') this.setId(null);
+      notice(`${action === 'commit' ? 'Commit' : 'Rollback'} failed: ${message(error)}`, 'bad');
+      // A constraint violation leaves the transaction open. Any other error response closes it.
+      if (error instanceof ApiError && error.kind !== 'constraint') this.setId(null);
     }
   }
 }
 
-// Checks: whether a statement gives the same rows on all nodes, and what to write instead.
+// Validation while typing, which shows whether each statement can be replicated and suggests alternatives.
 
-const PAUSE_MS = 350;
-/** A node that is busy or away is asked again. */
-const AGAIN_MS = 2000;
-/** A longer text is only checked when it runs. */
-const CHECKED_MAX = 50_000;
-const SHOWN_MAX = 6;
+const DEBOUNCE_MS = 350;
+/** Delay before retrying if the node is busy or unreachable. */
+const RETRY_MS = 2000;
+/** Maximum length of SQL to validate while typing. */
+const MAX_VALIDATED_LENGTH = 50_000;
+const MAX_MESSAGES = 6;
 
-/** @typedef {{start: number, end: number, text: string, why: string, instead: string | null}} Word */
-/** @typedef {{start: number, end: number, kind: string, verdict: 'pure' | 'pinned' | 'refused', words: Word[]}} Checked */
+/** @typedef {{start: number, end: number, text: string, reason: string, hint: string | null}} Span */
+/** @typedef {{start: number, end: number, kind: string, status: 'pure' | 'pinned' | 'refused', spans: Span[]}} Validated */
 
-class Verdict {
+class Validator {
   /** @param {Editor} editor @param {(marks: Mark[]) => void} onMarks */
   constructor(editor, onMarks) {
     this.editor = editor;
     this.onMarks = onMarks;
     this.timer = 0;
-    this.element = h('div', { class: 'verdict', role: 'status', 'aria-live': 'polite' });
+    this.element = h('div', { class: 'validation', role: 'status', 'aria-live': 'polite' });
   }
 
-  /** The text has changed: check it when the typing pauses. */
-  soon(ms = PAUSE_MS) {
+  /** Validate the text once the user pauses typing. */
+  schedule(ms = DEBOUNCE_MS) {
     clearTimeout(this.timer);
     this.timer = setTimeout(() => this.check(), ms);
   }
 
   async check() {
     const sql = this.editor.text;
-    if (!sql.trim() || sql.length > CHECKED_MAX) return this.show(sql, []);
+    if (!sql.trim() || sql.length > MAX_VALIDATED_LENGTH) return this.show(sql, []);
     try {
       const { statements } = await request('POST', 'check', { sql });
       if (sql === this.editor.text) this.show(sql, statements);
     } catch (error) {
       if (sql !== this.editor.text) return;
       this.show(sql, []);
-      if (error instanceof ConnectionLost || (error instanceof Refused && error.status >= 429)) this.soon(AGAIN_MS);
+      if (error instanceof ConnectionLost || (error instanceof ApiError && error.status >= 429)) this.schedule(RETRY_MS);
     }
   }
 
-  /** @param {string} sql @param {Checked[]} statements */
+  /** @param {string} sql @param {Validated[]} statements */
   show(sql, statements) {
-    const found = statements.flatMap(({ verdict, words }) => words.map((word) => ({ verdict, word })));
-    this.onMarks(found.map(({ verdict, word }) => ({
-      start: utf16Offset(sql, word.start), end: utf16Offset(sql, word.end),
-      kind: verdict === 'refused' ? 'refused' : 'pinned',
+    const flagged = statements.flatMap(({ status, spans }) => spans.map((span) => ({ status, span })));
+    this.onMarks(flagged.map(({ status, span }) => ({
+      start: utf16Offset(sql, span.start), end: utf16Offset(sql, span.end),
+      kind: status === 'refused' ? 'refused' : 'pinned',
     })));
     fill(this.element,
-      found.slice(0, SHOWN_MAX).map(({ verdict, word: { text, why, instead } }) => h('p', {},
-        h('b', { class: verdict }, verdict), h('code', {}, text.slice(0, 80)),
-        ` ${why}.${instead ? ` Instead, ${instead}.` : ''}`)),
-      found.length > SHOWN_MAX ? h('p', {}, `and ${found.length - SHOWN_MAX} more`) : null,
-      statements.length > 0 && found.length === 0
-        ? h('p', {}, h('b', { class: 'pure' }, 'pure'), 'the same rows on every node') : null);
+      flagged.slice(0, MAX_MESSAGES).map(({ status, span: { text, reason, hint } }) => h('p', {},
+        h('b', { class: status }, status), h('code', {}, text.slice(0, 80)),
+        ` ${reason}.${hint ? ` Instead, ${hint}.` : ''}`)),
+      flagged.length > MAX_MESSAGES ? h('p', {}, `and ${flagged.length - MAX_MESSAGES} more`) : null,
+      statements.length > 0 && flagged.length === 0
+        ? h('p', {}, h('b', { class: 'pure' }, 'pure'), 'the result is the same on every node') : null);
   }
 }
 
-// A field for each parameter of the statement. Values are kept by name.
+// Input fields for the statement's parameters. Values are remembered by parameter name.
 
 /** @type {[string, string][]} */
 const VALUE_KINDS = [['auto', 'number or text'], ['text', 'text'], ['blob', 'blob, hex'], ['null', 'NULL']];
@@ -453,11 +453,11 @@ class Parameters {
     /** @type {string[]} */
     this.names = [];
     /** @type {Map<string, {kind: string, text: string}>} */
-    this.given = new Map();
+    this.inputs = new Map();
     this.element = h('div', { class: 'parameters', role: 'group', 'aria-label': 'Parameters', hidden: true });
   }
 
-  /** Show a field for each parameter of a text. @param {string} sql */
+  /** Show a field for each parameter in the SQL. @param {string} sql */
   follow(sql) {
     const { named, names } = parameters(sql);
     this.element.hidden = names.length === 0;
@@ -469,40 +469,40 @@ class Parameters {
 
   /** @param {string} name */
   field(name) {
-    const given = this.given.get(name) ?? { kind: 'auto', text: '' };
-    this.given.set(name, given);
-    const shown = this.named ? `:${name}` : name;
+    const inputs = this.inputs.get(name) ?? { kind: 'auto', text: '' };
+    this.inputs.set(name, inputs);
+    const label = this.named ? `:${name}` : name;
     const input = h('input', {
-      value: given.text, 'aria-label': `Value of ${shown}`, spellcheck: 'false', autocomplete: 'off',
-      disabled: given.kind === 'null',
-      oninput: () => { given.text = input.value; },
+      value: inputs.text, 'aria-label': `Value of ${label}`, spellcheck: 'false', autocomplete: 'off',
+      disabled: inputs.kind === 'null',
+      oninput: () => { inputs.text = input.value; },
     });
     const kind = h('select', {
-      'aria-label': `Type of ${shown}`,
+      'aria-label': `Type of ${label}`,
       onchange: () => {
-        given.kind = kind.value;
-        input.disabled = given.kind === 'null';
+        inputs.kind = kind.value;
+        input.disabled = inputs.kind === 'null';
       },
-    }, VALUE_KINDS.map(([value, text]) => h('option', { value, selected: value === given.kind }, text)));
-    return h('div', { class: 'parameter' }, h('code', {}, shown), input, kind);
+    }, VALUE_KINDS.map(([value, text]) => h('option', { value, selected: value === inputs.kind }, text)));
+    return h('div', { class: 'parameter' }, h('code', {}, label), input, kind);
   }
 
-  /** The values in the node's JSON. @param {string} sql @returns {unknown[] | Record<string, unknown> | null} */
+  /** Return the parameter values in the API's JSON format. @param {string} sql @returns {unknown[] | Record<string, unknown> | null} */
   values(sql) {
     const { named, names } = parameters(sql);
     if (names.length === 0) return null;
-    const values = names.map((name) => valueOf(this.given.get(name) ?? { kind: 'auto', text: '' }));
+    const values = names.map((name) => valueOf(this.inputs.get(name) ?? { kind: 'auto', text: '' }));
     return named ? Object.fromEntries(names.map((name, at) => [name, values[at]])) : values;
   }
 }
 
-/** @param {{kind: string, text: string}} given */
+/** @param {{kind: string, text: string}} inputs */
 function valueOf({ kind, text }) {
   if (kind === 'null') return null;
   if (kind === 'text') return text;
   if (kind === 'blob') {
     const hex = text.replace(/^x'|'$|\s/gi, '');
-    if (hex.length % 2 || /[^0-9a-f]/i.test(hex)) throw new Error(`"${text.slice(0, 40)}" is not hex: two digits a byte`);
+    if (hex.length % 2 || /[^0-9a-f]/i.test(hex)) throw new Error(`invalid hex: "${text.slice(0, 40)}"; use two digits per byte`);
     return { blob: btoa((hex.match(/../g) ?? []).map((pair) => String.fromCharCode(parseInt(pair, 16))).join('')) };
   }
   if (/^[+-]?\d+$/.test(text)) return { int: text.replace('+', '') };
@@ -510,7 +510,7 @@ function valueOf({ kind, text }) {
   return text;
 }
 
-// A query's plan as a tree; steps that read a whole table are marked.
+// The query plan, drawn as a tree with full scans highlighted.
 
 /** @typedef {{id: number, parent: number, detail: string}} Step */
 
@@ -525,29 +525,29 @@ function tree(steps) {
 
 /** @param {Step} step @param {Step[]} steps @returns {HTMLElement} */
 function branch(step, steps) {
-  const below = steps.filter(({ parent, id }) => parent === step.id && id !== step.id);
+  const children = steps.filter(({ parent, id }) => parent === step.id && id !== step.id);
   const [verb, ...rest] = step.detail.split(' ');
-  const [kind, why] = remarkOn(step.detail);
+  const [kind, reason] = annotate(step.detail);
   return h('li', {},
-    h('span', { class: `step ${kind}` }, h('b', {}, verb), ` ${rest.join(' ')}`, why ? h('small', {}, why) : null),
-    below.length ? h('ul', {}, below.map((each) => branch(each, steps))) : null);
+    h('span', { class: `step ${kind}` }, h('b', {}, verb), ` ${rest.join(' ')}`, reason ? h('small', {}, reason) : null),
+    children.length ? h('ul', {}, children.map((item) => branch(item, steps))) : null);
 }
 
 /** @param {string} detail @returns {[string, string]} */
-function remarkOn(detail) {
+function annotate(detail) {
   if (/^SCAN (?!CONSTANT)/.test(detail)) {
-    return detail.includes('USING') ? ['scan', 'all of an index'] : ['scan', 'every row'];
+    return detail.includes('USING') ? ['scan', 'full index scan'] : ['scan', 'full table scan'];
   }
-  if (detail.startsWith('SEARCH')) return ['search', detail.includes('AUTOMATIC') ? 'an index made for this query' : ''];
-  if (detail.includes('TEMP B-TREE')) return ['sort', 'sorted on the side'];
+  if (detail.startsWith('SEARCH')) return ['search', detail.includes('AUTOMATIC') ? 'temporary index' : ''];
+  if (detail.includes('TEMP B-TREE')) return ['sort', 'separate sort step'];
   return ['', ''];
 }
 
-// Earlier statements, kept in this browser for each user.
+// The statement history, stored in the browser for each user.
 
-const KEPT_MAX = 200;
-/** Longer texts are not kept: they are imports, not queries. */
-const LENGTH_MAX = 20_000;
+const MAX_HISTORY_ENTRIES = 200;
+/** Maximum length of a history entry. Longer SQL is usually a data import. */
+const MAX_ENTRY_LENGTH = 20_000;
 
 class History {
   /** @param {string | null} user @param {(sql: string) => void} open */
@@ -555,48 +555,48 @@ class History {
     this.key = `history.${user ?? ''}`;
     this.open = open;
     /** @type {string[]} */
-    this.entries = recall(this.key, []);
-    this.place = -1;
+    this.entries = loadSetting(this.key, []);
+    this.position = -1;
     this.draft = '';
     this.element = h('div', { class: 'history' });
   }
 
   /** @param {string} sql */
   add(sql) {
-    this.place = -1;
-    if (sql.length > LENGTH_MAX) return;
-    this.entries = [sql, ...recall(this.key, this.entries).filter((each) => each !== sql)].slice(0, KEPT_MAX);
-    keep(this.key, this.entries);
+    this.position = -1;
+    if (sql.length > MAX_ENTRY_LENGTH) return;
+    this.entries = [sql, ...loadSetting(this.key, this.entries).filter((item) => item !== sql)].slice(0, MAX_HISTORY_ENTRIES);
+    saveSetting(this.key, this.entries);
   }
 
   /**
-   * Go to an earlier (1) or later (-1) one.
+   * Move to an earlier (1) or later (-1) entry, and return its text.
    * @param {number} by
-   * @param {string} now the editor's text, which is kept meanwhile
+   * @param {string} now the editor's current text, which is saved as a draft
    * @returns {string | null}
    */
   step(by, now) {
-    const place = this.place + by;
-    if (place < -1 || place >= this.entries.length) return null;
-    if (this.place === -1) this.draft = now;
-    this.place = place;
-    return place === -1 ? this.draft : this.entries[place];
+    const position = this.position + by;
+    if (position < -1 || position >= this.entries.length) return null;
+    if (this.position === -1) this.draft = now;
+    this.position = position;
+    return position === -1 ? this.draft : this.entries[position];
   }
 
-  forget() {
+  clear() {
     this.entries = [];
-    keep(this.key, []);
+    saveSetting(this.key, []);
     this.draw();
   }
 
   draw() {
     if (this.entries.length === 0) {
-      fill(this.element, h('p', { class: 'empty' }, 'What you run is kept here, in this browser.'));
+      fill(this.element, h('p', { class: 'empty' }, 'Statements that you run appear here. They are stored only in this browser.'));
       return;
     }
     fill(this.element,
       h('ol', {}, this.entries.map((sql) => h('li', {},
-        h('button', { class: 'entry', onclick: () => this.open(sql) }, h('code', {}, coloured(sql.slice(0, 400))))))),
-      h('button', { class: 'small', onclick: () => this.forget() }, 'Forget all of it'));
+        h('button', { class: 'entry', onclick: () => this.open(sql) }, h('code', {}, highlight(sql.slice(0, 400))))))),
+      h('button', { class: 'small', onclick: () => this.clear() }, 'Clear history'));
   }
 }

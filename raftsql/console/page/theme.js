@@ -1,10 +1,10 @@
 // @ts-check
-// Runs before anything is drawn, so that the other theme never flashes up. So it is no module.
+// Applies the saved theme. This is a classic script, not a module, so that it runs before the first paint.
 'use strict';
 
 try {
-  const chosen = JSON.parse(localStorage.getItem('raftsql.theme') ?? 'null');
-  if (chosen === 'light' || chosen === 'dark') document.documentElement.dataset.theme = chosen;
+  const saved = JSON.parse(localStorage.getItem('raftsql.theme') ?? 'null');
+  if (saved === 'light' || saved === 'dark') document.documentElement.dataset.theme = saved;
 } catch {
-  // No storage in this browser: the choice lasts as long as the page.
+  // Storage is unavailable, so use the system theme.
 }

@@ -1,7 +1,8 @@
-"""The commands that begin with a dot. Each is a function, and its docstring is its help.
+"""The registry and dispatcher for dot-commands.
 
-A command's usage line is shown by `.help`, compared with the documentation by a test, and used by
-completion, which knows what a TABLE or a FILE is.
+Each command is a function with a `@command` decorator, and its docstring is its help text. The
+decorator takes a usage line such as `.import FILE TABLE`. `.help` displays the usage line, the
+dispatcher checks the arguments against it, and completion uses its placeholders to suggest values.
 """
 
 from __future__ import annotations
@@ -18,24 +19,24 @@ from raftsql_shell.output import CommandError, did_you_mean
 if TYPE_CHECKING:
     from raftsql_shell.shell import Shell
 
-Run: TypeAlias = "Callable[..., None]"
-"""Called with the shell and the arguments that the usage names."""
+Handler: TypeAlias = "Callable[..., None]"
+"""A command's function, which takes the shell followed by the arguments in the usage line."""
 
 MODULES: Final = ("sql", "session", "cluster")
 
 SQLITE3_COMMANDS: Final = {
-    ".clone": "write .backup FILE",
-    ".databases": "a cluster has one database, and .connect tells which",
-    ".eqp": "write .explain before the statement",
-    ".load": "no extension can be the same on every node",
-    ".open": "write .connect URL for another cluster, or .restore FILE to take over a file",
-    ".print": "write SELECT 'text'",
-    ".save": "write .backup FILE",
-    ".separator": "write .mode csv, or .mode tsv",
-    ".shell": "leave the prompt for that, or write .output |PROGRAM",
-    ".system": "leave the prompt for that, or write .output |PROGRAM",
+    ".clone": "use .backup FILE",
+    ".databases": "a cluster has one database; .connect shows the current cluster",
+    ".eqp": "put .explain before the statement",
+    ".load": "raftsql does not support loadable extensions",
+    ".open": "use .connect URL to switch clusters, or .restore FILE to load a SQLite file",
+    ".print": "use SELECT 'text'",
+    ".save": "use .backup FILE",
+    ".separator": "use .mode csv or .mode tsv",
+    ".shell": "exit the shell to run a program, or pipe results with .output |PROGRAM",
+    ".system": "exit the shell to run a program, or pipe results with .output |PROGRAM",
 }
-"""Commands of sqlite3's shell, with their equivalents here."""
+"""Hints for commands of the sqlite3 shell that raftsql does not have."""
 
 ALIASES: Final = (
     (r"(?:help|\?|\\[?h])", ".help"),
@@ -56,13 +57,13 @@ _PATTERNS: Final = [
 
 
 def command_for_alias(text: str) -> str:
-    """Return the equivalent of a command of psql or mysql, or an empty text.
+    """Translate a psql or mysql command to a dot-command. Return "" for any other input.
 
-    SQLite knows none of these words. Only the prompt accepts them.
+    None of the aliases is valid SQL in SQLite. They work only at the interactive prompt.
     """
     for pattern, command in _PATTERNS:
-        if found := pattern.match(text):
-            return command.format(*(each.rstrip(";") for each in found.groups()))
+        if match := pattern.match(text):
+            return command.format(*(group.rstrip(";") for group in match.groups()))
     return ""
 
 
@@ -70,9 +71,9 @@ def command_for_alias(text: str) -> str:
 class Command:
     name: str
     usage: str
-    run: Run
+    run: Handler
     raw: bool
-    """Its argument is the rest of the line, with quotes and spaces."""
+    """Whether the command takes the rest of the line, unparsed, as a single argument."""
 
     @property
     def help(self) -> str:
@@ -88,10 +89,10 @@ class Command:
 _registered: dict[str, Command] = {}
 
 
-def command(usage: str, *, raw: bool = False) -> Callable[[Run], Run]:
+def command(usage: str, *, raw: bool = False) -> Callable[[Handler], Handler]:
     """Register a function as a command. The first word of the usage is its name."""
 
-    def register(run: Run) -> Run:
+    def register(run: Handler) -> Handler:
         name = usage.partition(" ")[0]
         assert run.__doc__, f"{name} has no help"
         _registered[name] = Command(name, usage, run, raw)
@@ -108,48 +109,52 @@ def registry() -> dict[str, Command]:
 
 
 def find(name: str) -> Command:
-    """Return the command of this name, or the only one that begins with it."""
+    """Return the command that `name` identifies, either in full or as a unique prefix."""
     known = registry()
     if name in known:
         return known[name]
     if name in SQLITE3_COMMANDS:
-        raise CommandError(f"there is no command {name}; {SQLITE3_COMMANDS[name]}")
-    matching = [each for each in known if each.startswith(name)] if len(name) > 1 else []
+        raise CommandError(f"unknown command: {name}; {SQLITE3_COMMANDS[name]}")
+    matching = [other for other in known if other.startswith(name)] if len(name) > 1 else []
     if len(matching) == 1:
         return known[matching[0]]
     if 1 < len(matching) < 5:
-        raise CommandError(f"{name} may be {', '.join(matching[:-1])} or {matching[-1]}")
+        raise CommandError(
+            f"ambiguous command: {name} matches {', '.join(matching[:-1])} and {matching[-1]}"
+        )
     hint = did_you_mean(name, known, "try .help", cutoff=0.65)
     if matching:
         hint = f"did you mean {matching[0]}?"
-    raise CommandError(f"there is no command {name}; {hint}")
+    raise CommandError(f"unknown command: {name}; {hint}")
 
 
 def run(shell: Shell, line: str) -> None:
     name, _, rest = line.partition(" ")
-    found = find(name.rstrip(";"))
-    rest, expected = rest.strip(), found.usage.split()[1:]
-    if found.raw:
+    selected = find(name.rstrip(";"))
+    rest, expected = rest.strip(), selected.usage.split()[1:]
+    if selected.raw:
         rest = rest.removesuffix(";").rstrip()
-    arguments = ([rest] if rest else []) if found.raw else words(rest)
-    if len(arguments) > len(expected) and "..." not in found.usage:
-        raise CommandError(f"too many arguments; usage: {found.usage}")
-    if len(arguments) < sum(each[0] != "[" and "]" not in each for each in expected):
-        raise CommandError(f"an argument is missing; usage: {found.usage}")
-    for given, each in zip(arguments, expected, strict=False):
-        if each.startswith("[--") and given != each[1:-1]:
-            raise CommandError(f"usage: {found.usage}")
-    found.run(shell, *arguments)
+    arguments = ([rest] if rest else []) if selected.raw else words(rest)
+    if len(arguments) > len(expected) and "..." not in selected.usage:
+        raise CommandError(f"too many arguments; usage: {selected.usage}")
+    if len(arguments) < sum(
+        placeholder[0] != "[" and "]" not in placeholder for placeholder in expected
+    ):
+        raise CommandError(f"missing argument; usage: {selected.usage}")
+    for argument, placeholder in zip(arguments, expected, strict=False):
+        if placeholder.startswith("[--") and argument != placeholder[1:-1]:
+            raise CommandError(f"usage: {selected.usage}")
+    selected.run(shell, *arguments)
 
 
 def words(text: str) -> list[str]:
-    """Split arguments; quotes keep words together."""
+    """Split a command's arguments at whitespace, honoring quotes as a POSIX shell does."""
     import shlex  # Imported here because `raftsql -c` does not need it.
 
     try:
         return shlex.split(text.removesuffix(";"))
     except ValueError:
-        raise CommandError("a quote is never closed") from None
+        raise CommandError("unterminated quote in the arguments") from None
 
 
 def on_or_off(text: str) -> bool:
@@ -157,4 +162,4 @@ def on_or_off(text: str) -> bool:
         return True
     if text.lower() in ("off", "no", "false", "0"):
         return False
-    raise CommandError(f"{text!r}: expected on or off")
+    raise CommandError(f"invalid value: {text!r}; expected on or off")

@@ -16,24 +16,25 @@ if TYPE_CHECKING:
     from raftsql_shell.shell import Shell
 
 STATUS_COLUMNS: Final = ("node", "address", "role", "term", "applied", "lag", "latency ms")
-MEMBER_COLUMNS: Final = ("node", "address", "role", "match", "heard ms ago")
+MEMBER_COLUMNS: Final = ("node", "address", "role", "match", "last contact ms")
 
 
 @command(".status [--watch] [SECONDS]")
 def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
-    """Show all nodes: role, term and progress.
+    """Show the role, term and progress of every node.
 
-    `applied` is the last log entry in a node's database, `lag` the number of committed entries
-    after it, `latency` the time to connect and get the status. Below the table is the transaction
-    that has the writer, if there is one. --watch shows it again every SECONDS (default: 1), until
-    Ctrl-C.
+    `applied` is the index of the last log entry that the node has applied. `lag` is the number of
+    committed entries that it has not applied yet. `latency` is the time it took to connect and get
+    the status. If a transaction holds the write lock, it is shown below the table.
+
+    --watch refreshes the table every SECONDS (default: 1) until you press Ctrl-C.
     """
 
     def draw(statuses: list[NodeStatus]) -> None:
         shell.table(STATUS_COLUMNS, status_rows(statuses), blank=True)
-        for each in statuses:
-            if held := each.state.get("writer_held_by"):
-                shell.note(f"the writer is held by {describe_holder(held)}")
+        for node in statuses:
+            if holder := node.state.get("write_lock_holder"):
+                shell.note(f"the write lock is held by {describe_holder(holder)}")
 
     admin = shell.session.admin
     if watch:
@@ -43,41 +44,43 @@ def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
 
 
 def status_rows(statuses: list[NodeStatus]) -> list[Row]:
-    """Return a row for each node. The lag counts from the highest known commit index."""
-    committed = max((each.state.get("commit_index") or 0 for each in statuses), default=0)
-    numbers = {
+    """Return a table row for each node. Lag is relative to the highest known commit index."""
+    committed = max((status.state.get("commit_index") or 0 for status in statuses), default=0)
+    node_ids = {
         member["address"]: member["node_id"]
-        for each in statuses
-        for member in each.state.get("members", ())
+        for status in statuses
+        for member in status.state.get("members", ())
     }
     rows: list[Row] = []
-    for each in statuses:
-        state = each.state
+    for status in statuses:
+        state = status.state
         if not state:
-            number = numbers.get(each.address)
-            rows.append((number, each.address, f"({each.problem})", None, None, None, None))
+            node_id = node_ids.get(status.address)
+            rows.append((node_id, status.address, f"({status.problem})", None, None, None, None))
             continue
         applied = state.get("applied_index") or 0
-        lag, latency_ms = max(0, committed - applied), round(each.latency_s * 1000, 1)
+        lag, latency_ms = max(0, committed - applied), round(status.latency_s * 1000, 1)
         node, role, term = state.get("node_id"), state.get("role"), state.get("term")
-        rows.append((node, each.address, role, term, applied, lag, latency_ms))
+        rows.append((node, status.address, role, term, applied, lag, latency_ms))
     return sorted(rows, key=lambda row: (row[0] is None, row[0] or 0, row[1]))
 
 
-def _show_members(shell: Shell, reply: dict[str, Any]) -> None:
+def _show_members(shell: Shell, response: dict[str, Any]) -> None:
     rows = []
-    for each in reply["members"]:
-        role, heard = member_role(each), each.get("heard_ms_ago")
-        rows.append((each["node_id"], each["address"], role, each.get("match"), heard))
+    for member in response["members"]:
+        role, last_contact = member_role(member), member.get("last_contact_ms")
+        rows.append(
+            (member["node_id"], member["address"], role, member.get("match_index"), last_contact)
+        )
     shell.table(MEMBER_COLUMNS, rows)
 
 
 @command(".members")
 def members(shell: Shell) -> None:
-    """List the members of the cluster with their roles.
+    """List the members of the cluster and their roles.
 
-    `match` is the last log entry that the leader knows a member to have, `heard` the time since
-    the leader last heard from it.
+    `match` is the highest log index that the leader knows to be replicated on the member.
+    `last contact` is the time since the leader last received a message from the member.
     """
     _show_members(shell, shell.session.admin.leader())
 
@@ -85,98 +88,114 @@ def members(shell: Shell) -> None:
 @command(".leader")
 def leader(shell: Shell) -> None:
     """Show the leader and its term."""
-    found = shell.session.admin.leader()
-    if not found.get("leader"):
+    state = shell.session.admin.leader()
+    if not state.get("leader"):
         raise CommandError(NO_LEADER)
-    row = (found["leader"], found["leader_address"], found["term"])
+    row = (state["leader"], state["leader_address"], state["term"])
     shell.table(("node", "address", "term"), [row])
 
 
 @command(".transfer [NODE]")
 def transfer(shell: Shell, node: str = "0") -> None:
-    """Transfer leadership to a node, or to the most up-to-date one."""
-    reply = shell.session.admin.call("Transfer", node=_number(node))
-    shell.note(f"node {reply['leader']} leads")
+    """Transfer leadership to NODE, or to the most up-to-date voter."""
+    response = shell.session.admin.call("Transfer", node=_parse_node_id(node))
+    shell.note(f"node {response['leader']} is now the leader")
 
 
 @command(".unlock")
 def unlock(shell: Shell) -> None:
-    """Roll back the transaction that has the writer.
+    """Roll back the transaction that holds the write lock.
 
-    Other writers wait for it. `.status` shows which one it is.
+    This unblocks other writes. Use `.status` to see which transaction holds the lock.
     """
-    held = shell.session.admin.call("Unlock")["rolled_back"]
-    shell.note(f"rolled back: {describe_holder(held)}" if held else "no transaction has the writer")
+    holder = shell.session.admin.call("Unlock")["rolled_back"]
+    shell.note(
+        f"rolled back: {describe_holder(holder)}"
+        if holder
+        else "no transaction holds the write lock"
+    )
 
 
-@command(".add NODE [--learner]")
-def add(shell: Shell, node: str, learner: str = "") -> None:
-    """Make a member a voter, or a learner without a vote.
+@command(".promote NODE")
+def promote(shell: Shell, node: str) -> None:
+    """Promote a learner to a voter.
 
-    A node joins when it is started with `raftsql serve --join` and the address of a member.
+    To add a new node to the cluster, start it with `raftsql serve --join ADDRESS`.
     """
-    admin = shell.session.admin
-    _show_members(shell, admin.call("AddMember", node=_number(node), learner=bool(learner)))
+    _show_members(shell, shell.session.admin.call("SetMemberRole", node=_parse_node_id(node)))
+
+
+@command(".demote NODE")
+def demote(shell: Shell, node: str) -> None:
+    """Demote a voter to a learner.
+
+    A learner receives all data and serves reads, but does not count toward the majority.
+    """
+    response = shell.session.admin.call("SetMemberRole", node=_parse_node_id(node), learner=True)
+    _show_members(shell, response)
 
 
 @command(".remove NODE")
 def remove(shell: Shell, node: str) -> None:
-    """Remove a node from the cluster for good.
+    """Remove a node from the cluster permanently.
 
-    Its number is not used again.
+    The ID of a removed node cannot be reused.
     """
-    _show_members(shell, shell.session.admin.call("RemoveMember", node=_number(node)))
+    _show_members(shell, shell.session.admin.call("RemoveMember", node=_parse_node_id(node)))
 
 
 @command(".snapshot [NODE]")
-def snapshot(shell: Shell, number: str = "") -> None:
-    """Take a snapshot on the connected node, or on another one.
+def snapshot(shell: Shell, node_id: str = "") -> None:
+    """Take a snapshot and compact the Raft log.
 
-    The snapshot is the node's database: it is made durable, and the log entries in it are dropped,
-    except for some that slow followers may still need. Nodes do this by themselves when their log
-    is long. `.backup` makes a copy in a file.
+    Runs on NODE, or on the connected node by default. The node syncs its database to disk and
+    discards the log entries that it has applied, except for recent ones that a slow follower may
+    need. Nodes also do this automatically as the log grows. To copy the database to a file, use
+    `.backup`.
     """
     admin = shell.session.admin
-    node = admin.address_of(_number(number)) if number else shell.session.node
-    reply = admin.snapshot(node)
-    row = (node, reply["durable_upto"], reply["dropped_upto"])
-    shell.table(("node", "last entry", "log begins after"), [row])
+    node = admin.address_of(_parse_node_id(node_id)) if node_id else shell.session.node
+    response = admin.snapshot(node)
+    row = (node, response["durable_index"], response["compacted_index"])
+    shell.table(("node", "snapshot index", "compacted index"), [row])
 
 
 @command(".verify")
 def verify(shell: Shell) -> None:
-    """Compare the rows of all nodes.
+    """Check that all nodes have the same data.
 
-    All nodes compute checksums at the same log entry. The command fails if nodes differ, or if
-    not all of them could be asked.
+    Every node computes a checksum at the same log index. The command fails if the checksums
+    differ or if a node does not respond.
     """
-    found = shell.session.admin.verify()
-    columns = ("node_id", "address", "sum", "problem")
-    rows = [tuple(each[name] for name in columns) for each in found["nodes"]]
+    report = shell.session.admin.verify()
+    columns = ("node_id", "address", "checksum", "problem")
+    rows = [tuple(node[name] for name in columns) for node in report["nodes"]]
     shell.table(("node", "address", "checksum", "problem"), rows, blank=True)
-    for difference in differences(found):
+    for difference in differences(report):
         shell.note(difference)
-    if not found["equal"]:
-        raise CommandError(f"the nodes DIFFER at entry {found['index']}")
-    if not found["complete"]:
-        raise CommandError("the nodes that answered are equal; the others could not be asked")
-    shell.note(f"all nodes are equal at entry {found['index']}")
+    if not report["equal"]:
+        raise CommandError(f"the nodes DIFFER at index {report['index']}")
+    if not report["complete"]:
+        raise CommandError(
+            "verification is incomplete: some nodes returned no checksum; the others are identical"
+        )
+    shell.note(f"all nodes are identical at index {report['index']}")
 
 
-def _number(text: str) -> int:
+def _parse_node_id(text: str) -> int:
     if not text.isdecimal():
-        raise CommandError(f"{text!r}: expected the number of a node, as in .members")
-    if len(text) > 16:  # Too long for a request.
-        raise CommandError(f"there is no node {text}; .members lists them")
+        raise CommandError(f"invalid node ID: {text!r}; .members lists the IDs")
+    if len(text) > 16:  # The value might not fit the request's integer field.
+        raise CommandError(f"no such node: {text}; .members lists the IDs")
     return int(text)
 
 
-# Metrics come in the text format of Prometheus. A histogram is shown as its count, its median and
-# its 99th percentile. The metrics of the Python interpreter are left out.
+# Nodes return metrics in the Prometheus text format. `.metrics` summarizes a histogram as its
+# count, median and 99th percentile, and omits the metrics of the Python interpreter.
 
-METRIC_COLUMNS: Final = ("metric", "value", "median ms", "99% ms")
+METRIC_COLUMNS: Final = ("metric", "value", "p50 ms", "p99 ms")
 PREFIX: Final = "raftsql_"
-_KEPT: Final = (PREFIX, "process_")
+_SHOWN_PREFIXES: Final = (PREFIX, "process_")
 _SAMPLE: Final = re.compile(r"^([a-zA-Z_:][\w:]*)(?:\{(.*)\})? (\S+)", re.MULTILINE)
 _LABEL: Final = re.compile(r'(\w+)="((?:\\.|[^"\\])*)"')
 
@@ -185,52 +204,57 @@ _LABEL: Final = re.compile(r'(\w+)="((?:\\.|[^"\\])*)"')
 def metrics(shell: Shell, pattern: str = "") -> None:
     """Show the metrics of the connected node.
 
-    PATTERN is a part of the names to show, which are then explained. For durations, the value is
-    the number of measurements. `raftsql serve --http` serves the same metrics to Prometheus.
+    With PATTERN, shows only the metrics whose names contain it, with their descriptions. For a
+    histogram, the value is the number of observations. Use `raftsql serve --http` to expose the
+    same metrics to Prometheus.
     """
     text = shell.session.admin.call("Metrics", shell.session.node)["text"]
-    found, about = metric_rows(text, pattern)
-    if not found:
-        raise CommandError(f"no metric has {pattern} in its name")
-    shell.table(METRIC_COLUMNS, found, blank=True)
-    for name, meaning in about.items() if pattern else ():
-        shell.note(f"{name}: {meaning}")
+    rows, descriptions = metric_rows(text, pattern)
+    if not rows:
+        raise CommandError(f"no metric name contains {pattern!r}")
+    shell.table(METRIC_COLUMNS, rows, blank=True)
+    for name, description in descriptions.items() if pattern else ():
+        shell.note(f"{name}: {description}")
 
 
 def metric_rows(text: str, pattern: str = "") -> tuple[list[Row], dict[str, str]]:
-    """Return a row for each metric with the pattern in its name, and the metrics' descriptions."""
+    """Return the rows and descriptions of the metrics whose names contain `pattern`."""
     helps = dict(re.findall(r"^# HELP (\S+) (.*)$", text, re.MULTILINE))
-    kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE))
-    wanted = pattern.casefold().strip("%*")
-    found: list[Row] = []
-    about: dict[str, str] = {}
+    types = dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE))
+    substring = pattern.casefold().strip("%*")
+    rows: list[Row] = []
+    descriptions: dict[str, str] = {}
     buckets: list[tuple[float, float]] = []
-    for name, listed, number in _SAMPLE.findall(text):
-        labels, value = dict(_LABEL.findall(listed)), float(number)
+    for name, label_text, number in _SAMPLE.findall(text):
+        labels, value = dict(_LABEL.findall(label_text)), float(number)
         base, _, part = name.rpartition("_")
         cells: Row = (int(value) if value.is_integer() else value, None, None)
-        if kinds.get(base) == "histogram":  # Its buckets come first, then its count and its sum.
+        if types.get(base) == "histogram":  # The buckets precede the count and the sum.
             if part == "bucket":
                 buckets.append((float(labels["le"]), value))
             if part != "count":
                 continue
             cells = (int(value), quantile(buckets, 0.5), quantile(buckets, 0.99))
             name, buckets = base, []
-        shown = name.removeprefix(PREFIX)
-        if wanted not in shown or not name.startswith(_KEPT) or name.endswith("_info"):
+        short_name = name.removeprefix(PREFIX)
+        if (
+            substring not in short_name
+            or not name.startswith(_SHOWN_PREFIXES)
+            or name.endswith("_info")
+        ):
             continue
-        about[shown] = helps.get(name, "")
-        found.append((" ".join([shown, *(f"{k}={v}" for k, v in labels.items())]), *cells))
-    return found, about
+        descriptions[short_name] = helps.get(name, "")
+        rows.append((" ".join([short_name, *(f"{k}={v}" for k, v in labels.items())]), *cells))
+    return rows, descriptions
 
 
-def quantile(buckets: list[tuple[float, float]], part: float) -> float | None:
+def quantile(buckets: list[tuple[float, float]], fraction: float) -> float | None:
     """Return a histogram's quantile in milliseconds, interpolated linearly within its bucket."""
-    wanted, low, below = buckets[-1][1] * part, 0.0, 0.0
-    for bound, upto in buckets:
-        if upto >= wanted and upto > below:
+    rank, low, below = buckets[-1][1] * fraction, 0.0, 0.0
+    for bound, cumulative in buckets:
+        if cumulative >= rank and cumulative > below:
             if bound != float("inf"):
-                low += (bound - low) * (wanted - below) / (upto - below)
+                low += (bound - low) * (rank - below) / (cumulative - below)
             return round(low * 1000, 3)
-        low, below = bound, upto
+        low, below = bound, cumulative
     return None

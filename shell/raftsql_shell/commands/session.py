@@ -1,4 +1,4 @@
-"""Commands about the connection, files, the display of results, help and leaving."""
+"""Commands that control the session: connection, output, files, help and exit."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from raftsql_shell.formats import FORMATS, MODES
 from raftsql_shell.output import (
     CommandError,
     Progress,
-    count_of,
     did_you_mean,
     expand_path,
     pager_command,
+    pluralize,
 )
 
 if TYPE_CHECKING:
@@ -26,41 +26,43 @@ if TYPE_CHECKING:
 
 @command(".connect [URL]")
 def connect(shell: Shell, url: str = "") -> None:
-    """Connect to another cluster, or show the current one.
+    """Connect to another cluster, or show the current connection.
 
-    If it can't be reached, the connection stays as it is.
+    If the new cluster is unreachable, the shell keeps the current connection.
     """
     if url:
-        _refuse_in_transaction(shell)
+        _require_no_transaction(shell)
         shell.session.connect(url)
     shell.note(f"connected to {shell.session.address}")
 
 
-def _refuse_in_transaction(shell: Shell) -> None:
+def _require_no_transaction(shell: Shell) -> None:
     if shell.session.connection.in_transaction:
         raise CommandError("a transaction is open; COMMIT or ROLLBACK it first")
 
 
 @command(".consistency [LEVEL]")
 def consistency(shell: Shell, level: str = "") -> None:
-    """Set the consistency of reads, or show it.
+    """Set or show the consistency level for reads.
 
-    linearizable: reads see every acknowledged write, on any node (the default).
-    quorum: like linearizable, but asks a majority instead of relying on clocks.
-    session: reads see what this shell has written and read before.
-    stale: reads return what the connected node has.
+    linearizable  Reads see every acknowledged write (the default).
+    quorum        Like linearizable, but checks with a majority instead of relying on clocks.
+    session       Reads see everything that this shell has already written or read.
+    stale         Reads return the connected node's data, which may be out of date.
     """
     if not level:
         shell.text(shell.session.connection.consistency)
     elif level in LEVELS:
         shell.session.connection.consistency = level
     else:
-        raise CommandError(f"there is no level {level}; one of {', '.join(LEVELS)}")
+        raise CommandError(
+            f"invalid consistency level: {level}; expected one of {', '.join(LEVELS)}"
+        )
 
 
 @command(".timeout [SECONDS]")
 def timeout(shell: Shell, text: str = "") -> None:
-    """Set how long to wait for a response, or show it."""
+    """Set or show the statement timeout in seconds."""
     if not text:
         shell.text(f"{shell.session.connection.timeout:g}")
         return
@@ -69,104 +71,109 @@ def timeout(shell: Shell, text: str = "") -> None:
     except ValueError:
         seconds = 0.0
     if not 0 < seconds < 1e9:
-        raise CommandError("expected a number of seconds greater than 0")
+        raise CommandError(f"invalid timeout: {text!r}; expected a positive number of seconds")
     shell.session.connection.timeout = seconds
 
 
 @command(".help [COMMAND]")
 def help(shell: Shell, name: str = "") -> None:
-    """List all commands, or describe one."""
+    """List all commands, or show the help for COMMAND."""
     if name:
-        found = find(name if name.startswith(".") else f".{name}")
-        shell.text(f"{found.usage}\n\n{found.help}")
+        selected = find(name if name.startswith(".") else f".{name}")
+        shell.text(f"{selected.usage}\n\n{selected.help}")
         return
     width = max(map(len, registry()))
-    lines = [f"{each.name:{width}}  {each.summary}" for each in registry().values()]
-    shell.text("\n".join([*lines, "", ".help COMMAND describes one."]))
+    lines = [f"{entry.name:{width}}  {entry.summary}" for entry in registry().values()]
+    shell.text("\n".join([*lines, "", "Type .help COMMAND for details."]))
 
 
 @command(".quit")
 def quit(shell: Shell) -> None:
-    """Leave the shell. An open transaction is rolled back."""
+    """Exit the shell, rolling back any open transaction."""
     shell.done = True
 
 
 @command(".exit")
 def exit(shell: Shell) -> None:
-    """Leave the shell, as .quit does."""
+    """Exit the shell (same as .quit)."""
     shell.done = True
 
 
 @command(".mode [MODE] [TABLE]")
 def mode(shell: Shell, mode: str = "", table: str = "") -> None:
-    r"""Set the format of results, or list the formats.
+    r"""Set the output format, or list the available formats.
 
-    TABLE is the table named by the statements of `.mode insert TABLE`. To see one result with a
-    line for each value, end its statement with `\G` instead of a semicolon.
+    With `.mode insert TABLE`, TABLE is the table name used in the INSERT statements. To show a
+    single result vertically, end the statement with `\G` instead of a semicolon.
     """
     if not mode:
-        rows = [("*" * (n == shell.options.mode), n, about) for n, (_, about) in FORMATS.items()]
-        shell.table(["", "mode", "about"], rows)
+        rows = [("*" * (n == shell.options.mode), n, text) for n, (_, text) in FORMATS.items()]
+        shell.table(["", "mode", "description"], rows)
         return
     name = mode.lower()
     if name not in MODES:
-        hint = did_you_mean(name, MODES, "one of " + ", ".join(MODES))
-        raise CommandError(f"there is no mode {mode}; {hint}")
+        hint = did_you_mean(name, MODES, "expected one of " + ", ".join(MODES))
+        raise CommandError(f"unknown mode: {mode}; {hint}")
     shell.options.mode = name
     shell.options.table = table or shell.options.table
 
 
-def _switch(name: str, about: str) -> None:
-    """Register a command that turns an attribute of the shell, or of its options, on or off."""
+def _switch(name: str, help_text: str) -> None:
+    """Register a command that sets or shows a boolean attribute of the shell or its options."""
 
-    def run(shell: Shell, chosen: str = "") -> None:
+    def run(shell: Shell, value: str = "") -> None:
         owner = shell.options if name == "headers" else shell
-        if chosen:
-            setattr(owner, name, on_or_off(chosen))
+        if value:
+            setattr(owner, name, on_or_off(value))
         else:
             shell.note(f"{name} is {'on' if getattr(owner, name) else 'off'}")
 
-    run.__doc__ = about
+    run.__doc__ = help_text
     command(f".{name} [on|off]")(run)
 
 
-_switch("headers", "Show or hide the names of columns.")
-_switch("timer", "Show how long each statement and its rows took.")
-_switch("echo", "Write each statement and command before its result.")
-_switch("bail", "Stop a script at the first error.\n\nThis is on in scripts and off at the prompt.")
+_switch("headers", "Show or hide column headers.")
+_switch("timer", "Show the time taken by each statement.")
+_switch("echo", "Print each statement and command before running it.")
+_switch(
+    "bail",
+    "Stop a script at the first error.\n\nThe default is on in scripts and off at the prompt.",
+)
 
 
 @command(".nullvalue [TEXT]")
 def nullvalue(shell: Shell, text: str | None = None) -> None:
-    """Set the text for NULL.
+    r"""Set the text that represents NULL in the output.
 
-    Without TEXT it is the usual one of the format: NULL in tables, nothing in csv, and a backslash
-    with an N in tsv.
+    Without TEXT, restores the format's default: NULL in tables, an empty field in csv, and \N in
+    tsv.
     """
     shell.options.null = text
 
 
 @command(".width [N]...")
 def width(shell: Shell, *widths: str) -> None:
-    """Cut values that are wider than N in tables.
+    """Set the maximum width of table columns.
 
-    The first N is for the first column and so on, the last one for all that follow, so `.width 30`
-    is for all columns. 0 is no limit, and neither is no N.
+    Longer values are truncated. Give one width per column. The last width also applies to all
+    remaining columns, so `.width 30` limits every column. A width of 0 means no limit, and
+    `.width` without arguments removes all limits.
     """
     try:
         limits = tuple(map(int, widths))
     except ValueError:
-        raise CommandError("a width is a whole number") from None
-    if any(each < 0 for each in limits):
-        raise CommandError("a width is not negative")
+        raise CommandError("invalid width: expected an integer") from None
+    if any(limit < 0 for limit in limits):
+        raise CommandError("invalid width: must not be negative")
     shell.options.widths = limits
 
 
 @command(".output [FILE]", raw=True)
 def output(shell: Shell, target: str = "") -> None:
-    """Write results to FILE from now on.
+    """Write all further results to FILE.
 
-    Without FILE, to standard output again. `.output |PROGRAM` pipes them to a program.
+    `.output |PROGRAM` pipes the results to a program. `.output` without arguments switches back to
+    standard output.
     """
     if target:
         shell.output.redirect(_target(target))
@@ -178,7 +185,7 @@ def output(shell: Shell, target: str = "") -> None:
 def once(shell: Shell, target: str) -> None:
     """Write the next result to FILE.
 
-    `.once |PROGRAM` pipes it to a program.
+    `.once |PROGRAM` pipes the next result to a program.
     """
     shell.output.redirect(_target(target), once=True)
 
@@ -191,90 +198,96 @@ def _target(text: str) -> str:
 
 @command(".pager [on|off|PROGRAM]", raw=True)
 def pager(shell: Shell, program: str = "") -> None:
-    """Show results that are longer than the screen in a pager.
+    """Use a pager for results that do not fit on the screen.
 
-    `on` uses $PAGER, or else less.
+    `on` uses $PAGER, or less if $PAGER is not set.
     """
     if not program:
         shell.note(f"the pager is {shell.output.pager or 'off'}")
     elif not shell.interactive:
-        raise CommandError("a pager is for the prompt; .output |PROGRAM works in scripts")
+        raise CommandError("the pager works only at the prompt; in a script, use .output |PROGRAM")
     elif program == "off":
         shell.output.pager = ""
     else:
-        found = pager_command("" if program == "on" else program)
-        if not found:
-            raise CommandError(f"there is no program {program}")
-        shell.output.pager = found
+        command_line = pager_command("" if program == "on" else program)
+        if not command_line:
+            raise CommandError(f"pager not found: {program}")
+        shell.output.pager = command_line
 
 
 # Files.
 
-DEPTH_MAX: Final = 20
-"""How deeply `.read` may nest. Deeper nesting means that a file reads itself."""
+MAX_READ_DEPTH: Final = 20
+"""Maximum nesting depth of `.read`, which stops a file that reads itself."""
 
 
 @command(".read FILE")
 def read(shell: Shell, file: str) -> None:
     """Run the statements and commands in a file."""
     path = expand_path(file)
-    if shell.depth >= DEPTH_MAX:
-        raise CommandError(f"{path} is read from within itself")
+    if shell.depth >= MAX_READ_DEPTH:
+        raise CommandError(
+            f".read is nested more than {MAX_READ_DEPTH} levels deep; check whether {path} reads "
+            "itself"
+        )
     shell.depth += 1
     try:
         with path.open(encoding="utf-8", newline="\n") as lines:
             if not shell.feed(lines, str(path)):
-                raise CommandError(f"{path} was not run to its end")
+                raise CommandError(f"{path} stopped at an error")
     finally:
         shell.depth -= 1
 
 
 @command(".import FILE TABLE [OPTION]...")
-def import_(shell: Shell, file: str, table: str, *given: str) -> None:
-    """Load a csv, tsv or jsonl file into a table.
+def import_(shell: Shell, file: str, table: str, *arguments: str) -> None:
+    """Import a CSV, TSV or JSON Lines file into a table.
 
     The table is created if it does not exist.
 
-    --csv, --tsv, --jsonl      the file's format, if its name does not say it
-    --separator SIGN           the separator of csv, if it is not a comma
-    --atomic                   load all rows in one transaction, not in chunks of some thousand
-    --ragged stop|fill|skip    at a row with too few or too many fields: stop the load (the
-                               default), make the row fit, or leave it out
-    --header yes|no            whether the first line names columns; by default it does if all
-                               its fields are columns of the table, or there is no table
-    --empty-text               load an unquoted empty CSV field as an empty string, not NULL
+    --csv, --tsv, --jsonl      File format (default: determined by the file extension).
+    --separator CHAR           Field separator for CSV (default: comma).
+    --atomic                   Import all rows in one transaction instead of in chunks.
+    --ragged stop|fill|skip    Action for a row with the wrong number of fields: stop the import
+                               (the default), pad or truncate the row, or skip the row.
+    --header yes|no            Whether the first line is a header. By default, it is a header if
+                               the table is new or if all its fields are column names.
+    --empty-text               Import unquoted empty CSV fields as empty strings instead of NULL.
     """
     from raftsql_shell.table_import import Import, parse_options
 
-    options, connection = parse_options(given), shell.session.connection
-    load = Import(connection, expand_path(file), table, options)
+    options, connection = parse_options(arguments), shell.session.connection
+    job = Import(connection, expand_path(file), table, options)
     started = time.monotonic()
     try:
         with Progress() as progress:
-            for part in load.run():
-                progress.show(f"{part:4.0%}  {load.rows:,} rows")
+            for fraction in job.run():
+                progress.show(f"{fraction:4.0%}  {job.rows:,} rows")
     except KeyboardInterrupt:
         if not options.atomic and not connection.in_transaction:
-            before = count_of(load.rows, "row")
-            shell.note(f"{before} loaded before the interrupt; the next chunk may be loaded too")
+            before = pluralize(job.rows, "row")
+            shell.note(
+                f"{before} imported before the interrupt; the next chunk may also have been "
+                "imported"
+            )
         raise
     seconds = time.monotonic() - started
-    rate = f"{load.rows / seconds:,.0f} rows a second" if seconds else ""
-    summary = [f"{count_of(load.rows, 'row')} loaded in {seconds:.1f} s ({rate})"]
-    if load.created:
+    rate = f"{job.rows / seconds:,.0f} rows/s" if seconds else ""
+    summary = [f"{pluralize(job.rows, 'row')} imported in {seconds:.1f} s ({rate})"]
+    if job.created:
         summary.append(f"table {table} created")
-    if load.filled:
-        summary.append(f"{count_of(load.filled, 'row')} made to fit")
-    if load.skipped:
-        summary.append(f"{count_of(load.skipped, 'row')} left out")
+    if job.filled:
+        summary.append(f"{pluralize(job.filled, 'row')} padded or truncated")
+    if job.skipped:
+        summary.append(f"{pluralize(job.skipped, 'row')} skipped")
     shell.note("; ".join(summary))
 
 
 @command(".dump [TABLE]...")
 def dump_(shell: Shell, *tables: str) -> None:
-    """Write SQL that creates the database again, or these tables.
+    """Export the database, or the given tables, as SQL.
 
-    All rows come from one snapshot. Write `.once FILE` before it to dump into a file.
+    The dump is a consistent snapshot. To write it to a file, run `.once FILE` first.
     """
     from raftsql_shell.backup import dump
 
@@ -283,31 +296,32 @@ def dump_(shell: Shell, *tables: str) -> None:
 
 @command(".backup FILE [--force]")
 def backup_(shell: Shell, file: str, force: str = "") -> None:
-    """Copy the database to a plain SQLite file.
+    """Back up the database to a SQLite file.
 
-    Writes continue meanwhile. --force replaces an existing file.
+    The backup does not block writes. --force overwrites an existing file.
     """
     from raftsql_shell import backup
 
     path = expand_path(file)
-    done = backup.backup(shell.session.admin, path, force=bool(force))
-    shell.note(f"{path}: everything up to entry {done.index}, {done.size_bytes:,} bytes")
+    result = backup.backup(shell.session.admin, path, force=bool(force))
+    shell.note(f"backed up to {path} (index {result.index}, {result.size_bytes:,} bytes)")
 
 
 @command(".restore FILE [--yes]")
 def restore_(shell: Shell, file: str, yes: str = "") -> None:
-    """Replace the whole database by a SQLite file.
+    """Replace the whole database with a SQLite file.
 
-    It is replaced on all nodes or on none. A script needs --yes; the prompt asks.
+    The restore is atomic across all nodes. The prompt asks for confirmation unless you pass --yes.
+    In a script, --yes is required.
     """
     from raftsql_shell import backup
 
     path = expand_path(file)
-    _refuse_in_transaction(shell)
-    if not yes and not _confirmed(shell, f"replace the whole database by {path}?"):
-        raise CommandError("nothing was changed; .restore FILE --yes does not ask")
+    _require_no_transaction(shell)
+    if not yes and not _confirmed(shell, f"Replace the whole database with {path}?"):
+        raise CommandError("restore canceled; use .restore FILE --yes to skip the confirmation")
     index = backup.restore(shell.session.admin, path)
-    shell.note(f"the database is {path} as of entry {index}")
+    shell.note(f"restored {path} at index {index}")
 
 
 def _confirmed(shell: Shell, question: str) -> bool:
@@ -322,19 +336,20 @@ def _confirmed(shell: Shell, question: str) -> bool:
 
 @command(".edit [SQL]", raw=True)
 def edit(shell: Shell, sql: str = "") -> None:
-    """Write a statement in an editor and run it.
+    """Edit a statement in an external editor, then run it.
 
-    The editor is $VISUAL, $EDITOR or vi. It opens with SQL, or with the last statement.
+    The editor is $VISUAL, $EDITOR or vi, in that order. It opens SQL, or the last statement by
+    default.
     """
     if not sys.stdin.isatty():
-        raise CommandError("there is no terminal for an editor")
-    text = _edited(sql or shell.last_statement)
+        raise CommandError(".edit requires a terminal")
+    text = _run_editor(sql or shell.last_statement)
     if text.strip():
         shell.text(text)
         shell.feed([text], "")
 
 
-def _edited(text: str) -> str:
+def _run_editor(text: str) -> str:
     import subprocess
     import tempfile
 
@@ -346,6 +361,8 @@ def _edited(text: str) -> str:
             raise CommandError(f"{editor} failed; nothing was run")
         return Path(file.name).read_text(encoding="utf-8")
     except UnicodeDecodeError as error:
-        raise CommandError(f"{editor} left no text in UTF-8: {error.reason}") from None
+        raise CommandError(
+            f"the file saved by {editor} is not valid UTF-8: {error.reason}"
+        ) from None
     finally:
         Path(file.name).unlink()

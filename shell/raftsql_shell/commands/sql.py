@@ -1,4 +1,4 @@
-"""Commands about statements and the schema."""
+"""Commands that inspect or repeat statements, and commands that describe the schema."""
 
 from __future__ import annotations
 
@@ -20,10 +20,7 @@ T = TypeVar("T")
 
 @command(".explain SQL", raw=True)
 def explain(shell: Shell, sql: str) -> None:
-    """Show SQLite's query plan as a tree.
-
-    The statement is not run.
-    """
+    """Show the query plan of a statement without running it."""
     shell.last_statement = f"EXPLAIN QUERY PLAN {sql}"
     shell.text(plan_tree(shell.session.execute(shell.last_statement).fetchall()))
 
@@ -34,27 +31,29 @@ def plan_tree(rows: Sequence[Any]) -> str:
         children.setdefault(row[1], []).append(row)
     lines: list[str] = []
 
-    def add_children(parent: int, before: str) -> None:
+    def add_children(parent: int, prefix: str) -> None:
         siblings = children.get(parent, [])
         for number, row in enumerate(siblings, 1):
             last = number == len(siblings)
-            lines.append(f"{before}{'└─ ' if last else '├─ '}{row[3]}")
-            add_children(row[0], before + ("   " if last else "│  "))
+            lines.append(f"{prefix}{'└─ ' if last else '├─ '}{row[3]}")
+            add_children(row[0], prefix + ("   " if last else "│  "))
 
     add_children(0, "")
-    return "\n".join(lines) or "no plan: the statement reads no table"
+    return "\n".join(lines) or "no query plan: the statement does not read any table"
 
 
 @command(".check SQL", raw=True)
 def check(shell: Shell, sql: str) -> None:
-    """Ask whether a statement gives the same rows on all nodes.
+    """Check whether a statement can be replicated, without running it.
 
-    It is not run. The answer is `pure`, `pinned` (the time and random numbers are sent with the
-    statement, so that all nodes use the same) or `refused`, with the reason and what to write.
+    pure     The statement has the same result on every node.
+    pinned   The statement uses the time or random numbers. The leader records both in the log, so
+             that every node uses the same values.
+    refused  The statement is not allowed. The output gives the reason and an alternative.
     """
-    found = shell.session.connection.examine(sql)
-    kind = found.kind if found.kind != found.verdict else ""
-    lines = [f"{found.verdict} ({kind})" if kind else found.verdict]
+    found = shell.session.connection.validate(sql)
+    kind = found.kind if found.kind != found.status else ""
+    lines = [f"{found.status} ({kind})" if kind else found.status]
     if found.detail:
         screen = shell.options.screen
         detail = fold(found.detail, screen - 2, "") if screen else found.detail
@@ -66,26 +65,27 @@ def check(shell: Shell, sql: str) -> None:
 
 @command(".parameter [list|set|unset|clear] [NAME] [VALUE]", raw=True)
 def parameter(shell: Shell, text: str = "list") -> None:
-    """Give values to the named parameters of statements, as :name.
+    """Set, list or remove the values of :name parameters.
 
-    `.parameter set NAME VALUE` takes a number, NULL, x'00ff' for a blob, or a text. Put a text
-    that looks like one of those into single quotes. `.parameter` alone lists them.
+    In `.parameter set NAME VALUE`, VALUE is a number, NULL, a blob such as x'00ff', or a string.
+    Put single quotes around a string that looks like one of the other types. `.parameter` without
+    arguments lists the current values.
     """
     values = shell.session.parameters
     verb, _, rest = text.partition(" ")
-    name, _, given = rest.strip().partition(" ")
+    name, _, argument = rest.strip().partition(" ")
     name = name.lstrip(":@$")
     if verb == "list" and not rest:
-        rows = [(f":{each}", literal(value)) for each, value in values.items()]
+        rows = [(f":{key}", literal(value)) for key, value in values.items()]
         shell.table(["parameter", "value"], rows)
-    elif verb == "set" and name.isidentifier() and given.strip():
-        value = given.strip()
+    elif verb == "set" and name.isidentifier() and argument.strip():
+        value = argument.strip()
         is_quoted = value[0] == value[-1] == '"' and len(value) > 1
         values[name] = words(value)[0] if is_quoted else parse_value(value)
     elif verb == "unset" and name in values:
         del values[name]
     elif verb == "unset":
-        raise CommandError(f"there is no parameter {name}")
+        raise CommandError(f"no such parameter: {name}")
     elif verb == "clear" and not rest:
         values.clear()
     else:
@@ -96,28 +96,29 @@ def parameter(shell: Shell, text: str = "list") -> None:
 
 @command(".watch SECONDS [SQL]", raw=True)
 def watch(shell: Shell, text: str) -> None:
-    """Run a statement every SECONDS, until Ctrl-C.
+    """Run a statement every SECONDS until you press Ctrl-C.
 
-    Without SQL, the last one that ran.
+    Without SQL, repeats the last statement.
     """
     seconds, _, sql = text.partition(" ")
     sql = sql.strip() or shell.last_statement
     if not sql:
-        raise CommandError("there is no statement to watch; usage: .watch SECONDS SQL")
+        raise CommandError("no statement to watch; usage: .watch SECONDS SQL")
     repeat(shell, parse_seconds(seconds), lambda: sql, shell.statement)
 
 
 @command(".favorite [run|save|remove] [NAME] [SQL]", raw=True)
-def favorite(shell: Shell, given: str = "") -> None:
-    """Save statements under names, run them by name, or list them.
+def favorite(shell: Shell, arguments: str = "") -> None:
+    """Save, run or list named statements.
 
-    `.favorite save NAME SQL` saves one (without SQL, the last one that ran); it may have named
-    parameters. `.favorite NAME` runs it.
+    `.favorite save NAME SQL` saves a statement, which may contain :name parameters. Without SQL,
+    it saves the last statement. `.favorite NAME` runs a saved statement, and `.favorite` without
+    arguments lists them all.
     """
     saved = config.favorites()
-    verb, _, rest = given.partition(" ")
+    verb, _, rest = arguments.partition(" ")
     if verb not in ("run", "save", "remove"):
-        verb, rest = ("run", given) if given else ("list", "")
+        verb, rest = ("run", arguments) if arguments else ("list", "")
     name, _, sql = rest.strip().partition(" ")
     if verb == "list":
         shell.table(["favorite", "sql"], sorted(saved.items()))
@@ -126,18 +127,18 @@ def favorite(shell: Shell, given: str = "") -> None:
     elif verb == "save":
         text = sql.strip() or shell.last_statement
         if not text:
-            raise CommandError("there is no statement to save; usage: .favorite save NAME SQL")
+            raise CommandError("no statement to save; usage: .favorite save NAME SQL")
         config.save_favorites({**saved, name: text})
     elif name not in saved:
-        raise CommandError(f"there is no favorite {name}; .favorite lists them")
+        raise CommandError(f"no such favorite: {name}; .favorite lists the saved statements")
     elif verb == "remove":
         del saved[name]
         config.save_favorites(saved)
     elif not shell.feed([saved[name]], ""):
-        raise CommandError(f"{name} was not run to its end")
+        raise CommandError(f"favorite {name} stopped at an error")
 
 
-PAUSE_MIN_S: Final = 0.1
+MIN_INTERVAL_S: Final = 0.1
 _CLEAR: Final = "\x1b[H\x1b[2J"
 
 
@@ -146,15 +147,20 @@ def parse_seconds(text: str) -> float:
         seconds = float(text)
     except ValueError:
         seconds = 0.0
-    if not PAUSE_MIN_S <= seconds < 86_400:
-        raise CommandError(f"{text!r}: expected seconds, from {PAUSE_MIN_S} up")
+    if not MIN_INTERVAL_S <= seconds < 86_400:
+        raise CommandError(
+            f"invalid interval: {text!r}; expected at least {MIN_INTERVAL_S} seconds and less than "
+            "a day"
+        )
     return seconds
 
 
-def repeat(shell: Shell, pause_s: float, read: Callable[[], T], draw: Callable[[T], None]) -> None:
-    """Read, draw and wait until Ctrl-C.
+def repeat(
+    shell: Shell, interval_s: float, read: Callable[[], T], draw: Callable[[T], None]
+) -> None:
+    """Call `read` and pass its result to `draw` every `interval_s` seconds, until Ctrl-C.
 
-    The screen is cleared after reading, because a node that does not answer takes some time.
+    The screen is cleared only after `read` returns, so it doesn't stay blank while a node is slow.
     """
     clears = sys.stdout.isatty() and not shell.output.redirected
     try:
@@ -164,8 +170,8 @@ def repeat(shell: Shell, pause_s: float, read: Callable[[], T], draw: Callable[[
                 shell.output.write([_CLEAR])
             draw(value)
             if clears:
-                shell.note(f"every {pause_s:g} s; Ctrl-C to stop")
-            time.sleep(pause_s)
+                shell.note(f"every {interval_s:g} s; Ctrl-C to stop")
+            time.sleep(interval_s)
     except KeyboardInterrupt:
         if not shell.interactive:
             raise
@@ -178,7 +184,7 @@ def repeat(shell: Shell, pause_s: float, read: Callable[[], T], draw: Callable[[
 NOT_INTERNAL = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
 
 
-def _named(shell: Shell, kind: str, pattern: str) -> list[Any]:
+def _object_names(shell: Shell, kind: str, pattern: str) -> list[Any]:
     return shell.session.rows(
         f"SELECT name FROM sqlite_schema WHERE type = ? AND name LIKE ? AND {NOT_INTERNAL} "
         "ORDER BY name",
@@ -189,38 +195,38 @@ def _named(shell: Shell, kind: str, pattern: str) -> list[Any]:
 
 @command(".tables [PATTERN]")
 def tables(shell: Shell, pattern: str = "%") -> None:
-    """List the tables; PATTERN is one of LIKE, as in `.tables user%`."""
-    shell.table(["table"], _named(shell, "table", pattern))
+    """List the tables, optionally filtered by a LIKE pattern."""
+    shell.table(["table"], _object_names(shell, "table", pattern))
 
 
 @command(".views [PATTERN]")
 def views(shell: Shell, pattern: str = "%") -> None:
-    """List the views; PATTERN is a pattern of LIKE."""
-    shell.table(["view"], _named(shell, "view", pattern))
+    """List the views, optionally filtered by a LIKE pattern."""
+    shell.table(["view"], _object_names(shell, "view", pattern))
 
 
 @command(".schema [TABLE]")
 def schema(shell: Shell, table: str = "") -> None:
-    """Show the CREATE statements of a table, or of all tables.
+    """Show the CREATE statements for TABLE, or for the whole database.
 
-    Its indexes, triggers and views are shown too. TABLE may be a pattern of LIKE.
+    The output includes indexes, triggers and views. TABLE may be a LIKE pattern.
     """
-    found = shell.session.rows(
+    rows = shell.session.rows(
         "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND tbl_name LIKE ? "
         f"AND {NOT_INTERNAL} ORDER BY tbl_name, type = 'table' DESC, type = 'view' DESC, name",
         table or "%",
     )
-    if table and not found:
+    if table and not rows:
         raise no_such_table(shell, table)
-    shell.text("".join(terminated(sql) for (sql,) in found))
+    shell.text("".join(terminated(sql) for (sql,) in rows))
 
 
 @command(".indexes [TABLE]")
 def indexes(shell: Shell, table: str = "%") -> None:
-    """List the indexes of all tables, or of one.
+    """List the indexes of TABLE, or of all tables.
 
-    TABLE may be a pattern of LIKE. Indexes that SQLite created for a PRIMARY KEY or UNIQUE
-    are listed too.
+    TABLE may be a LIKE pattern. The list includes the indexes that SQLite creates for PRIMARY KEY
+    and UNIQUE constraints.
     """
     shell.table(
         ["index", "table", "unique", "columns"],
@@ -238,23 +244,23 @@ def indexes(shell: Shell, table: str = "%") -> None:
 
 @command(".describe TABLE")
 def describe(shell: Shell, table: str) -> None:
-    """List a table's or view's columns.
+    """List the columns of a table or view.
 
-    With the type, NOT NULL, the default, and the position in the primary key.
+    Shows each column's type, NOT NULL constraint, default value and position in the primary key.
     """
-    found = shell.session.rows(
+    rows = shell.session.rows(
         "SELECT name, type, CASE \"notnull\" WHEN 1 THEN 'yes' ELSE 'no' END, dflt_value, "
         "nullif(pk, 0), CASE hidden WHEN 2 THEN 'virtual' WHEN 3 THEN 'stored' END "
         "FROM pragma_table_xinfo(?) WHERE hidden <> 1 ORDER BY cid",
         table,
     )
-    if not found:
+    if not rows:
         raise no_such_table(shell, table)
-    shell.table(["column", "type", "not null", "default", "primary key", "generated"], found)
+    shell.table(["column", "type", "not null", "default", "primary key", "generated"], rows)
 
 
 def no_such_table(shell: Shell, name: str) -> CommandError:
-    """Return the error for a missing table, with the most similar name."""
-    known = [row[0] for kind in ("table", "view") for row in _named(shell, kind, "%")]
-    hint = did_you_mean(name, known, ".tables lists what there is")
-    return CommandError(f"there is no table {name}; {hint}")
+    """Return the error for a missing table, suggesting the most similar name."""
+    known = [row[0] for kind in ("table", "view") for row in _object_names(shell, kind, "%")]
+    hint = did_you_mean(name, known, ".tables lists the tables")
+    return CommandError(f"no such table: {name}; {hint}")

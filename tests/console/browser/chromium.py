@@ -1,6 +1,6 @@
-"""A real browser, without a window, as the tests need it: look, type, wait for what is to be seen.
+"""Drives a headless Chromium through Selenium.
 
-Nothing waits for a time; everything waits for what it is waiting for, with a bound.
+The helpers never sleep for a fixed time. They wait for a condition, with a timeout.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from tests.nodes import until
 T = TypeVar("T")
 
 UNKNOWN = "\N{EN DASH}"
-"""What stands for a number that the page does not know."""
+"""The placeholder that the console shows for an unknown value."""
 BOUND_SECONDS = 60.0
-"""For anything that is waited for: a browser on a busy machine is slow."""
+"""Default timeout for all waits. It is generous, because browsers are slow on a busy machine."""
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or ""
 DRIVER = shutil.which("chromedriver") or ""
@@ -42,7 +42,7 @@ FLAGS = (
     "--disable-sync",
     "--hide-scrollbars",
     "--force-color-profile=srgb",
-    # One process draws all pages. Else each visit starts one.
+    # Render all pages in one process, instead of starting a process for each visit.
     "--in-process-gpu",
     "--renderer-process-limit=1",
     "--disable-site-isolation-trials",
@@ -50,28 +50,28 @@ FLAGS = (
 DESKTOP = (1280, 800)
 PHONE = (390, 844)
 NARROW = (320, 640)
-"""A small phone, or a desktop at 400 %: so narrow has to do (WCAG 2, reflow)."""
+"""The smallest viewport that WCAG 2 requires: a small phone, or a desktop at 400% zoom."""
 
 
 def need_chromium() -> None:
-    """Skip, and say why, where there is no browser."""
+    """Skip the test if Chromium or its driver is not installed."""
     if not CHROMIUM or not DRIVER:
         pytest.skip("needs chromium and chromedriver: apt-get install chromium chromium-driver")
 
 
 class Browser:
-    """One browser with one page."""
+    """A Chromium instance, with helpers for interacting with the console."""
 
-    def __init__(self, folder: Path) -> None:
-        """Start it, with a profile of its own in `folder`."""
-        self.downloads = folder / "downloads"
+    def __init__(self, directory: Path) -> None:
+        """Start the browser with a new profile in `directory`."""
+        self.downloads = directory / "downloads"
         self.downloads.mkdir(parents=True)
         options = Options()
         options.binary_location = CHROMIUM
-        for flag in (*FLAGS, f"--user-data-dir={folder / 'profile'}"):
+        for flag in (*FLAGS, f"--user-data-dir={directory / 'profile'}"):
             options.add_argument(flag)
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-        # The machine's own dialogs would wait for somebody.
+        # Native dialogs would block the test.
         options.set_capability("unhandledPromptBehavior", "ignore")
         options.add_experimental_option(
             "prefs", {"download.default_directory": str(self.downloads)}
@@ -81,98 +81,97 @@ class Browser:
         self.size(*DESKTOP)
 
     def quit(self) -> None:
-        """End it."""
         self.driver.quit()
 
-    def anew(self) -> None:
-        """Forget what earlier tests left: tabs, cookies, storage, sizes, colours, complaints."""
+    def reset(self) -> None:
+        """Reset the tabs, cookies, viewport, color scheme and error log between tests."""
         first, *others = self.driver.window_handles
         for window in others:
             self.driver.switch_to.window(window)
             self.driver.close()
         self.driver.switch_to.window(first)
         self.driver.get("about:blank")
-        self.tell("Network.clearBrowserCookies")
-        self.colours("light")
+        self.cdp("Network.clearBrowserCookies")
+        self.color_scheme("light")
         self.size(*DESKTOP)
-        self.complaints()
+        self.logged_errors()
         self.logged.clear()
 
-    def tell(self, method: str, **parameters: Any) -> Any:
-        """Something that only the browser's own protocol can do."""
+    def cdp(self, method: str, **parameters: Any) -> Any:
+        """Send a Chrome DevTools Protocol command."""
         return self.driver.execute_cdp_cmd(method, parameters)
 
     def size(self, width: int, height: int) -> None:
-        """How large the page is; a narrow one is a phone's."""
+        """Set the viewport size. A narrow viewport also emulates a touch screen."""
         phone = width < 600
-        self.tell(
+        self.cdp(
             "Emulation.setDeviceMetricsOverride",
             width=width, height=height, deviceScaleFactor=1, mobile=phone,
         )  # fmt: skip
-        self.tell("Emulation.setTouchEmulationEnabled", enabled=phone)
+        self.cdp("Emulation.setTouchEmulationEnabled", enabled=phone)
 
-    def colours(self, scheme: str) -> None:
-        """What the system prefers; and no movement, so that pictures are all alike."""
+    def color_scheme(self, scheme: str) -> None:
+        """Set the preferred color scheme, and disable animations for stable screenshots."""
         features = [
             {"name": "prefers-color-scheme", "value": scheme},
             {"name": "prefers-reduced-motion", "value": "reduce"},
         ]
-        self.tell("Emulation.setEmulatedMedia", features=features)
+        self.cdp("Emulation.setEmulatedMedia", features=features)
 
     def open(self, address: str, view: str = "") -> Browser:
-        """A node's console, with nothing remembered."""
+        """Open a node's console with empty storage and no cookies."""
         origin = f"http://{address}"
-        self.tell("Storage.clearDataForOrigin", origin=origin, storageTypes="all")
+        self.cdp("Storage.clearDataForOrigin", origin=origin, storageTypes="all")
         self.driver.get("about:blank")
-        # A late answer to the page before may have set one again.
-        self.tell("Network.clearBrowserCookies")
+        # A late response to the previous page may have set a cookie again.
+        self.cdp("Network.clearBrowserCookies")
         self.driver.get(f"{origin}/console/{view}")
         return self
 
     def tab(self, address: str, view: str = "") -> str:
-        """Another tab of a console, which is looked at from now on; its name."""
+        """Open the console in a new tab, switch to that tab, and return its handle."""
         self.driver.switch_to.new_window("tab")
         self.driver.get(f"http://{address}/console/{view}")
         return self.driver.current_window_handle
 
-    def look(self, tab: str) -> Browser:
-        """Look at a tab that there is."""
+    def switch_to(self, tab: str) -> Browser:
+        """Switch to an existing tab."""
         self.driver.switch_to.window(tab)
         return self
 
     def go(self, view: str) -> Browser:
-        """Another view of the same page."""
+        """Switch to another view without reloading the page."""
         self.run("location.hash = arguments[0]", view)
         return self
 
     def run(self, script: str, *arguments: Any) -> Any:
-        """Run something in the page."""
+        """Run JavaScript in the page and return its result."""
         return self.driver.execute_script(script, *arguments)
 
-    def wait_in_page(self, script: str, *arguments: Any) -> Any:
-        """Run something that takes its time: the last argument is called with what came out."""
+    def run_async(self, script: str, *arguments: Any) -> Any:
+        """Run asynchronous JavaScript, which passes its result to its last argument."""
         self.driver.set_script_timeout(60)
         return self.driver.execute_async_script(script, *arguments)
 
     def find(self, selector: str) -> WebElement:
-        """An element that is seen, as soon as one is."""
+        """Wait for a visible element and return it."""
         return self.until(lambda: self.shown(selector), selector)
 
     def shown(self, selector: str) -> WebElement | None:
-        """An element that is seen now."""
-        found = self.driver.find_elements(By.CSS_SELECTOR, selector)
-        return next((each for each in found if each.is_displayed()), None)
+        """Return the first visible element that matches, or None."""
+        elements = self.driver.find_elements(By.CSS_SELECTOR, selector)
+        return next((element for element in elements if element.is_displayed()), None)
 
     def click(self, selector: str) -> None:
-        """Press it, once it is there."""
-        self.until(lambda: self._clicked(selector), f"{selector} to press")
+        """Click an element as soon as it is clickable."""
+        self.until(lambda: self._clicked(selector), f"{selector} to be clickable")
 
     def _clicked(self, selector: str) -> bool:
-        found = self.shown(selector)
-        if found is None:
+        element = self.shown(selector)
+        if element is None:
             return False
         try:
-            found.click()
+            element.click()
         except WebDriverException:
             return False
         return True
@@ -194,7 +193,7 @@ class Browser:
         )
 
     def button(self, text: str) -> None:
-        """Press the button with these words."""
+        """Click the button with this label as soon as it is visible and enabled."""
         self.until(
             lambda: self.run(
                 "const b = [...document.querySelectorAll('button')].find(b => "
@@ -206,36 +205,36 @@ class Browser:
         )
 
     def text(self, selector: str) -> str:
-        """What is written there; nothing if it is not there."""
-        found = self.run("return document.querySelector(arguments[0])?.innerText ?? ''", selector)
-        return str(found)
+        """Return an element's text, or an empty string if the element doesn't exist."""
+        text = self.run("return document.querySelector(arguments[0])?.innerText ?? ''", selector)
+        return str(text)
 
     def see(self, words: str, selector: str = "body", seconds: float = BOUND_SECONDS) -> str:
-        """Wait until these words are there."""
+        """Wait until an element contains `words`, and return its full text."""
         return self.until(
             lambda: words in self.text(selector) and self.text(selector),
-            f"{words!r} in {selector}, which says {self.text(selector)[:1500]!r},",
+            f"{words!r} in {selector} (current text: {self.text(selector)[:1500]!r})",
             seconds,
         )
 
     def until(self, done: Callable[[], T | None], what: str, seconds: float = BOUND_SECONDS) -> T:
-        """Wait for something of the page, which may be drawn anew meanwhile."""
+        """Wait for a condition, retrying if the page replaces an element during the check."""
 
-        def patiently() -> T | None:
+        def check() -> T | None:
             try:
                 return done()
             except StaleElementReferenceException:
                 return None
 
-        return until(patiently, what, seconds)  # type: ignore[return-value]
+        return until(check, what, seconds)  # type: ignore[return-value]
 
     def press(self, *keys: str) -> None:
-        """Press these keys together, wherever the cursor is."""
+        """Send a key combination to the focused element."""
         element = self.driver.switch_to.active_element
         element.send_keys(*keys)
 
     def write(self, sql: str) -> WebElement:
-        """Put a text into the editor, at once, as if pasted."""
+        """Replace the editor's text in one step, as pasting does."""
         field = self.find("#sql")
         self.run(
             "const f = arguments[0]; f.focus(); f.select();"
@@ -244,43 +243,42 @@ class Browser:
         )  # fmt: skip
         return field
 
-    def ask(self, sql: str) -> None:
-        """Run a text, and wait until it is over."""
+    def run_sql(self, sql: str) -> None:
+        """Run SQL in the editor, and wait for it to finish."""
         self.write(sql).send_keys(Keys.CONTROL, Keys.ENTER)
-        self.over()
+        self.wait_until_done()
 
-    def over(self, seconds: float = BOUND_SECONDS) -> str:
-        """Wait until nothing runs; what is said of it."""
+    def wait_until_done(self, seconds: float = BOUND_SECONDS) -> str:
+        """Wait for the running statement to finish, and return its summary."""
         self.until(lambda: self.shown("#run"), "the end of the statement", seconds)
         return self.text(".summary")
 
     def cells(self) -> list[list[str]]:
-        """What the table shows, row by row, without their numbers."""
-        found = self.run(
+        """Return the visible cells of the grid, without the row numbers."""
+        rows = self.run(
             "return [...document.querySelectorAll('.view:not([hidden]) .grid-row')].map(r => "
             "[...r.querySelectorAll('[role=gridcell]')].map(c => c.textContent))"
         )
-        return [[str(cell) for cell in row] for row in found]
+        return [[str(cell) for cell in row] for row in rows]
 
     def rows(self, expected: list[list[str]]) -> None:
         """Wait until the table shows these rows."""
-        self.until(lambda: self.cells() == expected, f"{expected}; there is {self.cells()}")
+        self.until(lambda: self.cells() == expected, f"{expected} (current rows: {self.cells()})")
 
-    def complaints(self) -> list[str]:
-        """What the browser itself complains about: errors of scripts, breaches of the policy."""
-        found = self.driver.get_log("browser")  # type: ignore[no-untyped-call]
-        self.logged += [entry["message"] for entry in found if entry["level"] == "SEVERE"]
+    def logged_errors(self) -> list[str]:
+        """Return the errors in the browser's log, such as exceptions and CSP violations."""
+        entries = self.driver.get_log("browser")  # type: ignore[no-untyped-call]
+        self.logged += [entry["message"] for entry in entries if entry["level"] == "SEVERE"]
         return self.logged
 
-    def sideways(self) -> int:
-        """How far the whole page could be pushed sideways."""
-        # A phone's `innerWidth` grows with what does not fit.
-        wide = self.run(
+    def horizontal_overflow(self) -> int:
+        """Return the number of pixels by which the page overflows horizontally."""
+        # Don't use `innerWidth`, which on a phone grows to include the overflow.
+        overflow = self.run(
             "const { scrollWidth, clientWidth } = document.documentElement;"
             "return scrollWidth - clientWidth"
         )
-        return int(wide)
+        return int(overflow)
 
-    def picture(self, path: Path) -> None:
-        """What is seen."""
+    def screenshot(self, path: Path) -> None:
         self.driver.save_screenshot(str(path))

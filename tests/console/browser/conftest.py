@@ -1,4 +1,4 @@
-"""A browser and a cluster for all tests here: both take seconds to start."""
+"""Fixtures for a browser and a cluster. Both are shared, because they take seconds to start."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ INSERT INTO book(title, author, price, cover) VALUES
 
 @pytest.fixture(scope="package")
 def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    """The browser, started once."""
+    """The browser instance that all tests share."""
     need_chromium()
     browser = Browser(tmp_path_factory.mktemp("chromium"))
     yield browser
@@ -44,19 +44,19 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 @pytest.fixture
 def browser(chromium: Browser) -> Iterator[Browser]:
-    """The browser, with nothing of earlier tests; it must not have complained in the end."""
+    """The shared browser, reset. The test fails if it logs an exception or a CSP violation."""
     with steady():
-        chromium.anew()
+        chromium.reset()
         yield chromium
-    complaints = [each for each in chromium.complaints() if "favicon" not in each]
-    policy = [each for each in complaints if "Content Security Policy" in each]
-    errors = [each for each in complaints if "Uncaught" in each or "TypeError" in each]
+    logged = [entry for entry in chromium.logged_errors() if "favicon" not in entry]
+    policy = [entry for entry in logged if "Content Security Policy" in entry]
+    errors = [entry for entry in logged if "Uncaught" in entry or "TypeError" in entry]
     assert not policy + errors
 
 
 @pytest.fixture(scope="package")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consoles]:
-    """Three nodes with a library in them."""
+    """A three-node cluster with the LIBRARY schema and data."""
     need_chromium()
     consoles = Consoles(tmp_path_factory.mktemp("consoles"))
     try:

@@ -1,4 +1,4 @@
-"""Three real nodes with consoles."""
+"""A cluster of real nodes that serve the console."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.nodes import Cluster, Node, until
 
 
 class Consoles:
-    """A cluster of three, each of which serves its page."""
+    """A cluster in which every node serves the console. Nodes are identified by list index."""
 
-    def __init__(self, folder: Path, count: int = 3, *flags: str) -> None:
-        """Start them, and wait until all of them vote."""
-        self.cluster = Cluster(folder)
+    def __init__(self, directory: Path, count: int = 3, *flags: str) -> None:
+        """Start the nodes, and wait until all of them are voters."""
+        self.cluster = Cluster(directory)
         self.flags = flags
         self.pages: list[str] = []
         try:
@@ -41,49 +41,51 @@ class Consoles:
 
     @property
     def nodes(self) -> list[Node]:
-        """The processes, running or not."""
+        """All nodes, including stopped ones."""
         return self.cluster.nodes
 
     @property
     def url(self) -> str:
-        """Where clients find them."""
+        """The cluster URL for the driver."""
         return self.cluster.url
 
     def leader(self) -> int:
-        """The place of the node that leads."""
+        """Return the index of the leader."""
         return self.nodes.index(self.cluster.leader())
 
     def follower(self) -> int:
-        """The place of a node that does not."""
+        """Return the index of a follower."""
         return (self.leader() + 1) % len(self.nodes)
 
-    def number(self, place: int) -> int:
-        """A node's own number."""
-        with urlopen(f"http://{self.pages[place]}/console/api/me", timeout=10) as answer:
-            return int(json.loads(answer.read())["node_id"])
+    def number(self, index: int) -> int:
+        """Return the ID of the node at an index."""
+        with urlopen(f"http://{self.pages[index]}/console/api/me", timeout=10) as response:
+            return int(json.loads(response.read())["node_id"])
 
-    def again(self, place: int) -> None:
-        """Start a node that was killed, and wait until it follows."""
-        self.nodes[place].start().serves()
-        until(lambda: self.nodes[place].status().get("ready", True), "a node that is ready")
+    def restart(self, index: int) -> None:
+        """Restart a killed node, and wait until it is ready."""
+        self.nodes[index].start().serves()
+        until(lambda: self.nodes[index].status().get("ready", True), "the node to be ready")
 
     def execute(self, sql: str) -> None:
-        """Run a script on them, as any client would; every node that runs has it then."""
+        """Run a script through the driver, and wait until every running node has applied it."""
         connection = raftsql.connect(self.url, autocommit=True, timeout=30)
         try:
             connection.executescript(sql)
         finally:
             connection.close()
-        self.level()
+        self.wait_for_apply()
 
-    def level(self) -> None:
-        """Wait until every node that runs has applied what is committed now: a page may ask for
-        what its own node has."""
-        committed = self.cluster.leader().wait_for(bool, "its place")["commit_index"]
+    def wait_for_apply(self) -> None:
+        """Wait until every running node has applied all committed entries.
+
+        The console may read from its local node, which could otherwise lag behind.
+        """
+        committed = self.cluster.leader().wait_for(bool, "a status")["commit_index"]
         for node in self.nodes:
             if node.process is not None:
                 node.wait_for(lambda status: status["applied_index"] >= committed, "all entries")
 
     def end(self) -> None:
-        """All of it is over."""
+        """Stop all nodes."""
         self.cluster.end()

@@ -1,4 +1,4 @@
-"""Who may look, and do what: the page on a node with users."""
+"""Login and permissions in the browser, on a cluster with users."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
 PASSWORDS = {"root": "the root's word", "ann": "the word of ann", "eva": "the word of eva"}
 
 
-def door(nodes: Consoles, number: int, user: str) -> str:
-    """The URL of a node, for a user."""
+def user_url(nodes: Consoles, number: int, user: str) -> str:
+    """Return the URL for connecting to a node as a user."""
     login = f"{user}:{PASSWORDS[user].replace(' ', '%20')}@" if user else ""
     return f"raftsql://{login}{nodes.nodes[number].address}/"
 
 
-def change(nodes: Consoles, asking: str, whom: str, **what: object) -> None:
-    """Change a user, as an admin does."""
-    request = users_pb2.ChangeRequest(user=whom, **what)  # type: ignore[arg-type]
-    ask(door(nodes, 0, asking), "Change", request)
+def change(nodes: Consoles, actor: str, target: str, **fields: object) -> None:
+    """Change the user `target` through the Users service, logged in as `actor`."""
+    request = users_pb2.ChangeRequest(user=target, **fields)  # type: ignore[arg-type]
+    ask(user_url(nodes, 0, actor), "Change", request)
 
 
-def level(nodes: Consoles) -> bool:
-    """Whether every node has applied the same: all users, then."""
+def is_replicated(nodes: Consoles) -> bool:
+    """Return whether all nodes have applied the same index, and therefore know all users."""
     numbers = range(len(nodes.nodes))
-    applied = {status_of(door(nodes, n, "root")).get("applied_index") for n in numbers}
-    return len(applied) == 1 and None not in applied  # None: it does not know the user yet.
+    applied = {status_of(user_url(nodes, n, "root")).get("applied_index") for n in numbers}
+    return len(applied) == 1 and None not in applied  # None means that the login failed.
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consoles]:
-    """Three nodes with users: `root` is admin, `ann` may write, `eva` may read one table."""
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consoles]:
+    """Three nodes with users. `root` is an admin, `ann` can write `orders`, `eva` can read it."""
     need_chromium()
     nodes = Consoles(tmp_path_factory.mktemp("guarded"))
     try:
@@ -53,16 +53,23 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consoles]:
         )
         for name in ("ann", "eva"):
             change(nodes, "root", name, add=users_pb2.AddUser(password=PASSWORDS[name]))
-        change(nodes, "root", "ann", grant=users_pb2.GrantRight(right="ROLE_WRITE", table="orders"))
-        change(nodes, "root", "eva", grant=users_pb2.GrantRight(right="ROLE_READ", table="orders"))
-        until(lambda: level(nodes), "the users on every node")
+        change(
+            nodes,
+            "root",
+            "ann",
+            grant=users_pb2.GrantPermission(role="ROLE_WRITE", table="orders"),
+        )
+        change(
+            nodes, "root", "eva", grant=users_pb2.GrantPermission(role="ROLE_READ", table="orders")
+        )
+        until(lambda: is_replicated(nodes), "the users on every node")
         yield nodes
     finally:
         nodes.end()
 
 
 def log_in(page: Browser, user: str, password: str = "") -> Browser:
-    """Fill in the form that is there."""
+    """Fill in and submit the login dialog."""
     field = page.find("dialog.login [name=user]")
     field.clear()
     field.send_keys(user)
@@ -70,107 +77,103 @@ def log_in(page: Browser, user: str, password: str = "") -> Browser:
     return page
 
 
-def test_nobody_sees_anything_without_a_login(browser: Browser, guarded: Consoles) -> None:
-    page = browser.open(guarded.pages[0])
+def test_shows_nothing_before_login(browser: Browser, secured: Consoles) -> None:
+    page = browser.open(secured.pages[0])
     page.find("dialog.login")
     page.press(Keys.ESCAPE)
     page.press(Keys.ESCAPE)
     page.find("dialog.login")
     assert page.text("#main") == ""
     log_in(page, "ann", "a guess")
-    page.see("password", "dialog.login .trouble")
+    page.see("password", "dialog.login .error")
     assert page.text("#main") == ""
 
 
-def test_an_admin_logs_in_and_out(browser: Browser, guarded: Consoles) -> None:
-    page = log_in(browser.open(guarded.pages[0]), "root")
-    page.see("leads in term")
+def test_admin_logs_in_and_out(browser: Browser, secured: Consoles) -> None:
+    page = log_in(browser.open(secured.pages[0]), "root")
+    page.see("is the leader in term")
     page.see("root", ".who")
     assert page.shown("[data-action=Verify]").is_enabled()  # type: ignore[union-attr]
     page.size(*NARROW)
-    assert page.sideways() <= 0
+    assert page.horizontal_overflow() <= 0
     page.size(*DESKTOP)
     page.click("[aria-label='Log out']")
     page.find("dialog.login")
     assert page.text("#main") == ""
 
 
-def test_what_a_role_may_not_do_is_refused(browser: Browser, guarded: Consoles) -> None:
-    page = log_in(browser.open(guarded.pages[1]), "eva")
-    page.see("leads in term")
-    page.see("Changing the cluster needs the role admin")
+def test_rejects_operations_without_permission(browser: Browser, secured: Consoles) -> None:
+    page = log_in(browser.open(secured.pages[1]), "eva")
+    page.see("is the leader in term")
+    page.see("requires the admin role")
     assert page.run("return [...document.querySelectorAll('[data-action]')].every(b => b.disabled)")
     page.go("#sql")
-    page.ask("SELECT what FROM orders")
+    page.run_sql("SELECT what FROM orders")
     page.rows([["tea"]])
     for sql in (
         "SELECT what FROM secrets",
         "INSERT INTO orders VALUES ('more')",
         "DROP TABLE orders",
     ):
-        page.ask(sql)
-        assert page.text(".result-trouble") != "", sql
-    page.ask("SELECT count(*) FROM orders")
+        page.run_sql(sql)
+        assert page.text(".result-error") != "", sql
+    page.run_sql("SELECT count(*) FROM orders")
     page.rows([["1"]])
 
 
-def test_a_button_that_somebody_enables_is_refused_by_the_node(
-    browser: Browser, guarded: Consoles
+def test_node_rejects_action_from_manually_enabled_button(
+    browser: Browser, secured: Consoles
 ) -> None:
-    page = log_in(browser.open(guarded.pages[1]), "ann")
-    page.see("leads in term")
+    page = log_in(browser.open(secured.pages[1]), "ann")
+    page.see("is the leader in term")
     page.run("document.querySelector('[data-action=Snapshot]').disabled = false")
     page.click("[data-action=Snapshot]")
     page.button("Take a snapshot")
-    page.see("admin", "dialog[open] .trouble")
+    page.see("admin", "dialog[open] .error")
 
 
-def test_an_expired_login_is_asked_for_again_and_the_text_is_still_there(
-    browser: Browser, guarded: Consoles
+def test_expired_session_prompts_for_login_and_keeps_draft(
+    browser: Browser, secured: Consoles
 ) -> None:
-    page = log_in(browser.open(guarded.pages[0], "#sql"), "ann")
+    page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     text = "SELECT what FROM orders -- half an hour of thought"
     page.write(text)
-    # As if in another tab, or after half an hour.
-    page.wait_in_page(
+    # Simulate an expired session, or a logout in another tab.
+    page.run_async(
         "const done = arguments[0]; fetch('api/logout', {method: 'POST', body: '{}', headers: "
         "{'X-Raftsql-Console': '1', 'Content-Type': 'application/json'}}).then(() => done())"
     )
-    page.see("Your login has expired", "dialog.login")
+    page.see("Your session has expired", "dialog.login")
     log_in(page, "ann")
-    page.until(lambda: page.shown("dialog.login") is None, "the end of the login")
+    page.until(lambda: page.shown("dialog.login") is None, "the login dialog to close")
     field = page.find("#sql")
     assert field.get_attribute("value") == text
     field.send_keys(Keys.CONTROL, Keys.ENTER)
-    page.over()
+    page.wait_until_done()
     page.rows([["tea"]])
 
 
-def test_a_page_does_not_go_on_as_who_logged_in_on_another(
-    browser: Browser, guarded: Consoles
-) -> None:
-    page = log_in(browser.open(guarded.pages[0], "#sql"), "ann")
+def test_tab_resets_when_another_tab_switches_user(browser: Browser, secured: Consoles) -> None:
+    page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     page.write("SELECT 'private to ann'")
     first = page.driver.current_window_handle
-    page.tab(guarded.pages[0])
+    page.tab(secured.pages[0])
     page.see("ann", ".who")
     page.click("[aria-label='Log out']")
     log_in(page, "eva")
     page.see("eva", ".who")
-    page.look(first).see("eva", ".who")
+    page.switch_to(first).see("eva", ".who")
     assert page.find("#sql").get_attribute("value") == ""
 
 
-def test_another_user_does_not_find_the_first_ones_text(
-    browser: Browser, guarded: Consoles
-) -> None:
-    page = log_in(browser.open(guarded.pages[0], "#sql"), "ann")
+def test_draft_is_not_visible_to_next_user(browser: Browser, secured: Consoles) -> None:
+    page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     page.write("SELECT 'private to ann'")
-    page.tell("Network.clearBrowserCookies")
-    with suppress(ElementNotInteractableException):  # The page may have asked by itself.
+    page.cdp("Network.clearBrowserCookies")
+    with suppress(ElementNotInteractableException):  # The login dialog may already be open.
         page.find("#sql").send_keys(Keys.CONTROL, Keys.ENTER)
     page.until(lambda: page.shown("dialog.login"), "the login")
     log_in(page, "eva")
     page.see("eva", ".who")
-    page.until(lambda: page.shown("dialog.login") is None, "the end of the login")
+    page.until(lambda: page.shown("dialog.login") is None, "the login dialog to close")
     assert page.find("#sql").get_attribute("value") == ""

@@ -1,8 +1,8 @@
-"""The views as they look: pictures for docs/guides/console.md, on a phone, in the dark, by keys alone.
+"""Appearance and accessibility of the views, and the screenshots in docs/guides/console.md.
 
-`pytest tests/console/browser/test_looks.py --rewrite` keeps the pictures that are made. Letters are
-drawn differently on every machine, so pictures are not compared; that each view has one, and shows
-what it should before it is taken, is.
+Run this file with `--rewrite` to regenerate the screenshots. Font rendering differs between
+machines, so the tests don't compare pixels. They check that each view shows the expected content
+and has a screenshot.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from tests.nodes import until
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
 
 DOCUMENT = Path(__file__).parents[3] / "docs/guides/console.md"
-PICTURES = DOCUMENT.parents[1] / "images" / "console"
-BYTES_MAX = 200_000
+SCREENSHOTS = DOCUMENT.parents[1] / "images" / "console"
+MAX_SCREENSHOT_BYTES = 200_000
 SAMPLES_SECONDS = 150.0
-"""For twenty samples, of which there is one a second where a machine has the time."""
+"""Timeout for collecting 20 samples, which normally arrive once per second."""
 CLIENTS = 32
 QUERY = (
     "-- what there is to read, and by whom\n"
@@ -38,13 +38,13 @@ QUERY = (
 
 @contextmanager
 def load(nodes: Consoles) -> Iterator[None]:
-    """Many clients write and read meanwhile."""
-    over = threading.Event()
+    """Run concurrent reads and writes for the duration of the block."""
+    stop = threading.Event()
 
     def work() -> None:
         connection = raftsql.connect(nodes.url, autocommit=True, timeout=20)
         with suppress(raftsql.Error):
-            while not over.is_set():
+            while not stop.is_set():
                 connection.execute("INSERT INTO diary(what) VALUES ('busy')")
                 connection.execute("SELECT count(*) FROM book").fetchall()
         connection.close()
@@ -55,14 +55,14 @@ def load(nodes: Consoles) -> Iterator[None]:
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         for thread in threads:
             thread.join()
 
 
 def _cluster(page: Browser, nodes: Consoles) -> None:
     page.open(nodes.pages[nodes.follower()])
-    page.see("leads in term", "#headline")
+    page.see("is the leader in term", "#headline")
     page.until(lambda: _samples(page) > 2, "some samples")
     page.action(f"Make node {nodes.number(nodes.follower())} leader")
     page.click("dialog[open] button.strong")
@@ -74,7 +74,7 @@ def _cluster(page: Browser, nodes: Consoles) -> None:
 
 
 def _busy_cluster(page: Browser, nodes: Consoles) -> None:
-    """The same for the picture, with plots that are worth a look."""
+    """Show the cluster view under load, so that the charts in the screenshot have data."""
     with load(nodes):
         _cluster(page, nodes)
         page.until(lambda: _samples(page) > 22, "more samples", SAMPLES_SECONDS)
@@ -86,28 +86,28 @@ def _samples(page: Browser) -> int:
 
 
 def _action(page: Browser, nodes: Consoles) -> None:
-    page.open(nodes.pages[0]).see("leads in term", "#headline")
+    page.open(nodes.pages[0]).see("is the leader in term", "#headline")
     page.action(f"Remove node {nodes.number(nodes.follower())}")
     page.find("dialog[open]")
 
 
 def _sql(page: Browser, nodes: Consoles) -> None:
-    page.open(nodes.pages[0], "#sql").ask(QUERY)
+    page.open(nodes.pages[0], "#sql").run_sql(QUERY)
     page.until(lambda: len(page.cells()) == 4, "four rows")
-    page.see("the same rows on every node", ".verdict")
+    page.see("the same on every node", ".validation")
 
 
 def _error(page: Browser, nodes: Consoles) -> None:
-    page.open(nodes.pages[0], "#sql").ask("SELECT id,\n  titel\nFROM book")
-    page.find("#error-place")
+    page.open(nodes.pages[0], "#sql").run_sql("SELECT id,\n  titel\nFROM book")
+    page.find("#error-location")
 
 
-def _verdict(page: Browser, nodes: Consoles) -> None:
+def _validation(page: Browser, nodes: Consoles) -> None:
     page.open(nodes.pages[0], "#sql")
     page.write(
         "INSERT INTO diary(what) VALUES ('number ' || random() % 20);\nVACUUM INTO 'copy.db'"
     )
-    page.see("Instead, ", ".verdict")
+    page.see("Instead, ", ".validation")
 
 
 def _plan(page: Browser, nodes: Consoles) -> None:
@@ -125,8 +125,8 @@ def _completion(page: Browser, nodes: Consoles) -> None:
     page.open(nodes.pages[0], "#sql")
     page.until(lambda: page.run("return document.querySelector('.tables li')"), "the tables")
     page.find("#sql").send_keys("SELECT * FROM book AS b JOIN author AS a ON a.id = b.")
-    page.see("price", ".offers")
-    page.see("book", ".offers")
+    page.see("price", ".suggestions")
+    page.see("book", ".suggestions")
 
 
 def _transaction(page: Browser, nodes: Consoles) -> None:
@@ -137,7 +137,7 @@ def _transaction(page: Browser, nodes: Consoles) -> None:
     field = page.write(sql)
     page.find(".parameter input").send_keys("12.5")
     field.send_keys(Keys.CONTROL, Keys.ENTER)
-    page.over()
+    page.wait_until_done()
     page.until(lambda: page.cells() == [["Λυσιστράτη", "12.5"]], "the changed row")
 
 
@@ -149,14 +149,14 @@ def _schema(page: Browser, nodes: Consoles) -> None:
 
 
 def _keys(page: Browser, nodes: Consoles) -> None:
-    page.open(nodes.pages[0]).see("leads in term", "#headline")
+    page.open(nodes.pages[0]).see("is the leader in term", "#headline")
     page.press("?")
     page.find("dialog.keys")
 
 
 def _dark(view: Callable[[Browser, Consoles], None]) -> Callable[[Browser, Consoles], None]:
     def shown(page: Browser, nodes: Consoles) -> None:
-        page.colours("dark")
+        page.color_scheme("dark")
         view(page, nodes)
 
     return shown
@@ -176,73 +176,73 @@ VIEWS: dict[str, Callable[[Browser, Consoles], None]] = {
     "sql": _sql,
     "sql-dark": _dark(_sql),
     "error": _error,
-    "verdict": _verdict,
+    "verdict": _validation,
     "plan": _plan,
     "completion": _completion,
     "transaction": _transaction,
     "schema": _schema,
     "keys": _dark(_keys),
-    "phone-cluster": _phone(lambda page, nodes: page.open(nodes.pages[0]).see("answer") and None),
+    "phone-cluster": _phone(
+        lambda page, nodes: page.open(nodes.pages[0]).see("reachable") and None
+    ),
     "phone-sql": _phone(_sql),
 }
 
 
 @pytest.mark.parametrize("name", VIEWS)
-def test_each_view_is_shown_and_has_its_picture(
+def test_view_renders_and_has_screenshot(
     name: str, browser: Browser, nodes: Consoles, request: pytest.FixtureRequest
 ) -> None:
     rewrite = request.config.getoption("rewrite", default=False)
     view = _busy_cluster if rewrite and name == "cluster" else VIEWS[name]
     view(browser, nodes)
-    assert browser.sideways() <= 0
-    picture = PICTURES / f"{name}.png"
+    assert browser.horizontal_overflow() <= 0
+    screenshot = SCREENSHOTS / f"{name}.png"
     if rewrite:
-        PICTURES.mkdir(exist_ok=True)
-        browser.picture(picture)
+        SCREENSHOTS.mkdir(exist_ok=True)
+        browser.screenshot(screenshot)
     assert f"](../images/console/{name}.png)" in DOCUMENT.read_text()
-    assert 5_000 < picture.stat().st_size < BYTES_MAX
+    assert 5_000 < screenshot.stat().st_size < MAX_SCREENSHOT_BYTES
     if name == "transaction":
         browser.button("Roll back")
         browser.see("no transaction", ".transaction")
 
 
-def test_no_picture_is_left_over() -> None:
+def test_no_unused_screenshots() -> None:
     named = set(re.findall(r"\]\(\.\./images/console/([\w-]+)\.png\)", DOCUMENT.read_text()))
-    assert named == {path.stem for path in PICTURES.glob("*.png")} == {*VIEWS}
+    assert named == {path.stem for path in SCREENSHOTS.glob("*.png")} == {*VIEWS}
 
 
 @pytest.mark.parametrize("size", [PHONE, NARROW])
 @pytest.mark.parametrize("view", ["#cluster", "#sql", "#schema/book"])
-def test_nothing_is_wider_than_a_phone(
+def test_no_horizontal_overflow_on_phone(
     view: str, size: tuple[int, int], browser: Browser, nodes: Consoles
 ) -> None:
     browser.size(*size)
     browser.open(nodes.pages[0], view).see("node" if view == "#cluster" else "", "main")
     browser.find("main .view")
-    assert browser.sideways() <= 0
+    assert browser.horizontal_overflow() <= 0
     if view == "#sql":
-        browser.ask("SELECT 'a wide one: ' || hex(zeroblob(300)), * FROM book, author")
+        browser.run_sql("SELECT 'a wide one: ' || hex(zeroblob(300)), * FROM book, author")
         browser.until(browser.cells, "rows")
-        assert browser.sideways() <= 0
+        assert browser.horizontal_overflow() <= 0
 
 
 @pytest.mark.parametrize("view", ["#cluster", "#sql", "#schema/book"])
-def test_everything_that_can_be_used_has_a_name(
-    view: str, browser: Browser, nodes: Consoles
-) -> None:
+def test_every_control_has_accessible_name(view: str, browser: Browser, nodes: Consoles) -> None:
     browser.open(nodes.pages[0], view).find("main .view")
     browser.until(lambda: browser.run("return document.querySelector('.tables li')"), "the tables")
-    browser.tell("Accessibility.enable")
-    tree = browser.tell("Accessibility.getFullAXTree")["nodes"]
+    browser.cdp("Accessibility.enable")
+    tree = browser.cdp("Accessibility.getFullAXTree")["nodes"]
     roles = {"button", "textbox", "combobox", "link", "searchbox", "grid", "dialog", "img"}
-    used = [each for each in tree if each.get("role", {}).get("value") in roles]
-    assert len(used) > 5
-    assert [each for each in used if not each.get("name", {}).get("value")] == []
+    controls = [node for node in tree if node.get("role", {}).get("value") in roles]
+    assert len(controls) > 5
+    assert [node for node in controls if not node.get("name", {}).get("value")] == []
 
 
-def test_views_are_reached_by_keys_alone(browser: Browser, nodes: Consoles) -> None:
+def test_views_are_reachable_by_keyboard(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0])
-    page.see("leads in term", "#headline")
+    page.see("is the leader in term", "#headline")
     page.press("2")
     page.find("#sql")
     page.until(lambda: page.run("return document.querySelector('.tables li')"), "the tables")
@@ -252,17 +252,17 @@ def test_views_are_reached_by_keys_alone(browser: Browser, nodes: Consoles) -> N
     page.press("1")
     page.find("#headline")
     page.press("?")
-    page.see("run the selection", "dialog.keys")
+    page.see("Run the selection", "dialog.keys")
 
 
-def test_the_chosen_colours_stay(browser: Browser, nodes: Consoles) -> None:
+def test_theme_persists_after_reload(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0])
-    page.see("leads in term", "#headline")
-    paper = "return getComputedStyle(document.body).backgroundColor"
-    light = page.run(paper)
+    page.see("is the leader in term", "#headline")
+    background = "return getComputedStyle(document.body).backgroundColor"
+    light = page.run(background)
     page.click("#theme")
     page.click("#theme")
-    until(lambda: page.run(paper) != light, "the dark")
+    until(lambda: page.run(background) != light, "the dark theme")
     page.driver.refresh()
-    page.see("leads in term", "#headline")
-    assert page.run(paper) != light
+    page.see("is the leader in term", "#headline")
+    assert page.run(background) != light

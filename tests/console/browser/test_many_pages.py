@@ -1,4 +1,4 @@
-"""Many pages of one node in one browser, which has six connections for all of them."""
+"""Many console tabs in one browser, which share its limit of six connections per host."""
 
 from __future__ import annotations
 
@@ -11,50 +11,47 @@ from tests.console.browser.nodes import Consoles
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
 
 PAGES = 7
-"""More than there are connections."""
+"""The number of pages to open, which exceeds the connection limit."""
 SECONDS = 30.0
-"""Chromium gives up a connection of a page that was left after a minute: not to be waited for."""
+"""Timeout for a query. It is shorter than the minute after which Chromium would close a leaked
+connection, which would hide the leak."""
 
 
-def works(page: Browser) -> None:
-    """The page that is seen has a connection left for what it asks."""
+def assert_query_works(page: Browser) -> None:
+    """Assert that the visible page can still get a connection to run a query."""
     page.write("SELECT 'answered'").send_keys(Keys.CONTROL, Keys.ENTER)
-    page.over(SECONDS)
+    page.wait_until_done(SECONDS)
     page.rows([["answered"]])
 
 
-def test_a_page_that_was_left_has_let_go_of_its_connection(
-    browser: Browser, nodes: Consoles
-) -> None:
+def test_unloaded_page_releases_connection(browser: Browser, nodes: Consoles) -> None:
     for _ in range(PAGES):
         page = browser.open(nodes.pages[0], "#sql")
-        works(page)
+        assert_query_works(page)
 
 
-def test_tabs_that_nobody_sees_leave_connections_to_the_one_that_is_seen(
-    browser: Browser, nodes: Consoles
-) -> None:
+def test_hidden_tabs_release_connections(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0], "#sql")
-    works(page)
+    assert_query_works(page)
     first = page.driver.current_window_handle
     for _ in range(PAGES):
         page.tab(nodes.pages[0], "#sql")
-        works(page)
-    page.look(first).go("#cluster")
+        assert_query_works(page)
+    page.switch_to(first).go("#cluster")
     applied = "tr[data-node='1'] [data-label=Applied]"
     before = page.text(applied)
     nodes.execute("INSERT INTO diary(what) VALUES ('seen again')")
-    page.until(lambda: page.text(applied) != before, "what the node tells", SECONDS)
+    page.until(lambda: page.text(applied) != before, "a status update", SECONDS)
 
 
-def test_a_page_that_one_comes_back_to_listens_again(browser: Browser, nodes: Consoles) -> None:
+def test_page_reconnects_after_back_navigation(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0])
-    page.see("leads in term", "#headline")
+    page.see("is the leader in term", "#headline")
     page.driver.get("about:blank")
     page.driver.back()
-    page.see("leads in term", "#headline")
+    page.see("is the leader in term", "#headline")
     applied = "tr[data-node='1'] [data-label=Applied]"
     before = page.text(applied)
     nodes.execute("INSERT INTO diary(what) VALUES ('come back')")
-    page.until(lambda: page.text(applied) != before, "what the node tells", SECONDS)
+    page.until(lambda: page.text(applied) != before, "a status update", SECONDS)
     assert page.text("#banner") == ""

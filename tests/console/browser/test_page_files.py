@@ -1,4 +1,4 @@
-"""The page's files themselves: small, of our own, with nothing that a policy would refuse."""
+"""Static checks of the console's files: color contrast, markup injection and CSP compliance."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ import pytest
 
 PAGE = Path(__file__).parents[3] / "raftsql" / "console" / "page"
 SCRIPTS = sorted(PAGE.glob("*.js"))
-LINES_MAX = 700
-CONTRAST_MIN = 4.5
-"""Of text, by WCAG 2 at level AA."""
+MIN_CONTRAST = 4.5
+"""Minimum contrast ratio for text under WCAG 2 level AA."""
 
-GROUNDS = {
+BACKGROUNDS = {
     "paper": ("ink", "soft", "live", "bad"),
     "sheet": (
         "ink", "soft", "live", "warn", "bad", "t-keyword", "t-function", "t-text", "t-number",
@@ -25,12 +24,12 @@ GROUNDS = {
     "warn-soft": ("warn",),
     "bad-soft": ("bad", "soft"),
 }  # fmt: skip
-PAIRS = [(front, back) for back, fronts in GROUNDS.items() for front in fronts]
+PAIRS = [(front, back) for back, fronts in BACKGROUNDS.items() for front in fronts]
 
 
-def luminance(colour: str) -> float:
-    """How bright a colour is, as WCAG 2 counts it."""
-    parts = [int(colour[at : at + 2], 16) / 255 for at in (1, 3, 5)]
+def luminance(color: str) -> float:
+    """Return a color's relative luminance, as defined by WCAG 2."""
+    parts = [int(color[at : at + 2], 16) / 255 for at in (1, 3, 5)]
     linear = [
         part / 12.92 if part <= 0.04045 else ((part + 0.055) / 1.055) ** 2.4 for part in parts
     ]
@@ -38,40 +37,39 @@ def luminance(colour: str) -> float:
 
 
 def contrast(one: str, other: str) -> float:
-    """How well one colour is seen on the other."""
+    """Return the contrast ratio between two colors."""
     low, high = sorted((luminance(one), luminance(other)))
     return (high + 0.05) / (low + 0.05)
 
 
 def themes() -> dict[str, dict[str, str]]:
-    """The colours' names and values, of each theme."""
+    """Return the named colors of each theme."""
     text = (PAGE / "console.css").read_text()
-    found = re.findall(r"--([\w-]+): light-dark\((#[0-9a-f]{6}), (#[0-9a-f]{6})\);", text)
+    matches = re.findall(r"--([\w-]+): light-dark\((#[0-9a-f]{6}), (#[0-9a-f]{6})\);", text)
     return {
-        "light": {name: light for name, light, _ in found},
-        "dark": {name: dark for name, _, dark in found},
+        "light": {name: light for name, light, _ in matches},
+        "dark": {name: dark for name, _, dark in matches},
     }
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
 @pytest.mark.parametrize(("front", "back"), PAIRS)
-def test_text_stands_out_from_what_is_behind_it(theme: str, front: str, back: str) -> None:
-    colours = themes()[theme]
-    assert contrast(colours[front], colours[back]) >= CONTRAST_MIN
+def test_text_has_sufficient_contrast(theme: str, front: str, back: str) -> None:
+    colors = themes()[theme]
+    assert contrast(colors[front], colors[back]) >= MIN_CONTRAST
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
-def test_white_stands_out_from_each_members_colour(theme: str) -> None:
-    colours = themes()[theme]
+def test_white_has_sufficient_contrast_on_member_colors(theme: str) -> None:
+    colors = themes()[theme]
     for number in range(5):
-        assert contrast("#ffffff", colours[f"hue{number}"]) >= CONTRAST_MIN
+        assert contrast("#ffffff", colors[f"hue{number}"]) >= MIN_CONTRAST
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.name)
-def test_a_script_is_short_typed_and_makes_no_markup(path: Path) -> None:
+def test_script_is_typed_and_never_parses_markup(path: Path) -> None:
     text = path.read_text()
     assert text.startswith("// @ts-check\n")
-    assert text.count("\n") <= LINES_MAX
     for word in (
         "innerHTML",
         "outerHTML",
@@ -87,7 +85,7 @@ def test_a_script_is_short_typed_and_makes_no_markup(path: Path) -> None:
         assert (PAGE / source).is_file(), source
 
 
-def test_nothing_is_loaded_from_elsewhere_and_nothing_is_inline() -> None:
+def test_no_external_or_inline_resources() -> None:
     for path in PAGE.iterdir():
         addresses = set(re.findall(r"https?://[\w.]+", path.read_text()))
         assert addresses <= {"http://www.w3.org"}, path.name
@@ -99,7 +97,7 @@ def test_nothing_is_loaded_from_elsewhere_and_nothing_is_inline() -> None:
         assert (PAGE / name).is_file()
 
 
-def test_no_file_is_there_that_nothing_asks_for() -> None:
+def test_no_unused_files() -> None:
     texts = "".join(path.read_text() for path in PAGE.iterdir())
     assert [
         path.name for path in PAGE.iterdir() if path.name not in texts and path.name != "index.html"

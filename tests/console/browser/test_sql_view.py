@@ -1,4 +1,4 @@
-"""SQL on the page, in a real browser, on three real nodes."""
+"""The SQL view in a real browser, against three real nodes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-from raftsql.console.login import TRANSACTIONS_MAX
+from raftsql.console.sessions import MAX_TRANSACTIONS
 from tests.console.browser.chromium import Browser
 from tests.console.browser.nodes import Consoles
 from tests.nodes import until
@@ -19,33 +19,33 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
 ENDLESS = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 
 
-def counting(most: int, what: str = "i") -> str:
-    """A query of so many rows."""
+def counting(count: int, columns: str = "i") -> str:
+    """Return a query that generates `count` rows."""
     return (
         "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n "
-        f"WHERE i < {most}) SELECT {what} FROM n"
+        f"WHERE i < {count}) SELECT {columns} FROM n"
     )
 
 
 @pytest.fixture
 def page(browser: Browser, nodes: Consoles) -> Browser:
-    """The editor, on a node that does not found the cluster."""
+    """The SQL view of a node that joined the cluster, rather than the one that bootstrapped it."""
     browser.open(nodes.pages[1], "#sql").find("#sql")
     return browser
 
 
 def marked(page: Browser, kind: str) -> str:
-    """The letters in the editor that bear this mark."""
-    found = page.run(
-        "return [...document.querySelectorAll(`.shade .m-${arguments[0]}`)]"
+    """Return the editor text that has the given kind of mark."""
+    text = page.run(
+        "return [...document.querySelectorAll(`.highlight .m-${arguments[0]}`)]"
         ".map(e => e.textContent).join('')",
         kind,
     )
-    return str(found)
+    return str(text)
 
 
-def test_a_query_is_run_and_its_rows_are_shown(page: Browser) -> None:
-    page.ask("SELECT title, price, cover FROM book WHERE id < 4 ORDER BY id")
+def test_runs_query_and_shows_rows(page: Browser) -> None:
+    page.run_sql("SELECT title, price, cover FROM book WHERE id < 4 ORDER BY id")
     page.rows(
         [
             ["The Dispossessed", "9.5", "x'ffd8ffe000104a46' 8 B"],
@@ -56,73 +56,73 @@ def test_a_query_is_run_and_its_rows_are_shown(page: Browser) -> None:
     assert "3 rows in " in page.text(".summary")
 
 
-def test_a_whole_real_is_not_shown_as_an_integer_nor_a_large_integer_rounded(
+def test_shows_floats_and_large_integers_exactly(
     page: Browser,
 ) -> None:
-    page.ask("SELECT 3.0, 3, 9223372036854775807, 9e999")
+    page.run_sql("SELECT 3.0, 3, 9223372036854775807, 9e999")
     page.rows([["3.0", "3", "9223372036854775807", "inf"]])
 
 
-def test_an_error_is_shown_at_its_place(page: Browser) -> None:
-    page.ask("SELECT id,\n  titel\nFROM book")
-    assert "no such column: titel" in page.text(".result-trouble")
+def test_marks_error_position(page: Browser) -> None:
+    page.run_sql("SELECT id,\n  titel\nFROM book")
+    assert "no such column: titel" in page.text(".result-error")
     assert marked(page, "error") == "titel"
-    assert page.text("#error-place") == "line 2, column 3"
-    page.click("#error-place")
+    assert page.text("#error-location") == "line 2, column 3"
+    page.click("#error-location")
     assert page.run("return document.getElementById('sql').selectionStart") == 13
     page.write("SELECT 1")
-    page.until(lambda: marked(page, "error") == "", "no mark in another text")
+    page.until(lambda: marked(page, "error") == "", "the error mark to disappear")
 
 
-def test_the_place_is_right_beyond_letters_that_javascript_counts_twice(page: Browser) -> None:
-    page.ask("SELECT '🛶🛶🛶', nothere FROM book")
+def test_error_position_accounts_for_surrogate_pairs(page: Browser) -> None:
+    page.run_sql("SELECT '🛶🛶🛶', nothere FROM book")
     assert marked(page, "error") == "nothere"
-    assert page.text("#error-place") == "line 1, column 15"
+    assert page.text("#error-location") == "line 1, column 15"
 
 
-def test_the_error_of_a_selection_is_marked_where_the_selection_is(page: Browser) -> None:
+def test_error_position_accounts_for_selection_offset(page: Browser) -> None:
     field = page.write("SELECT 1;\nSELECT wrong")
     page.run("arguments[0].setSelectionRange(10, 22)", field)
     field.send_keys(Keys.CONTROL, Keys.ENTER)
-    page.over()
+    page.wait_until_done()
     assert marked(page, "error") == "wrong"
-    assert page.text("#error-place") == "line 2, column 8"
+    assert page.text("#error-location") == "line 2, column 8"
 
 
-def test_a_long_statement_is_cancelled_on_the_node_too(page: Browser, nodes: Consoles) -> None:
+def test_cancels_long_statement_on_node(page: Browser, nodes: Consoles) -> None:
     page.write(ENDLESS).send_keys(Keys.CONTROL, Keys.ENTER)
     page.find("#cancel")
     page.press(Keys.ESCAPE)
-    assert "Cancelled" in page.over()
-    assert "it was cancelled" in page.text(".result-trouble")
-    page.ask("SELECT 'still here'")
+    assert "Canceled" in page.wait_until_done()
+    assert "was canceled" in page.text(".result-error")
+    page.run_sql("SELECT 'still here'")
     page.rows([["still here"]])
 
 
-def test_a_cancel_that_overtakes_its_statement_stops_it_all_the_same(page: Browser) -> None:
-    # The statement's way to the node is longer than that of the wish to stop it.
+def test_retries_cancel_that_arrives_before_query(page: Browser) -> None:
+    # Hold back the query until the first cancellation request has failed.
     page.run(
-        "const sent = fetch; window.refusals = [];"
+        "const sent = fetch; window.statuses = [];"
         "let release; const held = new Promise((done) => { release = done; });"
         "window.fetch = async (path, options) => {"
         "  if (path === 'api/query') await held;"
-        "  const answer = await sent(path, options);"
-        "  if (options.method === 'DELETE') { window.refusals.push(answer.status); release(); }"
-        "  return answer;"
+        "  const response = await sent(path, options);"
+        "  if (options.method === 'DELETE') { window.statuses.push(response.status); release(); }"
+        "  return response;"
         "}"
     )
     page.write(ENDLESS).send_keys(Keys.CONTROL, Keys.ENTER)
     page.find("#cancel")
     page.press(Keys.ESCAPE)
-    assert "Cancelled" in page.over()
-    assert "it was cancelled" in page.text(".result-trouble")
-    assert page.run("return window.refusals[0]") == 404
-    page.ask("SELECT 'still here'")
+    assert "Canceled" in page.wait_until_done()
+    assert "was canceled" in page.text(".result-error")
+    assert page.run("return window.statuses[0]") == 404
+    page.run_sql("SELECT 'still here'")
     page.rows([["still here"]])
 
 
-def test_several_statements_have_a_table_each(page: Browser) -> None:
-    page.ask(
+def test_each_statement_has_own_result_set(page: Browser) -> None:
+    page.run_sql(
         "CREATE TABLE t(x); INSERT INTO t VALUES (1), (2); SELECT x FROM t; SELECT 7; DROP TABLE t"
     )
     assert "5 statements, 2 rows changed" in page.text(".summary")
@@ -131,7 +131,7 @@ def test_several_statements_have_a_table_each(page: Browser) -> None:
     page.rows([["1"], ["2"]])
 
 
-def test_parameters_are_asked_for_and_sent_as_what_they_are(page: Browser) -> None:
+def test_sends_parameters_with_selected_types(page: Browser) -> None:
     page.write("SELECT typeof(:a), typeof(:b), typeof(:c), :big, hex(:d)")
     page.until(
         lambda: len(page.run("return [...document.querySelectorAll('.parameter')]")) == 5,
@@ -143,40 +143,40 @@ def test_parameters_are_asked_for_and_sent_as_what_they_are(page: Browser) -> No
     page.find(".parameter [aria-label='Type of :c'] option[value=text]").click()
     page.find(".parameter [aria-label='Type of :d'] option[value=blob]").click()
     page.find("#sql").send_keys(Keys.CONTROL, Keys.ENTER)
-    page.over()
+    page.wait_until_done()
     page.rows([["integer", "real", "text", "9007199254740993", "CAFE"]])
 
 
-def test_each_level_of_consistency_is_asked_for(page: Browser) -> None:
+def test_runs_query_at_each_consistency_level(page: Browser) -> None:
     for level in ("linearizable", "quorum", "session", "stale"):
         page.find(f"#consistency option[value='{level}'], #consistency").send_keys(level)
-        page.ask("SELECT count(*) FROM author")
+        page.run_sql("SELECT count(*) FROM author")
         page.rows([["3"]])
 
 
-def test_an_open_transaction_can_not_be_overlooked(page: Browser) -> None:
-    page.ask("CREATE TABLE IF NOT EXISTS box(x)")
+def test_indicates_open_transaction(page: Browser) -> None:
+    page.run_sql("CREATE TABLE IF NOT EXISTS box(x)")
     page.button("Begin")
     page.see("in transaction", ".transaction")
-    page.ask("INSERT INTO box VALUES (1)")
-    page.ask("SELECT count(*) FROM box")
+    page.run_sql("INSERT INTO box VALUES (1)")
+    page.run_sql("SELECT count(*) FROM box")
     page.rows([["1"]])
     page.button("Roll back")
     page.see("no transaction", ".transaction")
-    page.ask("SELECT count(*) FROM box")
+    page.run_sql("SELECT count(*) FROM box")
     page.rows([["0"]])
 
 
-def test_begin_and_commit_may_be_typed(page: Browser) -> None:
-    page.ask("CREATE TABLE IF NOT EXISTS drawer(x); BEGIN; INSERT INTO drawer VALUES (1)")
+def test_accepts_typed_begin_and_commit(page: Browser) -> None:
+    page.run_sql("CREATE TABLE IF NOT EXISTS drawer(x); BEGIN; INSERT INTO drawer VALUES (1)")
     page.see("in transaction", ".transaction")
-    page.ask("COMMIT")
+    page.run_sql("COMMIT")
     page.see("no transaction", ".transaction")
-    page.ask("SELECT count(*) FROM drawer; DROP TABLE drawer")
+    page.run_sql("SELECT count(*) FROM drawer; DROP TABLE drawer")
     page.rows([["1"]])
 
 
-def test_two_clicks_begin_one_transaction(page: Browser) -> None:
+def test_double_click_begins_one_transaction(page: Browser) -> None:
     page.run(
         "const sent = fetch; window.begun = 0;"
         "window.fetch = (path, options) => {"
@@ -192,26 +192,26 @@ def test_two_clicks_begin_one_transaction(page: Browser) -> None:
     page.see("no transaction", ".transaction")
 
 
-def test_a_page_that_is_left_keeps_no_transaction_open(page: Browser) -> None:
-    for _ in range(TRANSACTIONS_MAX + 2):
+def test_unloading_page_rolls_back_transaction(page: Browser) -> None:
+    for _ in range(MAX_TRANSACTIONS + 2):
         page.button("Begin")
         page.see("in transaction", ".transaction")
         page.driver.refresh()
         page.see("no transaction", ".transaction")
 
 
-def test_a_cell_that_can_not_be_copied_is_told_of(page: Browser) -> None:
-    page.ask("SELECT 'far away'")
+def test_reports_unavailable_clipboard(page: Browser) -> None:
+    page.run_sql("SELECT 'far away'")
     page.rows([["far away"]])
-    # As on another machine, without TLS.
+    # Browsers hide the clipboard API from remote pages that don't use HTTPS.
     page.run("Object.defineProperty(navigator, 'clipboard', {value: undefined})")
     page.run("document.querySelector('.grid').focus()")
     page.press(Keys.CONTROL, "c")
     page.see("Not copied", "#notices")
 
 
-def test_a_cell_that_is_copied_in_part_is_told_of(page: Browser) -> None:
-    page.ask("SELECT printf('%05000d', 7)")
+def test_warns_when_copied_cell_is_truncated(page: Browser) -> None:
+    page.run_sql("SELECT printf('%05000d', 7)")
     page.see("5,000 characters", ".grid")
     page.run(
         "const writeText = async (text) => { window.copied = text; };"
@@ -223,11 +223,11 @@ def test_a_cell_that_is_copied_in_part_is_told_of(page: Browser) -> None:
     assert page.run("return window.copied.length") == 4096
 
 
-def test_a_transaction_that_ended_elsewhere_is_shown_no_longer(page: Browser) -> None:
+def test_clears_indicator_of_expired_transaction(page: Browser) -> None:
     page.button("Begin")
     page.see("in transaction", ".transaction")
-    page.ask("SELECT count(*) FROM author")
-    # As if it had been left alone for too long.
+    page.run_sql("SELECT count(*) FROM author")
+    # Simulate an idle timeout by rolling back just before the next query.
     page.run(
         "const sent = fetch;"
         "window.fetch = async (path, options) => {"
@@ -238,35 +238,35 @@ def test_a_transaction_that_ended_elsewhere_is_shown_no_longer(page: Browser) ->
         "  return sent(path, options);"
         "}"
     )
-    page.ask("SELECT count(*) FROM author")
-    assert "begin another" in page.text(".result-trouble")
+    page.run_sql("SELECT count(*) FROM author")
+    assert "no longer open" in page.text(".result-error")
     page.see("no transaction", ".transaction")
-    page.ask("SELECT count(*) FROM author")
+    page.run_sql("SELECT count(*) FROM author")
     page.rows([["3"]])
 
 
-def test_a_parameter_that_can_not_be_sent_is_told_as_what_it_is(page: Browser) -> None:
+def test_reports_invalid_blob_parameter(page: Browser) -> None:
     page.write("SELECT ?")
     page.find(".parameter option[value=blob]").click()
     page.find(".parameter input").send_keys("no hex")
     page.find("#sql").send_keys(Keys.CONTROL, Keys.ENTER)
-    page.see("is not hex", ".result-trouble")
-    assert page.text(".result-trouble .kind") == "error"
+    page.see("invalid hex", ".result-error")
+    assert page.text(".result-error .kind") == "error"
 
 
-def test_the_words_that_decide_a_verdict_are_marked(page: Browser) -> None:
+def test_marks_pinned_and_rejected_spans(page: Browser) -> None:
     page.write("INSERT INTO diary(what) VALUES (random())")
-    page.see("pinned", ".verdict")
+    page.see("pinned", ".validation")
     assert marked(page, "pinned").startswith("random")
     page.write("ATTACH 'other.db' AS other")
-    page.see("refused", ".verdict")
+    page.see("refused", ".validation")
     assert "ATTACH" in marked(page, "refused")
-    assert "Instead, " in page.text(".verdict")
+    assert "Instead, " in page.text(".validation")
     page.write("SELECT 1")
-    page.see("the same rows on every node", ".verdict")
+    page.see("the same on every node", ".validation")
 
 
-def test_the_plan_is_a_tree(page: Browser) -> None:
+def test_shows_plan_as_tree(page: Browser) -> None:
     page.write(
         "SELECT * FROM (SELECT author, count(*) FROM book GROUP BY author) "
         "JOIN author ON id = author"
@@ -276,18 +276,18 @@ def test_the_plan_is_a_tree(page: Browser) -> None:
     assert page.run("return document.querySelectorAll('.plan ul ul li').length") > 0
 
 
-def test_names_are_completed_where_they_can_stand(page: Browser) -> None:
+def test_completes_names_by_context(page: Browser) -> None:
     field = page.find("#sql")
     page.until(lambda: page.run("return document.querySelector('.tables li')"), "the tables")
     field.send_keys("SELECT * FROM bo")
-    page.see("book", ".offers")
+    page.see("book", ".suggestions")
     field.send_keys(Keys.TAB, " AS b WHERE b.")
-    page.see("price", ".offers")
+    page.see("price", ".suggestions")
     field.send_keys("pr", Keys.TAB, " > 9")
     assert field.get_attribute("value") == "SELECT * FROM book AS b WHERE b.price > 9"
 
 
-def test_lines_are_commented_out_and_in_again(page: Browser) -> None:
+def test_toggles_line_comments(page: Browser) -> None:
     field = page.write("SELECT 1\nFROM book")
     field.send_keys(Keys.CONTROL, "a")
     field.send_keys(Keys.CONTROL, "/")
@@ -296,9 +296,9 @@ def test_lines_are_commented_out_and_in_again(page: Browser) -> None:
     assert field.get_attribute("value") == "SELECT 1\nFROM book"
 
 
-def test_what_was_run_is_found_again(page: Browser) -> None:
-    page.ask("SELECT 'first'")
-    page.ask("SELECT 'second'")
+def test_history_navigation_and_persistence(page: Browser) -> None:
+    page.run_sql("SELECT 'first'")
+    page.run_sql("SELECT 'second'")
     field = page.write("half a thou")
     field.send_keys(Keys.ALT, Keys.UP)
     field.send_keys(Keys.ALT, Keys.UP)
@@ -312,12 +312,12 @@ def test_what_was_run_is_found_again(page: Browser) -> None:
     page.see("SELECT 'second'", ".history")
 
 
-def test_a_statement_of_many_lines_is_put_in_at_once(page: Browser) -> None:
-    page.ask("SELECT 1" + "\n" * 200 + "+ 1")
+def test_inserts_multiline_statement_without_redrawing_each_line(page: Browser) -> None:
+    page.run_sql("SELECT 1" + "\n" * 200 + "+ 1")
     field = page.write("SELECT 2")
     page.run(
         "window.drawn = new MutationObserver(() => {});"
-        "window.drawn.observe(document.querySelector('.shade code'), {childList: true});"
+        "window.drawn.observe(document.querySelector('.highlight code'), {childList: true});"
         "const field = document.getElementById('sql');"
         "field.dispatchEvent(new KeyboardEvent('keydown', {key: 'ArrowUp', altKey: true}));"
         "window.times = window.drawn.takeRecords().length"
@@ -328,13 +328,13 @@ def test_a_statement_of_many_lines_is_put_in_at_once(page: Browser) -> None:
 
 
 def downloaded(page: Browser, name: str) -> Path:
-    """A file, once all of it is there."""
+    """Wait for a download to finish, and return its path."""
     path = page.downloads / name
     until(lambda: path.exists() and not list(page.downloads.glob("*.crdownload")), name)
     return path
 
 
-def test_all_of_a_result_is_exported(page: Browser) -> None:
+def test_exports_full_result(page: Browser) -> None:
     for old in page.downloads.iterdir():
         old.unlink()
     page.write(counting(150_000, "i, 'row ' || i AS what"))
@@ -348,11 +348,11 @@ def test_all_of_a_result_is_exported(page: Browser) -> None:
     page.write("SELECT title, cover FROM book WHERE id = 1")
     page.click(".export:last-child")
     page.see("as result.json", "#notices")
-    found = json.loads(downloaded(page, "result.json").read_text())
-    assert found == [{"title": "The Dispossessed", "cover": "ffd8ffe000104a46"}]
+    exported = json.loads(downloaded(page, "result.json").read_text())
+    assert exported == [{"title": "The Dispossessed", "cover": "ffd8ffe000104a46"}]
 
 
-def test_an_export_does_not_write_a_second_time(page: Browser) -> None:
+def test_export_rejects_write_statement(page: Browser) -> None:
     page.write("INSERT INTO diary(what) VALUES ('twice?') RETURNING what")
     page.button("csv")
-    page.see("this one is no query", "#notices")
+    page.see("Only queries can be exported", "#notices")
