@@ -105,13 +105,15 @@ class AdminService(LeaderService):
         is_last = self._replica_loop.installer.checksums.newest <= self._verified["index"]
         return self._verified if is_last else None
 
-    async def verify(self, seconds: float, *, gently: bool = False) -> dict[str, Any]:
+    async def verify(self, seconds: float, *, throttled: bool = False) -> dict[str, Any]:
         """Compare the checksums of all members, and keep a summary for the status.
 
         Raises ProposalFailed if this node is not the leader.
         """
         file_transfer = self.attached(self._file_transfer)
-        report = await backup_service.verify(self.running, file_transfer, seconds, gently=gently)
+        report = await backup_service.verify(
+            self.running, file_transfer, seconds, throttled=throttled
+        )
         names = ("index", "equal", "complete", "differences", "corrupted")
         self._verified = {name: report[name] for name in names}
         return report

@@ -205,8 +205,8 @@ def verdict_frame(request: int, info: StatementInfo) -> ValidationResult:
             return ValidationResult(
                 request, kind, "pinned", names, calls[0].position, len(calls[0].name)
             )
-        case Rejected(what, position, length, why, instead):
-            detail = f"{what}: {why}. Instead, {instead}"
+        case Rejected(construct, position, length, reason, hint):
+            detail = f"{construct}: {reason}. Instead, {hint}"
             return ValidationResult(request, kind, "refused", detail, position, length)
 
 

@@ -181,11 +181,11 @@ class NodeChecksum(NamedTuple):
 
 
 async def verify(
-    replica_loop: ReplicaLoop, file_transfer: FileTransfer, seconds: float, *, gently: bool
+    replica_loop: ReplicaLoop, file_transfer: FileTransfer, seconds: float, *, throttled: bool
 ) -> dict[str, Any]:
     """Compare the checksums of all members at one log index, and return the report. Raises
     ProposalFailed if this node is not the leader."""
-    body = THROTTLED if gently else b""
+    body = THROTTLED if throttled else b""
     index, _ = await propose(replica_loop, CommandKind.VERIFY, body, seconds)
     membership = replica_loop.node.membership
 

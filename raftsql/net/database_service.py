@@ -28,6 +28,7 @@ from raftsql.net.throttle import Throttle
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
+from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.errors import Error
 from raftsql_driver.generators import budget_ms
 from raftsql_proto import database_pb2 as wire
@@ -111,7 +112,7 @@ class DatabaseService:
         async with self._call(context):
             encoded, request = await self._decode(self._decode_query, data)
             async with self._connect(context) as connection:
-                connection.consistency = _LEVELS[request.consistency]
+                connection.consistency = consistency_level(_LEVELS[request.consistency])
                 connection.max_staleness = request.max_staleness_ms / 1000
                 if request.bookmark:
                     connection.bookmark = request.bookmark

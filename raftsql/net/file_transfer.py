@@ -266,7 +266,7 @@ class FileTransfer:
                     await self._receive(node, address, restore, upload)
                     await self._disk.run(upload.finish, restore)
                 finally:
-                    # The thread does this after its current job, even if this task is cancelled.
+                    # The thread does this after its current job, even if this task is canceled.
                     self._disk.submit(upload.pause)
             except OSError as error:
                 raise FileMissing(f"cannot fetch the file from node {node}: {error}") from error
@@ -348,10 +348,10 @@ class FileTransfer:
             async with asyncio.timeout(context.time_remaining() or CHECKSUM_SECONDS):
                 checksum = await checksum_at(self._replica_loop, request.index)
         except NoChecksum as error:
-            damage = self._replica_loop.installer.checksums.corruption
-            if damage is not None:
-                self._replica_loop.fail(damage)
-            return wire.ChecksumResponse(problem=str(error), corrupted=damage is not None)
+            corruption = self._replica_loop.installer.checksums.corruption
+            if corruption is not None:
+                self._replica_loop.fail(corruption)
+            return wire.ChecksumResponse(problem=str(error), corrupted=corruption is not None)
         return wire.ChecksumResponse(checksum=encode_checksum(checksum))
 
     async def RepairStatus(

@@ -71,8 +71,8 @@ class StreamIdentity:
 
         The lock blocks all other writers, so it requires write permission on at least one table.
         """
-        rights = self._authenticator.access().permissions(self.user(frame))
-        if rights is None or Role.WRITE in rights.tables.values():
+        permissions = self._authenticator.access().permissions(self.user(frame))
+        if permissions is None or Role.WRITE in permissions.tables.values():
             return ""
         if not self._replica_loop.replica.leads:
             return ""  # Only the leader executes writes, so it decides.
@@ -81,7 +81,7 @@ class StreamIdentity:
             raise RequestError(
                 ErrorCode.OVERLOADED, "the new leader has not applied all permission changes yet"
             )
-        return f"permission denied: user {rights.name} cannot write to any table"
+        return f"permission denied: user {permissions.name} cannot write to any table"
 
     def timeouts(self, run: frames.Run) -> frames.Timeouts:
         """Return the timeouts that apply to a statement, given its user's permissions."""

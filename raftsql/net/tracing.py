@@ -90,7 +90,7 @@ class RequestSpan:
         if self._span.is_recording():
             if self._reached or outcome is Outcome.DONE:  # Otherwise it was rejected immediately.
                 self._record_parts(ended_ns)
-            label = "cancelled" if outcome is None else outcome.name.lower()
+            label = "canceled" if outcome is None else outcome.name.lower()
             self._span.set_attribute("raftsql.outcome", label)
             if self._index:
                 self._span.set_attribute("raftsql.log_index", self._index)

@@ -145,8 +145,8 @@ def raw(*batch: list[Any]) -> bytes:
     return msgspec.msgpack.encode(list(batch))
 
 
-def single_node_stage(folder: Path) -> Stage:
+def single_node_stage(directory: Path) -> Stage:
     """Return the leader of a single-node cluster that has a table `t`."""
-    stage = Stage(folder, 1).lead()
+    stage = Stage(directory, 1).lead()
     stage.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
     return stage

@@ -66,10 +66,10 @@ def close_authenticators() -> Iterator[None]:
 class AuthEnv:
     """An authenticator with a changeable set of users and a manually advanced clock."""
 
-    def __init__(self, folder: Path, *, always_required: bool = False) -> None:
+    def __init__(self, directory: Path, *, always_required: bool = False) -> None:
         self.access = Access()
         self.now = 1_000.0
-        self.log = folder / "audit.log"
+        self.log = directory / "audit.log"
         self.authenticator = Authenticator(
             Audit(str(self.log)),
             always_required=always_required,

@@ -124,8 +124,8 @@ async def test_resumes_with_disk_space_for_only_one_file(
     partial_file.write((tmp_path / "file").read_bytes()[:2_000_000])
     partial_file.pause()
 
-    def usage(folder: Path) -> SimpleNamespace:
-        taken = sum(path.stat().st_size for path in (folder / "restores").glob("*"))
+    def usage(directory: Path) -> SimpleNamespace:
+        taken = sum(path.stat().st_size for path in (directory / "restores").glob("*"))
         return SimpleNamespace(free=replica_file_store.SPARE_BYTES + 3_100_000 - taken)
 
     monkeypatch.setattr(replica_file_store, "SYNC_BYTES", 10_000)

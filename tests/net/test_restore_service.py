@@ -71,9 +71,9 @@ async def run(restores: Restores, parts: AsyncIterator[Any]) -> admin_pb2.Restor
 
 
 async def until_files_removed(solo: Solo) -> None:
-    folder = solo.replica_loop.stores.datadir.directory
+    directory = solo.replica_loop.stores.datadir.directory
     async with asyncio.timeout(10):
-        while [*folder.glob("restores/*"), *folder.glob("*-restoring")]:  # noqa: ASYNC110
+        while [*directory.glob("restores/*"), *directory.glob("*-restoring")]:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
 

@@ -11,10 +11,10 @@ from raftsql.cli.certificates import create_authority, issue_for_localhost
 class Authority:
     """A certificate authority that writes its files to a directory."""
 
-    def __init__(self, folder: Path, name: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, name: str) -> None:
+        self.directory = directory
         self.name = name
-        self.certificate = folder / f"{name}.crt"
+        self.certificate = directory / f"{name}.crt"
         self._pair = create_authority(name, _in_days(30))
         self._pair.write_certificate(self.certificate)
 
@@ -24,7 +24,7 @@ class Authority:
         Existing files with the same name are replaced. A negative `days` gives an expired
         certificate.
         """
-        certificate, key = self.folder / f"{name}.crt", self.folder / f"{name}.key"
+        certificate, key = self.directory / f"{name}.crt", self.directory / f"{name}.key"
         new_certificate, new_key = certificate.with_suffix(".new-crt"), key.with_suffix(".new-key")
         pair = issue_for_localhost(self._pair, name, _in_days(days))
         pair.write_certificate(new_certificate)

@@ -38,12 +38,12 @@ class Secured:
     """A cluster with three users. `root` is an admin, `ann` can write to `orders` and read
     `prices`, and `eva` has no permissions."""
 
-    def __init__(self, folder: Path, count: int = 1, *, tls: bool = True) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, count: int = 1, *, tls: bool = True) -> None:
+        self.directory = directory
         self.has_tls = tls
-        self.clients = Authority(folder, "for-clients")
-        self.peers = Authority(folder, "for-peers")
-        self.strangers = Authority(folder, "of-strangers")
+        self.clients = Authority(directory, "for-clients")
+        self.peers = Authority(directory, "for-peers")
+        self.strangers = Authority(directory, "of-strangers")
         ports = [free_port_pair() for _ in range(count)]
         joins = ",".join(f"127.0.0.1:{port}" for port in ports)
         self.nodes = []
@@ -52,7 +52,7 @@ class Secured:
             if number > 1:
                 flags += ["--join", joins]
             address, url = f"127.0.0.1:{port}", self.url(port, "root")
-            self.nodes.append(Node(folder / f"node{number}", *flags, address=address, url=url))
+            self.nodes.append(Node(directory / f"node{number}", *flags, address=address, url=url))
 
     def flags(self, number: int) -> list[str]:
         """Return a node's command-line flags for TLS and the audit log."""
@@ -69,7 +69,7 @@ class Secured:
 
     def audit(self, number: int = 1) -> Path:
         """Return the path of a node's audit log."""
-        return self.folder / f"audit{number}.log"
+        return self.directory / f"audit{number}.log"
 
     def url(self, port: int, user: str = "", password: str | None = None) -> str:
         """Return the URL with which a user connects to a port."""

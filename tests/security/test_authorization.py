@@ -170,7 +170,7 @@ def test_former_administrator_loses_open_calls(
 def test_leader_audits_a_forwarded_call_as_its_user(cluster: Cluster) -> None:
     leader = node_with_data(cluster, 0)
     follower = cluster.node("--join", leader.address).start()
-    until(lambda: "n2 is now a voter" in follower.says(), "a second voter")
+    until(lambda: "node 2 is now a voter" in follower.says(), "a second voter")
     command(follower, "verify")
     (record,) = (line for line in leader.says().splitlines() if '"event": "verify"' in line)
     assert '"user": "root"' in record

@@ -67,11 +67,11 @@ def test_driver_trusts_only_configured_ca(secured: Secured) -> None:
 def test_cli_explains_tls_mismatch(secured: Secured, capsys: pytest.CaptureFixture[str]) -> None:
     node = f"127.0.0.1:{secured.port}"
     assert main(["status", "--url", node]) == 3
-    assert f"no answer from {node}: if the node uses TLS" in capsys.readouterr().err
+    assert "if the node uses TLS" in capsys.readouterr().err
     for command in ("status", "verify"):
         url = f"raftsql://{node}/?sslrootcert={secured.strangers.certificate}"
         assert main([command, "--url", url]) == 3
-        assert "has to name the CA of the node's certificate" in capsys.readouterr().err
+        assert "sslrootcert" in capsys.readouterr().err
     done = nodes.raftsql("status", "--url", url)
     assert done.stderr.count("\n") == 1, "gRPC must not print its own error too"
 

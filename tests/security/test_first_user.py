@@ -53,7 +53,7 @@ def test_auth_on_requires_creating_first_user_on_leader(
     first = cluster.node("--auth", "on", "--node-id", "1").start()
     until(lambda: "is leader" in first.says(), "a leader")
     second = cluster.node("--auth", "on", "--join", first.address).start()
-    until(lambda: "n2 is now a voter" in second.says(), "a second voter")
+    until(lambda: "node 2 is now a voter" in second.says(), "a second voter")
     code, output = add_root(second.address)
     assert code == 1
     assert f"on the leader's machine ({first.address})" in output
@@ -70,8 +70,8 @@ def test_warns_about_users_without_tls_on_non_loopback_address(cluster: Cluster)
         node.start().serves()
         assert add_root(node.address) == (0, "")
         assert_requires_login([node])
-    warning = "this cluster has users, and its nodes have no certificates"
+    warning = "this cluster has users but does not use TLS"
     until(lambda: warning in plain.says(), "the warning")
-    assert f"on the network of 0.0.0.0:{port}" in plain.says()
+    assert f"the network of 0.0.0.0:{port}" in plain.says()
     assert plain.says().count(warning) == 1
     assert warning not in local.says()

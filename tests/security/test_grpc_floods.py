@@ -63,7 +63,7 @@ class Target:
         return self.tls.wrap_socket(connection, server_hostname="127.0.0.1")
 
     def log_bytes(self) -> int:
-        return sum(path.stat().st_size for path in self.cluster.folder.glob("*.log"))
+        return sum(path.stat().st_size for path in self.cluster.directory.glob("*.log"))
 
 
 @pytest.fixture(scope="module", params=["plain", "tls"])

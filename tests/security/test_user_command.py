@@ -45,8 +45,8 @@ def test_adds_changes_and_removes_user(secured: Secured) -> None:
         (("add", "jim"), "short\n", "too short"),
         (("add", "a b"), "a long enough word\n", "name"),
         (("remove", "nobody"), "", "no such user"),
-        (("remove", "root"), "", "another admin"),
-        (("grant", "ann", "admin", "--on", "orders"), "", "two rights"),
+        (("remove", "root"), "", "last admin"),
+        (("grant", "ann", "admin", "--on", "orders"), "", "read or write"),
         (("grant", "ann", "read", "--on", "order"), "", "did you mean orders?"),
     ],
 )
