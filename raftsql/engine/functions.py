@@ -39,7 +39,7 @@ MAX_DATE_LENGTH: Final = 100
 
 Value = None | int | float | str | bytes
 
-T = TypeVar("Chosen")
+T = TypeVar("T")
 
 _DATE: Final = re.compile(
     r"\s*(\d{4})-(\d\d?)-(\d\d?)(?:[ T]+(\d\d?):(\d\d?)(?::(\d\d?)(?:\.(\d+))?)?"

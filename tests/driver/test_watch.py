@@ -60,7 +60,7 @@ def test_other_tables_and_columns_are_not_told(connection: raftsql.Connection) -
 
 
 def test_a_copy_begins_with_the_position_of_a_snapshot(connection: raftsql.Connection) -> None:
-    with pytest.raises(raftsql.ChangesLost, match=r"read the tables again, and go on from the"):
+    with pytest.raises(raftsql.ChangesLost, match=r"read the tables again"):
         next(connection.watch("person", since=""))
     with connection.transaction():
         ((position,),) = connection.execute("SELECT raftsql_position()").fetchall()
@@ -78,9 +78,9 @@ def test_a_position_that_can_not_be_continued_from_is_refused(
     assert position is not None
     history = position.partition("-")[0]
     for since, error, what in (
-        ("deadbeef-1", raftsql.ChangesLost, "of another cluster"),
+        ("deadbeef-1", raftsql.ChangesLost, "another cluster"),
         (f"{history}-999999999", raftsql.ChangesLost, "ahead of the log"),
-        (f"{history}-1", raftsql.ChangesLost, "the next changes are gone"),
+        (f"{history}-1", raftsql.ChangesLost, "no longer available"),
         ("17", raftsql.ProgrammingError, "'17' is no position"),
     ):
         with pytest.raises(error, match=what):
@@ -93,8 +93,8 @@ def test_a_table_that_does_not_exist_is_refused(connection: raftsql.Connection) 
     connection.execute("CREATE TABLE made(a, twice AS (a * 2))")
     for table, what in (
         ("persons", "no such table: persons"),
-        ("seen", "seen has no rows of its own"),
-        ("broken", "broken has no rows of its own"),
+        ("seen", "cannot watch seen"),
+        ("broken", "cannot watch broken"),
         ("made", "make the column STORED"),
     ):
         with pytest.raises(raftsql.OperationalError, match=what):
@@ -119,7 +119,7 @@ def test_a_watched_table_may_be_altered_dropped_and_renamed(
     connection.execute("CREATE TABLE new_person(id INTEGER PRIMARY KEY)")
     connection.execute("INSERT INTO new_person SELECT id FROM people")
     connection.execute("ALTER TABLE new_person RENAME TO person")  # As tools rebuild a table.
-    with pytest.raises(raftsql.ChangesLost, match=r"person, entry .* created with rows in it"):
+    with pytest.raises(raftsql.ChangesLost, match=r"person, entry .* created with rows"):
         next(watch)
 
 

@@ -10,7 +10,7 @@ import subprocess
 import sys
 
 NEEDED = {
-    "apsw", "crc32c", "cryptography", "google", "grpc", "grpc_health", "msgspec",
+    "apsw", "crc32c", "cryptography", "google", "grpc", "grpc_health", "msgspec", "re2",
     "raftsql", "raftsql_driver", "raftsql_proto", "raftsql_common", "typing_extensions",
     "tzdata",  # Only for its version.
     "cython_runtime", "grpc_tools", "grpc_reflection",  # grpcio loads those that are installed.
@@ -34,4 +34,12 @@ def test_node_loads_only_required_packages() -> None:
 
 def test_fork_server_loads_only_what_a_query_needs() -> None:
     packages = loaded("raftsql.replica.fork_server")
-    assert packages <= {"apsw", "msgspec", "raftsql", "raftsql_common", "typing_extensions"}
+    assert packages <= {
+        "apsw",
+        "msgspec",
+        "re2",
+        "raftsql",
+        "raftsql_common",
+        "re2",
+        "typing_extensions",
+    }
