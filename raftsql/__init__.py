@@ -1,9 +1,14 @@
-"""raftsql: a SQL database for Python people, replicated with Raft.
+"""raftsql, a SQLite database that is replicated with Raft.
 
-`import raftsql` is what users type. The names of the driver arrive lazily, so that a server
-that imports its own rooms never loads a client, and a client never loads a server.
+This package exports the Python driver: start with `raftsql.connect`. `raftsql.sqlalchemy` and
+`raftsql.django` contain the framework integrations. The other subpackages implement the server, and
+are not a public API.
+
+The driver is imported on first use, so importing a server module doesn't load it. Importing this
+package never loads the server or its dependencies.
 """
 
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -13,17 +18,18 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 
-if not TYPE_CHECKING:  # Else every name in the world would be there, and be Any.
+if not TYPE_CHECKING:  # A type checker would accept every misspelled name as Any.
 
     def __getattr__(name: str) -> Any:
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         import raftsql_driver
 
-        try:
-            value = getattr(raftsql_driver, name)
-        except AttributeError:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}") from None
+        # Check the name first, so that an AttributeError raised by an import is not masked.
+        is_submodule = isinstance(vars(raftsql_driver).get(name), ModuleType)
+        if is_submodule or name not in dir(raftsql_driver):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        value = getattr(raftsql_driver, name)
         if name != "__all__":
             globals()[name] = value
         return value

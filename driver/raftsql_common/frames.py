@@ -1,44 +1,50 @@
 """The driver's protocol: its frames, and the parser that splits a byte stream into messages.
 
-`docs/internals/driver-protocol.md` is the specification. A client process keeps one connection (a "stream")
-to a node for all its database connections. The client sends `PREAMBLE`, and then both sides send
-messages. A message is a 4-byte big-endian length followed by a msgpack array of frames, and each
-frame is an array that starts with its tag. Readers use the default for missing fields. A client
-ignores unknown trailing fields, and a node rejects them. Frames are msgpack instead of protobuf
-because a small request is ten times cheaper to encode and decode, and rows are encoded only once.
+`docs/internals/driver-protocol.md` is the specification. A client process keeps one connection (a
+"stream") to a node for all its database connections. The client sends `PREAMBLE`, and then both
+sides send messages. A message is a 4-byte big-endian length followed by a msgpack array of frames.
+Each frame is an array that starts with its tag. Readers use the default for missing fields. A
+client ignores unknown trailing fields, and a node rejects them. Frames use msgpack instead of
+protobuf because a small request is ten times cheaper to encode and decode, and because rows are
+encoded only once.
 
-**Handshake.** The client sends `Hello` and gets `Welcome`. With a user's name in place of a token a
-`Challenge` comes between them, which the client answers with `Proof`. Then every request with an
-`id` gets one answer, in any order. `Cancel` has none: the cancelled request has, and a cancelled
-statement of a transaction ends the transaction. A node sends `Leader` unasked, and sends `Fatal`
-before it closes the connection.
+**Handshake.** The client sends `Hello` and receives `Welcome`. If `Hello` contains a user name
+instead of a token, the node first sends a `Challenge`, and the client responds with a `Proof`.
+After the handshake, every request that has an `id` gets one response, in any order. `Cancel` has no
+response of its own, but the canceled request still gets one. Canceling a statement in a transaction
+aborts the transaction. A node sends `Leader` whenever the leader or the membership changes, and
+sends `Fatal` before it closes the connection.
 
-**Exactly once.** `OpenSession` registers the client in the log, and finds the same session again by
-the same nonce. Each write takes the session's next `sequence`, from 1. All sequences up to
-`acknowledged` are settled: the cluster may forget their answers, and never applies them again.
+**Exactly-once writes.** `OpenSession` registers a client session in the Raft log. Repeating it with
+the same nonce returns the same session. Each write carries the session's next `sequence` number,
+starting at 1. The `acknowledged` field tells the cluster that the client will never resend that
+sequence number or a lower one, so the cluster can discard their results.
 
-- No answer, or `OUTCOME_UNKNOWN`: send the write again, to any node, under the same session and
-  sequence, until there is a `Result`. Any other `ErrorResponse` says only that *this* try wrote
-  nothing.
-- `SESSION_UNKNOWN` after a first try: open another session. If an earlier try may have arrived, its
-  outcome can't be learned any more.
-- A client that gives up a sequence counts it as settled.
-- A transaction that holds the writer delays `OpenSession` too: open the session before.
+- If there is no response, or the response is `OUTCOME_UNKNOWN`, resend the write to any node with
+  the same session and sequence number until a `Result` arrives. Any other `ErrorResponse` only
+  means that *this* attempt wrote nothing.
+- If the first attempt fails with `SESSION_UNKNOWN`, open a new session and resend the write. If an
+  earlier attempt may have reached the cluster, the outcome of the write is unknown.
+- A client that abandons a write still acknowledges its sequence number.
+- Open the session before starting a write transaction, because `OpenSession` waits for the write
+  lock.
 
-**Transactions.** A `Run` with `begin` opens the transaction that it names. Its number is new in
-every stream of the session, so that a repeated COMMIT can't meet another transaction. It is open if
-the answer is a `Page`, `Done`, or `Failed` by a constraint or in a later row of many. After any
-other failure it may not be: send `Rollback`, and take a new number.
+**Transactions.** A `Run` with `begin` set opens a transaction. The client chooses the transaction
+number, which must be unique across all streams of the session, so that a retried COMMIT can't refer
+to a different transaction. The transaction is open if the response is a `Page`, a `Done`, or a
+`Failed` that was caused by a constraint or by a row other than the first in a `Many`. After any
+other failure, send `Rollback` and use a new transaction number.
 
-- Its statements may be sent without waiting for answers, and run in their order. After a `Commit`
-  wait for the answer. A transaction ends with its stream.
-- `Commit` has a session and a sequence like a single write, and is repeated under them on any
-  stream. `TRANSACTION_GONE`, `TRANSACTION_TIMEOUT` and `NEVER_HAPPENED` mean that it was not
-  committed and won't be. `Failed` by a constraint leaves the transaction open, as in SQLite.
-- Commit a transaction that took the writer even if it wrote nothing: before, its reads are not
-  certain.
+- Statements may be sent without waiting for responses, and they run in order. After sending
+  `Commit`, wait for its response. A transaction is rolled back when its stream closes.
+- Like an autocommit write, `Commit` has a session and a sequence number, and can be retried on any
+  stream. `TRANSACTION_ABORTED`, `TRANSACTION_TIMEOUT` and `NOT_APPLIED` mean that the transaction
+  was not committed and never will be. As in SQLite, a COMMIT that violates a constraint leaves the
+  transaction open.
+- Commit a transaction that acquired the write lock even if it wrote nothing. Its reads are only
+  guaranteed to be current once the commit succeeds.
 
-`driver/raftsql_driver/generators.py` has all decisions of a client, without any network.
+`driver/raftsql_driver/generators.py` implements these rules without doing any I/O.
 """
 
 from __future__ import annotations
@@ -52,7 +58,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 PROTOCOL: Final = 1
-"""The version spoken here. A server refuses a client whose version it doesn't know."""
+"""The protocol version. A node rejects a client whose version it doesn't support."""
 
 PREAMBLE: Final = b"raftsql\n"
 """The first bytes from a client. They distinguish this protocol from TLS and HTTP on one port."""
@@ -73,37 +79,37 @@ MAX_RESPONSE_BYTES: Final = 256 << 20
 """Maximum size of a message that a client accepts from a node."""
 
 Value = Any
-"""An int of 64 bits, a float, a str, bytes or None: what SQLite can hold."""
+"""A SQLite value: a 64-bit int, a float, a str, bytes or None."""
 Parameters = list[Value] | dict[str, Value] | None
 
 
-NUMBER_MAX: Final = (1 << 63) - 1
-Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
-"""A count or an id. A frame with any other number in its place is unreadable: the stream ends, and
-none of it reaches the log."""
+MAX_NUMBER: Final = (1 << 63) - 1
+Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
+"""A count or an ID. A value outside this range makes the frame invalid, which closes the stream
+before the value can reach the Raft log."""
 Integer = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
-"""The integers that SQLite can hold."""
+"""A signed 64-bit integer, as stored by SQLite."""
 Trace = Annotated[str, msgspec.Meta(max_length=600)]
-"""The span that a request is part of: a W3C `traceparent`, and after a blank the `tracestate`, if
-there is one. Empty where spans are not recorded."""
+"""The trace context of a request: a W3C `traceparent`, optionally followed by a space and the
+`tracestate`. Empty if the request is not traced."""
 MESSAGE_BYTES: Final = 1 << 20
 """Maximum size of the variable-length fields that a client puts in a message of several frames.
-Together with the other fields of `FRAMES_MAX` frames, this stays below `MAX_BATCH_BYTES`."""
-# A byte of a message may stand for a hundred bytes of a list in memory. So lists have bounds, which
-# are checked before they are read.
-FRAMES_MAX: Final = 16_384
-"""Frames of a client in one message."""
-STATEMENTS_MAX: Final = 100_000
-"""Statements of a script, and rows of parameters of a `Many`."""
-NAMES_MAX: Final = 2_000
-"""Tables or columns that a `Watch` names."""
-Names = Annotated[list[str], msgspec.Meta(max_length=NAMES_MAX)]
-KEEP_MS_MAX: Final = 366 * 24 * 3_600_000
-"""The longest time for which a session may ask to be kept."""
+Together with the other fields of `MAX_FRAMES` frames, this stays below `MAX_BATCH_BYTES`."""
+# One byte of a message can decode to a hundred bytes of list in memory, so every list has a maximum
+# length. The decoder checks the length before it reads the items.
+MAX_FRAMES: Final = 16_384
+"""Maximum number of frames in one message from a client."""
+MAX_STATEMENTS: Final = 100_000
+"""Maximum number of statements in a script, and of parameter rows in a `Many`."""
+MAX_NAMES: Final = 2_000
+"""Maximum number of tables, and of columns, in a `Watch`."""
+Names = Annotated[list[str], msgspec.Meta(max_length=MAX_NAMES)]
+MAX_KEEP_MS: Final = 366 * 24 * 3_600_000
+"""Maximum idle time, in milliseconds, that a client may request for its session."""
 
 
 class Consistency(IntEnum):
-    """The consistency that a read promises."""
+    """The consistency level of a read."""
 
     LINEARIZABLE = 0
     """Sees every write acknowledged before it began, on any node. Uses the leader lease while it is
@@ -111,34 +117,34 @@ class Consistency(IntEnum):
     QUORUM = 1
     """Like LINEARIZABLE, but always uses ReadIndex, so it makes no assumption about clocks."""
     SESSION = 2
-    """Sees what this client has seen and written (`token`), and never less."""
+    """Sees at least everything that this client has read or written, as given by `Run.token`."""
     STALE = 3
-    """The state of the asked node."""
+    """Reads the receiving node's current data, which may be out of date."""
 
 
 class Work(IntEnum):
-    """The kind of body that a Run has."""
+    """The format of a `Run` frame's body."""
 
     EXECUTE = 1
     """One statement: [sql, parameters]."""
     MANY = 2
-    """One statement for many rows: [sql, [parameters, ...]]; all or nothing."""
+    """One statement, run atomically for many rows of parameters: [sql, [parameters, ...]]."""
     SCRIPT = 3
-    """Several statements: [[sql, parameters], ...]; all or nothing."""
+    """Several statements, run atomically: [[sql, parameters], ...]."""
 
 
 class Begin(IntEnum):
-    """Whether a Run opens the transaction that it names."""
+    """The kind of transaction that a `Run` frame opens, if any."""
 
     NO = 0
     DEFERRED = 1
-    """Reads a snapshot until its first write."""
+    """Reads from a snapshot, and acquires the write lock at its first write."""
     IMMEDIATE = 2
-    """Takes the writer at once."""
+    """Acquires the write lock before its first statement."""
 
 
 class Settings(IntFlag):
-    """The connection's PRAGMAs that change what a write means."""
+    """The connection's PRAGMAs that change the effect of a write."""
 
     FOREIGN_KEYS = 1
     DEFER_FOREIGN_KEYS = 2
@@ -170,14 +176,14 @@ class Statement(_Strict, frozen=True):
 
 
 class Many(_Strict, frozen=True):
-    """One statement and a row of parameters for each time it runs."""
+    """One statement, and one row of parameters for each execution."""
 
     sql: str
-    rows: Annotated[list[list[Value] | dict[str, Value]], msgspec.Meta(max_length=STATEMENTS_MAX)]
+    rows: Annotated[list[list[Value] | dict[str, Value]], msgspec.Meta(max_length=MAX_STATEMENTS)]
 
 
 class Timeouts(_Strict, frozen=True):
-    """A connection's statement, transaction and idle transaction timeouts; 0: the server's default.
+    """A connection's statement, transaction and idle timeouts. 0 selects the server's default.
 
     Any user can lower them. A user who may change the schema can also raise them, up to the
     server's maximum. The server reduces higher values to what is allowed.
@@ -196,7 +202,7 @@ TIMEOUT_PRAGMAS: Final = {
 """The field of `Timeouts` for each PRAGMA. A node responds to these with the value that applies."""
 
 
-# From the client.
+# Client frames.
 
 
 class Hello(_Strict, frozen=True, tag=0):
@@ -204,60 +210,61 @@ class Hello(_Strict, frozen=True, tag=0):
 
     protocol: int
     client: str = ""
-    """Names the program, for logs."""
+    """The application's name, which appears in the node's logs."""
     token: str = ""
     """The user's token, from a login or an earlier Welcome; empty if the cluster has no users."""
     forwarded: bool = False
-    """The client is a node that forwards requests of its own clients: never forward them again.
-    `token` is then the proof of the cluster secret."""
+    """Whether the client is a node that forwards its own clients' requests. These requests are
+    never forwarded again, and `token` proves knowledge of the cluster secret."""
     node: Number = 0
-    """That node's number."""
+    """The ID of the forwarding node."""
     user: str = ""
-    """Without a token, the user that answers a `Challenge`."""
+    """The user to log in as, if there is no token."""
     nonce: bytes = b""
-    """Random, for the proof."""
+    """The client's random nonce for the login proof."""
 
 
 class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
-    """Run SQL. The server finds out whether it reads or writes."""
+    """A request to execute SQL. The node determines whether the SQL reads or writes."""
 
     id: Number
-    """Chosen by the client; the answer carries it. Unique among its open requests."""
+    """The request ID, which the response repeats. Unique among the client's requests in flight."""
     work: int
     body: bytes
     session: Number = 0
-    """0: not protected against being applied twice, and so never to be sent twice."""
+    """The session ID. A write without a session (0) is not deduplicated, so don't retry it."""
     sequence: Number = 0
     acknowledged: Number = 0
-    """The client has seen the answers of all sequences up to this one."""
+    """The client will never resend this sequence number or a lower one."""
     settings: int = 1
     consistency: int = 0
     timeout_ms: Number = 0
-    """The time that the client will wait; 0: no bound."""
+    """Milliseconds that the client will wait for the response, or 0 for no limit."""
     token: Number = 0
-    """The highest log index this connection has seen an effect of."""
+    """The highest log index whose effects this connection has seen."""
     max_staleness_ms: Number = 0
-    """For stale reads: refuse rather than answer from older data than this. 0: no bound."""
+    """Maximum age of the data for a stale read in milliseconds, or 0 for no limit."""
     transaction: Number = 0
-    """0: on its own. Else a number that the client chose, unique in this stream."""
+    """The transaction number chosen by the client, or 0 outside a transaction."""
     begin: int = 0
     page_rows: Number = 0
-    """At most so many rows in the first page; 0: the server decides."""
+    """Maximum number of rows in the first page, or 0 to let the node decide."""
     last_insert_rowid: Integer = 0
     changes: Integer = 0
     total_changes: Integer = 0
-    """The results of those three SQL functions for the client's connection."""
+    """The connection's current values of `last_insert_rowid()`, `changes()` and
+    `total_changes()`."""
     user: Number = 0
-    """From node to node: the number of the user for whom it is forwarded."""
+    """In a forwarded request, the ID of the user who sent it."""
     trace: Trace = ""
     timeouts: Timeouts | None = None
     max_term: Number = 0
-    """The last Raft term in which the statement may be executed; 0: any. A later leader returns the
-    result of an earlier attempt, or NEVER_HAPPENED."""
+    """The last Raft term in which the statement may be executed, or 0 for any term. The leader of a
+    later term returns the result of an earlier attempt, or NOT_APPLIED."""
 
 
 class Fetch(_Strict, frozen=True, tag=2):
-    """The next page of a result."""
+    """A request for the next page of a result."""
 
     id: Number
     cursor: Number
@@ -266,34 +273,37 @@ class Fetch(_Strict, frozen=True, tag=2):
 
 
 class Release(_Strict, frozen=True, tag=3):
-    """The rest of a result is not wanted. Has no answer."""
+    """A notice that the client doesn't need a cursor's remaining rows. There is no response."""
 
     cursor: Number
 
 
 class Cancel(_Strict, frozen=True, tag=4):
-    """Stop working on a request. It is answered all the same: done, cancelled or unknown."""
+    """A request to stop working on another request.
+
+    The other request still gets a response: its result, CANCELLED or OUTCOME_UNKNOWN.
+    """
 
     id: Number
 
 
 class Interrupt(Cancel, frozen=True, tag=4):
-    """A Cancel whose answer is still waited for, by the thread that made the request."""
+    """A `Cancel` after which the driver keeps waiting for the canceled request's response."""
 
 
 class OpenSession(_Strict, frozen=True, tag=5):
-    """Register for exactly-once writes; the same nonce finds the same session again."""
+    """A request for a session for exactly-once writes. The same nonce returns the same session."""
 
     id: Number
     nonce: Annotated[bytes, msgspec.Meta(min_length=1, max_length=64)]
-    keep_ms: Annotated[int, msgspec.Meta(ge=0, le=KEEP_MS_MAX)]
+    keep_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_KEEP_MS)]
     timeout_ms: Number = 0
     user: Number = 0
-    """From node to node, as in a Run."""
+    """In a forwarded request, the ID of the user who sent it."""
 
 
 class Commit(_Strict, frozen=True, tag=6):
-    """Make the transaction's writes durable everywhere."""
+    """A request to commit a transaction."""
 
     id: Number
     transaction: Number
@@ -302,19 +312,19 @@ class Commit(_Strict, frozen=True, tag=6):
     acknowledged: Number = 0
     timeout_ms: Number = 0
     user: Number = 0
-    """From node to node, as in a Run."""
+    """In a forwarded request, the ID of the user who sent it."""
     trace: Trace = ""
 
 
 class Rollback(_Strict, frozen=True, tag=7):
-    """Forget the transaction's writes. Fine for one that is not there any more."""
+    """A request to roll back a transaction. It also succeeds if the transaction doesn't exist."""
 
     id: Number
     transaction: Number
 
 
-class Examine(_Strict, frozen=True, tag=8):
-    """Asks for the verdict on a text, without running it."""
+class Validate(_Strict, frozen=True, tag=8):
+    """A request to validate a statement without executing it."""
 
     id: Number
     sql: str
@@ -322,31 +332,31 @@ class Examine(_Strict, frozen=True, tag=8):
 
 
 class CloseSession(_Strict, frozen=True, tag=9):
-    """The program ends, and will send nothing under its session again. Has no answer."""
+    """A notice that the client will not use its session again. There is no response."""
 
     session: Number
 
 
 class Proof(_Strict, frozen=True, tag=10):
-    """The answer to a `Challenge`, from `raftsql_common.scram`."""
+    """The response to a `Challenge`, computed by `raftsql_common.scram`."""
 
     proof: bytes
 
 
 class Watch(_Strict, frozen=True, tag=11):
-    """Asks for the changes of tables after a position, and waits for them."""
+    """A long-polling request for the changes to tables after a position."""
 
     id: Number
     since: str | None = None
-    """The position that the last answer gave; None: from now on."""
+    """The position from the previous response, or None to start at the current position."""
     tables: Names = []
-    """Empty: all that the user may read."""
+    """The tables to watch. If empty, all tables that the user may read."""
     columns: Names = []
-    """Only changes of these columns are reported, and only these columns; empty: all."""
+    """The columns to watch and to include in each change. If empty, all columns."""
     timeout_ms: Number = 0
-    """The time after which the answer comes without changes."""
+    """Milliseconds after which the node responds even if there are no changes."""
     user: Number = 0
-    """From node to node, as in a Run."""
+    """In a forwarded request, the ID of the user who sent it."""
 
 
 ClientFrame = (
@@ -359,17 +369,17 @@ ClientFrame = (
     | OpenSession
     | Commit
     | Rollback
-    | Examine
+    | Validate
     | CloseSession
     | Watch
 )
 
 
-# Answers of the state machine, which the table of sessions keeps too.
+# Results of commands. The session table stores them in the same encoding.
 
 
 class ErrorCode(IntEnum):
-    """Why a request has no result.
+    """The reason why a request failed.
 
     An error travels in one of two ways. `Failed` is the result of a statement, and a retry of the
     same write gets it again. `ErrorResponse` only reports that this attempt has no result, and
@@ -385,16 +395,16 @@ class ErrorCode(IntEnum):
     """The statement exceeded its timeout on the leader, and was rolled back."""
     SESSION_UNKNOWN = 4
     """The session was never opened, was closed, or has expired. The write was not applied."""
-    SEQUENCE_FORGOTTEN = 5
+    SEQUENCE_ACKNOWLEDGED = 5
     """The client has already acknowledged the result of this write."""
-    ANSWER_DROPPED = 6
+    RESULT_DISCARDED = 6
     """The write was applied earlier, but its result was too large to keep."""
     PERMISSION_DENIED = 7
     """The user lacks a permission. An `ErrorResponse` can have this code too."""
-    SESSIONS_FULL = 8
+    TOO_MANY_SESSIONS = 8
     """The maximum number of sessions is reached, and none is old enough to expire."""
-    NEVER_HAPPENED = 9
-    """The transaction of this COMMIT is gone, and none of it was or will be written."""
+    NOT_APPLIED = 9
+    """The COMMIT or fenced write was not applied, and never will be."""
     CHANGES_LOST = 10
     """The changes after this position are no longer kept. Read the tables again."""
 
@@ -406,14 +416,14 @@ class ErrorCode(IntEnum):
     TIMEOUT = 34
     """The client's deadline or a query's statement timeout has expired."""
     CANCELLED = 35
-    """The client has cancelled the request."""
+    """The client has canceled the request."""
     OUTCOME_UNKNOWN = 36
     """The write may have been applied, or may still be. Retry with the same sequence number."""
-    TRANSACTION_GONE = 37
+    TRANSACTION_ABORTED = 37
     """The transaction was rolled back, for example by a change of leader, or never existed."""
     SERIALIZATION = 38
     """Rows that the transaction read have changed. Retry the whole transaction."""
-    CURSOR_GONE = 39
+    CURSOR_CLOSED = 39
     """The cursor was closed, because it expired or too many were open."""
     TOO_STALE = 40
     """This node's data is older than `max_staleness_ms`."""
@@ -427,14 +437,14 @@ class ErrorCode(IntEnum):
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):
-    """A result column and the type it was declared with, if it is a table's column."""
+    """A result column, with its declared type if it comes directly from a table."""
 
     name: str
     declared: str | None
 
 
 class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
-    """The command happened. `rows` are those of RETURNING, each a list of values."""
+    """The result of a successful command. `rows` holds the rows of a RETURNING clause."""
 
     changes: int
     """The `rowcount`: rows inserted, updated or deleted by the statement itself."""
@@ -442,87 +452,87 @@ class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
     columns: list[Column] | None = None
     rows: list[list[Value]] | None = None
     counted: tuple[int, int] | None = None
-    """The new result of `changes()` and the increase of `total_changes()`, unless both equal
-    `changes`: after several statements, and where triggers changed rows too."""
+    """The new value of `changes()` and the increase in `total_changes()`. None if both equal
+    `changes`. They can differ after a script, or if triggers changed rows."""
 
 
 class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The command did not happen, on any node."""
+    """The result of a command that failed."""
 
     error_code: ErrorCode
     code: int
     """SQLite's extended result code; 0 if the error is not SQLite's."""
     message: str
     position: int = -1
-    """The place in the statement's text, in characters; -1 when not known."""
+    """The character offset of the error in the statement, or -1 if it is unknown."""
     row: int = -1
-    """The row of a `Many` that failed inside a transaction, counted from 0: those before it
-    stay."""
+    """The index of the row of a `Many` that failed, or -1. Inside a transaction, the changes made
+    for earlier rows remain."""
     ended: bool = False
-    """The error has ended its transaction, as INSERT OR ROLLBACK does: nothing of it happened."""
+    """Whether the error rolled back the whole transaction, as INSERT OR ROLLBACK does."""
 
 
-class Opened(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """The session's number."""
+class SessionOpened(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """The result of `OpenSession`, with the session ID."""
 
     session: int
 
 
-Answer = Done | Failed | Opened
+CommandResult = Done | Failed | SessionOpened
 
 
-# From the server.
+# Server frames.
 
 
 class Welcome(msgspec.Struct, array_like=True, frozen=True, tag=0):
-    """The first frame back."""
+    """The response to a successful handshake."""
 
     protocol: int
     node: int
     cluster: str
     leader: str
-    """host:port of the leader; empty when none is known."""
+    """The leader's address as host:port, or an empty string if no leader is known."""
     members: dict[int, str]
-    """host:port of every member."""
+    """The address of each member as host:port, by node ID."""
     version: str
     token: str = ""
-    """Stands for the password in the next handshake, here or at another node, for a while."""
+    """A token that replaces the password in handshakes with any node, for `token_seconds`."""
     token_seconds: int = 0
     signature: bytes = b""
-    """After a proof: shows that the node knows the user too."""
+    """After a password login, the proof that the node knows the user's verifier."""
     term: int = 0
     """The node's Raft term."""
 
 
 class Result(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The answer of a write, of a statement inside a transaction, or of its end."""
+    """The response to a write, a statement in a transaction, a COMMIT or a ROLLBACK."""
 
     id: int
-    answer: msgspec.Raw
-    """An Answer, as it stands in the session table."""
+    payload: msgspec.Raw
+    """An encoded `CommandResult`, as stored in the session table."""
     index: int = 0
-    """The place of the command in the log: the connection's new token. 0: it changed nothing."""
+    """The command's log index, for the connection's next `token`. 0 if it was not logged."""
 
 
 class Page(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Rows of a read."""
+    """One page of a query's rows."""
 
     id: int
     columns: list[Column] | None
-    """With the first page only."""
+    """The result columns. Only the first page has them."""
     rows: msgspec.Raw
     """An array of rows, each an array of values."""
     cursor: int = 0
-    """Names the rest of the result; 0: this was all."""
+    """The ID with which to fetch the next page, or 0 if this is the last page."""
     index: int = 0
-    """The log index of the state that was read: the connection's new token."""
+    """The log index of the state that was read, for the connection's next `token`."""
     age_ms: int = 0
-    """For stale reads: at most so long ago the node had caught up with its leader; -1: not
-    known."""
+    """For a stale read, the maximum number of milliseconds since the node last caught up with the
+    leader, or -1 if it is unknown."""
 
 
 class ErrorResponse(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """The request was not carried out."""
+    """The response to a request that has no result."""
 
     id: int
     error_code: int
@@ -532,7 +542,7 @@ class ErrorResponse(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class Leader(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """Unasked: the node has learnt of another leader, or of other members."""
+    """An unsolicited notice that the leader or the membership has changed."""
 
     address: str
     members: dict[int, str] = {}
@@ -540,20 +550,20 @@ class Leader(msgspec.Struct, array_like=True, frozen=True, tag=4):
     """The node's Raft term."""
 
 
-class Verdict(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """The verdict on a text."""
+class ValidationResult(msgspec.Struct, array_like=True, frozen=True, tag=5):
+    """The response to `Validate`."""
 
     id: int
     kind: str
-    verdict: str
-    """pure, pinned or refused."""
+    status: str
+    """One of "pure", "pinned" and "refused". See `raftsql.ValidationResult`."""
     detail: str = ""
     position: int = -1
     length: int = 0
 
 
 class Challenge(msgspec.Struct, array_like=True, frozen=True, tag=6):
-    """The parameters with which the user of a `Hello` proves its password."""
+    """The scrypt parameters and the nonce with which the client must prove its password."""
 
     salt: bytes
     cost: int
@@ -562,18 +572,19 @@ class Challenge(msgspec.Struct, array_like=True, frozen=True, tag=6):
 
 
 class Changes(msgspec.Struct, array_like=True, frozen=True, tag=7):
-    """Changes, by the transactions that made them."""
+    """The response to `Watch`: committed changes, grouped by transaction."""
 
     id: int
     position: str
-    """The `since` of the next Watch."""
+    """The position to send as `since` in the next `Watch`."""
     commits: msgspec.Raw
-    """An array of [position, time in ms, changes]. A change is [kind, table, old, new]: old and new
-    map columns to values, or are nil. Of a new definition (`schema`) they map `sql` to it."""
+    """An array of [position, time in milliseconds, changes]. Each change is [kind, table, old,
+    new], where old and new map column names to values, or are nil. In a `schema` change, they map
+    "sql" to the table's definition."""
 
 
 class CloseReason(IntEnum):
-    """Why a node closes a connection."""
+    """The reason why a node closes a connection."""
 
     PROTOCOL = 1
     """The client violated the protocol or uses an unsupported version. Retrying won't help."""
@@ -599,18 +610,17 @@ class Executing(msgspec.Struct, array_like=True, frozen=True, tag=9):
     id: int
 
 
-def portion(waiting: Sequence[object]) -> int:
-    """Return the number of a client's frames, from the first one on, that one message should
-    hold."""
+def batch_length(waiting: Sequence[object]) -> int:
+    """Return how many of the queued client frames fit in the next message."""
     size_bytes = 0
-    for number, frame in enumerate(islice(waiting, FRAMES_MAX)):
+    for number, frame in enumerate(islice(waiting, MAX_FRAMES)):
         if type(frame) is Run:
             size_bytes += len(frame.body) + len(frame.trace.encode())
         else:
             size_bytes += len(encode(frame))
         if size_bytes > MESSAGE_BYTES:
             return max(1, number)
-    return min(len(waiting), FRAMES_MAX)
+    return min(len(waiting), MAX_FRAMES)
 
 
 ServerFrame = (
@@ -619,7 +629,7 @@ ServerFrame = (
     | Page
     | ErrorResponse
     | Leader
-    | Verdict
+    | ValidationResult
     | Challenge
     | Changes
     | Fatal
@@ -629,14 +639,14 @@ ServerFrame = (
 _encoder = msgspec.msgpack.Encoder()
 encode = _encoder.encode
 decode_client_frames = msgspec.msgpack.Decoder(
-    Annotated[list[ClientFrame], msgspec.Meta(max_length=FRAMES_MAX)]
+    Annotated[list[ClientFrame], msgspec.Meta(max_length=MAX_FRAMES)]
 ).decode
 split_client_frames = msgspec.msgpack.Decoder(
-    Annotated[list[msgspec.Raw], msgspec.Meta(max_length=FRAMES_MAX)]
+    Annotated[list[msgspec.Raw], msgspec.Meta(max_length=MAX_FRAMES)]
 ).decode
 decode_client_frame = msgspec.msgpack.Decoder(ClientFrame).decode
 decode_server_frames = msgspec.msgpack.Decoder(list[ServerFrame]).decode
-decode_answer = msgspec.msgpack.Decoder(Answer).decode
+decode_result = msgspec.msgpack.Decoder(CommandResult).decode
 decode_commits = msgspec.msgpack.Decoder(list[tuple[str, int, list[Any]]]).decode
 decode_rows = msgspec.msgpack.Decoder(list[list[Any]]).decode
 
@@ -646,7 +656,7 @@ class _LargeRun(Run, tag=1):
 
 
 _decode_large_message = msgspec.msgpack.Decoder(
-    Annotated[list[_LargeRun | Examine | Watch], msgspec.Meta(max_length=1)]
+    Annotated[list[_LargeRun | Validate | Watch], msgspec.Meta(max_length=1)]
 ).decode
 
 
@@ -705,7 +715,7 @@ class MessageReader:
 
     @property
     def buffered(self) -> int:
-        """The number of bytes that were fed, and not yet returned in a message."""
+        """The number of bytes that have been received but not yet returned in a message."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> None:

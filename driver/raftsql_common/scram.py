@@ -1,7 +1,8 @@
-"""A login that proves a password without sending it: SCRAM (RFC 5802), with scrypt as its hash.
+"""Password authentication in the style of SCRAM (RFC 5802), with scrypt as the key derivation.
 
-The cluster keeps a `Verifier`: enough to check a proof, and not to make one. The server's signature
-shows in turn that the server knows the verifier.
+The client proves that it knows the password without sending it. The cluster stores a `Verifier`,
+which is enough to check a proof but not to create one. The node then returns a signature, which
+proves to the client that the node knows the verifier.
 """
 
 from __future__ import annotations
@@ -14,16 +15,17 @@ from typing import Final
 import msgspec
 
 COST: Final = 15
-"""The logarithm of scrypt's N. It is stored with each verifier, so that new ones can cost more."""
+"""The base-2 logarithm of scrypt's N. Each verifier stores its cost, so this can be raised."""
 
 BLOCK: Final = 8
+"""The block size of scrypt (its parameter r)."""
 
-COST_MIN: Final = 14
-"""A client computes no cheaper proof: a false server could guess the password from it."""
+MIN_COST: Final = 14
+"""Minimum cost that a client accepts. A cheaper proof would help an impostor guess the password."""
 
-MEMORY_BYTES_MAX: Final = 256 << 20
+MAX_MEMORY_BYTES: Final = 256 << 20
 
-PASSWORD_BYTES_MAX: Final = 1024
+MAX_PASSWORD_BYTES: Final = 1024
 
 
 class Verifier(msgspec.Struct, array_like=True, frozen=True):
@@ -36,35 +38,38 @@ class Verifier(msgspec.Struct, array_like=True, frozen=True):
     server_key: bytes
 
     def matches(self, password: str) -> bool:
-        """Whether this is the password; takes a tenth of a second."""
+        """Return whether the password is correct. This takes about 0.1 seconds."""
         client_key, _ = _keys(password, self.salt, self.cost, self.block)
         return hmac.compare_digest(_hash(client_key), self.stored_key)
 
     def signature(self, message: bytes, proof: bytes) -> bytes | None:
-        """Return the server's signature if the proof is right, else None."""
+        """Return the node's signature if the proof is valid, or None otherwise."""
         client_key = _xor(proof, _mac(self.stored_key, message))
         if not hmac.compare_digest(_hash(client_key), self.stored_key):
             return None
         return _mac(self.server_key, message)
 
 
-def verifier_of(password: str) -> Verifier:
+def create_verifier(password: str) -> Verifier:
     salt = secrets.token_bytes(16)
     client_key, server_key = _keys(password, salt, COST, BLOCK)
     return Verifier(COST, BLOCK, salt, _hash(client_key), server_key)
 
 
-def message_of(user: str, client_nonce: bytes, server_nonce: bytes) -> bytes:
+def auth_message(user: str, client_nonce: bytes, server_nonce: bytes) -> bytes:
     """Return the message that both sides sign."""
     return msgspec.msgpack.encode([user, client_nonce, server_nonce])
 
 
 def prove(password: str, salt: bytes, cost: int, block: int, message: bytes) -> tuple[bytes, bytes]:
-    """Return the proof of a password, and the signature with which the server has to answer. This
-    takes a tenth of a second. Raises ValueError for a cost that would reveal the password."""
-    if cost < COST_MIN:
+    """Return the proof for a password, and the signature that the node must return.
+
+    This takes about 0.1 seconds. Raises ValueError if `cost` is below `MIN_COST`.
+    """
+    if cost < MIN_COST:
         raise ValueError(
-            f"the node asks for a proof that would reveal the password (cost 2^{cost})"
+            f"the node requested a scrypt cost that would reveal the password: 2^{cost}"
+            f" (the minimum is 2^{MIN_COST})"
         )
     client_key, server_key = _keys(password, salt, cost, block)
     proof = _xor(client_key, _mac(_hash(client_key), message))
@@ -73,8 +78,8 @@ def prove(password: str, salt: bytes, cost: int, block: int, message: bytes) -> 
 
 def _keys(password: str, salt: bytes, cost: int, block: int) -> tuple[bytes, bytes]:
     salted = hashlib.scrypt(
-        password.encode()[:PASSWORD_BYTES_MAX],
-        salt=salt, n=1 << cost, r=block, p=1, maxmem=MEMORY_BYTES_MAX, dklen=32,
+        password.encode()[:MAX_PASSWORD_BYTES],
+        salt=salt, n=1 << cost, r=block, p=1, maxmem=MAX_MEMORY_BYTES, dklen=32,
     )  # fmt: skip
     return _mac(salted, b"Client Key"), _mac(salted, b"Server Key")
 
@@ -87,5 +92,5 @@ def _hash(key: bytes) -> bytes:
     return hashlib.sha256(key).digest()
 
 
-def _xor(one: bytes, two: bytes) -> bytes:
-    return bytes(a ^ b for a, b in zip(one, two, strict=False))
+def _xor(left: bytes, right: bytes) -> bytes:
+    return bytes(a ^ b for a, b in zip(left, right, strict=False))

@@ -1,10 +1,9 @@
-"""SQLite's tokens and keywords, the statements of a script, and those that control a connection.
+"""A SQL tokenizer for nodes and clients, with helpers to split scripts and parse simple statements.
 
-A function call that this tokenizer overlooks could make replicas differ, so it agrees with SQLite's
-own to the character: an unterminated comment runs to the end of the text, every character above
-U+007F is a letter, and `$a(b)` is one variable. Positions count characters. sqlglot's tokenizer
-differs in these cases; see docs/decisions/0020-sqlglot-validates-statements.md. Nodes and clients
-share it.
+If the tokenizer overlooked a call to a nondeterministic function, replicas could diverge. It
+therefore matches SQLite's tokenizer exactly: an unterminated comment extends to the end of the
+input, every character above U+007F is a letter, and `$a(b)` is one variable. sqlglot's tokenizer
+differs in these cases. All positions are character offsets.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class TokenKind(IntEnum):
     """An operator, a comma, a dot or a parenthesis."""
     SEMICOLON = 8
     ILLEGAL = 9
-    """No token of SQLite's: an open quote, a stray character."""
+    """Input that SQLite can't tokenize, such as an unterminated string or a stray character."""
 
 
 WORD: Final = TokenKind.WORD
@@ -42,26 +41,27 @@ STRING: Final = TokenKind.STRING
 OPERATOR: Final = TokenKind.OPERATOR
 
 SEMICOLON: Final = TokenKind.SEMICOLON
-"""The kinds that loops over tokens ask for, without the cost of looking them up in the class."""
+"""Aliases of the common token kinds, which save an attribute lookup in hot loops."""
 
 
 class Token(NamedTuple):
-    """One token of a text, and where it stands."""
+    """A token and its position in the SQL."""
 
     kind: TokenKind
     key: str
-    """The text to compare: names in ASCII capitals without quotes, the content of a string,
-    else the token's own text."""
+    """The normalized text, for comparisons. Names are unquoted and converted to ASCII uppercase,
+    and strings are unquoted. Other tokens are unchanged."""
     start: int
     end: int
 
 
-# Every place of a text matches: spaces and comments, and then one token or the end. So a search
-# never steps into the middle of a comment. The order of the alternatives is SQLite's: a word may
-# begin with x, but x'00' is a blob.
+# The pattern matches at every position: first whitespace and comments, then one token or the end of
+# the input. A match therefore never starts inside a comment. The alternatives are in SQLite's
+# order: for example, a word may begin with x, but x'00' is a blob.
 _SPACE: Final = r"(?: [ \t\n\f\r][ \t\n\v\f\r]* | \ufeff | --[^\n]* | /\*(?=.)(?:.*?\*/|.*\Z) )*+"
 
-# Letters are the complement of these: Python compiles a range up to U+10FFFF ten times as slowly.
+# Letters are defined as the complement of this set, because Python takes ten times longer to
+# compile a range that extends to U+10FFFF.
 _OTHERS: Final = r"\x00-\#%-\-/:-@\[-^`{-\x7f"
 """Every character that is neither a letter, a digit, `_`, `$` nor a dot."""
 
@@ -120,33 +120,33 @@ _KINDS: Final = (
     SEMICOLON,
     TokenKind.ILLEGAL,
 )
-"""The kind of each group of the pattern."""
+"""The token kind for each capturing group of `_PATTERN`."""
 
-_WHOLE: Final = {
+_VALID_FORMS: Final = {
     TokenKind.NUMBER: re.compile(
         r"0[xX][0-9a-fA-F][0-9a-fA-F_]*|"
         r"(?:[0-9][0-9_]*(?:\.[0-9_]*)?|\.[0-9][0-9_]*)(?:[eE][+-]?[0-9][0-9_]*)?"
     ),
     TokenKind.BLOB: re.compile(r"[xX]'(?:[0-9a-fA-F]{2})*'"),
 }
-"""The exact forms of tokens for which the pattern matches more, so that the rest of an illegal one
-does not become a token of its own."""
+"""The valid forms of numbers and blobs. `_PATTERN` deliberately matches more than this, so that a
+malformed literal becomes one illegal token instead of several tokens."""
 
-TOKENS_MAX: Final = 250_000
-"""Tokens of one statement, which take 70 MB and a second to judge."""
+MAX_TOKENS: Final = 250_000
+"""Maximum number of tokens in a statement. Validating this many takes 70 MB and about a second."""
 
 
 def tokenize(text: str) -> list[Token]:
-    """Cut a text into its tokens, without spaces and comments. It never raises.
+    """Return the tokens of a SQL string, without whitespace and comments. This never raises.
 
-    Rows of mere literals behind VALUES belong to its token: nothing in them can be a name, and
-    an INSERT of many of them would hold up a leader.
+    Rows after VALUES that contain only literals become part of the VALUES token. They can't contain
+    names, and tokenizing a large INSERT value by value would block the leader.
     """
-    return list(tokens_of(text))
+    return list(iter_tokens(text))
 
 
-def tokens_of(text: str) -> Iterator[Token]:
-    """Yield the same tokens one by one: all those of a long text may not fit into memory."""
+def iter_tokens(text: str) -> Iterator[Token]:
+    """Yield the tokens that `tokenize` returns, without holding all of them in memory."""
     end = 0
     while (match := _PATTERN.match(text, end)) and (group := match.lastindex):
         start, end = match.start(group), match.end()
@@ -156,66 +156,68 @@ def tokens_of(text: str) -> Iterator[Token]:
         key = match[group]
         kind = _KINDS[group]
         if kind is WORD:
-            key = key.upper() if key.isascii() else ascii_capitals(key)
+            key = key.upper() if key.isascii() else ascii_upper(key)
         elif kind is not OPERATOR:
-            kind, key = _refined(kind, key)
+            kind, key = _normalize(kind, key)
         yield _new(Token, (kind, key, start, end))
 
 
 _new: Final = tuple.__new__
-"""Half the cost of Token(…), and a statement has dozens."""
+"""Creates a `Token` in half the time that its constructor takes."""
 
 
-def ascii_capitals(name: str) -> str:
-    """Return the form in which SQLite compares names: only A to Z have two cases."""
-    return name.upper() if name.isascii() else name.translate(_CAPITALS)
+def ascii_upper(name: str) -> str:
+    """Convert a name to uppercase as SQLite does, which changes only the letters a to z."""
+    return name.upper() if name.isascii() else name.translate(_UPPERCASE)
 
 
-_CAPITALS: Final = {letter: letter - 32 for letter in range(ord("a"), ord("z") + 1)}
+_UPPERCASE: Final = {letter: letter - 32 for letter in range(ord("a"), ord("z") + 1)}
 
 
-def _refined(kind: TokenKind | None, text: str) -> tuple[TokenKind, str]:
-    """Remove quotes, and recognise text that only looks like a token."""
+def _normalize(kind: TokenKind | None, text: str) -> tuple[TokenKind, str]:
+    """Return a token's final kind and key: remove its quotes, and detect malformed tokens."""
     assert kind is not None, "every group of the pattern has a kind"
     if kind is STRING:
         return kind, text[1:-1].replace("''", "'")
     if kind is QUOTED:
         quote = text[0]
         name = text[1:-1] if quote == "[" else text[1:-1].replace(quote * 2, quote)
-        return kind, ascii_capitals(name)
+        return kind, ascii_upper(name)
     if kind is TokenKind.VARIABLE:
         is_named = text.strip("$@:#") != "" and ("(" not in text or text.endswith(")"))
         return (kind if text[0] == "?" or is_named else TokenKind.ILLEGAL), text
-    is_illegal = kind in _WHOLE and _WHOLE[kind].fullmatch(text) is None
+    is_illegal = kind in _VALID_FORMS and _VALID_FORMS[kind].fullmatch(text) is None
     return (TokenKind.ILLEGAL if is_illegal else kind), text
 
 
-class Piece(NamedTuple):
-    """A statement of a script, without its semicolon: `script[start:end]`."""
+class ScriptStatement(NamedTuple):
+    """A statement of a script, without its semicolon. `text` equals `script[start:end]`."""
 
     text: str
     start: int
     end: int
 
 
-def split(script: str) -> Iterator[Piece]:
-    """Cut a script into statements; between them lie only semicolons, spaces and comments."""
-    for tokens in statements(tokens_of(script)):
+def split(script: str) -> Iterator[ScriptStatement]:
+    """Split a script into statements, omitting the semicolons and comments between them."""
+    for tokens in statements(iter_tokens(script)):
         start, end = tokens[0].start, tokens[-1].end
-        yield Piece(script[start:end], start, end)
+        yield ScriptStatement(script[start:end], start, end)
 
 
 def statements(tokens: Iterable[Token]) -> Iterator[list[Token]]:
-    """Group tokens into statements, without the semicolons between them. One with too many tokens
-    is cut behind the first that is too many."""
+    """Group tokens into statements, omitting the semicolons between them.
+
+    A statement that exceeds `MAX_TOKENS` is yielded after `MAX_TOKENS + 1` tokens.
+    """
     group: list[Token] = []
     in_trigger = False
     for token in tokens:
-        if token.kind is SEMICOLON:  # Behind the first one, it is known.
+        if token.kind is SEMICOLON:  # The statement's type is known by its first semicolon.
             in_trigger = in_trigger or _begins_trigger(group)
         if token.kind is not SEMICOLON or (in_trigger and not _ends_trigger(group)):
             group.append(token)
-            if len(group) <= TOKENS_MAX:
+            if len(group) <= MAX_TOKENS:
                 continue
         if group:
             yield group
@@ -228,48 +230,50 @@ _TRIGGER_WORDS: Final = ("CREATE", "TEMP", "TEMPORARY", "TRIGGER", "END", "EXPLA
 
 
 def _begins_trigger(tokens: list[Token]) -> bool:
-    """Whether a statement is a CREATE TRIGGER: its body has semicolons of its own. As in SQLite,
-    anything else may stand between EXPLAIN and CREATE."""
-    place = 0
+    """Return whether a statement is a CREATE TRIGGER, whose body contains semicolons.
+
+    As in SQLite, any other tokens may appear between EXPLAIN and CREATE.
+    """
+    index = 0
     if word(tokens, 0) == "EXPLAIN":
-        found = (n for n in range(1, len(tokens)) if word(tokens, n) in _TRIGGER_WORDS)
-        place = next(found, 0)
-    words = [word(tokens, n) for n in range(place, place + 3)]
+        candidates = (n for n in range(1, len(tokens)) if word(tokens, n) in _TRIGGER_WORDS)
+        index = next(candidates, 0)
+    words = [word(tokens, n) for n in range(index, index + 3)]
     if words[1] in ("TEMP", "TEMPORARY"):
         del words[1]
     return words[:2] == ["CREATE", "TRIGGER"]
 
 
 def _ends_trigger(tokens: list[Token]) -> bool:
-    """Whether a semicolon behind these follows `; END`, which closes a trigger's body."""
+    """Return whether the tokens end with `; END`, which closes a trigger's body."""
     return len(tokens) > 1 and tokens[-2].kind is SEMICOLON and tokens[-1][:2] == (WORD, "END")
 
 
-def word(tokens: list[Token], place: int) -> str:
-    """Return the bare word at a place in capitals, or an empty string."""
-    if place >= len(tokens) or tokens[place].kind is not WORD:
+def word(tokens: list[Token], index: int) -> str:
+    """Return the token at `index` in uppercase if it is a bare word, or else an empty string."""
+    if index >= len(tokens) or tokens[index].kind is not WORD:
         return ""
-    return tokens[place].key
+    return tokens[index].key
 
 
-def is_name(tokens: list[Token], place: int) -> bool:
-    """Whether a name may stand at this place: a word, or anything in quotes."""
-    return place < len(tokens) and tokens[place].kind in (WORD, QUOTED, STRING)
+def is_name(tokens: list[Token], index: int) -> bool:
+    """Return whether the token at `index` can be a name: a bare word, or anything in quotes."""
+    return index < len(tokens) and tokens[index].kind in (WORD, QUOTED, STRING)
 
 
-def closings(tokens: list[Token]) -> dict[int, int]:
+def matching_parentheses(tokens: list[Token]) -> dict[int, int]:
     """Map the index of each opening parenthesis to the index of the one that closes it, or of the
     last token if it is never closed."""
     ends = {}
-    open_places = []
-    for place, token in enumerate(tokens):
+    open_indexes = []
+    for index, token in enumerate(tokens):
         if token.kind is OPERATOR:
             if token.key == "(":
-                open_places.append(place)
-            elif token.key == ")" and open_places:
-                ends[open_places.pop()] = place
-    for place in open_places:
-        ends[place] = len(tokens) - 1
+                open_indexes.append(index)
+            elif token.key == ")" and open_indexes:
+                ends[open_indexes.pop()] = index
+    for index in open_indexes:
+        ends[index] = len(tokens) - 1
     return ends
 
 
@@ -284,7 +288,7 @@ class Control(Enum):
     RELEASE = auto()
     ROLLBACK_TO = auto()
     SETTING = auto()
-    """PRAGMA foreign_keys and others that change the effect of writes, and are sent with each."""
+    """A PRAGMA that the connection stores itself, such as `foreign_keys`."""
 
 
 CONTROLS: Final = {
@@ -295,43 +299,49 @@ CONTROLS: Final = {
     "SAVEPOINT": Control.SAVEPOINT,
     "RELEASE": Control.RELEASE,
 }
-"""The first words of transaction control."""
+"""The keywords that begin transaction control statements."""
 
 
-def control_of(tokens: list[Token]) -> tuple[Control, int]:
-    """Return the effect of a statement of transaction control, and the place of its argument: the
-    kind of BEGIN, or a savepoint; 0 without one. NONE if it does not read as transaction
-    control."""
-    found, place, argument = CONTROLS[word(tokens, 0)], 1, 0
-    if found is Control.BEGIN and word(tokens, 1) in ("DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
-        place, argument = 2, 1
-    takes_name = found in (Control.SAVEPOINT, Control.RELEASE)
-    if not takes_name and word(tokens, place) == "TRANSACTION":
-        # SQLite lets a transaction have a name, and ignores it.
-        place += 1 + (is_name(tokens, place + 1) and word(tokens, place + 1) != "TO")
-    if found is Control.ROLLBACK and word(tokens, place) == "TO":
-        found, place, takes_name = Control.ROLLBACK_TO, place + 1, True
+def parse_control(tokens: list[Token]) -> tuple[Control, int]:
+    """Parse a transaction control statement.
+
+    Returns its effect and the token index of its argument, which is the mode of a BEGIN or the name
+    of a savepoint. The index is 0 if there is no argument. A malformed statement returns
+    `Control.NONE`.
+    """
+    control, index, argument = CONTROLS[word(tokens, 0)], 1, 0
+    if control is Control.BEGIN and word(tokens, 1) in ("DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
+        index, argument = 2, 1
+    takes_name = control in (Control.SAVEPOINT, Control.RELEASE)
+    if not takes_name and word(tokens, index) == "TRANSACTION":
+        # SQLite accepts a transaction name, and ignores it.
+        index += 1 + (is_name(tokens, index + 1) and word(tokens, index + 1) != "TO")
+    if control is Control.ROLLBACK and word(tokens, index) == "TO":
+        control, index, takes_name = Control.ROLLBACK_TO, index + 1, True
     if takes_name:
-        if found is not Control.SAVEPOINT and word(tokens, place) == "SAVEPOINT":
-            place += is_name(tokens, place + 1)  # Else it is itself the name.
-        if not is_name(tokens, place):
+        if control is not Control.SAVEPOINT and word(tokens, index) == "SAVEPOINT":
+            index += is_name(tokens, index + 1)  # Otherwise the savepoint is named "savepoint".
+        if not is_name(tokens, index):
             return Control.NONE, 0
-        place, argument = place + 1, place
-    return (found, argument) if place == len(tokens) else (Control.NONE, 0)
+        index, argument = index + 1, index
+    return (control, argument) if index == len(tokens) else (Control.NONE, 0)
 
 
-def pragma_of(tokens: list[Token]) -> tuple[int, str | None]:
-    """Return the place of a PRAGMA's name, and the text of the value in `= value` or `(value)`,
-    with its sign; None without a value."""
-    place = 3 if len(tokens) > 3 and tokens[2].key == "." else 1
-    if place + 1 >= len(tokens):
-        return place, None
-    is_closed = tokens[place + 1].key == "(" and tokens[-1].key == ")"
-    return place, "".join(token.key for token in tokens[place + 2 : len(tokens) - is_closed])
+def parse_pragma(tokens: list[Token]) -> tuple[int, str | None]:
+    """Parse a PRAGMA, and return the token index of its name and the text of its value.
+
+    The value is written as `= value` or `(value)`, and includes its sign. It is None if the PRAGMA
+    has no value.
+    """
+    index = 3 if len(tokens) > 3 and tokens[2].key == "." else 1
+    if index + 1 >= len(tokens):
+        return index, None
+    is_closed = tokens[index + 1].key == "(" and tokens[-1].key == ")"
+    return index, "".join(token.key for token in tokens[index + 2 : len(tokens) - is_closed])
 
 
 def verb_after_with(tokens: Iterable[Token]) -> str:
-    """Return the word that begins the statement behind a WITH list, or an empty string."""
+    """Return the keyword of the statement that follows a WITH clause, or an empty string."""
     depth, before = 0, ""
     for token in tokens:
         if token.kind is OPERATOR:
@@ -350,8 +360,10 @@ def quoted(name: str) -> str:
 
 
 def literal(value: Any) -> str:
-    """Return a value as SQL that evaluates to exactly the same value. In a text, bytes that are no
-    UTF-8 are lone surrogates."""
+    """Return a SQL expression that evaluates to exactly this value.
+
+    In a str, lone surrogates stand for bytes that are not valid UTF-8 ("surrogateescape").
+    """
     if value is None:
         return "NULL"
     if isinstance(value, str):
@@ -369,18 +381,18 @@ _UNDECODED: Final = re.compile("[\udc80-\udcff]")
 
 
 def terminated(sql: str) -> str:
-    """Return a statement with its semicolon, which a comment at its end must not swallow."""
+    """Append a semicolon to a statement, first closing any comment that the statement ends with."""
     ends = (";\n", "\n;\n", "*/;\n")
-    return next((sql + end for end in ends if _ends(sql + end)), f"{sql};\n")
+    return next((sql + end for end in ends if _ends_with_semicolon(sql + end)), f"{sql};\n")
 
 
-def _ends(sql: str) -> bool:
-    found = tokenize(sql)
-    return bool(found) and found[-1].kind is SEMICOLON
+def _ends_with_semicolon(sql: str) -> bool:
+    tokens = tokenize(sql)
+    return bool(tokens) and tokens[-1].kind is SEMICOLON
 
 
 def words(text: str) -> frozenset[str]:
-    """Return a set of names as the tokens hold them: in capitals."""
+    """Split a string at whitespace into a set of uppercase words, to compare with token keys."""
     return frozenset(text.upper().split())
 
 
@@ -399,4 +411,4 @@ KEYWORDS: Final = words(
     UNIQUE UPDATE USING VACUUM VALUES VIEW VIRTUAL WHEN WHERE WINDOW WITH WITHOUT
     """
 )
-"""A test compares them with the keywords of the SQLite we ship with."""
+"""SQLite's keywords. A test compares them with those of the SQLite version that nodes use."""

@@ -1,7 +1,7 @@
-"""The OpenTelemetry span of a frame: W3C's `traceparent`, and after a space `tracestate`.
+"""Encodes the trace context of a frame as a W3C `traceparent`, a space and a `tracestate`.
 
-Clients and nodes use this form whatever propagator a program has chosen. The module needs the
-package opentelemetry-api, and is imported only where tracing is on.
+Clients and nodes use this format regardless of the propagator that the application has configured.
+The module requires opentelemetry-api, and is only imported if tracing is enabled.
 """
 
 from __future__ import annotations
@@ -12,29 +12,29 @@ from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-HEADER_MAX: Final = 600
-"""The longest header that a frame takes."""
+MAX_HEADER_LENGTH: Final = 600
+"""Maximum length of the trace context in a frame, in characters."""
 
 _w3c: Final = TraceContextTextMapPropagator()
 
 
-def header_of(context: trace.SpanContext) -> str:
+def format_header(context: trace.SpanContext) -> str:
     """Return the header of a span, or an empty string if the span is not recorded."""
     if not context.is_valid or not context.trace_flags.sampled:
         return ""
     carrier: dict[str, str] = {}
     span = trace.NonRecordingSpan(context)
     _w3c.inject(carrier, trace.set_span_in_context(span, Context()))
-    return joined(carrier["traceparent"], carrier.get("tracestate", ""))
+    return join_header(carrier["traceparent"], carrier.get("tracestate", ""))
 
 
-def joined(parent: str, state: str) -> str:
-    """Return a header, without a `tracestate` that is too long: W3C allows that."""
-    whole = f"{parent} {state}".rstrip()
-    return whole if len(whole) <= HEADER_MAX else parent[:HEADER_MAX]
+def join_header(parent: str, state: str) -> str:
+    """Join the two parts of a header. An oversized `tracestate` is dropped, as W3C allows."""
+    header = f"{parent} {state}".rstrip()
+    return header if len(header) <= MAX_HEADER_LENGTH else parent[:MAX_HEADER_LENGTH]
 
 
-def context_of(header: str) -> Context:
-    """Return the context with the span that a header names, if it names one."""
+def parse_header(header: str) -> Context:
+    """Return the trace context in a header. An invalid header results in an empty context."""
     parent, _, state = header.partition(" ")
     return _w3c.extract({"traceparent": parent, "tracestate": state}, Context())

@@ -1,8 +1,10 @@
-"""The backend: Django's own for SQLite, with a cluster in the place of a file.
+"""The database backend, which is Django's SQLite backend running on the raftsql driver.
 
-It differs in connections, in the start of transactions, and in what the nodes do themselves: there
-are no Python functions to register. Reads before a transaction's first write begin nothing, and
-neither do savepoints; the first write takes the writer.
+It differs from the SQLite backend in how it connects and how it begins transactions. It also
+registers no Python functions, because the nodes implement Django's SQL functions themselves.
+
+A transaction begins at its first write, which acquires the write lock. Reads and savepoints before
+that write don't begin a transaction in the cluster.
 """
 
 from __future__ import annotations
@@ -27,9 +29,11 @@ from raftsql_common.frames import Begin, Run
 from raftsql_django.creation import DatabaseCreation
 from raftsql_django.features import DatabaseFeatures
 from raftsql_django.schema import DatabaseSchemaEditor
+from raftsql_driver.conninfo import IsolationLevel
 from raftsql_driver.errors import OperationalError, TooStale, TransactionLost
-from raftsql_driver.generators import StatementResult, Steps
-from raftsql_driver.statements import Control, StatementTraits, traits_of
+from raftsql_driver.generators import StatementResult
+from raftsql_driver.statements import Control, StatementTraits, statement_traits
+from raftsql_driver.steps import Steps
 
 for _name, _parse in {
     "date": parse_date,
@@ -42,25 +46,28 @@ Database.register_converter("bool", b"1".__eq__)
 
 
 class Connection(Database.Connection):
-    """A connection whose transactions Django begins and ends."""
+    """A connection whose transactions are managed by Django."""
 
     def __init__(self, url: str | None, **options: Any) -> None:
         super().__init__(url, **options)
         self._savepoints: list[tuple[str, str]] = []
-        """Name and text of the savepoints that are deferred until the first write."""
+        """The name and SQL of each savepoint that is deferred until the first write."""
 
     def _set_autocommit(self, autocommit: bool) -> Steps[None]:
-        """Django turns autocommit off for each of its transactions, and ends them itself."""
+        """Set autocommit. Django turns it off for each transaction that it manages."""
         yield from super()._set_autocommit(autocommit)
         self._is_managed = not self._autocommit
 
-    def begin(self, level: str | None) -> None:
-        """Begin a transaction at an isolation level of the driver's; None: that of the settings.
-        It is sent with the first write, or with the first read if it is serializable."""
+    def begin(self, level: IsolationLevel | None) -> None:
+        """Begin a transaction at the given isolation level, or by default at the configured one.
+
+        BEGIN is sent with the first write, or with the first statement if the level is
+        serializable.
+        """
         self.isolation_level = level or self._address.isolation_level
 
     def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
-        """Begin before a change of the schema too: a migration is one transaction."""
+        """Also begin a transaction before a schema change, so that a migration is atomic."""
         return super()._begins_before(traits, consistency) if traits.reads else Begin.IMMEDIATE
 
     @property
@@ -68,32 +75,35 @@ class Connection(Database.Connection):
         return self._transaction is not None and not self._transaction.reads_only
 
     def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
-        """Defer a savepoint before the first write: it has nothing to undo yet."""
+        """Defer savepoints until the first write, because there is nothing to undo before it."""
         if self._autocommit or (self._has_written and not self._savepoints):
             yield from super()._savepoint(traits, sql, deadline)
             return
-        name, waiting = traits.argument.casefold(), self._savepoints
+        name, deferred = traits.argument.casefold(), self._savepoints
         if traits.control is Control.SAVEPOINT:
-            waiting.append((name, sql))
+            deferred.append((name, sql))
             return
-        places = [place for place, (each, _) in enumerate(waiting) if each == name]
-        if not places:
+        matches = [index for index, (other, _) in enumerate(deferred) if other == name]
+        if not matches:
             raise OperationalError(f"no such savepoint: {traits.argument}")
-        del waiting[places[-1] + (traits.control is Control.ROLLBACK_TO) :]
+        del deferred[matches[-1] + (traits.control is Control.ROLLBACK_TO) :]
 
     def _send(
         self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
     ) -> Steps[StatementResult]:
-        """Send the deferred savepoints ahead of the first write. The program has seen nothing of
-        the transaction until that is answered, so if it is lost before it begins again."""
+        """Send a statement, preceded by the deferred savepoints if it is the first write.
+
+        If the transaction is lost before that write returns, it is restarted. This is safe because
+        the application hasn't seen any result from the transaction yet.
+        """
         if alone or not self._savepoints or (traits.reads and not traits.locks):
             return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
-        waiting, self._savepoints = self._savepoints, []
+        deferred, self._savepoints = self._savepoints, []
         began = self._transaction is None
         while True:
             try:
-                for _, sql in waiting:
-                    yield from super()._savepoint(traits_of(sql), sql, deadline)
+                for _, sql in deferred:
+                    yield from super()._savepoint(statement_traits(sql), sql, deadline)
                 return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
             except TransactionLost:
                 if not began or self._cluster.state.clock() >= deadline:
@@ -101,17 +111,20 @@ class Connection(Database.Connection):
                 yield from self._rollback()
 
     def _sync(self) -> Steps[None]:
-        """Send the deferred savepoints ahead of a pipeline with a write."""
+        """Flush the pipeline, preceded by the deferred savepoints if it contains a write."""
         if self._savepoints and any(
             traits.locks or not traits.reads for _, traits, _ in self._queue or ()
         ):
-            waiting, self._savepoints = self._savepoints, []
-            for _, sql in waiting:
-                yield from super()._savepoint(traits_of(sql), sql, self._deadline(None))
+            deferred, self._savepoints = self._savepoints, []
+            for _, sql in deferred:
+                yield from super()._savepoint(statement_traits(sql), sql, self._deadline(None))
         yield from super()._sync()
 
     def _pragma(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
-        """As in SQLite a transaction can't switch foreign keys. It may have begun here alone."""
+        """Ignore changes to `foreign_keys` inside a transaction, as SQLite does.
+
+        The base class can't do this, because Django's transaction may not have been sent yet.
+        """
         if traits.argument != "foreign_keys" or traits.value is None or not self._is_managed:
             yield from super()._pragma(cursor, traits, deadline)
 
@@ -125,7 +138,7 @@ class Connection(Database.Connection):
 
 
 class Cursor(Database.Cursor):
-    """A cursor that takes Django's placeholders, %s and %(name)s."""
+    """A cursor that accepts Django's placeholders, `%s` and `%(name)s`."""
 
     convert_query = sqlite.SQLiteCursorWrapper.convert_query
 
@@ -142,14 +155,14 @@ class Cursor(Database.Cursor):
 
 
 class DatabaseOperations(SQLiteOperations):
-    """SQLite's SQL, as the nodes' SQLite has it and not the one of this machine."""
+    """Generates SQL for the nodes' SQLite version instead of the local sqlite3 module's."""
 
     def force_group_by(self) -> list[str]:
         return []
 
 
 class DatabaseClient(BaseDatabaseClient):
-    """`manage.py dbshell`."""
+    """Starts the raftsql shell for `manage.py dbshell`."""
 
     executable_name = "raftsql"
 
@@ -157,27 +170,27 @@ class DatabaseClient(BaseDatabaseClient):
     def settings_to_cmd_args_env(
         cls, settings_dict: dict[str, Any], parameters: list[str]
     ) -> tuple[list[str], dict[str, str]]:
-        """Pass the URL in the environment: a command line shows its password to other users."""
+        """Pass the URL in the environment, because other users can see a command line."""
         url = settings_dict["NAME"] or os.environ.get("RAFTSQL_URL") or "raftsql://"
-        options = urlencode(options_of(settings_dict))
+        options = urlencode(driver_options(settings_dict))
         if options:
             url += ("&" if "?" in url else "?") + options
         return [cls.executable_name, *parameters], {"RAFTSQL_URL": url}
 
 
-def options_of(settings_dict: dict[str, Any]) -> dict[str, Any]:
-    """Return the driver's options of an entry in DATABASES."""
+def driver_options(settings_dict: dict[str, Any]) -> dict[str, Any]:
+    """Return the driver options for an entry in `DATABASES`."""
     if settings_dict["HOST"] or settings_dict["PORT"]:
         raise ImproperlyConfigured(
-            'a cluster is named by its URL: write "NAME": "raftsql://host:port,host:port/" '
-            "instead of HOST and PORT"
+            'raftsql does not support the HOST and PORT settings; use "NAME":'
+            ' "raftsql://host:port,host:port/" instead'
         )
     login = {"user": settings_dict["USER"], "password": settings_dict["PASSWORD"]}
     return {name: value for name, value in login.items() if value} | settings_dict["OPTIONS"]
 
 
 class DatabaseWrapper(sqlite.DatabaseWrapper):
-    """A connection of Django's."""
+    """Django's connection to a raftsql cluster."""
 
     display_name = "raftsql"
     Database = Database
@@ -188,14 +201,14 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     ops_class = DatabaseOperations
 
     connection: Connection
-    _isolation_level: str | None = None
+    _isolation_level: IsolationLevel | None = None
 
     def get_connection_params(self) -> dict[str, Any]:
         return {
             "url": self.settings_dict["NAME"] or None,
             "detect_types": Database.PARSE_DECLTYPES | Database.PARSE_COLNAMES,
-            **options_of(self.settings_dict),
-            # Django itself sees to it that threads share a connection only where they may.
+            **driver_options(self.settings_dict),
+            # Django does its own check for connections that are shared between threads.
             "check_same_thread": False,
             "autocommit": True,
         }
@@ -208,7 +221,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return self.connection.cursor(Cursor)
 
     def is_in_memory_db(self) -> bool:
-        """Return False: closing a connection loses nothing."""
+        """Return False, because the data outlives the connection."""
         return False
 
     def _start_transaction_under_autocommit(self) -> None:
@@ -223,8 +236,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
                 self.connection.begin(self._isolation_level)
 
     @contextmanager
-    def isolated(self, level: str) -> Iterator[None]:
-        """Begin transactions at this isolation level of the driver's."""
+    def isolated(self, level: IsolationLevel) -> Iterator[None]:
+        """Use the given driver isolation level for transactions that begin inside this block."""
         before, self._isolation_level = self._isolation_level, level
         try:
             yield
@@ -235,10 +248,10 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return BaseDatabaseWrapper._savepoint_allowed(self)
 
     def is_usable(self) -> bool:
-        """Ask the connected node. The driver itself finds its way to another one."""
+        """Return whether a node responds. The driver fails over to another node if necessary."""
         try:
             self.connection.execute("SELECT 1", consistency="stale").close()
-        except TooStale:  # The node answered.
+        except TooStale:  # The node responded, so the connection works.
             return True
         except Database.Error:
             return False

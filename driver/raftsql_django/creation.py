@@ -1,8 +1,9 @@
-"""Test databases. A cluster has one database, so each is a cluster of its own.
+"""Creates and destroys Django's test databases.
 
-Without `TEST["NAME"]` the tests start one: a single node in a temporary folder, which ends with
-them. `TEST["NAME"]` names a cluster that runs already. It is emptied only if it holds nothing, or
-carries the mark of an earlier test run.
+A cluster holds one database, so each test database is a separate cluster. By default, the test
+runner starts a single node in a temporary directory and stops it afterwards. `TEST["NAME"]` selects
+an existing cluster instead. To protect real data, that cluster must be empty or carry the marker of
+an earlier test run.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.base.creation import BaseDatabaseCreation
 
-from raftsql_driver.testing import CLEAN_SECONDS_MAX, clean, is_clean, one_node
+from raftsql_driver.testing import RESET_TIMEOUT_S, clean, is_clean, single_node_cluster
 
-MARK: Final = int.from_bytes(b"test")
-"""The `application_id` of a database that may be emptied."""
+TEST_APPLICATION_ID: Final = int.from_bytes(b"test")
+"""The `application_id` that marks a test database, whose tables may be dropped."""
 
 
 class DatabaseCreation(BaseDatabaseCreation):
-    """Makes and removes the test databases of a connection."""
+    """Creates and destroys the test databases of a connection."""
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
         self._clusters: dict[str, ExitStack] = {}
-        """The clusters that were started here, by URL."""
+        """The clusters that this object has started, by URL."""
 
     def test_db_signature(self) -> tuple[str, ...]:
         """Identify a test database: aliases share it if they have the same `TEST["NAME"]`."""
@@ -41,9 +42,11 @@ class DatabaseCreation(BaseDatabaseCreation):
         return name or next(iter(self._clusters), None) or self._start()
 
     def _start(self) -> str:
-        """Start a cluster that ends with this process, or before; return its URL."""
+        """Start a cluster and return its URL. The cluster stops when this process exits."""
         process, stack = os.getpid(), ExitStack()
-        url = stack.enter_context(one_node(Path(stack.enter_context(TemporaryDirectory()))))
+        url = stack.enter_context(
+            single_node_cluster(Path(stack.enter_context(TemporaryDirectory())))
+        )
         self._clusters[url] = stack
         atexit.register(lambda: stack.close() if os.getpid() == process else None)
         return url
@@ -51,14 +54,15 @@ class DatabaseCreation(BaseDatabaseCreation):
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         url = self._get_test_db_name()
         with closing(self._connect(url)) as connection:
-            (mark,) = connection.execute("PRAGMA application_id").fetchone()
-            if mark != MARK:
+            (application_id,) = connection.execute("PRAGMA application_id").fetchone()
+            if application_id != TEST_APPLICATION_ID:
                 if not is_clean(connection):
                     raise ImproperlyConfigured(
-                        f"the database at {connection.node} has tables, and was not made by a test "
-                        "run: name an empty cluster in TEST, or none at all to have one started"
+                        f"cannot use {connection.node} as a test database: it has tables that"
+                        ' were not created by a test run; set TEST["NAME"] to an empty cluster, or'
+                        " remove that setting to start a temporary cluster"
                     )
-                connection.execute(f"PRAGMA application_id = {MARK}")
+                connection.execute(f"PRAGMA application_id = {TEST_APPLICATION_ID}")
             elif not keepdb:
                 clean(connection)
         return url
@@ -73,12 +77,15 @@ class DatabaseCreation(BaseDatabaseCreation):
             connection.execute("PRAGMA application_id = 0")
 
     def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:
-        """Start one more cluster, with the same rows, for a process of `test --parallel`."""
+        """Start another cluster with a copy of the data, for one worker of `test --parallel`."""
         settings = self.connection.settings_dict
         url = self._start()
-        with closing(self._connect(settings["NAME"])) as source, closing(self._connect(url)) as to:
-            to.execute("PRAGMA foreign_keys = OFF")
-            to.executescript("\n".join(source.iterdump()), timeout=CLEAN_SECONDS_MAX)
+        with (
+            closing(self._connect(settings["NAME"])) as source,
+            closing(self._connect(url)) as target,
+        ):
+            target.execute("PRAGMA foreign_keys = OFF")
+            target.executescript("\n".join(source.iterdump()), timeout=RESET_TIMEOUT_S)
         settings["TEST"].setdefault("CLONES", {})[str(suffix)] = url
 
     def get_test_db_clone_settings(self, suffix: str) -> dict[str, Any]:

@@ -1,7 +1,4 @@
-"""The features of the backend: those of the nodes' SQLite.
-
-Tests of Django's own suite that can't pass are declared here, each with its reason.
-"""
+"""The backend's feature flags, and the tests in Django's own suite that don't apply to raftsql."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from django.db.backends.sqlite3.features import DatabaseFeatures as SQLiteFeatur
 from django.utils.functional import cached_property
 
 _SKIPS: Final = {
-    "A transaction takes the writer with its first write; there are no modes to choose from.": {
+    "raftsql has no transaction_mode: the first write acquires the write lock.": {
         "backends.sqlite.tests.TestTransactionMode.test_invalid_transaction_mode",
         "backends.sqlite.tests.TestTransactionMode.test_valid_transaction_modes",
     },
@@ -20,20 +17,20 @@ _SKIPS: Final = {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
         "backends.sqlite.test_creation.TestDbSignatureTests.test_get_test_db_clone_settings_name",
     },
-    "FOR UPDATE makes all writers wait, also one that inserts the row that was looked for.": {
+    "FOR UPDATE blocks all writers, including one that inserts the missing row.": {
         "get_or_create.tests.UpdateOrCreateTransactionTests.test_creation_in_transaction",
     },
-    "The highest row number is refused: SQLite would number later rows at random.": {
+    "raftsql rejects the maximum rowid, because SQLite would assign later rowids at random.": {
         f"model_fields.test_autofield.{size}AutoFieldTests.test_backend_range_{test}"
         for size in ("", "Big", "Small")
         for test in ("max_value_lookups", "save")
     }
     | {"model_fields.test_autofield.BigAutoFieldTests.test_documented_range"},
-    "`dbshell` starts raftsql, and not sqlite3.": {
+    "dbshell starts raftsql instead of sqlite3.": {
         "dbshell.test_sqlite.SqliteDbshellCommandTestCase"
         ".test_non_zero_exit_status_when_path_to_db_is_path",
     },
-    "The message names raftsql in the place of SQLite.": {
+    "The error message says raftsql instead of SQLite.": {
         "backends.sqlite.tests.Tests.test_check_database_version_supported",
     },
 }
@@ -43,14 +40,14 @@ if VERSION >= (6, 1):
         "backends.sqlite.test_creation.TestDbSignatureTests"
         ".test_setup_worker_connection_respects_test_database_name"
     )
-    _SKIPS["The number of columns is limited by the nodes, for all clients alike."] = {
+    _SKIPS["A client can't change the nodes' limit on the number of columns."] = {
         "backends.sqlite.tests.LastExecutedQueryTest"
         ".test_parameter_count_exceeds_variable_or_column_limit",
     }
 
 
 class DatabaseFeatures(SQLiteFeatures):
-    """Differs from SQLite's in FOR UPDATE, and in connections that share one database."""
+    """SQLite's features, plus FOR UPDATE and concurrent connections to the test database."""
 
     test_db_allows_multiple_connections = True
     has_select_for_update = True

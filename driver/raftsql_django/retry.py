@@ -1,7 +1,8 @@
-"""Retry a transaction of Django's after a conflict or a failover.
+"""Retries Django transactions after a conflict or a failover.
 
-A transaction that was lost with its leader, and one that conflicted, may run again from its
-beginning. Only the program knows that beginning: here it is a function, or a request.
+A transaction that fails with `SerializationFailure` was rolled back, so it can safely run again
+from the start. The driver can't do this alone, because the application's code has to run again too.
+This module retries either a function or a whole HTTP request.
 """
 
 from __future__ import annotations
@@ -15,38 +16,58 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseServerError
 
 from raftsql_driver.connection import retry
+from raftsql_driver.conninfo import IsolationLevel
 from raftsql_driver.errors import SerializationFailure
-from raftsql_driver.transaction import RETRIES_MAX, TransactionRetries
+from raftsql_driver.transaction import MAX_RETRIES, TransactionRetries
 
 T = TypeVar("T")
 
 
 def run_transaction(
-    work: Callable[[], T], *, using: str = DEFAULT_DB_ALIAS, retries_max: int = RETRIES_MAX
+    work: Callable[[], T], *, using: str = DEFAULT_DB_ALIAS, max_retries: int = MAX_RETRIES
 ) -> T:
-    """Call `work` in a serializable transaction, and again if that did not happen.
+    """Call a function in a serializable transaction, and retry after a conflict or a failover.
 
-    `work` may run more than once, so it must do nothing that a rollback does not undo.
+    `work` may be called more than once, so it must not have side effects outside the database. Use
+    `transaction.on_commit()` for those.
+
+    Args:
+        work: The function to run. It takes no arguments.
+        using: The database alias.
+        max_retries: Maximum number of retries after the first attempt.
+
+    Returns:
+        The value that `work` returned in the attempt that was committed.
+
+    Raises:
+        django.db.OperationalError: All attempts failed, or the outcome of the commit is unknown.
+            Its `__cause__` is the driver's exception, such as `raftsql.SerializationFailure` or
+            `raftsql.OutcomeUnknown`.
+        RuntimeError: The function was called inside an `atomic()` block.
     """
     connection: Any = connections[using]
 
     def attempt(is_retry: bool) -> T:
-        level = "SERIALIZABLE IMMEDIATE" if is_retry else "SERIALIZABLE"
+        level: IsolationLevel = "SERIALIZABLE IMMEDIATE" if is_retry else "SERIALIZABLE"
         with connection.isolated(level), transaction.atomic(using=using, durable=True):
             return work()
 
     return retry(
-        attempt, retries_max, lambda error: isinstance(error, DatabaseError) and _is_undone(error)
+        attempt,
+        max_retries,
+        lambda error: isinstance(error, DatabaseError) and _is_rolled_back(error),
     )
 
 
-def _is_undone(error: BaseException) -> bool:
+def _is_rolled_back(error: BaseException) -> bool:
     return isinstance(error.__cause__, SerializationFailure)
 
 
-class _Undone(HttpResponseServerError):
-    """Stands for the answer to a request whose transaction did not happen. Being an error, it makes
-    the session's middleware save nothing."""
+class _RolledBack(HttpResponseServerError):
+    """A placeholder response for a request whose transaction was rolled back.
+
+    It has status 500, so that the session middleware doesn't save the session.
+    """
 
     def __init__(self, error: Exception) -> None:
         super().__init__()
@@ -54,17 +75,23 @@ class _Undone(HttpResponseServerError):
 
 
 _BODY: Final = ("_stream", "_read_started", "_body", "_post", "_files")
-"""The attributes of a request that its body is read into, which can be done only once."""
+"""The request attributes that hold the body. A retry reuses them, because the body can be read only
+once."""
 
 _CHANGES: Final = "_raftsql_changes"
-"""The attribute that keeps the results of `_changes` from before the request."""
+"""The request attribute that holds each database's `_changes` value from before the request."""
 
 
 class RetryMiddleware:
-    """Answers a request again if its transaction did not happen.
+    """Middleware that retries a request after a conflict or a failover.
 
-    It has to be the first in MIDDLEWARE, and acts where `ATOMIC_REQUESTS` makes each request one
-    transaction: nothing else of the request is in the database then.
+    List `"raftsql.django.RetryMiddleware"` first in `MIDDLEWARE`, and enable `ATOMIC_REQUESTS` so
+    that each request is one transaction. A request is retried up to 10 times. It is not retried if
+    it changed rows in a database for which it isn't atomic, because those changes would be applied
+    twice.
+
+    Args:
+        get_response: The next middleware or the view. Django passes this argument.
     """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
@@ -72,43 +99,47 @@ class RetryMiddleware:
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         original = dict(request.__dict__)
-        response = self._answer(request)
-        retries = TransactionRetries(RETRIES_MAX, lambda error: True)
-        while isinstance(response, _Undone):
+        response = self._respond(request)
+        retries = TransactionRetries(MAX_RETRIES, lambda error: True)
+        while isinstance(response, _RolledBack):
             if (delay := retries.next_delay(response.error)) is None:
                 raise response.error
             time.sleep(delay)
-            response = self._answer(_fresh_copy(request, original))
+            response = self._respond(_fresh_copy(request, original))
         return response
 
-    def _answer(self, request: HttpRequest) -> HttpResponse:
+    def _respond(self, request: HttpRequest) -> HttpResponse:
         request.__dict__[_CHANGES] = {alias: _changes(alias) for alias in connections.settings}
         return self.get_response(request)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Hold back an error that a retry may avoid."""
+        """Replace a retryable error with a response that makes `__call__` retry the request."""
         match = request.resolver_match
         exempt = getattr(match.func, "_non_atomic_requests", ()) if match else ()
         before = request.__dict__[_CHANGES]
-        others = {
+        non_atomic = {
             alias
             for alias, settings in connections.settings.items()
             if not settings["ATOMIC_REQUESTS"] or alias in exempt
         }
-        # Rows that were written there outside of a transaction would be written twice.
-        is_repeatable = len(others) < len(before) and all(before[a] == _changes(a) for a in others)
-        return _Undone(error) if is_repeatable and _is_undone(error) else None
+        # A retry would repeat the writes to databases for which the request isn't atomic.
+        is_repeatable = len(non_atomic) < len(before) and all(
+            before[a] == _changes(a) for a in non_atomic
+        )
+        return _RolledBack(error) if is_repeatable and _is_rolled_back(error) else None
 
 
 def _changes(alias: str) -> float:
-    """Return how many rows the thread's connection to a database has changed. Where it does not
-    count them, the answer equals no other one."""
+    """Return the number of rows that this thread's connection to a database has changed.
+
+    If the backend doesn't count changes, the result is NaN, which never equals an earlier result.
+    """
     connection = connections[alias].connection
     return 0 if connection is None else getattr(connection, "total_changes", math.nan)
 
 
 def _fresh_copy(used: HttpRequest, original: dict[str, Any]) -> HttpRequest:
-    """Return the request as it came, with the body that was read since."""
+    """Return a copy of the request in its original state, with the body that was already read."""
     request = object.__new__(type(used))
     request.__dict__.update(original)
     request.__dict__.update({name: used.__dict__[name] for name in _BODY if name in used.__dict__})

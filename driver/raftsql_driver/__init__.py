@@ -1,7 +1,7 @@
-"""The driver: PEP 249 for threads, and the same for asyncio. Reached as `import raftsql`.
+"""The PEP 249 driver and its asyncio counterpart. Applications import it as `raftsql`.
 
-Names are imported on first use, so that importing this costs nothing, and importing an error class
-or a row factory loads no transport.
+The public names are imported on first use. A blocking application therefore never loads asyncio,
+and importing an exception class doesn't load a transport.
 """
 
 from __future__ import annotations
@@ -12,21 +12,33 @@ from typing import TYPE_CHECKING, Any, Final
 from raftsql_driver.constants import *  # noqa: F403
 
 apilevel: Final = "2.0"
+"""The supported version of the DB-API (PEP 249)."""
 threadsafety: Final = 2
-"""Threads may share the module and connections; a transaction belongs to one thread."""
+"""Threads may share the module and connections, but a transaction belongs to one thread."""
 paramstyle: Final = "qmark"
+"""The placeholder style, `?`. Named placeholders such as `:name` are also supported."""
 sqlite_version: Final = "3.54.1"
-"""The oldest SQLite that nodes run; `SELECT sqlite_version()` tells a node's own."""
+"""The oldest SQLite version that nodes run. `SELECT sqlite_version()` returns the actual one."""
 sqlite_version_info: Final = (3, 54, 1)
+"""`sqlite_version` as a tuple of integers."""
 
 if TYPE_CHECKING:
-    from raftsql_driver._connection_base import Verdict as Verdict
+    from raftsql_driver._execution import ValidationResult as ValidationResult
     from raftsql_driver.connection import Connection as Connection
     from raftsql_driver.connection import Cursor as Cursor
+    from raftsql_driver.connection import Pipeline as Pipeline
+    from raftsql_driver.connection import Transaction as Transaction
+    from raftsql_driver.connection import Watch as Watch
     from raftsql_driver.connection import connect as connect
     from raftsql_driver.connection_async import AsyncConnection as AsyncConnection
     from raftsql_driver.connection_async import AsyncCursor as AsyncCursor
+    from raftsql_driver.connection_async import AsyncPipeline as AsyncPipeline
+    from raftsql_driver.connection_async import AsyncTransaction as AsyncTransaction
+    from raftsql_driver.connection_async import AsyncWatch as AsyncWatch
     from raftsql_driver.connection_async import connect_async as connect_async
+    from raftsql_driver.conninfo import ConsistencyLevel as ConsistencyLevel
+    from raftsql_driver.conninfo import IsolationLevel as IsolationLevel
+    from raftsql_driver.conninfo import TransactionMode as TransactionMode
     from raftsql_driver.conversion import BINARY as BINARY
     from raftsql_driver.conversion import DATETIME as DATETIME
     from raftsql_driver.conversion import NUMBER as NUMBER
@@ -37,6 +49,7 @@ if TYPE_CHECKING:
     from raftsql_driver.conversion import Binary as Binary
     from raftsql_driver.conversion import Date as Date
     from raftsql_driver.conversion import DateFromTicks as DateFromTicks
+    from raftsql_driver.conversion import Parameters as Parameters
     from raftsql_driver.conversion import PrepareProtocol as PrepareProtocol
     from raftsql_driver.conversion import Time as Time
     from raftsql_driver.conversion import TimeFromTicks as TimeFromTicks
@@ -47,15 +60,18 @@ if TYPE_CHECKING:
     from raftsql_driver.conversion import converters as converters
     from raftsql_driver.conversion import register_adapter as register_adapter
     from raftsql_driver.conversion import register_converter as register_converter
-    from raftsql_driver.errors import AnswerLost as AnswerLost
     from raftsql_driver.errors import AuthenticationFailed as AuthenticationFailed
     from raftsql_driver.errors import ChangesLost as ChangesLost
     from raftsql_driver.errors import DatabaseError as DatabaseError
     from raftsql_driver.errors import DataError as DataError
     from raftsql_driver.errors import Error as Error
+    from raftsql_driver.errors import IntegerOverflow as IntegerOverflow
     from raftsql_driver.errors import IntegrityError as IntegrityError
     from raftsql_driver.errors import InterfaceError as InterfaceError
     from raftsql_driver.errors import InternalError as InternalError
+    from raftsql_driver.errors import InvalidType as InvalidType
+    from raftsql_driver.errors import InvalidUnicode as InvalidUnicode
+    from raftsql_driver.errors import InvalidValue as InvalidValue
     from raftsql_driver.errors import NotSupportedError as NotSupportedError
     from raftsql_driver.errors import OperationalError as OperationalError
     from raftsql_driver.errors import OutcomeUnknown as OutcomeUnknown
@@ -63,6 +79,7 @@ if TYPE_CHECKING:
     from raftsql_driver.errors import PoolTimeout as PoolTimeout
     from raftsql_driver.errors import ProgrammingError as ProgrammingError
     from raftsql_driver.errors import QueryCancelled as QueryCancelled
+    from raftsql_driver.errors import ResultLost as ResultLost
     from raftsql_driver.errors import SerializationFailure as SerializationFailure
     from raftsql_driver.errors import TimedOut as TimedOut
     from raftsql_driver.errors import TooManyRequests as TooManyRequests
@@ -74,6 +91,7 @@ if TYPE_CHECKING:
     from raftsql_driver.pool import AsyncConnectionPool as AsyncConnectionPool
     from raftsql_driver.pool import ConnectionPool as ConnectionPool
     from raftsql_driver.rows import Row as Row
+    from raftsql_driver.rows import RowFactory as RowFactory
     from raftsql_driver.rows import class_row as class_row
     from raftsql_driver.rows import dict_row as dict_row
     from raftsql_driver.rows import namedtuple_row as namedtuple_row
@@ -84,25 +102,27 @@ if TYPE_CHECKING:
     from raftsql_driver.watch import Changes as Changes
 
 _EXPORTS: Final = {
-    "connection": "connect Connection Cursor",
-    "connection_async": "connect_async AsyncConnection AsyncCursor",
+    "connection": "connect Connection Cursor Transaction Pipeline Watch",
+    "connection_async": "connect_async AsyncConnection AsyncCursor AsyncTransaction AsyncPipeline "
+    "AsyncWatch",
+    "conninfo": "ConsistencyLevel IsolationLevel TransactionMode",
     "pool": "ConnectionPool AsyncConnectionPool",
-    "rows": "Row tuple_row dict_row class_row namedtuple_row scalar_row",
-    "conversion": "adapt adapters converters register_adapter register_converter "
+    "rows": "Row RowFactory tuple_row dict_row class_row namedtuple_row scalar_row",
+    "conversion": "Parameters adapt adapters converters register_adapter register_converter "
     "PrepareProtocol PARSE_DECLTYPES PARSE_COLNAMES Date Time Timestamp DateFromTicks "
     "TimeFromTicks TimestampFromTicks Binary STRING BINARY NUMBER DATETIME ROWID",
-    "_connection_base": "Verdict",
+    "_execution": "ValidationResult",
     "watch": "Change Changes",
     "statements": "complete_statement",
     "errors": "Warning Error InterfaceError DatabaseError DataError OperationalError "
     "IntegrityError InternalError ProgrammingError NotSupportedError Unavailable "
     "TimedOut QueryCancelled TooStale ChangesLost AuthenticationFailed OutcomeUnknown "
-    "AnswerLost SerializationFailure TransactionLost TransactionTimeout PoolTimeout PoolClosed "
-    "TooManyRequests",
+    "ResultLost SerializationFailure TransactionLost TransactionTimeout PoolTimeout PoolClosed "
+    "TooManyRequests InvalidType InvalidValue InvalidUnicode IntegerOverflow",
 }
 _MODULE_OF: Final = {name: module for module, names in _EXPORTS.items() for name in names.split()}
 
-if not TYPE_CHECKING:  # Else every name in the world would be there, and be Any.
+if not TYPE_CHECKING:  # A type checker would accept every misspelled name as Any.
     __all__ = [
         *("apilevel", "threadsafety", "paramstyle", "sqlite_version", "sqlite_version_info"),
         *_MODULE_OF,

@@ -1,6 +1,6 @@
-"""The result of a cursor, one page at a time, for blocking and asyncio code. No I/O.
+"""The result handling that blocking and asyncio cursors share, without any I/O.
 
-Of a large result at most two pages are in memory: the current one and the next.
+A cursor holds at most two pages of a large result in memory: the current page and the next one.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from operator import length_hint
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeAlias
 
 import msgspec
 
@@ -25,28 +25,23 @@ from raftsql_common.frames import (
     Page,
     Release,
     Result,
-    decode_answer,
+    decode_result,
 )
+from raftsql_driver._connection_state import ConnectionT
+from raftsql_driver.cluster import BaseCluster
+from raftsql_driver.conninfo import ConsistencyLevel
+from raftsql_driver.conversion import Converter
 from raftsql_driver.errors import (
+    InvalidType,
     OperationalError,
     ProgrammingError,
     TimedOut,
-    WrongType,
+    describe_type,
+    from_error_response,
     from_failed,
-    from_refused,
-    kind_of,
-    name_of,
+    public_name,
 )
-from raftsql_driver.generators import (
-    Ask,
-    Lost,
-    Send,
-    StatementResult,
-    Steps,
-    Wait,
-    budget_ms,
-    next_id,
-)
+from raftsql_driver.generators import StatementResult, budget_ms, next_id
 from raftsql_driver.rows import (
     Description,
     RowFactory,
@@ -57,74 +52,71 @@ from raftsql_driver.rows import (
     tuple_row,
 )
 from raftsql_driver.statements import StatementTraits
-
-if TYPE_CHECKING:
-    from raftsql_driver._connection_base import BaseConnection
-    from raftsql_driver.cluster import BaseCluster
-    from raftsql_driver.conversion import Converter
+from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
 
 _decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
 _EMPTY: Final[Iterator[Any]] = iter(())
 
-_ROWS_LOST: Final = (ErrorCode.CURSOR_GONE, ErrorCode.NOT_LEADER)
-"""NOT_LEADER comes from a node that forwards to a lost leader."""
-
-K = TypeVar("K", bound="BaseConnection[Any]")
+_ROWS_LOST: Final = (ErrorCode.CURSOR_CLOSED, ErrorCode.NOT_LEADER)
+"""The error codes that mean that a node no longer has a cursor. NOT_LEADER comes from a node that
+was forwarding to a leader that has failed."""
 
 
 @dataclass(slots=True, eq=False)
 class RemainingRows:
-    """The rows after the current page, which a node holds."""
+    """The rows after the current page, which are still on the node."""
 
     cluster: BaseCluster
     node: str
     serial: int
     number: int
-    """The node's number for them; 0: there are none."""
+    """The node's cursor ID for the next page, or 0 if there are no more rows."""
     prefetched: Wait | None = None
-    """The request for the next page, if it was sent already."""
+    """The request for the next page, if it has already been sent."""
 
     def next_page(self, timeout: float) -> Steps[Page]:
-        """Return the next page. After an error `number` stays, so that a broken result does not
-        look complete."""
+        """Return the next page.
+
+        An error leaves `number` unchanged, so that a truncated result never looks complete.
+        """
         step, self.prefetched = self.prefetched, None
         deadline = self.cluster.state.clock() + timeout
         if step is None:
-            outcome = yield Ask(self.node, self._fetch(timeout), deadline, self.serial)
+            outcome = yield Request(self.node, self._fetch(timeout), deadline, self.serial)
         else:
             step.deadline = deadline
             outcome = yield step
         if type(outcome) is Page:
             self.number = outcome.cursor
             return outcome
-        reason = "it was not answered with rows"
+        reason = "the response contained no rows"
         if type(outcome) is Result:
-            answer = decode_answer(outcome.answer)
-            if type(answer) is Failed:  # The query failed in a later row.
-                raise from_failed(answer, outcome.index)
+            result = decode_result(outcome.payload)
+            if type(result) is Failed:  # The query failed at a later row.
+                raise from_failed(result, outcome.index)
         elif type(outcome) is ErrorResponse:
             if outcome.error_code not in _ROWS_LOST:
-                raise from_refused(outcome)
+                raise from_error_response(outcome)
             reason = outcome.message
         elif type(outcome) is Lost:
-            if outcome.late:
-                raise TimedOut(f"{self.node} did not send the next rows in time")
+            if outcome.timed_out:
+                raise TimedOut(f"timed out waiting for the next rows from {self.node}")
             reason = outcome.reason
-        raise OperationalError(f"the rest of the rows is lost: {reason}; run the query again")
+        raise OperationalError(f"cannot fetch the remaining rows: {reason}; run the query again")
 
     def prefetch(self, timeout: float) -> None:
-        """Request the next page while the program reads the current one."""
+        """Request the next page while the application processes the current one."""
         frame = self._fetch(timeout)
         self.prefetched = Wait(self._send(frame), frame, self.node, self.serial, 0.0)
 
     def release(self) -> None:
-        """Release the rows at the node, without waiting."""
+        """Release the rows on the node, without waiting."""
         number, prefetched = self.number, self.prefetched
         self.number, self.prefetched = 0, None
         if prefetched is not None:
             if not prefetched.ticket.done():
-                # The next number is on its way: the stream releases it when it arrives.
+                # The next cursor ID is still in flight. The stream releases it when it arrives.
                 self._send(Cancel(prefetched.frame.id))
                 return
             page = prefetched.ticket.result()
@@ -140,65 +132,66 @@ class RemainingRows:
 
     def __del__(self) -> None:
         if self.number:
-            try:  # noqa: SIM105
+            try:  # noqa: SIM105 - module globals such as `suppress` may be gone at shutdown
                 self.cluster.defer(self.release)
-            except Exception:  # The event loop or the interpreter has ended, and `suppress` too.
+            except Exception:  # The event loop is closed, or the interpreter is shutting down.
                 pass
 
 
-class BaseCursor(Generic[K]):
+class BaseCursor(Generic[ConnectionT]):
     """The part of a cursor that does no I/O."""
 
     arraysize: int = 1
-    """The number of rows that `fetchmany` returns by default."""
-    consistency: str | None = None
-    """The consistency level of this cursor's reads; None: the connection's."""
+    """The number of rows that `fetchmany()` returns by default."""
+    consistency: ConsistencyLevel | None = None
+    """The consistency level of this cursor's reads, or None to use the connection's level."""
     _closed = False
     _is_busy = False
-    """A converter runs, or the iterator of `executemany`: the cursor counts as closed."""
+    """Whether a converter or the iterator of `executemany` is running. The cursor then behaves as
+    if it were closed."""
     _is_used = False
-    """A statement was executed: the next one begins with `_reset_result`."""
+    """Whether the cursor has executed a statement, so that the next one must reset the result."""
     _lastrowid: int | None = None
 
-    # A new cursor needs none of these set: most run one statement.
+    # These are class-level defaults, which makes a cursor cheap to create.
     _rowcount = -1
     _columns: list[Column] | None = None
     _first: Values | None = None
     _description: Description | None = None
     _converters: list[Converter | None] | None = None
     _page: Iterator[Any] = _EMPTY
-    """The unread rows of the current page, as the program sees them."""
+    """The unfetched rows of the current page, after converters and the row factory."""
     _values: Iterator[Any] = _EMPTY
-    """The same as tuples."""
+    """The unfetched rows of the current page, after converters but before the row factory."""
     _stored: Iterator[Any] = _EMPTY
-    """The same as the database has them, before converters."""
+    """The unfetched rows of the current page, as the node sent them."""
     _seen = 0
-    """The number of rows up to the end of the current page."""
-    _unread: RemainingRows | None = None
-    """The rows after this page; None: there are none."""
+    """The number of rows in the current page and all earlier pages."""
+    _remaining: RemainingRows | None = None
+    """The rows after the current page, or None if there are none."""
 
     def __init__(self, connection: Any, /) -> None:
-        if self._is_busy:  # A converter calls it once more.
+        if self._is_busy:  # A converter has called `__init__` again.
             self._check_open()
-        self._connection: K = connection
+        self._connection: ConnectionT = connection
         try:
-            self._row_factory: RowFactory | None = connection.row_factory
+            self._row_factory: RowFactory[Any] | None = connection.row_factory
         except AttributeError:
-            raise WrongType(
-                f"a cursor belongs to a connection, not to {kind_of(connection)}"
+            raise InvalidType(
+                f"a cursor requires a connection, not {describe_type(connection)}"
             ) from None
 
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            """Explain the missing attributes of a subclass that skipped `__init__`."""
+            """Raise sqlite3's error if a subclass didn't call `__init__`."""
             if "_connection" not in self.__dict__:
                 raise ProgrammingError("Base Cursor.__init__ not called.")
-            raise AttributeError(f"{name_of(self)} has no attribute {name!r}")
+            raise AttributeError(f"{public_name(self)} has no attribute {name!r}")
 
     def _reset_result(self) -> None:
-        """Forget the last statement's result."""
-        if self._unread is not None:
+        """Discard the previous statement's result."""
+        if self._remaining is not None:
             self._release_rows()
         self._is_used = True
         self._rowcount = -1
@@ -208,26 +201,34 @@ class BaseCursor(Generic[K]):
 
     def __repr__(self) -> str:
         state = "without rows" if self._columns is None else f"at row {self.rownumber}"
-        return f"<{name_of(self)} {'closed' if self._closed else state}>"
+        return f"<{public_name(self)} {'closed' if self._closed else state}>"
 
     @property
-    def row_factory(self) -> RowFactory | None:
-        """Converts each row when it is fetched; None for tuples."""
+    def row_factory(self) -> RowFactory[Any] | None:
+        """The function that builds each fetched row, or None for tuples.
+
+        Its initial value is the connection's `row_factory`.
+        """
         return self._row_factory
 
     @row_factory.setter
-    def row_factory(self, factory: RowFactory | None) -> None:
+    def row_factory(self, factory: RowFactory[Any] | None) -> None:
         self._row_factory = factory
         if self._columns is not None:
             self._apply_row_factory()
 
     @property
-    def connection(self) -> K:
+    def connection(self) -> ConnectionT:
+        """The connection that created this cursor."""
         return self._connection
 
     @property
     def description(self) -> Description | None:
-        """Name and type of each column; None where the statement gave no rows."""
+        """A 7-tuple for each result column, or None if the last statement has no result set.
+
+        The first item is the column's name. The second is its declared type, which can be compared
+        with type objects such as `STRING`. The other items are None.
+        """
         if self._description is None and self._columns is not None:
             detect_types = self._connection._detect_types
             self._description = describe(self._columns, self._first, detect_types)
@@ -235,20 +236,23 @@ class BaseCursor(Generic[K]):
 
     @property
     def rowcount(self) -> int:
-        """The number of rows that the last statement changed; -1 for other kinds of statements."""
+        """The number of rows that the last INSERT, UPDATE, DELETE or REPLACE changed.
+
+        It is -1 after any other statement.
+        """
         return self._rowcount
 
     @property
     def lastrowid(self) -> int | None:
-        """The rowid of the row that the connection had inserted last when `execute` returned.
+        """The rowid of the connection's most recent INSERT, as of this cursor's last `execute()`.
 
-        As in sqlite3 it is None before the first `execute`, and 0 if there was no such row.
+        As in sqlite3, it is None before the first `execute()`, and 0 if no row has been inserted.
         """
         return self._lastrowid
 
     @property
     def rownumber(self) -> int | None:
-        """The number of the next row, counted from 0; None without rows."""
+        """The zero-based index of the next row, or None if the last statement has no result set."""
         if self._columns is None:
             return None
         return self._seen - length_hint(self._stored)
@@ -256,27 +260,27 @@ class BaseCursor(Generic[K]):
     @property
     def _has_more_pages(self) -> bool:
         """Whether a node holds rows after the current page."""
-        return self._unread is not None
+        return self._remaining is not None
 
     def setinputsizes(self, sizes: object, /) -> None:
-        """Do nothing: SQLite needs no such hints."""
+        """Do nothing. PEP 249 requires this method, but SQLite doesn't need size hints."""
 
     def setoutputsize(self, size: int, column: int | None = None, /) -> None:
-        """Do nothing: SQLite needs no such hints."""
+        """Do nothing. PEP 249 requires this method, but SQLite doesn't need size hints."""
 
     def _expect_result(self) -> None:
-        """Note that the statement waits in a pipeline."""
+        """Make fetching an error until the pipeline delivers the statement's result."""
         self._page = iter(self._raise_no_result, None)
 
     def _raise_no_result(self) -> NoReturn:
         raise ProgrammingError(
-            "there are no results yet: they come with the pipeline's sync() or its end, unless a "
-            "statement of it has failed"
+            "no results yet: the statement is queued in a pipeline, or the pipeline has failed;"
+            " call sync() or leave the pipeline's block before fetching"
         )
 
     @contextmanager
     def _busy(self) -> Iterator[None]:
-        """Refuse any use of the cursor by the functions and iterators that are called meanwhile."""
+        """Prevent the application's callbacks and iterators from using the cursor recursively."""
         self._closed = self._is_busy = True
         try:
             yield
@@ -286,21 +290,21 @@ class BaseCursor(Generic[K]):
     def _check_open(self) -> None:
         if self._is_busy:
             raise ProgrammingError(
-                "Recursive use of cursors not allowed: take another cursor in a converter, and to"
-                " read what executemany() is to write"
+                "Recursive use of cursors not allowed: use a separate cursor in a converter, or to"
+                " produce the rows for executemany()"
             )
         if self._closed:
-            raise ProgrammingError("Cannot operate on a closed cursor; ask the connection for one.")
+            raise ProgrammingError("Cannot operate on a closed cursor; create a new cursor.")
         self._connection._check_open()
 
     def _set_result(self, traits: StatementTraits, result: StatementResult, rowid: int) -> None:
-        """Hold the result of a statement; `rowid` is the connection's last one."""
+        """Store a statement's result. `rowid` is the connection's last inserted rowid."""
         self._lastrowid = rowid
         page, done = result.page, result.done
         if page is not None:
             if page.cursor:
                 cluster = self._connection._cluster
-                self._unread = RemainingRows(cluster, result.node, result.serial, page.cursor)
+                self._remaining = RemainingRows(cluster, result.node, result.serial, page.cursor)
             self._load(_decode_rows(page.rows), page.columns or [])
         elif done is not None:
             if traits.counts:
@@ -309,7 +313,7 @@ class BaseCursor(Generic[K]):
                 self._load([tuple(row) for row in done.rows or ()], done.columns)
 
     def _load(self, rows: list[Values], columns: list[Column] | None = None) -> None:
-        """Make a page of rows the current one. The first page comes with its columns."""
+        """Make `rows` the current page. `columns` is only given for the first page."""
         if columns is not None:
             self._columns = columns
             if self._connection._detect_types:
@@ -336,22 +340,22 @@ class BaseCursor(Generic[K]):
 
     def _next_page(self) -> Steps[None]:
         """Fetch the next page, and request the one after it."""
-        connection, unread = self._connection, self._unread
+        connection, remaining = self._connection, self._remaining
         connection._check_open()
-        assert unread is not None, "there are more rows"
-        page = yield from unread.next_page(connection._call_timeout)
+        assert remaining is not None, "the caller checks that more rows exist"
+        page = yield from remaining.next_page(connection._call_timeout)
         self._load(_decode_rows(page.rows))
-        if unread.number:
-            unread.prefetch(connection._call_timeout)
+        if remaining.number:
+            remaining.prefetch(connection._call_timeout)
         else:
-            self._unread = None
+            self._remaining = None
 
     def _release_rows(self) -> None:
-        """Drop the unread rows, at the node too. The description stays."""
-        unread, self._unread = self._unread, None
+        """Discard the unfetched rows here and on the node, but keep the description."""
+        remaining, self._remaining = self._remaining, None
         self._page = self._values = self._stored = _EMPTY
-        if unread is not None:
-            unread.release()
+        if remaining is not None:
+            remaining.release()
 
     def _close(self) -> None:
         if self._is_busy:
@@ -362,11 +366,18 @@ class BaseCursor(Generic[K]):
 
     def _take_rows(self, number: int) -> list[Any]:
         if number < 0:
-            raise ProgrammingError(f"fetchmany({number}): expected a number of rows, 0 or more")
+            raise ProgrammingError(
+                f"invalid size for fetchmany(): {number}; expected a non-negative number of rows"
+            )
         return list(islice(self._page, number))
 
 
+AnyCursor: TypeAlias = BaseCursor[Any]
+
+
 def given_options(**options: Any) -> dict[str, Any]:
-    """Return the options that a caller gave: a program's class of cursors, written for sqlite3, may
-    know none."""
+    """Return the options that are not None.
+
+    Only these are passed on, because a subclass written for sqlite3 may not accept the others.
+    """
     return {name: value for name, value in options.items() if value is not None}

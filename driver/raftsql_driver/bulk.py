@@ -14,8 +14,9 @@ from raftsql_common.frames import MAX_TRANSACTION_BYTES, Begin, Done, Run
 from raftsql_common.spool import Spool
 from raftsql_driver.conversion import Chunk
 from raftsql_driver.errors import DataError, Error, OperationalError, TransactionLost
-from raftsql_driver.generators import ClusterState, Pause, StatementResult, Steps, write
-from raftsql_driver.transaction import RETRIES_MAX, RemoteTransaction, TransactionRetries
+from raftsql_driver.generators import ClusterState, StatementResult, write
+from raftsql_driver.steps import Pause, Steps
+from raftsql_driver.transaction import MAX_RETRIES, RemoteTransaction, TransactionRetries
 
 
 class SpooledChunks:
@@ -68,7 +69,7 @@ def write_all(
     if len(chunks) == 1:
         (chunk,) = chunks
         return (yield from write(state, make_run(chunk.body), next_deadline()))
-    retries = TransactionRetries(RETRIES_MAX, lambda error: True)
+    retries = TransactionRetries(MAX_RETRIES, lambda error: True)
     while True:
         try:
             return (yield from _write_in_transaction(state, chunks, make_run, next_deadline))

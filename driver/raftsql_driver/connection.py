@@ -1,4 +1,4 @@
-"""Blocking connections and cursors, and `connect`."""
+"""The blocking connection and cursor classes, and `connect`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,21 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final, Self, TypeVar, Unpack
+from typing import Any, Final, Generic, Self, TypeVar, Unpack
 
-from raftsql_driver._connection_base import BaseConnection, ExecuteArguments, Verdict
+from raftsql_driver import _fast_path
+from raftsql_driver._blocks import PipelineBlock, TransactionBlock
+from raftsql_driver._connection_base import BaseConnection
 from raftsql_driver._cursor_base import BaseCursor, given_options
-from raftsql_driver.conninfo import AddressOptions, Options, parse
+from raftsql_driver._execution import ExecuteArguments, ValidationResult
+from raftsql_driver.conninfo import (
+    AddressOptions,
+    ConsistencyLevel,
+    IsolationLevel,
+    Options,
+    TransactionMode,
+    parse,
+)
 from raftsql_driver.conversion import Parameters
 from raftsql_driver.errors import (
     Error,
@@ -19,24 +29,18 @@ from raftsql_driver.errors import (
     TransactionLost,
     hide_frames,
 )
-from raftsql_driver.generators import Ask, Pause, Send, Step, Steps, Wait, has_ended
-from raftsql_driver.rows import RowFactory
-from raftsql_driver.transaction import (
-    RETRIES_MAX,
-    IsRetryable,
-    PipelineBlock,
-    TransactionBlock,
-    TransactionRetries,
-)
-from raftsql_driver.transport import Cluster, cluster_of, connected
+from raftsql_driver.rows import RowFactory, RowT
+from raftsql_driver.steps import Pause, Request, Send, Step, Steps, Wait, has_ended
+from raftsql_driver.transaction import MAX_RETRIES, IsRetryable, TransactionRetries
+from raftsql_driver.transport import Cluster, connected, shared_cluster
 from raftsql_driver.watch import BaseWatch, Changes
 
 T = TypeVar("T")
 
 _RUNNING: Final = "thread"
 
-_CARRY_OUT: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
-    Ask: Cluster.ask,
+_PERFORM: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
+    Request: Cluster.request,
     Pause: Cluster.pause,
     Send: Cluster.send,
     Wait: Cluster.wait,
@@ -44,10 +48,10 @@ _CARRY_OUT: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
 
 
 def run(cluster: Cluster, steps: Steps[T]) -> T:
-    """Carry out a generator's steps, and return its result.
+    """Perform a generator's steps, and return its result.
 
-    An interrupt (KeyboardInterrupt) is thrown into the generator, wherever it happens: there may be
-    something to cancel at the node.
+    An exception such as KeyboardInterrupt is thrown into the generator, so that the generator can
+    cancel its work on the node.
     """
     resume: Callable[[Any], Step] = steps.send
     value: Any = None
@@ -55,7 +59,7 @@ def run(cluster: Cluster, steps: Steps[T]) -> T:
         try:
             step = resume(value)
             while True:
-                step = steps.send(_CARRY_OUT[type(step)](cluster, step))
+                step = steps.send(_PERFORM[type(step)](cluster, step))
         except StopIteration as end:
             result: T = end.value
             return result
@@ -65,9 +69,9 @@ def run(cluster: Cluster, steps: Steps[T]) -> T:
             resume, value = steps.throw, error
 
 
-def retry(attempt: Callable[[bool], T], retries_max: int, is_retryable: IsRetryable) -> T:
-    """Call `attempt(is_retry)` until it succeeds, with growing pauses."""
-    retries = TransactionRetries(retries_max, is_retryable)
+def retry(attempt: Callable[[bool], T], max_retries: int, is_retryable: IsRetryable) -> T:
+    """Call `attempt(is_retry)` until it succeeds, with exponential backoff."""
+    retries = TransactionRetries(max_retries, is_retryable)
     while True:
         try:
             return attempt(retries.failures > 0)
@@ -77,25 +81,39 @@ def retry(attempt: Callable[[bool], T], retries_max: int, is_retryable: IsRetrya
         time.sleep(delay)
 
 
-class Connection(BaseConnection["Cursor"]):
-    """A connection to a cluster, for threads."""
+class Connection(BaseConnection["Cursor[RowT]"], Generic[RowT]):
+    """A blocking connection to a cluster. Create one with [`connect()`][raftsql.connect].
+
+    Connections are cheap, because all connections of a process to one cluster share their sockets.
+    A connection fails over to another node automatically, and can be used after `fork()`. Threads
+    may share a connection, but a transaction belongs to the thread that began it.
+
+    As in sqlite3, `with connection:` commits if the block succeeds and rolls back if it raises. It
+    does not close the connection.
+
+    The type parameter is the type of the rows, which is determined by `row_factory`.
+    """
+
+    __module__ = "raftsql"
 
     _cluster: Cluster
 
-    def __init__(self, url: str | None = None, **options: Unpack[Options[Cursor]]) -> None:
+    def __init__(
+        self, url: str | None = None, **options: Unpack[Options[Cursor[Any], RowT]]
+    ) -> None:
         address = parse(url, options)
-        super().__init__(address, cluster_of(address), Cursor, options)
+        super().__init__(address, shared_cluster(address), Cursor, options)
         self._check_same_thread = address.check_same_thread
         self._lock = threading.RLock()
-        """Reentrant: the rows of `executemany` may be read from this connection."""
+        """Reentrant, because the iterator passed to `executemany` may query this connection."""
         self._running: dict[str, int] = {}
-        """The thread that runs a statement. Not a lock: Ctrl-C may come between taking one and the
-        `try`, and then the thread itself could never run another."""
+        """Holds the ID of the thread that is running a statement. A lock would stay held forever if
+        KeyboardInterrupt arrived between acquiring it and entering the `try` block."""
         self._cluster = connected(address)
         self._closed = False
 
     def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
-        """Carry out a generator. A `shared` one may run while another thread has a transaction."""
+        """Perform a generator's steps. If `shared`, another thread may own the transaction."""
         if self._cluster.is_inherited:
             self._reattach()
         if self._traced is not None:
@@ -110,41 +128,41 @@ class Connection(BaseConnection["Cursor"]):
             raise
 
     def _reattach(self) -> None:
-        """Continue in a forked child. An open transaction stays the parent's."""
+        """Switch to new streams in a forked child. An open transaction stays with the parent."""
         self._lock = threading.RLock()
         self._running.clear()
-        self._cluster = cluster_of(self._address)
+        self._cluster = shared_cluster(self._address)
         self._cluster.use()
         if (current := self._transaction) is not None:
-            current.state = self._cluster.state  # One that is not open yet goes on here.
+            current.state = self._cluster.state  # An unsent transaction can continue in the child.
             if current.open:
                 current.lost = TransactionLost("the process was forked inside a transaction")
                 current.open = False
 
-    def _execute_now(self, cursor: Cursor, *arguments: *ExecuteArguments) -> None:
-        """Run a statement. A plain one that succeeds at its first try needs no generator."""
-        first = self._first_try(cursor, *arguments)
-        if first is None:
+    def _execute_now(self, cursor: Cursor[Any], *arguments: *ExecuteArguments) -> None:
+        """Execute a statement, using the fast path if possible."""
+        attempt = _fast_path.prepare(self, cursor, *arguments)
+        if attempt is None:
             return run(self._cluster, self._execute(cursor, *arguments))
         try:
-            outcome = self._cluster.ask(first[1])
-        except BaseException:  # KeyboardInterrupt, or a node that refuses this client.
-            self._give_up(first)
+            outcome = self._cluster.request(attempt[1])
+        except BaseException:  # KeyboardInterrupt, or the node rejected the handshake.
+            _fast_path.abandon(attempt)
             raise
-        if not self._finish(cursor, first, outcome):
-            run(self._cluster, self._resume(cursor, first, outcome))
+        if not _fast_path.finish(self, cursor, attempt, outcome):
+            run(self._cluster, _fast_path.resume(self, cursor, attempt, outcome))
         return None
 
     def _exclusively(self, work: Callable[..., Any], *args: Any) -> Any:
-        """Call `work` while no other thread uses the transaction."""
+        """Call `work`, making sure that no other thread uses the transaction meanwhile."""
         if not self._check_same_thread:
             with self._lock:
                 return work(*args)
-        me = threading.get_ident()
-        if self._owner != me and (self._transaction is not None or self._queue is not None):
-            raise _other_thread()
-        if self._running.setdefault(_RUNNING, me) != me:
-            raise _other_thread()
+        thread = threading.get_ident()
+        if self._owner != thread and (self._transaction is not None or self._queue is not None):
+            raise _wrong_thread_error()
+        if self._running.setdefault(_RUNNING, thread) != thread:
+            raise _wrong_thread_error()
         try:
             return work(*args)
         finally:
@@ -152,7 +170,10 @@ class Connection(BaseConnection["Cursor"]):
 
     @property
     def autocommit(self) -> bool:
-        """Whether each statement is a transaction of its own; setting it to True commits."""
+        """Whether each statement outside an explicit transaction is committed immediately.
+
+        Changing it from False to True commits the open transaction.
+        """
         return self._autocommit
 
     @autocommit.setter
@@ -160,16 +181,23 @@ class Connection(BaseConnection["Cursor"]):
         self._run(self._set_autocommit(autocommit))
 
     def set_autocommit(self, autocommit: bool) -> None:
-        """Set `autocommit`, as an AsyncConnection does."""
+        """Set `autocommit`. This method exists for symmetry with `AsyncConnection`.
+
+        Args:
+            autocommit: The new value. Changing it to True commits the open transaction.
+        """
         self._run(self._set_autocommit(autocommit))
 
     @property
-    def isolation_level(self) -> str | None:
-        """How transactions begin, as in sqlite3, or SERIALIZABLE; None under autocommit."""
+    def isolation_level(self) -> IsolationLevel | None:
+        """The rule for beginning transactions implicitly, or None in autocommit mode.
+
+        As in sqlite3, assigning None enables autocommit, and assigning a level disables it.
+        """
         return None if self._autocommit else self._isolation_level
 
     @isolation_level.setter
-    def isolation_level(self, level: str | None) -> None:
+    def isolation_level(self, level: IsolationLevel | None) -> None:
         self._run(self._set_isolation_level(level))
 
     def execute(
@@ -177,10 +205,23 @@ class Connection(BaseConnection["Cursor"]):
         sql: str,
         parameters: Parameters | None = (),
         *,
-        consistency: str | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
-    ) -> Cursor:
-        """Run a statement with a new cursor, and return that."""
+    ) -> Cursor[RowT]:
+        """Create a cursor and execute one statement with it.
+
+        Args:
+            sql: A single SQL statement.
+            parameters: A sequence for `?` placeholders, or a mapping for `:name` placeholders.
+            consistency: The consistency level if the statement is a read.
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Returns:
+            The new cursor, from which the rows can be fetched.
+
+        Raises:
+            Error: See [`Cursor.execute()`][raftsql.Cursor.execute].
+        """
         if consistency is None and timeout is None:
             return self.cursor().execute(sql, parameters)
         options = given_options(consistency=consistency, timeout=timeout)
@@ -188,65 +229,181 @@ class Connection(BaseConnection["Cursor"]):
 
     def executemany(
         self, sql: str, rows: Iterable[Parameters], /, *, timeout: float | None = None
-    ) -> Cursor:
-        """Run a statement for many rows with a new cursor, and return that."""
+    ) -> Cursor[RowT]:
+        """Create a cursor and execute a statement once for each row of parameters.
+
+        Args:
+            sql: An INSERT, UPDATE, DELETE or REPLACE statement.
+            rows: An iterable of parameter sequences or mappings.
+            timeout: Maximum time in seconds for each chunk of rows.
+
+        Returns:
+            The new cursor. Its `rowcount` is the total number of changed rows.
+
+        Raises:
+            Error: See [`Cursor.executemany()`][raftsql.Cursor.executemany].
+        """
         return self.cursor().executemany(sql, rows, **given_options(timeout=timeout))
 
-    def executescript(self, script: str, /, *, timeout: float | None = None) -> Cursor:
-        """Run several statements as one, and return a cursor without rows."""
+    def executescript(self, script: str, /, *, timeout: float | None = None) -> Cursor[RowT]:
+        """Create a cursor and execute a script with it.
+
+        Args:
+            script: SQL statements separated by semicolons.
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Returns:
+            The new cursor, which has no rows.
+
+        Raises:
+            Error: See [`Cursor.executescript()`][raftsql.Cursor.executescript].
+        """
         return self.cursor().executescript(script, **given_options(timeout=timeout))
 
     def interrupt(self) -> None:
-        """Cancel the statement that another thread runs on this connection, which raises
-        QueryCancelled there."""
+        """Cancel the statement that another thread is running on this connection.
+
+        The statement raises `QueryCancelled` in that thread, unless it has already finished.
+        Canceling a statement in a transaction rolls back the transaction.
+        """
         self._interrupt()
 
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:
-        """Return the statements that recreate the database, as sqlite3 does. In a transaction
-        they show one snapshot. `filter`, from Python 3.13 on, is a LIKE pattern of names."""
-        from sqlite3 import dump  # It works with any connection.
+        """Dump the database as SQL, in the same way as sqlite3.
+
+        Iterate inside a transaction to get a consistent snapshot.
+
+        Args:
+            filter: A LIKE pattern for the names of the objects to dump. Requires Python 3.13.
+
+        Returns:
+            An iterator over the statements that recreate the database.
+        """
+        from sqlite3 import dump  # This module works with any DB-API connection.
 
         self._check_open()
         options = {} if filter is None else {"filter": filter}
         return dump._iterdump(self, **options)  # type: ignore[attr-defined,no-any-return]
 
-    def examine(self, sql: str, /, *, strict: bool = False) -> Verdict:
-        """Ask how the cluster classifies a statement, without running it."""
-        return self._run(self._examine(sql, strict))
+    def validate(self, sql: str, /, *, strict: bool = False) -> ValidationResult:
+        """Check whether the cluster can replicate a statement, without executing it.
+
+        Args:
+            sql: A single SQL statement.
+            strict: Whether to apply the rules of strict mode.
+
+        Returns:
+            The statement's status and type, with an explanation. A statement that would be rejected
+                is reported in the result instead of raising an exception.
+
+        Raises:
+            Unavailable: No node could be reached before the timeout.
+        """
+        return self._run(self._validate(sql, strict))
 
     def commit(self) -> None:
-        """Commit the transaction: it is durable on a majority of the nodes."""
+        """Commit the open transaction, if there is one.
+
+        When this returns, the transaction is durable on a majority of the voters. If the response
+        is lost, the driver retries the commit, which is applied at most once.
+
+        Raises:
+            SerializationFailure: The transaction was not committed, because of a conflict or a
+                failover. Call `rollback()`, and run the transaction again.
+            TransactionTimeout: The cluster had already rolled back the transaction.
+            IntegrityError: A deferred constraint is violated. The transaction stays open.
+            OutcomeUnknown: The transaction may or may not have been committed.
+        """
         self._check_open()
         self._run(self._commit(self._deadline(None)))
 
     def rollback(self) -> None:
-        """Roll back the transaction."""
+        """Roll back the open transaction, if there is one.
+
+        This also succeeds if the leader is unreachable, or has already rolled the transaction back.
+
+        Raises:
+            ProgrammingError: The connection is closed, or another thread owns the transaction.
+        """
         self._check_open()
         self._run(self._rollback())
 
-    def transaction(self, mode: str | None = None) -> Transaction:
-        """Return a `with` block that is a transaction, or a savepoint inside of one."""
+    def transaction(self, mode: TransactionMode | None = None) -> Transaction:
+        """Return a context manager that runs its block in a serializable transaction.
+
+        The transaction is committed if the block succeeds, and rolled back if it raises. If a
+        transaction is already open, the block uses a savepoint instead. The block is never retried:
+        use [`run_transaction()`][raftsql.Connection.run_transaction] for that.
+
+        Args:
+            mode: When to acquire the write lock. The default follows `isolation_level`, and is
+                normally `"DEFERRED"`.
+
+        Returns:
+            The context manager. Leaving its block can raise the same errors as `commit()`.
+
+        Raises:
+            ProgrammingError: The mode is invalid.
+        """
         return Transaction(self, mode)
 
     def pipeline(self) -> Pipeline:
-        """Return a `with` block whose statements are sent without waiting for answers."""
+        """Return a context manager that sends statements in batches, to save round trips.
+
+        Inside the block, `execute()` queues its statement and returns a cursor without a result.
+        The results become available at `Pipeline.sync()` or at the end of the block.
+
+        Returns:
+            The context manager. Leaving its block can raise the same errors as `Pipeline.sync()`.
+        """
         return Pipeline(self)
 
     def watch(
         self, *tables: str, since: str | None = None, columns: list[str] | None = None
     ) -> Watch:
-        """Iterate over the changes of these tables, or of all that the user may read, from now on
-        or from a position on."""
+        """Return an iterator over the committed changes to tables.
+
+        Args:
+            *tables: The tables to watch. The default is all tables that the user may read.
+            since: The position to resume from, taken from `Changes.position`. By default, the watch
+                starts with the first commit after this call.
+            columns: The columns to watch and to include in each change. The default is all columns.
+
+        Returns:
+            An endless iterator that yields one `Changes` object for each transaction.
+
+        Raises:
+            ChangesLost: Raised while iterating if the cluster no longer has the changes after the
+                position.
+        """
         watch = Watch(self, tables, since, columns)
         if since is None:
             self._run(watch._begin(), shared=True)
         return watch
 
-    def run_transaction(self, work: Callable[[Self], T], /, *, retries_max: int = RETRIES_MAX) -> T:
-        """Call `work` with this connection in a transaction of its own, and commit. If that fails
-        by a conflict or a failover, nothing of it has happened, and `work` is called again.
+    def run_transaction(self, work: Callable[[Self], T], /, *, max_retries: int = MAX_RETRIES) -> T:
+        """Call a function in a serializable transaction, and retry after a conflict or a failover.
 
-        `work` may run more than once, so it must do nothing that a rollback does not undo.
+        The transaction is committed if `work` returns, and rolled back if it raises. Only
+        `SerializationFailure` and its subclass `TransactionLost` cause a retry. Any other exception
+        propagates immediately. Retries use exponential backoff, and acquire the write lock first,
+        so that they can't conflict again.
+
+        `work` may be called more than once, so it must not have side effects outside the database.
+
+        Args:
+            work: The function to run. It receives this connection.
+            max_retries: Maximum number of retries after the first attempt.
+
+        Returns:
+            The value that `work` returned in the attempt that was committed.
+
+        Raises:
+            SerializationFailure: All attempts failed, or a statement may have crashed the leader.
+                Nothing was committed.
+            OutcomeUnknown: The transaction may or may not have been committed. It is not retried.
+            TransactionTimeout: The transaction was open or idle for too long. It is not retried.
+            ProgrammingError: A transaction is already open on this connection.
         """
         self._check_no_transaction()
 
@@ -254,10 +411,10 @@ class Connection(BaseConnection["Cursor"]):
             with self.transaction("IMMEDIATE" if is_retry else None):
                 return work(self)
 
-        return retry(attempt, retries_max, lambda error: isinstance(error, SerializationFailure))
+        return retry(attempt, max_retries, lambda error: isinstance(error, SerializationFailure))
 
     def close(self) -> None:
-        """Roll back what is open, and close the connection."""
+        """Roll back the open transaction and close the connection. Closing twice has no effect."""
         if not self._closed:
             try:
                 with suppress(Error):
@@ -273,26 +430,62 @@ class Connection(BaseConnection["Cursor"]):
         self._run(self._end_block(error is not None))
 
 
-def _other_thread() -> ProgrammingError:
+def _wrong_thread_error() -> ProgrammingError:
     return ProgrammingError(
-        "this connection is inside a transaction or pipeline of another thread: give each thread a "
-        "connection of its own (they are cheap), use autocommit=True, or connect with "
-        "check_same_thread=False if the threads take turns"
+        "another thread is using this connection for a transaction or pipeline; give each thread"
+        " its own connection, use autocommit=True, or connect with check_same_thread=False if the"
+        " threads coordinate their access"
     )
 
 
-class Cursor(BaseCursor[Connection]):
-    """Runs statements on a connection and holds the last one's result."""
+class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
+    """Executes statements, and holds the result of the last one.
+
+    Create a cursor with `Connection.cursor()` or `Connection.execute()`. Iterating over the cursor
+    yields its remaining rows, and `with cursor:` closes it at the end of the block. Large results
+    are fetched from the node one page at a time.
+    """
+
+    __module__ = "raftsql"
 
     def execute(
         self,
         sql: str,
         parameters: Parameters | None = (),
         *,
-        consistency: str | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> Self:
-        """Run a statement; its rows, if it gives any, wait to be fetched."""
+        """Execute one statement.
+
+        Outside a transaction, the driver retries the statement after a failover, and a write is
+        applied exactly once. If a write raises anything other than `OutcomeUnknown`, it was not
+        applied.
+
+        Args:
+            sql: A single SQL statement.
+            parameters: A sequence for `?` placeholders, or a mapping for `:name` placeholders.
+            consistency: The consistency level if the statement is a read. The default is the
+                cursor's or the connection's level. It has no effect inside a transaction.
+            timeout: Maximum duration of the call in seconds, including retries. The default is the
+                connection's `timeout`.
+
+        Returns:
+            This cursor.
+
+        Raises:
+            IntegrityError: The statement violates a constraint.
+            OperationalError: SQLite rejected the statement, for example because of a syntax error
+                or a missing table.
+            ProgrammingError: The parameters are invalid, the cursor is closed, or the user lacks a
+                permission.
+            NotSupportedError: The statement can't be replicated safely.
+            SerializationFailure: The open transaction was rolled back, because of a conflict or a
+                failover.
+            Unavailable: No node or no leader was available before the timeout.
+            TimedOut: The call's timeout or the statement timeout expired.
+            OutcomeUnknown: The write may or may not have been applied.
+        """
         arguments = self, sql, parameters, consistency or self.consistency, timeout
         connection = self._connection
         try:
@@ -310,18 +503,48 @@ class Cursor(BaseCursor[Connection]):
     def executemany(
         self, sql: str, rows: Iterable[Parameters], /, *, timeout: float | None = None
     ) -> Self:
-        """Run an INSERT, UPDATE, DELETE or REPLACE once for each row of parameters.
+        """Execute a statement once for each row of parameters.
 
-        Under autocommit the call is atomic. In a transaction, the rows before an error remain
-        until the transaction is rolled back, and the exception's `row` is the failed row's index.
-        `timeout` limits each chunk of rows, in seconds. Returns this cursor.
+        In autocommit mode, the call is atomic. In a transaction, the rows before an error remain
+        until the transaction is rolled back.
+
+        Args:
+            sql: An INSERT, UPDATE, DELETE or REPLACE statement.
+            rows: An iterable of parameter sequences or mappings.
+            timeout: Maximum time in seconds for each chunk of up to 10,000 rows. The default is the
+                connection's `timeout`.
+
+        Returns:
+            This cursor. Its `rowcount` is the total number of changed rows.
+
+        Raises:
+            ProgrammingError: The statement is of another type, or a row is invalid.
+            DataError: The rows are too large for one transaction.
+            Error: Any error of `execute()`. Its `row` attribute is the index of the row that
+                failed, if that is known.
         """
         connection = self._connection
         connection._run(connection._execute_many(self, sql, rows, timeout))
         return self
 
     def executescript(self, script: str, /, *, timeout: float | None = None) -> Self:
-        """Run several statements as one: all of them happen, or none."""
+        """Execute several statements atomically.
+
+        As in sqlite3, an implicit transaction is committed first. If the script contains
+        transaction control statements or connection PRAGMAs, each part between them is atomic.
+
+        Args:
+            script: SQL statements separated by semicolons. They can't have parameters, and their
+                rows are discarded.
+            timeout: Maximum duration of the call in seconds, including retries. The default is the
+                connection's `timeout`.
+
+        Returns:
+            This cursor.
+
+        Raises:
+            Error: Any error of `execute()`.
+        """
         connection = self._connection
         connection._run(connection._execute_script(self, script, timeout))
         return self
@@ -329,46 +552,74 @@ class Cursor(BaseCursor[Connection]):
     def _fetch_page(self) -> None:
         self._connection._run(self._next_page(), shared=True)
 
-    def fetchone(self) -> Any:
-        """Return the next row; None after the last."""
+    def fetchone(self) -> RowT | None:
+        """Fetch the next row.
+
+        Returns:
+            The row, or None if there are no more rows.
+
+        Raises:
+            OperationalError: The query failed at a later row, or the node that held the remaining
+                rows is unreachable.
+            ProgrammingError: The cursor is closed, or the statement is still queued in a pipeline.
+        """
         if self._closed:
             self._check_open()
+        row: RowT
         for row in self._page:
             return row
         return next(self, None)
 
-    def fetchmany(self, size: int | None = None) -> list[Any]:
-        """Return the next rows, at most `size` (or `arraysize`) of them."""
+    def fetchmany(self, size: int | None = None) -> list[RowT]:
+        """Fetch the next rows.
+
+        Args:
+            size: Maximum number of rows. The default is `arraysize`.
+
+        Returns:
+            The rows. The list is empty if there are no more rows.
+
+        Raises:
+            Error: Any error of `fetchone()`.
+        """
         self._check_open()
-        wanted = self.arraysize if size is None else size
-        rows = self._take_rows(wanted)
-        while len(rows) < wanted and self._unread:
+        limit = self.arraysize if size is None else size
+        rows = self._take_rows(limit)
+        while len(rows) < limit and self._remaining:
             self._fetch_page()
-            rows += self._take_rows(wanted - len(rows))
+            rows += self._take_rows(limit - len(rows))
         return rows
 
-    def fetchall(self) -> list[Any]:
-        """Return all rows that are left."""
+    def fetchall(self) -> list[RowT]:
+        """Fetch all remaining rows.
+
+        Returns:
+            The rows. The list is empty if there are no more rows.
+
+        Raises:
+            Error: Any error of `fetchone()`.
+        """
         self._check_open()
         rows = list(self._page)
-        while self._unread:
+        while self._remaining:
             self._fetch_page()
             rows.extend(self._page)
         return rows
 
     def close(self) -> None:
-        """Release the result, and close the cursor."""
+        """Close the cursor, and release any unfetched rows on the node."""
         self._close()
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Any:
+    def __next__(self) -> RowT:
+        row: RowT
         for row in self._page:
             return row
         if self._closed:
             self._check_open()
-        while self._unread:
+        while self._remaining:
             self._fetch_page()
             for row in self._page:
                 return row
@@ -381,8 +632,14 @@ class Cursor(BaseCursor[Connection]):
         self.close()
 
 
-class Watch(BaseWatch[Connection]):
-    """`for changes in connection.watch(table):` - waits for the next transaction."""
+class Watch(BaseWatch[Connection[Any]]):
+    """The iterator that [`Connection.watch()`][raftsql.Connection.watch] returns.
+
+    Each iteration blocks until a transaction commits, and yields its `Changes`. After a failover,
+    the watch resumes on another node without missing or repeating a change.
+    """
+
+    __module__ = "raftsql"
 
     def __iter__(self) -> Self:
         return self
@@ -391,11 +648,23 @@ class Watch(BaseWatch[Connection]):
         return self._connection._run(self._next(), shared=True)
 
 
-class Pipeline(PipelineBlock[Connection]):
-    """`with connection.pipeline():` - results are there after the block, or after `sync()`."""
+class Pipeline(PipelineBlock[Connection[Any]]):
+    """The context manager that [`Connection.pipeline()`][raftsql.Connection.pipeline] returns.
+
+    The queued statements are sent at the end of the block. If the block raises, they are discarded.
+    """
+
+    __module__ = "raftsql"
 
     def sync(self) -> None:
-        """Send the statements since the last sync, and wait for all results."""
+        """Send the queued statements, and wait for their results.
+
+        The statements run in one transaction. In autocommit mode, this call also commits it.
+
+        Raises:
+            Error: The error of the first statement that failed. None of the statements has a
+                result, and an open transaction must be rolled back.
+        """
         self._connection._run(self._connection._sync())
 
     def __enter__(self) -> Self:
@@ -409,8 +678,14 @@ class Pipeline(PipelineBlock[Connection]):
             self._end()
 
 
-class Transaction(TransactionBlock[Connection]):
-    """`with connection.transaction():` - commits at the end, rolls back on an exception."""
+class Transaction(TransactionBlock[Connection[Any]]):
+    """The context manager that [`Connection.transaction()`][raftsql.Connection.transaction]
+    returns.
+
+    It commits if its block succeeds, and rolls back if the block raises.
+    """
+
+    __module__ = "raftsql"
 
     def __enter__(self) -> Self:
         self._connection._run(self._enter())
@@ -423,39 +698,71 @@ class Transaction(TransactionBlock[Connection]):
 def connect(
     url: str | None = None,
     *,
-    factory: type[Connection] = Connection,
-    row_factory: RowFactory | None = None,
+    factory: type[Connection[Any]] = Connection,
+    row_factory: RowFactory[RowT] | None = None,
     detect_types: int = 0,
-    cursor_factory: type[Cursor] | None = None,
+    cursor_factory: type[Cursor[Any]] | None = None,
     **options: Unpack[AddressOptions],
-) -> Connection:
+) -> Connection[RowT]:
     """Connect to a cluster.
 
-    `url` is raftsql://host:port,host:port/, by default RAFTSQL_URL. Each of its options is
-    also a keyword, which takes precedence:
+    Each of the other parameters below can also be set in the URL's query string. A keyword argument
+    takes precedence over the URL.
 
-        host                'a:4001,b:4001'
-        user, password
-        consistency         what reads promise: linearizable, quorum, session or stale
-        max_staleness       seconds: stale reads refuse older data
-        autocommit          whether each statement is a transaction of its own; False
-        isolation_level     None: autocommit. SERIALIZABLE: transactions begin with the first read.
-                            "", DEFERRED, IMMEDIATE, EXCLUSIVE: with the first write, as in sqlite3
-        timeout             seconds that a call may take, all its tries included; 60
-        statement_timeout   maximum execution time of a statement in seconds
-        transaction_timeout        maximum seconds that a transaction may keep other writers waiting
-        idle_transaction_timeout   the same limit for a transaction that is idle
-        connect_timeout     seconds that a node may take to answer at first; 10
-        application_name    names the program in the nodes' logs
-        sslmode, sslrootcert, sslcert, sslkey
-        tracing             off, names, on, text: OpenTelemetry spans
-        check_same_thread   False: threads take turns in a transaction
-        cached_statements, uri   sqlite3's; they change nothing here
+    Args:
+        url: The cluster's URL, `raftsql://[user[:password]@]host[:port][,host[:port]...]/`. The
+            default is the `RAFTSQL_URL` environment variable, or else `raftsql://127.0.0.1:4001/`.
+            One reachable node is enough, because the driver discovers the others.
+        factory: The `Connection` subclass to create.
+        row_factory: The function that builds each row, such as `Row` or `dict_row`. By default,
+            rows are tuples.
+        detect_types: `PARSE_DECLTYPES`, `PARSE_COLNAMES` or both, to enable converters.
+        cursor_factory: The `Cursor` subclass that the connection creates.
 
-    `row_factory` makes rows, `detect_types` has values converted; `factory` and `cursor_factory`
-    are classes of connections and cursors.
+    Other Parameters:
+        host (str): Node addresses separated by commas, such as `"a:4001,b:4001"`.
+        user (str): The user name, if the cluster has users.
+        password (str): The user's password.
+        autocommit (bool): Whether to commit each statement immediately. The default is False.
+        isolation_level (IsolationLevel | None): The rule for beginning transactions implicitly.
+            None enables autocommit, as in sqlite3.
+        consistency (ConsistencyLevel): The consistency level of reads. The default is
+            `"linearizable"`.
+        max_staleness (float): Maximum age in seconds of the data that a stale read may return. By
+            default, there is no limit.
+        timeout (float): Maximum duration of a call in seconds, including retries. The default is
+            60.
+        connect_timeout (float): Maximum time in seconds to connect to a node. The default is 10.
+        statement_timeout (float): Maximum execution time of a statement in seconds. The default is
+            set by the server.
+        transaction_timeout (float): Maximum time in seconds that a transaction may keep other
+            writers waiting. The default is set by the server.
+        idle_transaction_timeout (float): Maximum time in seconds that a transaction may be idle
+            while other writers are waiting. The default is set by the server.
+        application_name (str): The application's name, which appears in the nodes' logs.
+        sslmode (str): `"disable"` or `"verify-full"`. `"require"` and `"verify-ca"` are treated as
+            `"verify-full"`. By default, TLS is used if `sslrootcert` or `sslcert` is set.
+        sslrootcert (str): The path of the CA certificate that verifies the nodes. The default is
+            the system's trust store.
+        sslcert (str): The path of the client certificate.
+        sslkey (str): The path of the client certificate's private key.
+        tracing (str): The content of OpenTelemetry spans: `"off"` (the default), `"names"` for
+            operation and table names, `"on"` for SQL without literals, or `"text"` for all SQL.
+        check_same_thread (bool): Whether only the thread that began a transaction may use it. The
+            default is True.
+        cached_statements (int): Accepted for compatibility with sqlite3, and ignored.
+        uri (bool): Accepted for compatibility with sqlite3, and ignored.
+
+    Returns:
+        An open connection.
+
+    Raises:
+        ProgrammingError: The URL or an option is invalid.
+        Unavailable: No node could be reached.
+        AuthenticationFailed: The credentials are missing or wrong.
+        InterfaceError: A TLS file can't be loaded, or the node uses another protocol version.
     """
-    own = given_options(
+    factories = given_options(
         row_factory=row_factory, detect_types=detect_types or None, cursor_factory=cursor_factory
     )
-    return factory(url, **own, **options)
+    return factory(url, **factories, **options)

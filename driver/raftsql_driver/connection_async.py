@@ -1,47 +1,53 @@
-"""Connections and cursors for asyncio. Methods are documented in `connection`."""
+"""The asyncio connection and cursor classes, and `connect_async`."""
 
-# ruff: noqa: ASYNC109 - `timeout` is a keyword of the blocking forms too
+# ruff: noqa: ASYNC109 - `timeout` matches the parameter of the blocking API
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import suppress
-from typing import Any, Final, Self, TypeVar, Unpack
+from typing import Any, Final, Generic, Self, TypeVar, Unpack
 
-from raftsql_driver._connection_base import BaseConnection, ExecuteArguments, Verdict
+from raftsql_driver import _fast_path
+from raftsql_driver._blocks import PipelineBlock, TransactionBlock
+from raftsql_driver._connection_base import BaseConnection
 from raftsql_driver._cursor_base import BaseCursor, given_options
-from raftsql_driver.conninfo import ConnInfo, Options, parse
+from raftsql_driver._execution import ExecuteArguments, ValidationResult
+from raftsql_driver.conninfo import (
+    ConnInfo,
+    ConsistencyLevel,
+    IsolationLevel,
+    Options,
+    TransactionMode,
+    parse,
+)
 from raftsql_driver.conversion import Parameters
 from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
-from raftsql_driver.generators import Ask, Pause, Send, Step, Steps, Wait, has_ended
-from raftsql_driver.transaction import (
-    RETRIES_MAX,
-    IsRetryable,
-    PipelineBlock,
-    TransactionBlock,
-    TransactionRetries,
-)
-from raftsql_driver.transport_async import AsyncCluster, cluster_of
+from raftsql_driver.rows import RowT
+from raftsql_driver.steps import Pause, Request, Send, Step, Steps, Wait, has_ended
+from raftsql_driver.transaction import MAX_RETRIES, IsRetryable, TransactionRetries
+from raftsql_driver.transport_async import AsyncCluster, shared_cluster
 from raftsql_driver.watch import BaseWatch, Changes
 
 T = TypeVar("T")
 
-C = TypeVar("C", bound="AsyncConnection | AsyncCursor")
+C = TypeVar("C", bound="AsyncConnection[Any] | AsyncCursor[Any]", covariant=True)
 
-_CARRY_OUT: Final[dict[type[Step], Callable[[AsyncCluster, Any], Any]]] = {
-    Ask: AsyncCluster.ask,
+_PERFORM: Final[dict[type[Step], Callable[[AsyncCluster, Any], Any]]] = {
+    Request: AsyncCluster.request,
     Pause: AsyncCluster.pause,
     Send: AsyncCluster.send,
     Wait: AsyncCluster.wait,
 }
-"""All but `Send` have to be awaited."""
+"""The method that performs each kind of step. All except `send` must be awaited."""
 
 
 async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
-    """Carry out a generator's steps, and return its result.
+    """Perform a generator's steps, and return its result.
 
-    A cancellation is thrown into the generator: there may be something to cancel at the node.
+    An exception such as CancelledError is thrown into the generator, so that the generator can
+    cancel its work on the node.
     """
     resume: Callable[[Any], Step] = steps.send
     value: Any = None
@@ -49,7 +55,7 @@ async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
         try:
             step = resume(value)
             while True:
-                outcome = _CARRY_OUT[type(step)](cluster, step)
+                outcome = _PERFORM[type(step)](cluster, step)
                 step = steps.send(outcome if type(step) is Send else await outcome)
         except StopIteration as end:
             result: T = end.value
@@ -61,10 +67,10 @@ async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
 
 
 async def retry_async(
-    attempt: Callable[[bool], Awaitable[T]], retries_max: int, is_retryable: IsRetryable
+    attempt: Callable[[bool], Awaitable[T]], max_retries: int, is_retryable: IsRetryable
 ) -> T:
-    """Await `attempt(is_retry)` until it succeeds, with growing pauses."""
-    retries = TransactionRetries(retries_max, is_retryable)
+    """Await `attempt(is_retry)` until it succeeds, with exponential backoff."""
+    retries = TransactionRetries(max_retries, is_retryable)
     while True:
         try:
             return await attempt(retries.failures > 0)
@@ -75,7 +81,7 @@ async def retry_async(
 
 
 class Closing(Coroutine[Any, Any, C]):
-    """A coroutine that may also be an `async with` block, which closes its result at the end."""
+    """A coroutine that also supports `async with`, which closes its result after the block."""
 
     __slots__ = ("_coroutine", "_result")
 
@@ -102,8 +108,8 @@ class Closing(Coroutine[Any, Any, C]):
         await self._result.close()
 
 
-class Connecting(Closing["AsyncConnection"]):
-    """The result of `connect_async`. As a block, it ends the transaction before it closes."""
+class Connecting(Closing["AsyncConnection[RowT]"], Generic[RowT]):
+    """The result of `connect_async`. `async with` commits or rolls back, and then closes."""
 
     __slots__ = ()
 
@@ -115,8 +121,19 @@ class Connecting(Closing["AsyncConnection"]):
             await self._result.close()
 
 
-class AsyncConnection(BaseConnection["AsyncCursor"]):
-    """A connection to a cluster, for tasks of one event loop."""
+class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], Generic[RowT]):
+    """An asyncio connection to a cluster.
+
+    Create one with [`connect_async()`][raftsql.connect_async] or `AsyncConnection.connect()`. It
+    behaves like [`Connection`][raftsql.Connection], and belongs to the event loop that created it.
+    In autocommit mode, tasks can run statements on one connection concurrently. Tasks that share a
+    connection also share its transaction, so use a separate connection for each transaction.
+
+    `async with connection:` commits if the block succeeds and rolls back if it raises. It does not
+    close the connection. Canceling a task cancels its statement.
+    """
+
+    __module__ = "raftsql"
 
     _cluster: AsyncCluster
 
@@ -124,7 +141,7 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         self,
         address: ConnInfo,
         cluster: AsyncCluster,
-        **options: Unpack[Options[AsyncCursor]],
+        **options: Unpack[Options[AsyncCursor[Any], RowT]],
     ) -> None:
         super().__init__(address, cluster, AsyncCursor, options)
         self._lock = asyncio.Lock()
@@ -132,11 +149,24 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         self._closed = False
 
     @classmethod
-    async def connect(cls, url: str | None = None, **options: Unpack[Options[AsyncCursor]]) -> Self:
-        """Connect to a cluster. The keywords are those of `raftsql.connect`."""
+    async def connect(
+        cls, url: str | None = None, **options: Unpack[Options[AsyncCursor[Any], RowT]]
+    ) -> Self:
+        """Connect to a cluster.
+
+        Args:
+            url: The cluster's URL. The default is the `RAFTSQL_URL` environment variable.
+            **options: The keyword arguments of [`connect()`][raftsql.connect], except `factory`.
+
+        Returns:
+            An open connection.
+
+        Raises:
+            Error: See [`connect()`][raftsql.connect].
+        """
         address = parse(url, options)
         while True:
-            cluster = cluster_of(address, asyncio.get_running_loop())
+            cluster = shared_cluster(address, asyncio.get_running_loop())
             connection = cls(address, cluster, **options)
             try:
                 await cluster.poll()
@@ -150,13 +180,13 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
 
     @property
     def closed(self) -> bool:
-        """Whether `close` was called, or its event loop has ended."""
+        """Whether the connection or its event loop is closed."""
         return self._closed or self._cluster.loop.is_closed()
 
     async def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
-        """Carry out a generator. A `shared` one may run while another task uses the transaction."""
+        """Perform a generator's steps. If `shared`, another task may be using the transaction."""
         if self._cluster.loop is not asyncio.get_running_loop():
-            raise _other_loop(self._cluster.loop)
+            raise _wrong_loop_error(self._cluster.loop)
         if self._traced is not None:
             steps = self._traced(self, steps)
         try:
@@ -168,33 +198,45 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
             hide_frames(error)
             raise
 
-    async def _execute_now(self, cursor: AsyncCursor, *arguments: *ExecuteArguments) -> None:
+    async def _execute_now(self, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments) -> None:
+        """Execute a statement, using the fast path if possible."""
         cluster = self._cluster
-        first = self._first_try(cursor, *arguments)
-        if first is None:
+        attempt = _fast_path.prepare(self, cursor, *arguments)
+        if attempt is None:
             return await run(cluster, self._execute(cursor, *arguments))
-        future = cluster.begin(first[1])
+        future = cluster.begin(attempt[1])
         try:
             if future is None:
-                outcome = await cluster.ask(first[1])
+                outcome = await cluster.request(attempt[1])
             else:
                 outcome = await future
                 del cluster.awaited[future]
-        except BaseException:  # Cancelled, or a node that refuses this client.
+        except BaseException:  # The task was canceled, or the node rejected the handshake.
             if future is not None:
-                cluster.give_up(future)
-            self._give_up(first)
+                cluster.cancel(future)
+            _fast_path.abandon(attempt)
             raise
-        if not self._finish(cursor, first, outcome):
-            await run(cluster, self._resume(cursor, first, outcome))
+        if not _fast_path.finish(self, cursor, attempt, outcome):
+            await run(cluster, _fast_path.resume(self, cursor, attempt, outcome))
         return None
 
     async def set_autocommit(self, autocommit: bool) -> None:
-        """Make each statement a transaction of its own, or not; turning it on commits."""
+        """Enable or disable autocommit.
+
+        Args:
+            autocommit: The new value. Changing it to True commits the open transaction.
+        """
         await self._run(self._set_autocommit(autocommit))
 
-    async def set_isolation_level(self, level: str | None) -> None:
-        """Set how transactions begin, as in sqlite3, or SERIALIZABLE; None means autocommit."""
+    async def set_isolation_level(self, level: IsolationLevel | None) -> None:
+        """Set the rule for beginning transactions implicitly.
+
+        Args:
+            level: The new isolation level, which also disables autocommit. None enables autocommit.
+
+        Raises:
+            ProgrammingError: The level is invalid.
+        """
         await self._run(self._set_isolation_level(level))
 
     def execute(
@@ -202,57 +244,181 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         sql: str,
         parameters: Parameters | None = (),
         *,
-        consistency: str | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
-    ) -> Closing[AsyncCursor]:
+    ) -> Closing[AsyncCursor[RowT]]:
+        """Create a cursor and execute one statement with it.
+
+        Args:
+            sql: A single SQL statement.
+            parameters: A sequence for `?` placeholders, or a mapping for `:name` placeholders.
+            consistency: The consistency level if the statement is a read.
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Returns:
+            An awaitable for the new cursor. With `async with`, the cursor is closed after the
+                block.
+
+        Raises:
+            Error: See [`Cursor.execute()`][raftsql.Cursor.execute].
+        """
         options = given_options(consistency=consistency, timeout=timeout)
         return Closing(self.cursor().execute(sql, parameters, **options))
 
     def executemany(
         self, sql: str, rows: Iterable[Parameters], /, *, timeout: float | None = None
-    ) -> Closing[AsyncCursor]:
+    ) -> Closing[AsyncCursor[RowT]]:
+        """Create a cursor and execute a statement once for each row of parameters.
+
+        Args:
+            sql: An INSERT, UPDATE, DELETE or REPLACE statement.
+            rows: An iterable of parameter sequences or mappings.
+            timeout: Maximum time in seconds for each chunk of rows.
+
+        Returns:
+            An awaitable for the new cursor, which also supports `async with`.
+
+        Raises:
+            Error: See [`Cursor.executemany()`][raftsql.Cursor.executemany].
+        """
         return Closing(self.cursor().executemany(sql, rows, **given_options(timeout=timeout)))
 
     def executescript(
         self, script: str, /, *, timeout: float | None = None
-    ) -> Closing[AsyncCursor]:
+    ) -> Closing[AsyncCursor[RowT]]:
+        """Create a cursor and execute a script with it.
+
+        Args:
+            script: SQL statements separated by semicolons.
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Returns:
+            An awaitable for the new cursor, which also supports `async with`.
+
+        Raises:
+            Error: See [`Cursor.executescript()`][raftsql.Cursor.executescript].
+        """
         return Closing(self.cursor().executescript(script, **given_options(timeout=timeout)))
 
-    async def execute_fetchall(self, sql: str, parameters: Parameters | None = (), /) -> list[Any]:
-        """Run a statement, and return all its rows."""
+    async def execute_fetchall(self, sql: str, parameters: Parameters | None = (), /) -> list[RowT]:
+        """Execute one statement and fetch all its rows, as in aiosqlite.
+
+        Args:
+            sql: A single SQL statement.
+            parameters: A sequence for `?` placeholders, or a mapping for `:name` placeholders.
+
+        Returns:
+            The rows.
+
+        Raises:
+            Error: See [`Cursor.execute()`][raftsql.Cursor.execute].
+        """
         async with self.execute(sql, parameters) as cursor:
             return await cursor.fetchall()
 
     async def interrupt(self) -> None:
+        """Cancel the statement that another task has most recently started on this connection.
+
+        The statement raises `QueryCancelled` in that task, unless it has already finished.
+        """
         self._interrupt()
 
-    async def examine(self, sql: str, /, *, strict: bool = False) -> Verdict:
-        return await self._run(self._examine(sql, strict))
+    async def validate(self, sql: str, /, *, strict: bool = False) -> ValidationResult:
+        """Check whether the cluster can replicate a statement, without executing it.
+
+        Args:
+            sql: A single SQL statement.
+            strict: Whether to apply the rules of strict mode.
+
+        Returns:
+            The statement's status and type, with an explanation.
+
+        Raises:
+            Unavailable: No node could be reached before the timeout.
+        """
+        return await self._run(self._validate(sql, strict))
 
     async def commit(self) -> None:
+        """Commit the open transaction, if there is one.
+
+        Raises:
+            Error: See [`Connection.commit()`][raftsql.Connection.commit].
+        """
         self._check_open()
         await self._run(self._commit(self._deadline(None)))
 
     async def rollback(self) -> None:
+        """Roll back the open transaction, if there is one.
+
+        Raises:
+            ProgrammingError: The connection is closed, or belongs to another event loop.
+        """
         self._check_open()
         await self._run(self._rollback())
 
-    def transaction(self, mode: str | None = None) -> AsyncTransaction:
+    def transaction(self, mode: TransactionMode | None = None) -> AsyncTransaction:
+        """Return an async context manager that runs its block in a serializable transaction.
+
+        See [`Connection.transaction()`][raftsql.Connection.transaction].
+
+        Args:
+            mode: When to acquire the write lock. The default follows `isolation_level`.
+
+        Returns:
+            The context manager. Leaving its block can raise the same errors as `commit()`.
+
+        Raises:
+            ProgrammingError: The mode is invalid.
+        """
         return AsyncTransaction(self, mode)
 
     def pipeline(self) -> AsyncPipeline:
+        """Return an async context manager that sends statements in batches, to save round trips.
+
+        See [`Connection.pipeline()`][raftsql.Connection.pipeline].
+
+        Returns:
+            The context manager.
+        """
         return AsyncPipeline(self)
 
     def watch(
         self, *tables: str, since: str | None = None, columns: list[str] | None = None
     ) -> AsyncWatch:
-        """Iterate over the changes of these tables, or of all that the user may read, from the
-        first step on or from a position on."""
+        """Return an async iterator over the committed changes to tables.
+
+        Args:
+            *tables: The tables to watch. The default is all tables that the user may read.
+            since: The position to resume from, taken from `Changes.position`. By default, the watch
+                starts at its first iteration or at `AsyncWatch.begin()`.
+            columns: The columns to watch and to include in each change. The default is all columns.
+
+        Returns:
+            An endless async iterator that yields one `Changes` object for each transaction.
+
+        Raises:
+            ChangesLost: Raised while iterating if the cluster no longer has the changes after the
+                position.
+        """
         return AsyncWatch(self, tables, since, columns)
 
     async def run_transaction(
-        self, work: Callable[[Self], Awaitable[T]], /, *, retries_max: int = RETRIES_MAX
+        self, work: Callable[[Self], Awaitable[T]], /, *, max_retries: int = MAX_RETRIES
     ) -> T:
+        """Await a function in a serializable transaction, and retry after a conflict or a failover.
+
+        `work` may be called more than once, so it must not have side effects outside the database.
+
+        Args:
+            work: The coroutine function to run. It receives this connection.
+            max_retries: Maximum number of retries after the first attempt.
+
+        Returns:
+            The value that `work` returned in the attempt that was committed.
+
+        Raises:
+            Error: See [`Connection.run_transaction()`][raftsql.Connection.run_transaction].
+        """
         self._check_no_transaction()
 
         async def attempt(is_retry: bool) -> T:
@@ -260,10 +426,11 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
                 return await work(self)
 
         return await retry_async(
-            attempt, retries_max, lambda error: isinstance(error, SerializationFailure)
+            attempt, max_retries, lambda error: isinstance(error, SerializationFailure)
         )
 
     async def close(self) -> None:
+        """Roll back the open transaction and close the connection. Closing twice has no effect."""
         if not self._closed:
             try:
                 with suppress(Error):
@@ -279,30 +446,48 @@ class AsyncConnection(BaseConnection["AsyncCursor"]):
         await self._run(self._end_block(error is not None))
 
 
-def _other_loop(loop: asyncio.AbstractEventLoop) -> ProgrammingError:
-    """Return the error for a call from another event loop. SQLAlchemy looks for "closed"."""
-    if loop.is_closed():
+def _wrong_loop_error(loop: asyncio.AbstractEventLoop) -> ProgrammingError:
+    """Return the error for a call from an event loop other than the connection's."""
+    if loop.is_closed():  # The SQLAlchemy dialect looks for the words "closed database".
         return ProgrammingError(
-            "Cannot operate on a closed database: the event loop that connected has ended; "
-            "connect again."
+            "Cannot operate on a closed database: the connection's event loop is closed;"
+            " open a new connection."
         )
     return ProgrammingError(
-        "this connection belongs to another event loop: give each loop connections of its own "
-        "(they are cheap)"
+        "this connection belongs to another event loop; open a separate connection in each loop"
     )
 
 
-class AsyncCursor(BaseCursor[AsyncConnection]):
-    """Runs statements on a connection and holds the last one's result."""
+class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
+    """The asyncio version of [`Cursor`][raftsql.Cursor].
+
+    `async for` yields the remaining rows, and `async with` closes the cursor after the block.
+    """
+
+    __module__ = "raftsql"
 
     async def execute(
         self,
         sql: str,
         parameters: Parameters | None = (),
         *,
-        consistency: str | None = None,
+        consistency: ConsistencyLevel | None = None,
         timeout: float | None = None,
     ) -> Self:
+        """Execute one statement.
+
+        Args:
+            sql: A single SQL statement.
+            parameters: A sequence for `?` placeholders, or a mapping for `:name` placeholders.
+            consistency: The consistency level if the statement is a read.
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Returns:
+            This cursor.
+
+        Raises:
+            Error: See [`Cursor.execute()`][raftsql.Cursor.execute].
+        """
         arguments = self, sql, parameters, consistency or self.consistency, timeout
         connection = self._connection
         try:
@@ -321,11 +506,36 @@ class AsyncCursor(BaseCursor[AsyncConnection]):
     async def executemany(
         self, sql: str, rows: Iterable[Parameters], /, *, timeout: float | None = None
     ) -> Self:
+        """Execute a statement once for each row of parameters.
+
+        Args:
+            sql: An INSERT, UPDATE, DELETE or REPLACE statement.
+            rows: An iterable of parameter sequences or mappings.
+            timeout: Maximum time in seconds for each chunk of rows.
+
+        Returns:
+            This cursor. Its `rowcount` is the total number of changed rows.
+
+        Raises:
+            Error: See [`Cursor.executemany()`][raftsql.Cursor.executemany].
+        """
         connection = self._connection
         await connection._run(connection._execute_many(self, sql, rows, timeout))
         return self
 
     async def executescript(self, script: str, /, *, timeout: float | None = None) -> Self:
+        """Execute several statements atomically.
+
+        Args:
+            script: SQL statements separated by semicolons.
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Returns:
+            This cursor.
+
+        Raises:
+            Error: See [`Cursor.executescript()`][raftsql.Cursor.executescript].
+        """
         connection = self._connection
         await connection._run(connection._execute_script(self, script, timeout))
         return self
@@ -333,46 +543,76 @@ class AsyncCursor(BaseCursor[AsyncConnection]):
     async def _fetch_page(self) -> None:
         await self._connection._run(self._next_page())
 
-    async def fetchone(self) -> Any:
+    async def fetchone(self) -> RowT | None:
+        """Fetch the next row.
+
+        Returns:
+            The row, or None if there are no more rows.
+
+        Raises:
+            Error: See [`Cursor.fetchone()`][raftsql.Cursor.fetchone].
+        """
         if self._closed:
             self._check_open()
+        row: RowT
         for row in self._page:
             return row
         return await anext(self, None)
 
-    async def fetchmany(self, size: int | None = None) -> list[Any]:
+    async def fetchmany(self, size: int | None = None) -> list[RowT]:
+        """Fetch the next rows.
+
+        Args:
+            size: Maximum number of rows. The default is `arraysize`.
+
+        Returns:
+            The rows. The list is empty if there are no more rows.
+
+        Raises:
+            Error: See [`Cursor.fetchone()`][raftsql.Cursor.fetchone].
+        """
         self._check_open()
-        wanted = self.arraysize if size is None else size
-        rows = self._take_rows(wanted)
-        while len(rows) < wanted and self._unread:
+        limit = self.arraysize if size is None else size
+        rows = self._take_rows(limit)
+        while len(rows) < limit and self._remaining:
             await self._fetch_page()
-            rows += self._take_rows(wanted - len(rows))
+            rows += self._take_rows(limit - len(rows))
         return rows
 
-    async def fetchall(self) -> list[Any]:
+    async def fetchall(self) -> list[RowT]:
+        """Fetch all remaining rows.
+
+        Returns:
+            The rows. The list is empty if there are no more rows.
+
+        Raises:
+            Error: See [`Cursor.fetchone()`][raftsql.Cursor.fetchone].
+        """
         self._check_open()
         rows = list(self._page)
-        while self._unread:
+        while self._remaining:
             await self._fetch_page()
             rows.extend(self._page)
         return rows
 
     async def close(self) -> None:
+        """Close the cursor, and release any unfetched rows on the node."""
         connection = self._connection
         loop = connection._cluster.loop
-        if self._unread and not connection._closed and loop is not asyncio.get_running_loop():
-            raise _other_loop(loop)
+        if self._remaining and not connection._closed and loop is not asyncio.get_running_loop():
+            raise _wrong_loop_error(loop)
         self._close()
 
-    def __aiter__(self) -> AsyncIterator[Any]:
+    def __aiter__(self) -> AsyncIterator[RowT]:
         return self
 
-    async def __anext__(self) -> Any:
+    async def __anext__(self) -> RowT:
+        row: RowT
         for row in self._page:
             return row
         if self._closed:
             self._check_open()
-        while self._unread:
+        while self._remaining:
             await self._fetch_page()
             for row in self._page:
                 return row
@@ -385,16 +625,21 @@ class AsyncCursor(BaseCursor[AsyncConnection]):
         await self.close()
 
     def __await__(self) -> Generator[Any, None, Self]:
-        """`cursor = await connection.cursor()`, as in aiosqlite."""
+        """Support `cursor = await connection.cursor()`, as in aiosqlite."""
         yield from ()
         return self
 
 
-class AsyncWatch(BaseWatch[AsyncConnection]):
-    """`async for changes in connection.watch(table):` - waits for the next transaction."""
+class AsyncWatch(BaseWatch[AsyncConnection[Any]]):
+    """The asyncio version of [`Watch`][raftsql.Watch]. Iterate over it with `async for`."""
+
+    __module__ = "raftsql"
 
     async def begin(self) -> None:
-        """Take a position now, so that the first step reports the commits from here on."""
+        """Start watching now, so that no commit before the first iteration is missed.
+
+        Only call this on a watch that was created without `since`.
+        """
         await self._connection._run(self._begin(), shared=True)
 
     def __aiter__(self) -> Self:
@@ -404,10 +649,17 @@ class AsyncWatch(BaseWatch[AsyncConnection]):
         return await self._connection._run(self._next(), shared=True)
 
 
-class AsyncPipeline(PipelineBlock[AsyncConnection]):
-    """`async with connection.pipeline():` - results are there after the block, or `sync()`."""
+class AsyncPipeline(PipelineBlock[AsyncConnection[Any]]):
+    """The asyncio version of [`Pipeline`][raftsql.Pipeline]. Use it with `async with`."""
+
+    __module__ = "raftsql"
 
     async def sync(self) -> None:
+        """Send the queued statements, and wait for their results.
+
+        Raises:
+            Error: See [`Pipeline.sync()`][raftsql.Pipeline.sync].
+        """
         await self._connection._run(self._connection._sync())
 
     async def __aenter__(self) -> Self:
@@ -421,8 +673,10 @@ class AsyncPipeline(PipelineBlock[AsyncConnection]):
             self._end()
 
 
-class AsyncTransaction(TransactionBlock[AsyncConnection]):
-    """`async with connection.transaction():` - commits at the end, rolls back on an exception."""
+class AsyncTransaction(TransactionBlock[AsyncConnection[Any]]):
+    """The asyncio version of [`Transaction`][raftsql.Transaction]. Use it with `async with`."""
+
+    __module__ = "raftsql"
 
     async def __aenter__(self) -> Self:
         await self._connection._run(self._enter())
@@ -432,10 +686,22 @@ class AsyncTransaction(TransactionBlock[AsyncConnection]):
         await self._connection._run(self._exit(error is not None))
 
 
-def connect_async(url: str | None = None, **options: Unpack[Options[AsyncCursor]]) -> Connecting:
-    """Connect to a cluster for asyncio. The arguments are those of `raftsql.connect`.
+def connect_async(
+    url: str | None = None, **options: Unpack[Options[AsyncCursor[Any], RowT]]
+) -> Connecting[RowT]:
+    """Connect to a cluster from asyncio code.
 
-    Await the result to get an `AsyncConnection`, or use it in `async with`. The block commits on a
-    clean exit and rolls back on an exception. In both cases it then closes the connection.
+    Await the result to get an `AsyncConnection`, or use it in `async with`. The block commits if it
+    succeeds and rolls back if it raises. In both cases, it then closes the connection.
+
+    Args:
+        url: The cluster's URL. The default is the `RAFTSQL_URL` environment variable.
+        **options: The keyword arguments of [`connect()`][raftsql.connect], except `factory`.
+
+    Returns:
+        An awaitable for the open connection, which also supports `async with`.
+
+    Raises:
+        Error: See [`connect()`][raftsql.connect].
     """
     return Connecting(AsyncConnection.connect(url, **options))

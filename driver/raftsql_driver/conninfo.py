@@ -1,9 +1,9 @@
-"""The URL of a cluster, its options, and the TLS settings that they describe.
+"""Parses and validates a cluster's URL and connection options, and builds the TLS context.
 
     raftsql://[user[:password]@]host[:port][,host[:port]...]/[?option=value&...]
 
-Several hosts may also be given as `?host=h:p&host=h:p`. TLS options have libpq's names. The
-password appears in no repr and in no message.
+Several hosts may also be given as `?host=h:p&host=h:p`. The TLS options have the same names as in
+libpq. The password never appears in a repr or an error message.
 """
 
 from __future__ import annotations
@@ -14,45 +14,86 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+    cast,
+    get_args,
+)
 from urllib.parse import parse_qsl, quote, unquote
 
 from raftsql_driver.errors import (
     InterfaceError,
+    InvalidType,
+    InvalidValue,
     ProgrammingError,
-    WrongType,
-    WrongValue,
-    kind_of,
+    describe_type,
 )
+from raftsql_driver.rows import RowFactory, RowT
 
 if TYPE_CHECKING:
     import ssl
 
-    from raftsql_driver.rows import RowFactory
+ConsistencyLevel: TypeAlias = Literal["linearizable", "quorum", "session", "stale"]
+"""The consistency level of a read.
+
+- `"linearizable"` (the default) sees every write that was acknowledged before the read began. It
+  uses the leader lease, so it assumes that clock drift is bounded.
+- `"quorum"` gives the same guarantee without any assumption about clocks, at the cost of a round
+  trip from the leader to a majority.
+- `"session"` can be served by any node. It sees at least everything that this connection has read
+  or written.
+- `"stale"` is served immediately by any node, and may return old data.
+"""
+
+IsolationLevel: TypeAlias = Literal[
+    "", "DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE", "SERIALIZABLE IMMEDIATE"
+]
+"""The rule by which a connection begins transactions implicitly.
+
+- `""` (the default), `"DEFERRED"`, `"IMMEDIATE"` and `"EXCLUSIVE"` begin a transaction before the
+  first INSERT, UPDATE, DELETE or REPLACE, as in sqlite3. Earlier reads are not part of it.
+- `"SERIALIZABLE"` begins a transaction before the first statement, including a read. Its first
+  write raises `SerializationFailure` if the rows that it has read have changed.
+- `"SERIALIZABLE IMMEDIATE"` also acquires the write lock before the first statement, so the
+  transaction can't conflict with another one.
+"""
+
+TransactionMode: TypeAlias = Literal["DEFERRED", "IMMEDIATE", "EXCLUSIVE"]
+"""The mode of an explicit transaction.
+
+- `"DEFERRED"` reads from a snapshot, and acquires the write lock at its first write.
+- `"IMMEDIATE"` acquires the write lock when the transaction begins.
+- `"EXCLUSIVE"` is the same as `"IMMEDIATE"`. It never blocks readers.
+"""
 
 PORT: Final = 4001
 
 SCHEME: Final = "raftsql"
 
 SCHEMES: Final = (SCHEME, f"sqlite+{SCHEME}")
-"""The second one is for programs that ask whether a URL begins with `sqlite`."""
+"""The accepted URL schemes. The second is for tools that check whether a URL starts with sqlite."""
 
 
 class _Levels(dict[str, int]):
     def __missing__(self, name: str) -> int:
         expected = ", ".join(self)
-        raise ProgrammingError(f"consistency={name!r}: expected one of {expected}")
+        raise ProgrammingError(f"invalid consistency level: {name!r}; expected one of {expected}")
 
 
 LEVELS: Final = _Levels(linearizable=0, quorum=1, session=2, stale=3)
-"""The numbers of the consistency levels on the wire."""
+"""The wire value of each consistency level. Looking up an unknown level raises ProgrammingError."""
 
-_ISOLATION_LEVELS: Final = frozenset(
-    {"", "DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE", "SERIALIZABLE IMMEDIATE"}
-)
+_ISOLATION_LEVELS: Final = frozenset(get_args(IsolationLevel))
 
 _TRACING: Final = ("off", "names", "on", "text")
-"""Spans show no statement, its name, its text without values, or the whole text."""
+"""The tracing modes: no spans, only a summary, the SQL without literals, or the complete SQL."""
 
 _TLS: Final = ("disable", "verify-full", "verify-ca", "require")
 
@@ -61,13 +102,15 @@ C = TypeVar("C")
 
 
 class AddressOptions(TypedDict, total=False):
-    """The keywords of `connect` that a URL may have too. None means the default, except for
-    `isolation_level`, where it means autocommit as in sqlite3."""
+    """The keyword arguments of `connect` that can also appear in a URL.
+
+    None selects the default, except that `isolation_level=None` enables autocommit as in sqlite3.
+    """
 
     host: str | None
     user: str | None
     password: str | None
-    consistency: str | None
+    consistency: ConsistencyLevel | None
     timeout: float | None
     connect_timeout: float | None
     statement_timeout: float | None
@@ -75,7 +118,7 @@ class AddressOptions(TypedDict, total=False):
     idle_transaction_timeout: float | None
     max_staleness: float | None
     autocommit: bool | None
-    isolation_level: str | None
+    isolation_level: IsolationLevel | None
     application_name: str | None
     sslmode: str | None
     sslrootcert: str | None
@@ -87,35 +130,35 @@ class AddressOptions(TypedDict, total=False):
     uri: bool | None
 
 
-class Options(AddressOptions, Generic[C], total=False):
-    """All keywords of `connect`."""
+class Options(AddressOptions, Generic[C, RowT], total=False):
+    """All keyword arguments of `connect`, for the cursor class `C` and the row type `RowT`."""
 
-    row_factory: RowFactory | None
+    row_factory: RowFactory[RowT] | None
     detect_types: int
     cursor_factory: type[C] | None
 
 
 _KEYWORDS_ONLY: Final = {"row_factory", "detect_types", "cursor_factory"}
-"""The options that no URL can have."""
+"""The options that can't appear in a URL."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnInfo:
-    """A cluster's address, checked."""
+    """A cluster's addresses and the validated connection options."""
 
     nodes: tuple[str, ...] = (f"127.0.0.1:{PORT}",)
     user: str = ""
     password: str = field(default="", repr=False)
-    consistency: str = "linearizable"
+    consistency: ConsistencyLevel = "linearizable"
     timeout: float = 60.0
     connect_timeout: float = 10.0
     statement_timeout: float = 0.0
     transaction_timeout: float = 0.0
     idle_transaction_timeout: float = 0.0
-    """For these three, 0 means the server's default."""
+    """For the statement, transaction and idle timeouts, 0 selects the server's default."""
     max_staleness: float = 0.0
     autocommit: bool = False
-    isolation_level: str = ""
+    isolation_level: IsolationLevel = ""
     application_name: str = ""
     sslmode: str = ""
     sslrootcert: str = ""
@@ -125,17 +168,17 @@ class ConnInfo:
     check_same_thread: bool = True
     cached_statements: int = 0
     uri: bool = False
-    """`cached_statements` and `uri` are sqlite3's, and have no effect."""
+    """`cached_statements` and `uri` are accepted for compatibility with sqlite3, and ignored."""
 
     @property
     def key(self) -> tuple[Any, ...]:
-        """Equal for addresses that may share their streams."""
+        """A value that is equal for connections that can share streams."""
         tls = (self.sslmode, self.sslrootcert, self.sslcert, self.sslkey)
         return (self.nodes, self.user, self.password, self.application_name, tls)
 
     @property
     def tls(self) -> bool:
-        """Whether to encrypt: as asked, or because a certificate was named."""
+        """Whether to use TLS. Without `sslmode`, TLS is used if a certificate is configured."""
         if self.sslmode:
             return self.sslmode != "disable"
         return bool(self.sslrootcert or self.sslcert)
@@ -146,38 +189,41 @@ class ConnInfo:
 
 
 def parse(url: str | None, options: Mapping[str, Any] | None = None) -> ConnInfo:
-    """Read a URL, or RAFTSQL_URL, or the default; `options` override the URL's."""
+    """Parse a URL, which defaults to RAFTSQL_URL. `options` override the options in the URL."""
     text = url if url is not None else os.environ.get("RAFTSQL_URL", "")
     if not isinstance(text, str):
-        raise ProgrammingError(f"a URL is a str, not {kind_of(text)}")
-    address = _parsed(text.strip()) if text.strip() else ConnInfo()
+        raise ProgrammingError(f"the URL must be a str, not {describe_type(text)}")
+    address = _parse_url(text.strip()) if text.strip() else ConnInfo()
     given = options or {}
     if "isolation_level" in given and given["isolation_level"] is None:
         address = replace(address, autocommit=True)
     for name, value in given.items():
         if value is not None and name not in _KEYWORDS_ONLY:
-            address = _with(address, name, value)
-    return _checked(address)
+            address = _with_option(address, name, value)
+    return _validate(address)
 
 
-def _parsed(text: str) -> ConnInfo:
+def _parse_url(text: str) -> ConnInfo:
     scheme, separator, rest = text.partition("://")
     if not separator and _FILE.search(text):
         raise ProgrammingError(
-            f"the database is a cluster and no file: write {SCHEME}://host:port/"
+            f"expected a cluster URL, not a file name; use {SCHEME}://host:port/"
         )
     if not separator:
         scheme, rest = SCHEME, text
     if scheme.lower() not in SCHEMES:
-        raise ProgrammingError(f"the URL begins with {scheme}://; write {SCHEME}://host:port/")
+        raise ProgrammingError(f"unsupported URL scheme: {scheme}://; use {SCHEME}://host:port/")
     rest, _, query = rest.partition("?")
     authority, _, path = rest.partition("/")
-    if "@" in path or "@" in query.partition("=")[0]:  # Named, the rest would show the password.
-        raise ProgrammingError("in a user's name and in a password write %2F for / and %3F for ?")
+    # Don't quote the URL in this error, because part of the password would appear in it.
+    if "@" in path or "@" in query.partition("=")[0]:
+        raise ProgrammingError(
+            "invalid character in the URL's user name or password; write %2F for / and %3F for ?"
+        )
     if path.strip("/"):
         raise ProgrammingError(
-            f"the URL names a database, {path.strip('/')!r}, but a cluster has just one; "
-            f"write {SCHEME}://host:port/"
+            f"unexpected database name in URL: {path.strip('/')!r}; a cluster has only one"
+            f" database, so use {SCHEME}://host:port/"
         )
     login, _, hosts = authority.rpartition("@")
     user, _, password = login.partition(":")
@@ -187,12 +233,12 @@ def _parsed(text: str) -> ConnInfo:
         if name == "host":
             nodes.extend(_nodes(value))
         else:
-            address = _with(address, name, value)
+            address = _with_option(address, name, value)
     return replace(address, nodes=tuple(dict.fromkeys(nodes))) if nodes else address
 
 
 _FILE: Final = re.compile(r"^[./~]|^file:|^:memory:$|\.(db|db3|sqlite|sqlite3)$", re.IGNORECASE)
-"""The file names that programs for sqlite3 connect to."""
+"""Matches the file names that applications typically pass to `sqlite3.connect`."""
 
 _HOST: Final = re.compile(r"\A(?:\[([0-9A-Fa-f:.%]+)\]|([^\[\]:/@\s?#]+))(?::(\d+))?\Z")
 
@@ -200,7 +246,7 @@ _HOST: Final = re.compile(r"\A(?:\[([0-9A-Fa-f:.%]+)\]|([^\[\]:/@\s?#]+))(?::(\d
 def _nodes(text: Any) -> tuple[str, ...]:
     if not isinstance(text, str):
         raise ProgrammingError(
-            f"option host: expected a str as 'a:4001,b:4001', not {kind_of(text)}"
+            f"option host must be a str such as 'a:4001,b:4001', not {describe_type(text)}"
         )
     return tuple(_node(host) for host in text.split(","))
 
@@ -208,10 +254,10 @@ def _nodes(text: Any) -> tuple[str, ...]:
 def _node(text: str) -> str:
     match = _HOST.match(text.strip())
     if match is None:
-        raise ProgrammingError(f"{text!r} is no host:port; an IPv6 address stands in brackets")
+        raise ProgrammingError(f"invalid address: {text!r}; expected host:port or [ipv6]:port")
     port = int(match[3] or PORT)
     if not 0 < port < 65536:
-        raise ProgrammingError(f"{text!r}: a port is a number from 1 to 65535")
+        raise ProgrammingError(f"invalid port in address: {text!r}; expected 1 to 65535")
     return f"[{match[1]}]:{port}" if match[1] else f"{match[2]}:{port}"
 
 
@@ -219,18 +265,18 @@ def _seconds(value: Any) -> float:
     with suppress(TypeError, ValueError):
         if 0 <= float(value) < 1e9:
             return float(value)
-    raise ValueError("seconds, from 0 up")
+    raise ValueError("a non-negative number of seconds")
 
 
 def _positive(value: Any) -> float:
     with suppress(TypeError, ValueError):
         if 0 < float(value) < 1e9:
             return float(value)
-    raise ValueError("seconds, more than 0")
+    raise ValueError("a positive number of seconds")
 
 
 def _timeout(value: Any) -> float:
-    """Return a timeout. sqlite3 takes 0 for no wait; an answer from a network takes its time."""
+    """Parse `timeout`. sqlite3 uses 0 to never wait, but a round trip takes time, so use 1 s."""
     return _seconds(value) or 1.0
 
 
@@ -243,7 +289,7 @@ def _boolean(value: Any) -> bool:
 
 
 def _autocommit(value: Any) -> bool:
-    """Return a boolean. sqlite3's LEGACY_TRANSACTION_CONTROL is -1, and means no autocommit."""
+    """Parse `autocommit`. sqlite3's LEGACY_TRANSACTION_CONTROL (-1) is treated as False."""
     return str(value) != "-1" and _boolean(value)
 
 
@@ -258,27 +304,40 @@ def _one_of(*allowed: str) -> Callable[[Any], str]:
 
 def _sslmode(value: Any) -> str:
     if value in ("allow", "prefer"):
-        raise ValueError("verify-full or disable: the others may silently go without encryption")
+        raise ValueError("verify-full or disable, because this mode could silently skip encryption")
     return _one_of(*_TLS)(value)
 
 
-def isolation_level(value: Any) -> str:
-    """Return the name of an isolation level in capitals."""
+def consistency_level(name: str) -> ConsistencyLevel:
+    """Validate the name of a consistency level. Raises ProgrammingError if it is unknown."""
+    LEVELS[name]  # The lookup raises the error.
+    return cast(ConsistencyLevel, name)
+
+
+def isolation_level(value: Any) -> IsolationLevel:
+    """Validate the name of an isolation level, and return it in uppercase."""
     if not isinstance(value, str):
-        raise WrongType(f"isolation_level must be a string or None, not {kind_of(value)}")
+        raise InvalidType(f"isolation_level must be a string or None, not {describe_type(value)}")
     level = str.upper(value)
     if level not in _ISOLATION_LEVELS:
-        raise WrongValue(
-            "isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE', which"
-            f" begin transactions as in sqlite3, or 'SERIALIZABLE'; it is {value!r}"
+        raise InvalidValue(
+            "isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE' as in"
+            f" sqlite3, or 'SERIALIZABLE' or 'SERIALIZABLE IMMEDIATE'; got {value!r}"
         )
-    return level
+    return cast(IsolationLevel, level)
 
 
-_TEXTS: Final = ("user", "password", "application_name", "sslrootcert", "sslcert", "sslkey")
+_STRING_OPTIONS: Final = (
+    "user",
+    "password",
+    "application_name",
+    "sslrootcert",
+    "sslcert",
+    "sslkey",
+)
 
 _OPTIONS: Final[dict[str, Callable[[Any], Any]]] = {
-    **dict.fromkeys(_TEXTS, str),
+    **dict.fromkeys(_STRING_OPTIONS, str),
     "host": _nodes,
     "consistency": _one_of(*LEVELS),
     "timeout": _timeout,
@@ -296,47 +355,49 @@ _OPTIONS: Final[dict[str, Callable[[Any], Any]]] = {
     "uri": _boolean,
 }
 
-_INSTEAD: Final = {
-    "port": "it follows the host, as in db:4001",
-    "database": "a cluster has just one database, without a name",
-    "dbname": "a cluster has just one database, without a name",
+_HINTS: Final = {
+    "port": "put the port after the host, as in db:4001",
+    "database": "a cluster has only one database, which has no name",
+    "dbname": "a cluster has only one database, which has no name",
 }
-"""Advice for options of other drivers."""
+"""Hints for options that other database drivers have."""
 
 
-def _with(address: ConnInfo, name: str, value: Any) -> ConnInfo:
+def _with_option(address: ConnInfo, name: str, value: Any) -> ConnInfo:
     reader = _OPTIONS.get(name)
     if reader is None:
         close = difflib.get_close_matches(name, _OPTIONS, n=1, cutoff=0.7)
-        hint = _INSTEAD.get(name) or (f"did you mean {close[0]}?" if close else "")
-        known = f"(options: {', '.join(sorted(_OPTIONS))})"
-        raise ProgrammingError(f"there is no option {name!r}{'; ' if hint else ''}{hint} {known}")
+        hint = _HINTS.get(name) or (f"did you mean {close[0]}?" if close else "")
+        known = f"(valid options: {', '.join(sorted(_OPTIONS))})"
+        raise ProgrammingError(f"unknown option: {name!r}{'; ' if hint else ''}{hint} {known}")
     try:
         changes: dict[str, Any] = {"nodes" if name == "host" else name: reader(value)}
     except ProgrammingError:
         raise
     except ValueError as error:
         shown = "" if name == "password" else f"={value!r}"
-        raise ProgrammingError(f"option {name}{shown}: expected {error}") from None
+        raise ProgrammingError(f"invalid option {name}{shown}: expected {error}") from None
     return replace(address, **changes)
 
 
-def _checked(address: ConnInfo) -> ConnInfo:
+def _validate(address: ConnInfo) -> ConnInfo:
     if bool(address.sslcert) != bool(address.sslkey):
-        raise ProgrammingError("sslcert and sslkey go together: give both, or none")
+        raise ProgrammingError("sslcert and sslkey must be set together")
     if address.sslmode == "disable" and (address.sslrootcert or address.sslcert):
-        raise ProgrammingError("sslmode=disable, but a certificate is named; leave one of them out")
+        raise ProgrammingError("sslmode=disable cannot be combined with sslrootcert or sslcert")
     if address.password and not address.user:
-        raise ProgrammingError("there is a password, but no user: add user=NAME")
+        raise ProgrammingError("a password was given without a user; add user=NAME")
     return address
 
 
 def tls_context(address: ConnInfo) -> ssl.SSLContext | None:
-    """Return the TLS context of a URL; None without TLS. Raises InterfaceError if a file can't be
-    used."""
+    """Return the TLS context for a connection, or None if it doesn't use TLS.
+
+    Raises InterfaceError if a certificate or key file can't be loaded.
+    """
     if not address.tls:
         return None
-    import ssl  # Not at the top: it takes as long to load as the rest of this module.
+    import ssl  # Imported here because it would double this module's import time.
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -348,11 +409,11 @@ def tls_context(address: ConnInfo) -> ssl.SSLContext | None:
             context.load_default_certs()
         if address.sslcert:
             path = f"{address.sslcert}, {address.sslkey}"
-            # Else OpenSSL would ask the terminal for the password of an encrypted key.
+            # Without a password callback, OpenSSL would prompt for an encrypted key's password.
             context.load_cert_chain(address.sslcert, address.sslkey, password=lambda: b"")
     except (ssl.SSLError, ValueError) as error:
-        why = getattr(error, "reason", None) or error
-        raise InterfaceError(f"{path}: no certificate, or no key of it: {why}") from error
+        reason = getattr(error, "reason", None) or error
+        raise InterfaceError(f"invalid certificate or key: {path}: {reason}") from error
     except OSError as error:
-        raise InterfaceError(f"{path}: {error.strerror}") from error
+        raise InterfaceError(f"cannot read {path}: {error.strerror}") from error
     return context

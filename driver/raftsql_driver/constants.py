@@ -1,11 +1,11 @@
-"""SQLite's constants, under the names that the sqlite3 module has for them."""
+"""SQLite's constants, with the same names as in the sqlite3 module."""
 
 from __future__ import annotations
 
 from typing import Final
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
-"""A value of `autocommit`, which means the same as False here."""
+"""sqlite3's default value of `autocommit`. raftsql treats it as False."""
 
 SQLITE_OK: Final = 0
 SQLITE_ERROR: Final = 1
@@ -122,7 +122,7 @@ SQLITE_IOERR_BADKEY: Final = 8970
 SQLITE_IOERR_CODEC: Final = 9226
 
 NAMES: Final = {code: name for name, code in list(globals().items()) if name[:7] == "SQLITE_"}
-"""The name of each result code above; the constants below use the same numbers again."""
+"""The name of each result code. It is built here because the constants below reuse the values."""
 
 # The categories of `getlimit`.
 SQLITE_LIMIT_LENGTH: Final = 0
@@ -152,7 +152,7 @@ LIMITS: Final = {
     SQLITE_LIMIT_TRIGGER_DEPTH: 1_000,
     SQLITE_LIMIT_WORKER_THREADS: 0,
 }
-"""The limits of every node."""
+"""The value of each limit on the nodes."""
 
 # The actions and results of an authorizer.
 SQLITE_CREATE_INDEX: Final = 1

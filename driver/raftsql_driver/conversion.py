@@ -1,8 +1,8 @@
-"""Python values as SQLite's and back, with sqlite3's adapters and converters; PEP 249's types.
+"""Converts between Python and SQLite values, with adapters and converters as in sqlite3.
 
-Values of SQLite's five kinds are sent unchanged; others need an adapter. Rows hold what SQLite
-stored, unless `detect_types` asks for converters. The rows of `executemany` are cut into commands
-here.
+Parameters of SQLite's five storage classes are sent unchanged, and other types need an adapter.
+Rows contain the values that SQLite stored, unless `detect_types` enables converters. This module
+also defines the type objects of PEP 249, and splits the rows of `executemany` into chunks.
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ import msgspec
 
 from raftsql_driver.errors import (
     DataError,
-    NotUnicode,
-    OutOfRange,
+    IntegerOverflow,
+    InvalidType,
+    InvalidUnicode,
     ProgrammingError,
-    WrongType,
-    kind_of,
+    describe_type,
 )
 from raftsql_driver.statements import parameter_names
 
 T = TypeVar("T")
 
 Parameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
+"""A statement's parameters: a sequence for `?`, or a mapping for `:name` placeholders."""
 
 Packed: TypeAlias = list[Any] | tuple[Any, ...] | dict[str, Any]
 
@@ -37,74 +38,108 @@ Adapter: TypeAlias = Callable[[Any], Any]
 
 Converter: TypeAlias = Callable[[bytes], Any]
 
-INTEGER_MIN: Final = -(1 << 63)
+MIN_INTEGER: Final = -(1 << 63)
 
-INTEGER_MAX: Final = (1 << 63) - 1
+MAX_INTEGER: Final = (1 << 63) - 1
 
-_KINDS: Final[frozenset[type]] = frozenset({int, str, float, bytes, bool, type(None)})
-"""SQLite has these kinds of values itself."""
+_NATIVE_TYPES: Final[frozenset[type]] = frozenset({int, str, float, bytes, bool, type(None)})
+"""The Python types that SQLite can store directly."""
 
-_unadapted: set[type] = set(_KINDS)
-"""The kinds without an adapter: nearly always all."""
+_unadapted: set[type] = set(_NATIVE_TYPES)
+"""The native types for which no adapter is registered, which is usually all of them."""
 
 PARSE_DECLTYPES: Final = 1
-"""Convert by the first word of the type that a column was declared with."""
+"""A flag for `detect_types`: choose a converter by the first word of a column's declared type."""
 
 PARSE_COLNAMES: Final = 2
-"""Convert by the type in a column's alias: `AS "born [date]"`."""
+"""A flag for `detect_types`: choose a converter by the type in an alias, `AS "born [date]"`."""
 
 
 class PrepareProtocol:
-    """The protocol that `__conform__` methods are called with, as in sqlite3."""
+    """The protocol that is passed to an object's `__conform__` method, as in sqlite3."""
 
 
 adapters: Final[dict[tuple[type, Any], Adapter]] = {}
-"""By type and protocol, which is nearly always `PrepareProtocol`."""
+"""The registered adapters, by type and protocol."""
 
 converters: Final[dict[str, Converter]] = {}
-"""By the name of a declared type, in capitals."""
+"""The registered converters, by uppercase type name."""
 
 
 def register_adapter(kind: type[T], adapter: Callable[[T], Any], /) -> None:
-    """Use `adapter` for parameters of exactly this type."""
+    """Register a function that converts parameters of a Python type to a SQLite value.
+
+    The adapter applies to all connections. Adapters for `date`, `time`, `datetime`, `Decimal` and
+    `UUID` are registered by default, and convert these types to text.
+
+    Args:
+        kind: The type to adapt. Subclasses are not affected.
+        adapter: A function that returns an int, a float, a str, bytes or None.
+
+    Raises:
+        InvalidType: `kind` is not a type.
+    """
     if not isinstance(kind, type):
-        raise WrongType(f"an adapter is for a type, not for {kind_of(kind)}")
+        raise InvalidType(f"register_adapter() requires a type, not {describe_type(kind)}")
     adapters[kind, PrepareProtocol] = adapter
     _unadapted.discard(kind)
 
 
 def register_converter(name: str, converter: Converter, /) -> None:
-    """Use `converter` for columns of this declared type; it is given the value's bytes."""
+    """Register a function that converts the values of a SQL type to Python objects.
+
+    The converter applies to all connections that were opened with `detect_types`. Converters for
+    `date` and `timestamp` are registered by default.
+
+    Args:
+        name: The SQL type name, which is case-insensitive.
+        converter: A function that receives the value as bytes, whatever its storage class. It is
+            not called for NULL.
+    """
     converters[name.upper()] = converter
 
 
 def adapt(value: Any, protocol: Any = PrepareProtocol, /, *default: Any) -> Any:
-    """Return what a registered adapter, the protocol's `__adapt__` or the value's `__conform__`
-    makes of it; `default` if there is none of them."""
+    """Adapt a Python object, as `sqlite3.adapt` does.
+
+    This tries a registered adapter, then the protocol's `__adapt__` method, and then the object's
+    `__conform__` method.
+
+    Args:
+        value: The object to adapt.
+        protocol: The protocol to adapt the object to.
+        *default: An optional value to return if the object can't be adapted.
+
+    Returns:
+        The adapted value.
+
+    Raises:
+        ProgrammingError: The object can't be adapted, and there is no default.
+    """
     adapter = adapters.get((type(value), protocol))
     if adapter is not None:
         return adapter(value)
-    for thing, method, argument in (
+    for owner, method, argument in (
         (protocol, "__adapt__", value),
         (value, "__conform__", protocol),
     ):
-        call = getattr(thing, method, None)
+        call = getattr(owner, method, None)
         if call is not None:
-            with suppress(TypeError):  # As in sqlite3: it can't, and the next one may.
+            with suppress(TypeError):  # As in sqlite3, TypeError means "try the next method".
                 adapted = call(argument)
                 if adapted is not None:
                     return adapted
     if default:
         return default[0]
-    raise ProgrammingError(f"can't adapt {kind_of(value)}: register an adapter for the type")
+    raise ProgrammingError(f"can't adapt {describe_type(value)}: register an adapter for the type")
 
 
 def parameters(sql: str, given: Parameters | None) -> Packed | None:
-    """Check a statement's parameters and adapt what SQLite can't hold as it is."""
+    """Validate a statement's parameters, and adapt the values that SQLite can't store directly."""
     if type(given) is tuple or type(given) is list:
         for value in given:
             if type(value) not in _unadapted or (
-                type(value) is int and not INTEGER_MIN <= value <= INTEGER_MAX
+                type(value) is int and not MIN_INTEGER <= value <= MAX_INTEGER
             ):
                 break
         else:
@@ -112,40 +147,40 @@ def parameters(sql: str, given: Parameters | None) -> Packed | None:
     elif given is None:
         return None
     elif isinstance(given, Mapping):
-        # As in sqlite3 only what the statement names is looked at: it may be `locals()`.
+        # As in sqlite3, ignore the keys that the statement doesn't use, so that `locals()` works.
         return {name: _value(name, _named(given, name)) for name in parameter_names(sql)}
     elif isinstance(given, (str, bytes, bytearray)) or not (
         hasattr(given, "__len__") and hasattr(given, "__getitem__")
     ):
         raise ProgrammingError(
-            f"parameters are given as a tuple, a list or a mapping, not as {kind_of(given)}; "
-            "for a single value write (value,)"
+            f"parameters must be a tuple, a list or a mapping, not {describe_type(given)}; "
+            "to pass a single value, write (value,)"
         )
-    return [_value(place + 1, given[place]) for place in range(len(given))]
+    return [_value(index + 1, given[index]) for index in range(len(given))]
 
 
 def _named(given: Mapping[str, Any], name: str) -> Any:
     try:
         return given[name]
     except LookupError:
-        raise ProgrammingError(f"there is no value for the parameter :{name}") from None
+        raise ProgrammingError(f"missing value for parameter :{name}") from None
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def pack(sql: str, packed: Any) -> bytes:
-    """Return a request's body, for parameters that `parameters` has checked."""
+    """Encode a statement and its validated parameters as the body of a request."""
     try:
         return _encode((sql, packed))
     except UnicodeEncodeError as error:
-        raise _not_unicode(error) from None
+        raise _invalid_unicode(error) from None
 
 
-def _not_unicode(error: UnicodeEncodeError) -> NotUnicode:
-    return NotUnicode(
-        f"a text holds a lone surrogate ({error.object[error.start]!r}) and so is no Unicode; "
-        "pass bytes, or decode it with errors='replace'",
+def _invalid_unicode(error: UnicodeEncodeError) -> InvalidUnicode:
+    return InvalidUnicode(
+        f"invalid Unicode string: it contains the lone surrogate {error.object[error.start]!r}; "
+        "pass bytes instead, or decode the input with errors='replace'",
         error,
     )
 
@@ -153,36 +188,35 @@ def _not_unicode(error: UnicodeEncodeError) -> NotUnicode:
 def _value(name: int | str, value: Any) -> Any:
     kind = type(value)
     if kind not in _unadapted:
-        value = _plain(name, adapt(value, PrepareProtocol, value))
-    if type(value) is int and not INTEGER_MIN <= value <= INTEGER_MAX:
-        raise OutOfRange(
-            f"parameter {name}: {value} does not fit into SQLite's 64-bit integer; "
-            "pass it as text or as a float"
+        value = _to_native(name, adapt(value, PrepareProtocol, value))
+    if type(value) is int and not MIN_INTEGER <= value <= MAX_INTEGER:
+        raise IntegerOverflow(
+            f"parameter {name}: {value} is out of range for a 64-bit integer; "
+            "pass it as a str or a float"
         )
     return value
 
 
-def _plain(name: int | str, value: Any) -> Any:
-    """Return the value as one of SQLite's kinds: that which its type extends, or a buffer's
-    bytes."""
-    if type(value) in _KINDS:
+def _to_native(name: int | str, value: Any) -> Any:
+    """Convert a NumPy scalar, a buffer, or a subclass of a native type to a native type."""
+    if type(value) in _NATIVE_TYPES:
         return value
     if getattr(value, "shape", None) == () and value.dtype.kind in _NUMPY_KINDS:
-        return _plain(name, value.item())
+        return _to_native(name, value.item())
     for kind in (bool, int, float, str, bytes):
         if isinstance(value, kind):
             return kind.__call__(value) if kind is not str else str.__str__(value)
     with suppress(TypeError):
         return memoryview(value).tobytes()
     raise ProgrammingError(
-        f"parameter {name}: {kind_of(value)} is no value of SQL; pass an int, float, str, bytes or "
-        "None, or register an adapter for the type (raftsql.register_adapter)"
+        f"parameter {name}: unsupported type {type(value).__name__!r}; pass an int, float, str,"
+        " bytes or None, or call raftsql.register_adapter()"
     )
 
 
 _NUMPY_KINDS: Final = frozenset("biufUS")
-"""NumPy's scalars are buffers too, which would be stored as their bytes. These have a value of
-Python's: booleans, integers, floats and texts."""
+"""The NumPy dtype kinds for booleans, integers, floats and strings. These scalars are converted
+with `item()`. Otherwise they would be treated as buffers, and stored as blobs."""
 
 
 def as_bytes(value: Any) -> bytes:
@@ -193,8 +227,11 @@ def as_bytes(value: Any) -> bytes:
 
 
 Date = datetime.date
+"""The PEP 249 constructor for dates, an alias of `datetime.date`."""
 Time = datetime.time
+"""The PEP 249 constructor for times, an alias of `datetime.time`."""
 Timestamp = datetime.datetime
+"""The PEP 249 constructor for timestamps, an alias of `datetime.datetime`."""
 
 register_adapter(Date, Date.isoformat)
 register_adapter(Timestamp, lambda value: value.isoformat(" "))
@@ -206,27 +243,55 @@ register_converter("timestamp", lambda value: Timestamp.fromisoformat(value.deco
 
 
 def DateFromTicks(ticks: float) -> datetime.date:
-    """Return the local day of a time in seconds since 1970."""
+    """Convert a Unix timestamp to a date.
+
+    Args:
+        ticks: Seconds since the epoch.
+
+    Returns:
+        The date in the local time zone.
+    """
     return datetime.date(*time.localtime(ticks)[:3])
 
 
 def TimeFromTicks(ticks: float) -> datetime.time:
-    """Return the local time of day of a time in seconds since 1970."""
+    """Convert a Unix timestamp to a time of day.
+
+    Args:
+        ticks: Seconds since the epoch.
+
+    Returns:
+        The time in the local time zone, truncated to whole seconds.
+    """
     return datetime.time(*time.localtime(ticks)[3:6])
 
 
 def TimestampFromTicks(ticks: float) -> datetime.datetime:
-    """Return the local date and time of a time in seconds since 1970."""
+    """Convert a Unix timestamp to a date and time.
+
+    Args:
+        ticks: Seconds since the epoch.
+
+    Returns:
+        A naive datetime in the local time zone, truncated to whole seconds.
+    """
     return datetime.datetime(*time.localtime(ticks)[:6])
 
 
 def Binary(value: bytes | bytearray | memoryview | Iterable[int]) -> bytes:
-    """Return a value for a BLOB."""
+    """Convert a value to a parameter that is stored as a BLOB.
+
+    Args:
+        value: A bytes-like object, or an iterable of integers from 0 to 255.
+
+    Returns:
+        The value as bytes.
+    """
     return bytes(value)
 
 
 class TypeObject:
-    """Equal to every declared type of its kind, whatever its length or case."""
+    """A PEP 249 type object, which compares equal to every declared type in its category."""
 
     __slots__ = ("_name", "_words", "_exact")
 
@@ -251,15 +316,20 @@ class TypeObject:
 
 
 STRING: Final = TypeObject("STRING", "CHAR", "CLOB", "TEXT", "STRING", "JSON")
+"""Compares equal to the type of a text column in `Cursor.description`."""
 BINARY: Final = TypeObject("BINARY", "BLOB", "BINARY")
+"""Compares equal to the type of a BLOB column in `Cursor.description`."""
 NUMBER: Final = TypeObject("NUMBER", "INT", "REAL", "FLOA", "DOUB", "NUM", "DEC", "BOOL")
+"""Compares equal to the type of a numeric or Boolean column in `Cursor.description`."""
 DATETIME: Final = TypeObject("DATETIME", "DATE", "TIME")
+"""Compares equal to the type of a date or time column in `Cursor.description`."""
 ROWID: Final = TypeObject("ROWID", "INTEGER", exact=True)
+"""Compares equal to the type of an INTEGER column in `Cursor.description`."""
 
-CHUNK_ROWS_MAX: Final = 10_000
-"""Rows of `executemany` in one command: bounds how long others wait for it."""
+MAX_CHUNK_ROWS: Final = 10_000
+"""Maximum number of rows in a chunk. This limits how long one request delays other clients."""
 
-CHUNK_BYTES_MAX: Final = 1 << 20
+MAX_CHUNK_BYTES: Final = 1 << 20
 """Maximum size of a chunk, unless it consists of one larger row."""
 
 _ARRAY_HEADER_BYTES: Final = 4
@@ -280,18 +350,18 @@ def chunks(sql: str, rows: Iterable[Any]) -> Iterator[Chunk]:
     Each row is encoded before the next one is taken. This limits memory use for rows of any size,
     and allows an iterator to reuse a list, dict or buffer.
     """
-    capacity = CHUNK_BYTES_MAX - len(pack(sql, [])) - _ARRAY_HEADER_BYTES
+    capacity = MAX_CHUNK_BYTES - len(pack(sql, [])) - _ARRAY_HEADER_BYTES
     encoded: list[bytes] = []
     size = number = 0
     for number, row in enumerate(rows):
         try:
             data = _encode(parameters(sql, row))
         except UnicodeEncodeError as error:
-            raise _not_unicode(error) from None
+            raise _invalid_unicode(error) from None
         except (DataError, ProgrammingError) as error:
             raise type(error)(f"row {number}: {error}") from error
         size += len(data)
-        if encoded and (size > capacity or len(encoded) == CHUNK_ROWS_MAX):
+        if encoded and (size > capacity or len(encoded) == MAX_CHUNK_ROWS):
             yield Chunk(number, pack(sql, list(map(msgspec.Raw, encoded))))
             encoded, size = [], len(data)
         encoded.append(data)

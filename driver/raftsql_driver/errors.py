@@ -1,37 +1,38 @@
-"""The errors of PEP 249, with classes that tell the caller what to do next.
+"""The exceptions of PEP 249, and subclasses that tell the application what to do next.
 
-Each of PEP 249's classes is a kind of sqlite3's class of the same name too: programs catch those.
-Where sqlite3 raises an error of Python's own, as TypeError, ours is both. TimedOut and PoolTimeout
-are a TimeoutError too.
-Any error on a write but OutcomeUnknown means that the write certainly did not happen.
+Each PEP 249 class also derives from the sqlite3 class of the same name, so that existing `except`
+clauses keep working. Where sqlite3 raises a built-in exception such as TypeError, the driver's
+exception derives from that class too.
+
+If a write raises anything other than `OutcomeUnknown`, it was not applied.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftsql_common.frames import ErrorCode, ErrorResponse, Failed
 from raftsql_driver.constants import NAMES
-
-if TYPE_CHECKING:
-    from raftsql_driver.generators import Lost
+from raftsql_driver.steps import Lost
 
 
-def kind_of(value: object) -> str:
-    """Return the name of a value's type for a message: an int, a str."""
+def describe_type(value: object) -> str:
+    """Return a value's type with an article, such as "an int", for use in an error message."""
     name = type(value).__name__
     return f"{'an' if name[0] in 'aeiouAEIOU' else 'a'} {name}"
 
 
-def name_of(thing: object) -> str:
-    """Return the public name of an object's class: raftsql.Connection."""
-    return f"{type(thing).__module__.partition('_')[0]}.{type(thing).__name__}"
+def public_name(value: object) -> str:
+    """Return the qualified name of an object's class, such as "raftsql.Connection"."""
+    return f"{type(value).__module__}.{type(value).__name__}"
 
 
 def hide_frames(error: BaseException) -> None:
-    """Cut the driver's own frames off the end of an error's traceback, all but the first: it ends
-    in the call that the program made. Those of the program's functions stay."""
+    """Remove the driver's internal frames from the end of an exception's traceback.
+
+    The frame that caught the exception stays, and so do the frames of the application's callbacks.
+    """
     last = trace = error.__traceback__
     while trace is not None:
         if not trace.tb_frame.f_globals.get("__name__", "").startswith("raftsql_driver."):
@@ -41,80 +42,87 @@ def hide_frames(error: BaseException) -> None:
         last.tb_next = None
 
 
-class Warning(sqlite3.Warning):  # The name is PEP 249's.
-    """A warning. This driver raises none."""
+class Warning(sqlite3.Warning):  # PEP 249 requires this name.
+    """The warning class that PEP 249 requires. The driver never raises it."""
 
 
 class Error(sqlite3.Error):
-    """The base of all errors of this driver."""
+    """The base class of all errors that the driver raises."""
 
     sqlite_errorcode: int
-    """SQLite's extended result code, if the error is SQLite's."""
+    """SQLite's extended result code. The attribute only exists if the error comes from SQLite."""
     sqlite_errorname: str
-    """The name of that code, as SQLITE_CONSTRAINT_UNIQUE."""
+    """The name of `sqlite_errorcode`, such as `"SQLITE_CONSTRAINT_UNIQUE"`."""
 
     position: int = -1
-    """The position in the statement's text, in characters; -1 if unknown."""
+    """The character offset of the error in the statement, or -1 if it is unknown."""
     row: int = -1
-    """Index of the row of `executemany` that failed, counted from 0; -1 if unknown."""
+    """The zero-based index of the row of `executemany()` that failed, or -1 if it is unknown."""
     index: int = 0
-    """The log index that it reveals: a caller that hears of a duplicate has seen the row."""
+    """The log index of the database state that caused the error, or 0 if there is none."""
 
     _has_ended = False
-    """The error has ended its transaction."""
+    """Whether the error rolled back the transaction."""
     _error_code: int | None = None
-    """Why the cluster rejected the statement. Several reasons share one exception class."""
+    """The `ErrorCode` that the node sent. Several codes share one exception class."""
 
     def __reduce__(self) -> Any:
         return type(self), self.args, self.__dict__
 
 
 class InterfaceError(Error, sqlite3.InterfaceError):
-    """An error of the driver itself, or a server that speaks another protocol."""
+    """An error in the driver or its setup, such as a protocol mismatch or an invalid TLS file."""
 
 
 class DatabaseError(Error, sqlite3.DatabaseError):
-    """The base of all errors of the database."""
+    """The base class of errors that concern the database."""
 
 
 class DataError(DatabaseError, sqlite3.DataError):
-    """A value that SQLite can't hold."""
+    """A value, statement or transaction is too large, or can't be represented in SQLite."""
 
 
 class OperationalError(DatabaseError, sqlite3.OperationalError):
-    """The cluster could not do it, or the statement can't run."""
+    """A statement could not be executed.
+
+    As in sqlite3, this includes syntax errors and missing tables. Its subclasses report conditions
+    of the cluster.
+    """
 
 
 class IntegrityError(DatabaseError, sqlite3.IntegrityError):
-    """A constraint is violated."""
+    """A statement violates a constraint, such as UNIQUE, NOT NULL or a foreign key."""
 
 
 class InternalError(DatabaseError, sqlite3.InternalError):
-    """SQLite reports an internal error."""
+    """SQLite reported an internal error."""
 
 
 class ProgrammingError(DatabaseError, sqlite3.ProgrammingError):
-    """The program must change: parameters, closed objects, a bad URL."""
+    """The application used the driver incorrectly, or the user lacks a permission.
+
+    Examples are invalid parameters, an invalid URL, and the use of a closed connection.
+    """
 
 
 class NotSupportedError(DatabaseError, sqlite3.NotSupportedError):
-    """Refused because nodes could come to differ, or not offered at all."""
+    """A statement can't be replicated safely, or the application used an unsupported feature."""
 
 
-class WrongType(ProgrammingError, TypeError):
-    """An argument of a type that is not taken."""
+class InvalidType(ProgrammingError, TypeError):
+    """An argument has the wrong type."""
 
 
-class WrongValue(ProgrammingError, ValueError):
-    """An argument that has the right type, and a value that is not taken."""
+class InvalidValue(ProgrammingError, ValueError):
+    """An argument has the right type but an invalid value."""
 
 
-class OutOfRange(DataError, OverflowError):
-    """An integer of more than 64 bits."""
+class IntegerOverflow(DataError, OverflowError):
+    """An integer parameter doesn't fit in 64 bits."""
 
 
-class NotUnicode(DataError, UnicodeEncodeError):
-    """A text with a lone surrogate."""
+class InvalidUnicode(DataError, UnicodeEncodeError):
+    """A string contains a lone surrogate, so it can't be encoded as UTF-8."""
 
     def __init__(self, message: str, cause: UnicodeEncodeError) -> None:
         super().__init__(cause.encoding, cause.object, cause.start, cause.end, cause.reason)
@@ -125,66 +133,89 @@ class NotUnicode(DataError, UnicodeEncodeError):
 
 
 class Unavailable(OperationalError):
-    """No node could be reached, or the cluster has no leader. Nothing happened: try later."""
+    """No node was reachable, or the cluster had no leader or was overloaded, until the timeout.
+
+    The statement was not applied. Retry later.
+    """
 
 
 class TimedOut(OperationalError, TimeoutError):
-    """The driver's `timeout` or the server's statement timeout expired. Nothing was changed."""
+    """The call's `timeout` or the statement timeout expired. The statement was not applied."""
 
 
 class QueryCancelled(OperationalError):
-    """The caller cancelled the statement. Nothing happened."""
+    """The statement was canceled by `interrupt()`, and was not applied."""
 
 
 class TooStale(OperationalError):
-    """The node's data is older than `max_staleness` allows: read at another consistency."""
+    """The node's data is older than `max_staleness`. Retry with a stronger consistency level."""
 
 
 class ChangesLost(OperationalError):
-    """The changes after the position are gone. Read the tables again, and watch from there."""
+    """The cluster no longer has the changes after a watch's position.
+
+    Read the tables again, and start a new watch.
+    """
 
 
 class AuthenticationFailed(OperationalError):
-    """The user or the password is wrong."""
+    """The credentials are missing or wrong, or the node could not prove its identity."""
 
 
 class OutcomeUnknown(OperationalError):
-    """It may have happened, or may still. Look at the data before doing it again."""
+    """The write may or may not have been applied, and could still be applied later.
+
+    The driver raises this if a response was lost and no retry succeeded before the timeout. Check
+    the data before you repeat the write.
+    """
 
 
-class AnswerLost(OutcomeUnknown):
-    """It did happen, once; the answer was too large to be kept for a retry."""
+class ResultLost(OutcomeUnknown):
+    """The write was applied once, but its response was lost and was too large to store for a
+    retry."""
 
 
 class SerializationFailure(OperationalError):
-    """Nothing of the transaction happened. Run all of it again, from its beginning."""
+    """The transaction was rolled back, because the rows that it read have changed.
+
+    Call `rollback()`, and run the whole transaction again. `run_transaction()` does this for you.
+    """
 
 
 class TransactionLost(SerializationFailure):
-    """The transaction was rolled back by the cluster. Call rollback(), and run it again."""
+    """The cluster rolled back the transaction, usually because of a failover.
+
+    Handle it like any other `SerializationFailure`.
+    """
 
     _lost: Lost | None = None
     """The outcome of the statement whose response was lost, if that ended the transaction."""
 
 
 class TransactionTimeout(OperationalError):
-    """The cluster rolled the transaction back because it was idle or open for too long.
+    """The cluster rolled back the transaction, because it was idle or open for too long.
 
-    This is not a SerializationFailure, because a retry would probably time out too, and would block
-    other writers again. Call rollback(), and make the transaction shorter.
+    Call `rollback()`, and make the transaction shorter. This is not a `SerializationFailure`,
+    because a retry would probably block other writers and time out again.
     """
 
 
 class PoolTimeout(OperationalError, TimeoutError):
-    """No connection of the pool became free in time."""
+    """No connection became available in the pool before the timeout."""
 
 
 class PoolClosed(OperationalError):
-    """The pool is closed, or not open yet."""
+    """The pool is closed, or has not been opened yet."""
 
 
 class TooManyRequests(OperationalError):
-    """More callers wait for a connection of the pool than `max_waiting` allows."""
+    """The pool already has `max_waiting` callers waiting for a connection."""
+
+
+# Tracebacks and pickles use the name under which applications import these classes.
+for _value in list(globals().values()):
+    if isinstance(_value, type) and issubclass(_value, Error | Warning):
+        _value.__module__ = "raftsql"
 
 
 _BY_CODE: dict[int, type[DatabaseError]] = {
@@ -199,11 +230,12 @@ _BY_CODE: dict[int, type[DatabaseError]] = {
     25: ProgrammingError,  # SQLITE_RANGE
     26: DatabaseError,  # SQLITE_NOTADB
 }
-"""By SQLite's primary code, as the standard sqlite3 module has it; all others: OperationalError."""
+"""The exception class for each primary result code, as in sqlite3. The default is
+OperationalError."""
 
 
 def from_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
-    """Return the error for a message of SQLite's."""
+    """Return the exception for an error that SQLite reported."""
     error = _BY_CODE.get(code & 0xFF, OperationalError)(message)
     error.sqlite_errorcode = code
     error.sqlite_errorname = NAMES.get(code) or NAMES.get(code & 0xFF, "unknown")
@@ -222,25 +254,25 @@ def suspected_of_crash() -> DatabaseError:
 
 
 CLASS_BY_ERROR_CODE: Final[dict[int, type[Error]]] = {
-    ErrorCode.SQL: DatabaseError,  # `from_sqlite` chooses by the code.
+    ErrorCode.SQL: DatabaseError,  # `from_sqlite` picks a subclass by SQLite's result code.
     ErrorCode.NONDETERMINISTIC: NotSupportedError,
     ErrorCode.STATEMENT_TIMEOUT: TimedOut,
-    ErrorCode.SESSION_UNKNOWN: OperationalError,  # Programs never see it: the driver retries.
-    ErrorCode.SEQUENCE_FORGOTTEN: OutcomeUnknown,
-    ErrorCode.ANSWER_DROPPED: AnswerLost,
+    ErrorCode.SESSION_UNKNOWN: OperationalError,  # The driver normally retries in a new session.
+    ErrorCode.SEQUENCE_ACKNOWLEDGED: OutcomeUnknown,
+    ErrorCode.RESULT_DISCARDED: ResultLost,
     ErrorCode.PERMISSION_DENIED: ProgrammingError,
-    ErrorCode.SESSIONS_FULL: OperationalError,
-    ErrorCode.NEVER_HAPPENED: TransactionLost,
+    ErrorCode.TOO_MANY_SESSIONS: OperationalError,
+    ErrorCode.NOT_APPLIED: TransactionLost,
     ErrorCode.CHANGES_LOST: ChangesLost,
     ErrorCode.NOT_LEADER: Unavailable,
     ErrorCode.OVERLOADED: Unavailable,
     ErrorCode.TIMEOUT: TimedOut,
     ErrorCode.CANCELLED: QueryCancelled,
     ErrorCode.OUTCOME_UNKNOWN: OutcomeUnknown,
-    ErrorCode.TRANSACTION_GONE: TransactionLost,
+    ErrorCode.TRANSACTION_ABORTED: TransactionLost,
     ErrorCode.TRANSACTION_TIMEOUT: TransactionTimeout,
     ErrorCode.SERIALIZATION: SerializationFailure,
-    ErrorCode.CURSOR_GONE: OperationalError,
+    ErrorCode.CURSOR_CLOSED: OperationalError,
     ErrorCode.TOO_STALE: TooStale,
     ErrorCode.BAD_REQUEST: ProgrammingError,
     ErrorCode.UNAUTHENTICATED: AuthenticationFailed,
@@ -248,11 +280,11 @@ CLASS_BY_ERROR_CODE: Final[dict[int, type[Error]]] = {
 }
 
 TRANSIENT: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.OVERLOADED, ErrorCode.SHUTTING_DOWN})
-"""Nothing happened for certain, and another try may succeed."""
+"""The error codes that mean that the request had no effect, and that a retry may succeed."""
 
 
 def from_failed(failed: Failed, index: int = 0) -> Error:
-    """Return the error for a command that the state machine refused at this index."""
+    """Return the exception for a `Failed` result. `index` is the log index of that result."""
     error: Error
     if failed.error_code == ErrorCode.SQL and failed.code:
         error = from_sqlite(failed.code, failed.message, failed.position)
@@ -266,35 +298,35 @@ def from_failed(failed: Failed, index: int = 0) -> Error:
     return error
 
 
-def from_refused(refused: ErrorResponse) -> Error:
-    """Return the error for a request that a node refused."""
-    error = CLASS_BY_ERROR_CODE.get(refused.error_code, OperationalError)(refused.message)
-    error.position = refused.position
-    error._error_code = refused.error_code
+def from_error_response(response: ErrorResponse) -> Error:
+    """Return the exception for a request that a node has rejected."""
+    error = CLASS_BY_ERROR_CODE.get(response.error_code, OperationalError)(response.message)
+    error.position = response.position
+    error._error_code = response.error_code
     return error
 
 
 _TLS_HINTS: Final = (
     (
         "WRONG_VERSION_NUMBER",
-        "the node does not use TLS: leave sslrootcert and sslmode out of the URL",
+        "the node does not use TLS: remove sslrootcert and sslmode from the URL",
     ),
     ("certificate has expired", "the node's certificate has expired: renew it"),
-    ("certificate is not yet valid", "check the clocks of both machines"),
+    ("certificate is not yet valid", "check the clocks of the client and the node"),
     (
         "certificate is not valid for",
-        "the node's certificate is for other names: write one of them into the URL, or give the "
-        "node a certificate with this one",
+        "the node's certificate is for other names: use one of them in the URL, or issue a"
+        " certificate for this name",
     ),
-    ("CERTIFICATE_VERIFY_FAILED", "sslrootcert has to name the CA of the node's certificate"),
+    ("CERTIFICATE_VERIFY_FAILED", "set sslrootcert to the CA that issued the node's certificate"),
 )
 
 _PLAIN_HINTS: Final = (
-    ("before the handshake", "if the node uses TLS, name its CA: ?sslrootcert=FILE"),
+    ("before the handshake", "if the node uses TLS, add ?sslrootcert=FILE to the URL"),
 )
 
 
 def hint(details: str, *, tls: bool) -> str:
-    """Return the probable mistake behind a failed first call; empty if there is none."""
+    """Return advice for a failed handshake, or an empty string if the cause is not recognized."""
     hints = _TLS_HINTS if tls else _PLAIN_HINTS
-    return next((advice for mark, advice in hints if mark in details), "")
+    return next((advice for fragment, advice in hints if fragment in details), "")

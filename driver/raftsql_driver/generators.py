@@ -1,43 +1,41 @@
-"""The retry rules of the driver, as generators without I/O.
+"""The driver's retry rules, written as generators that do no I/O.
 
-A generator yields steps (`Ask` and others). The blocking and the asyncio connection carry them out
-and send back the outcome: a frame of the server, or `Lost`. The first try of a plain statement is
-made without a generator; if it has no result, a generator takes over. So each rule exists once:
+The generators yield the steps defined in `steps`, so blocking and asyncio connections share these
+rules:
 
-1. A request that certainly did not happen is retried until the deadline: elsewhere if the node does
-   not lead or stops, later if it is overloaded.
-2. A write that may have happened is retried with the same sequence number, and the cluster applies
-   it once. Without an answer before the deadline, `OutcomeUnknown` is raised.
-3. A read is always retried.
-4. In a transaction only the first statement and COMMIT are retried: see `transaction`.
-5. A statement that may have crashed leaders is not executed again: see `LostLeaders`.
+1. A request that definitely had no effect is retried until the deadline. It goes to another node if
+   this one is not the leader or is shutting down, and is delayed if the node is overloaded.
+2. A write that may have been applied is retried with the same sequence number, so the cluster
+   applies it only once. If there is no result by the deadline, `OutcomeUnknown` is raised.
+3. A read is idempotent, so it is always retried.
+4. In a transaction, only the first statement and COMMIT are retried. See `transaction`.
+5. A statement that may have crashed a leader is not executed again. See `LostLeaders`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from inspect import GEN_CLOSED, getgeneratorstate
 from itertools import count
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from msgspec import Struct
 
 from raftsql_common.frames import (
-    KEEP_MS_MAX,
+    MAX_KEEP_MS,
     Consistency,
     Done,
     ErrorCode,
     ErrorResponse,
-    Examine,
     Failed,
-    Opened,
     OpenSession,
     Page,
     Result,
     Run,
-    Verdict,
-    decode_answer,
+    SessionOpened,
+    Validate,
+    ValidationResult,
+    decode_result,
 )
 from raftsql_driver.errors import (
     TRANSIENT,
@@ -45,80 +43,24 @@ from raftsql_driver.errors import (
     OutcomeUnknown,
     TimedOut,
     Unavailable,
+    from_error_response,
     from_failed,
-    from_refused,
     suspected_of_crash,
 )
 from raftsql_driver.session import KEEP_MS, Routes, Session
-
-T = TypeVar("T")
+from raftsql_driver.steps import Lost, Pause, Request, Steps, Wait
 
 PAUSE_S: Final = 0.005
+"""The pause before the first retry, in seconds. It doubles with each further retry."""
 
-PAUSE_MAX_S: Final = 0.25
+MAX_PAUSE_S: Final = 0.25
 
-WAIT_S_MAX: Final = 1e9
-"""A longer timeout, or an endless one, is cut to this: a frame holds no larger number."""
+MAX_TIMEOUT_S: Final = 1e9
+"""Maximum timeout in seconds. Longer and infinite timeouts are capped, so that they fit in a
+frame."""
 
 next_id: Final = count(1).__next__
-"""Return the number of a new request, unique in the process and so in each stream."""
-
-
-class Ask(Struct, eq=False):
-    """Send a request to a node and wait for the answer, until the deadline at most."""
-
-    node: str
-    frame: Any
-    deadline: float
-    serial: int = 0
-    """The stream that it must take. 0: any to this node, and the transport writes here which."""
-    pipelined: Sequence[Wait] = ()
-    """Requests that are sent right behind this one. The transport writes their tickets."""
-
-
-@dataclass(slots=True)
-class Send:
-    """Send a request without waiting. The outcome is a ticket for its answer."""
-
-    node: str
-    frame: Any
-    serial: int
-    """The stream that it must take: on any other it has no meaning."""
-
-
-@dataclass(slots=True)
-class Wait:
-    """Wait for the answer to a request that was sent earlier."""
-
-    ticket: Any
-    frame: Any
-    node: str
-    serial: int
-    deadline: float
-
-
-@dataclass(slots=True)
-class Pause:
-    """Wait for so long, or until a node reports a leader."""
-
-    seconds: float
-
-
-@dataclass(slots=True)
-class Lost:
-    """The outcome of a request that will get no result. This includes OUTCOME_UNKNOWN."""
-
-    reason: str
-    sent: bool
-    """Whether the node may have received the request."""
-    late: bool = False
-    """The caller's deadline passed."""
-    is_final: bool = False
-    """No other try can help."""
-    term: int = 0
-    """The Raft term in which the response was lost, or 0 if it is unknown."""
-    was_executing: bool = False
-    """Whether the leader had reported that the statement was taking long to execute."""
+"""Return a new request ID. IDs are unique in the process, and therefore in each stream."""
 
 
 MAX_LOST_LEADERS: Final = 2
@@ -126,7 +68,7 @@ MAX_LOST_LEADERS: Final = 2
 
 
 class LostLeaders:
-    """Keeps a statement that crashes SQLite from being carried from leader to leader.
+    """Prevents a statement that crashes SQLite from being retried on one leader after another.
 
     A crash looks like any other loss of a leader, after which a statement should be retried. The
     statement becomes a suspect if the leader had reported that it was still executing, or if a
@@ -134,7 +76,7 @@ class LostLeaders:
     several attempts.
 
     A lost response doesn't prove that the leader has failed, so a suspect is still retried, with
-    `max_term`. Only the same leader executes it again. See decision 0280.
+    `max_term`. Only the same leader executes it again.
     """
 
     __slots__ = ("_terms", "max_term")
@@ -151,32 +93,22 @@ class LostLeaders:
                 self.max_term = max(self._terms)
 
 
-Step: TypeAlias = Ask | Send | Wait | Pause
-
-Steps: TypeAlias = Generator[Step, Any, T]
-
-
-def has_ended(steps: Steps[Any]) -> bool:
-    """Return whether an error came out of the generator, and not from an interrupt around it."""
-    return getgeneratorstate(steps) == GEN_CLOSED
-
-
 @dataclass(slots=True, eq=False)
 class ClusterState:
-    """The part of a cluster's state that generators use."""
+    """The part of a cluster's state that the generators use."""
 
     routes: Routes
     clock: Callable[[], float]
     session: Session = field(default_factory=Session)
 
     def renew(self, session: Session) -> None:
-        """Drop a session that the cluster may have forgotten: the next write opens another."""
+        """Discard a session that may have expired. The next write opens a new one."""
         if self.session is session:
             self.session = Session()
 
 
 class StatementResult(Struct, eq=False):
-    """The result of a statement, and the node and stream that it came from."""
+    """The result of a statement, and the node and stream from which it came."""
 
     done: Done | None
     page: Page | None
@@ -186,115 +118,120 @@ class StatementResult(Struct, eq=False):
 
 
 def budget_ms(seconds_left: float) -> int:
-    """Return the timeout for a node: a little less, so that its answer arrives in time."""
-    left = min(seconds_left, WAIT_S_MAX)
-    return max(1, int((left - min(0.2, left * 0.1)) * 1000))
+    """Return the timeout to send to a node, leaving a margin for the response to arrive."""
+    remaining = min(seconds_left, MAX_TIMEOUT_S)
+    return max(1, int((remaining - min(0.2, remaining * 0.1)) * 1000))
 
 
 @dataclass(slots=True, eq=False)
 class Retries:
-    """The tries of one request."""
+    """The retry state of one request."""
 
     state: ClusterState
     deadline: float
-    repeatable: bool = False
-    """The request is idempotent, so it is never in doubt."""
+    idempotent: bool = False
+    """Whether repeating the request is harmless, so that its outcome is never in doubt."""
     in_doubt: bool = False
-    """An earlier try may have happened, or may still happen."""
-    tries: int = 0
+    """Whether an earlier attempt may have been applied, or may still be."""
+    attempts: int = 0
     previous_failure: str = ""
-    """Why the previous try failed."""
+    """The reason why the previous attempt failed."""
     lost_leaders: LostLeaders = field(default_factory=LostLeaders)
 
-    def next_pause(self, ask: Ask, outcome: Lost | ErrorResponse) -> Pause:
-        """Return the pause before the next try, or raise the error to end with."""
-        pause = min(PAUSE_MAX_S, PAUSE_S * 2 ** min(self.tries, 10))
-        self.tries += 1
+    def next_pause(self, request: Request, outcome: Lost | ErrorResponse) -> Pause:
+        """Return the pause before the next attempt, or raise an error if there must be none."""
+        pause = min(MAX_PAUSE_S, PAUSE_S * 2 ** min(self.attempts, 10))
+        self.attempts += 1
         now = self.state.clock()
         if type(outcome) is Lost:
-            self.in_doubt |= outcome.sent and not self.repeatable
+            self.in_doubt |= outcome.sent and not self.idempotent
             self.lost_leaders.add(outcome)
-            if outcome.is_final:
+            if outcome.fatal:
                 raise self.final(Unavailable(outcome.reason))
         elif type(outcome) is ErrorResponse:
             if outcome.error_code not in TRANSIENT:
-                raise self.final(from_refused(outcome))
+                raise self.final(from_error_response(outcome))
             if outcome.error_code == ErrorCode.NOT_LEADER:
-                self.state.routes.not_leader(ask.node, outcome.leader, now)
-                if outcome.leader and self.tries == 1:
+                self.state.routes.not_leader(request.node, outcome.leader, now)
+                if outcome.leader and self.attempts == 1:
                     pause = 0.0
             elif outcome.error_code == ErrorCode.SHUTTING_DOWN:
-                self.state.routes.unreachable(ask.node, now)
+                self.state.routes.unreachable(request.node, now)
         if now + pause >= self.deadline:
-            raise self.final(_too_late(ask, outcome, self.previous_failure))
-        self.previous_failure = _describe_failure(ask, outcome)
+            raise self.final(_timeout_error(request, outcome, self.previous_failure))
+        self.previous_failure = _describe_failure(request, outcome)
         return Pause(pause)
 
     def final(self, error: Error) -> Error:
-        """Return this error, or OutcomeUnknown if an earlier try may have happened."""
+        """Return `error`, or OutcomeUnknown if an earlier attempt may have been applied."""
         if not self.in_doubt:
             return error
         unknown = OutcomeUnknown(
-            "the statement may have run, or may still run: its answer was lost, and no retry got it"
-            f" in time ({error}). Look at the data before you repeat it"
+            "the statement may or may not have been applied: its response was lost, and no retry"
+            f" succeeded ({error}). Check the data before you repeat it"
         )
         unknown.__cause__ = error
         return unknown
 
 
-def _describe_failure(ask: Ask, outcome: Lost | ErrorResponse) -> str:
+def _describe_failure(request: Request, outcome: Lost | ErrorResponse) -> str:
     if isinstance(outcome, ErrorResponse):
-        return f"{ask.node}: {outcome.message or ErrorCode(outcome.error_code).name}"
+        return f"{request.node}: {outcome.message or ErrorCode(outcome.error_code).name}"
     return outcome.reason
 
 
-def _too_late(ask: Ask, outcome: Lost | ErrorResponse, previous_failure: str) -> Error:
-    reason = _describe_failure(ask, outcome)
+def _timeout_error(request: Request, outcome: Lost | ErrorResponse, previous_failure: str) -> Error:
+    reason = _describe_failure(request, outcome)
     if isinstance(outcome, ErrorResponse):
-        return Unavailable(f"{reason}; time was up before another try")
-    if outcome.late:
-        return TimedOut(f"{ask.node} gave no answer in time; raise timeout= if that is expected")
-    if previous_failure not in ("", reason):  # The last try may have failed only for lack of time.
+        return Unavailable(f"{reason}; the timeout expired before another attempt")
+    if outcome.timed_out:
+        return TimedOut(
+            f"timed out waiting for {request.node}; increase timeout= if this is expected"
+        )
+    # The last attempt may have failed only because it had too little time.
+    if previous_failure not in ("", reason):
         reason += f" (previous attempt: {previous_failure})"
-    return Unavailable(f"{reason}; no node could answer before the time was up")
+    return Unavailable(f"{reason}; no node was available before the timeout expired")
 
 
-def next_try(state: ClusterState, run: Run, deadline: float) -> Ask:
-    """Return the request for a statement outside of a transaction. A write has a sequence."""
+def next_attempt(state: ClusterState, run: Run, deadline: float) -> Request:
+    """Return the next request for a statement outside a transaction, and choose its node."""
     now = state.clock()
     run.id, run.timeout_ms = next_id(), budget_ms(deadline - now)
     routes = state.routes
     needs_leader = run.sequence or run.consistency < Consistency.SESSION
-    return Ask(routes.writer(now) if needs_leader else routes.home, run, deadline)
+    return Request(routes.write_node(now) if needs_leader else routes.home, run, deadline)
 
 
-Tried: TypeAlias = tuple[Ask, Any]
-"""A first try that was made without a generator, and its outcome."""
+FirstAttempt: TypeAlias = tuple[Request, Any]
+"""The request and outcome of a first attempt that was made on the fast path."""
 
 
-def _until_answered(retries: Retries, run: Run, tried: Tried | None) -> Steps[tuple[Ask, Any]]:
-    """Send a statement until it has a result; a write under the same sequence."""
+def _send_until_result(
+    retries: Retries, run: Run, first: FirstAttempt | None
+) -> Steps[tuple[Request, Any]]:
+    """Send a statement until it has a result. A write keeps its sequence number."""
     while True:
-        if tried is None:
+        if first is None:
             run.max_term = retries.lost_leaders.max_term
-            ask = next_try(retries.state, run, retries.deadline)
+            request = next_attempt(retries.state, run, retries.deadline)
             try:
-                outcome = yield ask
-            except Error as error:  # This node refuses the client; an earlier try may have run.
-                raise retries.final(error)  # noqa: B904 - it has its cause
+                outcome = yield request
+            except Error as error:  # The handshake failed, but an earlier attempt may have run.
+                raise retries.final(error)  # noqa: B904 - `final` sets the cause
         else:
-            (ask, outcome), tried = tried, None
+            (request, outcome), first = first, None
         if type(outcome) is Result or type(outcome) is Page:
-            return ask, outcome
-        yield retries.next_pause(ask, outcome)
+            return request, outcome
+        yield retries.next_pause(request, outcome)
 
 
 def read(
-    state: ClusterState, run: Run, deadline: float, tried: Tried | None = None
+    state: ClusterState, run: Run, deadline: float, first: FirstAttempt | None = None
 ) -> Steps[StatementResult]:
-    """Run a statement that changes nothing, outside of a transaction."""
-    retries = Retries(state, deadline, repeatable=True)
-    return result_of(*(yield from _until_answered(retries, run, tried)))
+    """Run a read-only statement outside a transaction."""
+    retries = Retries(state, deadline, idempotent=True)
+    return unpack_result(*(yield from _send_until_result(retries, run, first)))
 
 
 def write(
@@ -302,10 +239,12 @@ def write(
     run: Run,
     deadline: float,
     session: Session | None = None,
-    tried: Tried | None = None,
+    first: FirstAttempt | None = None,
 ) -> Steps[StatementResult]:
-    """Run any other statement outside of a transaction; it is applied once, however often it is
-    sent. `session` is that of the first try."""
+    """Run a statement that may write, outside a transaction. It is applied at most once.
+
+    `session` and `first` describe a first attempt that was already made on the fast path.
+    """
     while True:
         if session is None:
             session = yield from ensure_session(state, deadline)
@@ -313,67 +252,67 @@ def write(
             run.acknowledged = session.acknowledged
         retries = Retries(state, deadline)
         try:
-            ask, outcome = yield from _until_answered(retries, run, tried)
+            request, outcome = yield from _send_until_result(retries, run, first)
         finally:
             session.settle(run.sequence)
-        session.heard_at = state.clock()
+        session.last_response_at = state.clock()
         if type(outcome) is Page:
-            return result_of(ask, outcome)
-        answer = decode_answer(outcome.answer)
-        if type(answer) is Done:
-            return StatementResult(answer, None, outcome.index, ask.node, ask.serial)
-        check_not_fenced(answer)
-        if error := write_error(retries, session, answer, outcome.index):
+            return unpack_result(request, outcome)
+        result = decode_result(outcome.payload)
+        if type(result) is Done:
+            return StatementResult(result, None, outcome.index, request.node, request.serial)
+        check_not_fenced(result)
+        if error := write_error(retries, session, result, outcome.index):
             raise error
-        session = tried = None
+        session = first = None
 
 
-def check_not_fenced(answer: Any) -> None:
+def check_not_fenced(result: Any) -> None:
     """Raise an error if a leader has not executed a statement because of its `max_term`."""
-    if type(answer) is Failed and answer.error_code == ErrorCode.NEVER_HAPPENED:
+    if type(result) is Failed and result.error_code == ErrorCode.NOT_APPLIED:
         raise suspected_of_crash()
 
 
 _NOT_STORED: Final = frozenset(
     {
         ErrorCode.SESSION_UNKNOWN,
-        ErrorCode.SEQUENCE_FORGOTTEN,
-        ErrorCode.SESSIONS_FULL,
+        ErrorCode.SEQUENCE_ACKNOWLEDGED,
+        ErrorCode.TOO_MANY_SESSIONS,
         ErrorCode.PERMISSION_DENIED,
     }
 )
 """Errors that a session doesn't store as the result of a write."""
 
 
-def write_error(retries: Retries, session: Session, answer: Any, index: int) -> Error | None:
+def write_error(retries: Retries, session: Session, result: Any, index: int) -> Error | None:
     """Return the error for a failed write; None if it may be sent again in a new session.
 
     `index` is the log index of the response, or 0 if the node responded without using the log. Only
     a result that the session stores is also the result of earlier attempts.
     """
-    assert type(answer) is Failed, "a write is not answered by a session's number"
-    if answer.error_code == ErrorCode.SESSION_UNKNOWN:
+    assert type(result) is Failed, "only OpenSession returns SessionOpened"
+    if result.error_code == ErrorCode.SESSION_UNKNOWN:
         retries.state.renew(session)
         if not retries.in_doubt:
             return None
-    error = from_failed(answer, index)
-    return error if index and answer.error_code not in _NOT_STORED else retries.final(error)
+    error = from_failed(result, index)
+    return error if index and result.error_code not in _NOT_STORED else retries.final(error)
 
 
-def result_of(ask: Ask | Wait, outcome: Any) -> StatementResult:
-    """Return the result in a `Page` or `Result`, or raise the error that it holds."""
+def unpack_result(request: Request | Wait, outcome: Any) -> StatementResult:
+    """Return the result in a `Page` or `Result` frame, or raise the error that it contains."""
     if type(outcome) is Page:
-        return StatementResult(None, outcome, outcome.index, ask.node, ask.serial)
-    answer = decode_answer(outcome.answer)
-    if type(answer) is not Done:
-        assert type(answer) is Failed, "a statement is not answered by a session's number"
-        raise from_failed(answer, outcome.index)
-    return StatementResult(answer, None, outcome.index, ask.node, ask.serial)
+        return StatementResult(None, outcome, outcome.index, request.node, request.serial)
+    result = decode_result(outcome.payload)
+    if type(result) is not Done:
+        assert type(result) is Failed, "only OpenSession returns SessionOpened"
+        raise from_failed(result, outcome.index)
+    return StatementResult(result, None, outcome.index, request.node, request.serial)
 
 
 def ensure_session(state: ClusterState, deadline: float) -> Steps[Session]:
-    """Return the process's session, opened or replaced if it is not ready for a write."""
-    while True:  # More writes may have waited for a new session than `OPEN_MAX` allows.
+    """Return a session that is ready for a write, opening a new one if necessary."""
+    while True:  # Other writes that waited for the new session may already have filled it.
         session = state.session
         if session.is_ready(state.clock()):
             return session
@@ -384,30 +323,34 @@ def ensure_session(state: ClusterState, deadline: float) -> Steps[Session]:
 
 
 def open_session(state: ClusterState, session: Session, deadline: float) -> Steps[None]:
-    """Register a session. Concurrent requests send the same nonce, and get the same number."""
-    retries = Retries(state, deadline, repeatable=True)
+    """Register a session. Concurrent callers send the same nonce, and get the same session ID."""
+    retries = Retries(state, deadline, idempotent=True)
     while not session.number:
         now = state.clock()
-        left_ms = budget_ms(deadline - now)
-        keep_ms = min(KEEP_MS_MAX, max(KEEP_MS, 2 * left_ms))
-        frame = OpenSession(next_id(), session.nonce, keep_ms, left_ms)
-        ask = Ask(state.routes.writer(now), frame, deadline)
-        outcome = yield ask
+        timeout_ms = budget_ms(deadline - now)
+        keep_ms = min(MAX_KEEP_MS, max(KEEP_MS, 2 * timeout_ms))
+        frame = OpenSession(next_id(), session.nonce, keep_ms, timeout_ms)
+        request = Request(state.routes.write_node(now), frame, deadline)
+        outcome = yield request
         if type(outcome) is not Result:
-            yield retries.next_pause(ask, outcome)
+            yield retries.next_pause(request, outcome)
             continue
-        answer = decode_answer(outcome.answer)
-        if type(answer) is not Opened:
-            assert type(answer) is Failed, "a session is answered by its number"
-            raise from_failed(answer)
-        session.number, session.heard_at = answer.session, state.clock()
+        result = decode_result(outcome.payload)
+        if type(result) is not SessionOpened:
+            assert type(result) is Failed, "OpenSession returns SessionOpened or Failed"
+            raise from_failed(result)
+        session.number, session.last_response_at = result.session, state.clock()
 
 
-def examine(state: ClusterState, sql: str, strict: bool, deadline: float) -> Steps[Verdict]:
-    """Ask how the cluster classifies a statement, without running it."""
-    retries = Retries(state, deadline, repeatable=True)
+def validate(
+    state: ClusterState, sql: str, strict: bool, deadline: float
+) -> Steps[ValidationResult]:
+    """Have a node validate a statement without executing it."""
+    retries = Retries(state, deadline, idempotent=True)
     while True:
-        outcome = yield (ask := Ask(state.routes.home, Examine(next_id(), sql, strict), deadline))
-        if type(outcome) is Verdict:
+        outcome = yield (
+            request := Request(state.routes.home, Validate(next_id(), sql, strict), deadline)
+        )
+        if type(outcome) is ValidationResult:
             return outcome
-        yield retries.next_pause(ask, outcome)
+        yield retries.next_pause(request, outcome)

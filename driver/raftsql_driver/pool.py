@@ -1,10 +1,10 @@
-"""Pools of connections for threads and for asyncio, with psycopg_pool's names.
+"""Connection pools for threads and for asyncio, with the same API as psycopg_pool.
 
-Connections share the process's streams and cost next to nothing, so a pool is not needed for speed.
-It bounds how many transactions are open at once, and serves its callers in their order.
+Connections share their sockets and are cheap to create, so a pool doesn't improve performance. A
+pool limits the number of concurrent transactions, and serves waiting callers in order of arrival.
 """
 
-# ruff: noqa: ASYNC109 - `timeout` is a keyword of the blocking forms too
+# ruff: noqa: ASYNC109 - `timeout` matches the parameter of the blocking API
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from weakref import WeakSet
 from raftsql_driver.connection import Connection
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.errors import Error, PoolClosed, PoolTimeout, ProgrammingError, TooManyRequests
-from raftsql_driver.generators import WAIT_S_MAX
+from raftsql_driver.generators import MAX_TIMEOUT_S
 
 C = TypeVar("C", Connection, AsyncConnection)
 R = TypeVar("R")
-"""The result of a callback: None, or an awaitable."""
+"""The return type of a callback: None, or an awaitable."""
 
-Turn = threading.Event | asyncio.Event
-"""A caller's place in the queue. It is set when the caller may have a connection."""
+Waiter = threading.Event | asyncio.Event
+"""An entry in the queue. The event is set when the caller may take a connection."""
 
 
 class _Pool(Generic[C, R]):
-    """The idle connections, and a fair semaphore for those that may be in use."""
+    """The idle connections, and a fair semaphore that limits the connections in use."""
 
     def __init__(
         self,
@@ -49,8 +49,8 @@ class _Pool(Generic[C, R]):
     ) -> None:
         if min_size < 0 or (max_size is not None and max_size < max(1, min_size)):
             raise ProgrammingError(
-                f"min_size={min_size}, max_size={max_size}: a pool needs room for at least one "
-                "connection, and for min_size of them"
+                f"invalid pool size: min_size={min_size}, max_size={max_size}; min_size must not be"
+                " negative, and max_size must be at least 1 and at least min_size"
             )
         self.conninfo, self.kwargs = conninfo, kwargs or {}
         self.min_size, self.max_size = min_size, max_size
@@ -61,23 +61,28 @@ class _Pool(Generic[C, R]):
         self._lock = threading.Lock()
         self._idle: list[C] = []
         self._in_use = 0
-        self._waiting: deque[Turn] = deque()
+        self._waiting: deque[Waiter] = deque()
         self._forks = 0
         _pools.add(self)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "open"
-        bound = "" if self.max_size is None else f" of {self.max_size}"
+        limit = "" if self.max_size is None else f" of {self.max_size}"
         kind = type(self).__name__
-        return f"<raftsql.{kind} {self.name!r} {state}, {self._in_use}{bound} in use>"
+        return f"<raftsql.{kind} {self.name!r} {state}, {self._in_use}{limit} in use>"
 
     @property
     def closed(self) -> bool:
-        """Whether the pool gives out no connections."""
+        """Whether the pool is closed, or has not been opened yet."""
         return self._closed
 
     def get_stats(self) -> dict[str, int]:
-        """Return how many connections there are and are idle, and how many callers wait."""
+        """Return the pool's current usage.
+
+        Returns:
+            A dict with the number of connections (`pool_size`), idle connections
+                (`pool_available`) and waiting callers (`requests_waiting`).
+        """
         with self._lock:
             return {
                 "pool_size": self._in_use + len(self._idle),
@@ -85,29 +90,29 @@ class _Pool(Generic[C, R]):
                 "requests_waiting": len(self._waiting),
             }
 
-    def _enqueue(self, turn: Turn) -> None:
-        """Set the turn at once if `max_size` allows, else when a connection comes back."""
+    def _enqueue(self, waiter: Waiter) -> None:
+        """Give the waiter a slot if `max_size` allows it. Otherwise add the waiter to the queue."""
         with self._lock:
             self._check_open()
             if self.max_size is None or self._in_use < self.max_size:
                 self._in_use += 1
-                turn.set()
+                waiter.set()
             elif self.max_waiting and len(self._waiting) >= self.max_waiting:
                 raise TooManyRequests(
-                    f"{len(self._waiting)} callers wait for a connection of the pool {self.name!r} "
-                    "already; raise max_size or max_waiting"
+                    f"too many callers are waiting for the pool {self.name!r}:"
+                    f" {len(self._waiting)}; increase max_size or max_waiting"
                 )
             else:
-                self._waiting.append(turn)
+                self._waiting.append(waiter)
 
-    def _take_idle(self, turn: Turn) -> C | None:
-        """Return a connection for this turn; None if the caller has to make one."""
+    def _take_idle(self, waiter: Waiter) -> C | None:
+        """Return an idle connection, or None if the caller must create one."""
         with self._lock:
             self._check_open()
-            if not turn.is_set():
+            if not waiter.is_set():
                 raise PoolTimeout(
-                    f"no connection of the pool {self.name!r} was free in time; "
-                    f"all {self.max_size} are in use"
+                    f"timed out waiting for a connection from the pool {self.name!r}: "
+                    f"all {self.max_size} are in use; increase max_size or timeout"
                 )
             while self._idle:
                 connection = self._idle.pop()
@@ -119,11 +124,11 @@ class _Pool(Generic[C, R]):
         if self._closed:
             raise PoolClosed(f"the pool {self.name!r} is not open; call open(), or use `with`")
 
-    def _give_up(self, turn: Turn) -> None:
-        """Leave the queue, or give this turn's slot to the next caller."""
+    def _cancel(self, waiter: Waiter) -> None:
+        """Remove a waiter from the queue, or pass its slot to the next waiter."""
         with self._lock:
-            if turn in self._waiting:
-                self._waiting.remove(turn)
+            if waiter in self._waiting:
+                self._waiting.remove(waiter)
             else:
                 self._free()
 
@@ -139,15 +144,15 @@ class _Pool(Generic[C, R]):
             pool, forks = connection._loan or (None, 0)
             if pool is not self:
                 raise ProgrammingError(
-                    f"this connection is not borrowed from the pool {self.name!r}, or was given "
-                    "back already"
+                    f"this connection was not borrowed from the pool {self.name!r}, or has already"
+                    " been returned"
                 )
             connection._loan = None
             if forks != self._forks:
-                self._in_use += 1  # `_keep` ends a loan that this process has not counted.
+                self._in_use += 1  # The loan predates the fork, but `_keep` will free a slot.
 
     def _keep(self, connection: C) -> bool:
-        """Free a connection's slot and keep it idle; return False if it has to be closed."""
+        """Free a connection's slot and mark it as idle. Return False if the pool is closed."""
         with self._lock:
             self._free()
             if not self._closed and not connection.closed:
@@ -158,14 +163,14 @@ class _Pool(Generic[C, R]):
         """Close the pool, wake the waiting callers, and return the idle connections."""
         with self._lock:
             self._closed = True
-            self._in_use += len(self._waiting)  # Each frees its slot when it wakes.
+            self._in_use += len(self._waiting)  # Each waiter frees its slot when it wakes up.
             while self._waiting:
                 self._waiting.popleft().set()
             idle, self._idle = self._idle, []
             return idle
 
     def _after_fork_in_child(self) -> None:
-        """Forget the threads of the parent: those that borrowed, waited, or held the lock."""
+        """Reset the lock, the queue and the loans, which belonged to the parent's threads."""
         self._lock, self._waiting, self._in_use = threading.Lock(), deque(), 0
         self._forks += 1
 
@@ -182,23 +187,71 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class ConnectionPool(_Pool[Connection, None]):
-    """Connections for threads to borrow."""
+    """A thread-safe pool of connections, with the same API as psycopg_pool.
+
+    Use a pool to limit the number of concurrent transactions. You don't need one for performance.
+    Connections are created on demand. `with pool:` opens the pool, and closes it after the block.
+
+    Args:
+        conninfo (str | None): The cluster's URL. The default is the `RAFTSQL_URL` environment
+            variable.
+        kwargs (dict | None): Keyword arguments for [`connect()`][raftsql.connect], except
+            `factory`.
+        min_size (int): The number of connections that `wait()` creates.
+        max_size (int | None): Maximum number of connections in use, or None for no limit.
+        open (bool): Whether the pool starts open. If False, call `open()` before using it.
+        configure (Callable | None): A function that is called with each new connection.
+        reset (Callable | None): A function that is called with each returned connection.
+        name (str): The pool's name in error messages.
+        timeout (float): The default number of seconds to wait for a connection.
+        max_waiting (int): Maximum number of waiting callers, or 0 for no limit.
+
+    Raises:
+        ProgrammingError: `min_size` or `max_size` is invalid.
+    """
+
+    __module__ = "raftsql"
 
     def open(self, wait: bool = False, timeout: float = 30.0) -> None:
-        """Begin to give out connections; `wait` makes the first ones now."""
+        """Open the pool.
+
+        Args:
+            wait: Whether to also call `wait()`.
+            timeout: The timeout for `wait()` in seconds.
+        """
         self._closed = False
         if wait:
             self.wait(timeout)
 
     def wait(self, timeout: float = 30.0) -> None:
-        """Make `min_size` connections now, so that a wrong address shows now."""
+        """Create `min_size` connections now, to detect a configuration error at startup.
+
+        Args:
+            timeout: Maximum number of seconds to wait for each free slot in the pool.
+
+        Raises:
+            Error: Any error of `getconn()`.
+        """
         with ExitStack() as borrowed:
             for _ in range(self.min_size):
                 borrowed.callback(self.putconn, self.getconn(timeout))
 
     @contextmanager
     def connection(self, timeout: float | None = None) -> Iterator[Connection]:
-        """Borrow a connection: commits at the end of the block, rolls back on an exception."""
+        """Borrow a connection for a `with` block.
+
+        The transaction is committed if the block succeeds, and rolled back if it raises. The
+        connection is then returned to the pool.
+
+        Args:
+            timeout: Maximum number of seconds to wait. The default is the pool's `timeout`.
+
+        Yields:
+            The connection.
+
+        Raises:
+            Error: Any error of `getconn()` or of `Connection.commit()`.
+        """
         connection = self.getconn(timeout)
         try:
             with connection:
@@ -207,28 +260,48 @@ class ConnectionPool(_Pool[Connection, None]):
             self.putconn(connection)
 
     def getconn(self, timeout: float | None = None) -> Connection:
-        """Borrow a connection; give it back with `putconn`."""
-        turn, connection = threading.Event(), None
-        self._enqueue(turn)
+        """Borrow a connection. You must return it with `putconn()`.
+
+        Args:
+            timeout: Maximum number of seconds to wait. The default is the pool's `timeout`.
+
+        Returns:
+            An idle or a new connection.
+
+        Raises:
+            PoolTimeout: No connection became available in time.
+            TooManyRequests: `max_waiting` callers are already waiting.
+            PoolClosed: The pool is not open.
+            Unavailable: No node could be reached.
+        """
+        waiter, connection = threading.Event(), None
+        self._enqueue(waiter)
         try:
-            turn.wait(min(self.timeout if timeout is None else timeout, WAIT_S_MAX))
-            connection = self._take_idle(turn)
+            waiter.wait(min(self.timeout if timeout is None else timeout, MAX_TIMEOUT_S))
+            connection = self._take_idle(waiter)
             if connection is None:
                 options: dict[str, Any] = {"check_same_thread": False} | self.kwargs
                 connection = Connection(self.conninfo, **options)
                 if self._configure is not None:
-                    with connection:  # A transaction of the callback ends with it.
+                    with connection:  # Commit any transaction that the callback begins.
                         self._configure(connection)
             connection._loan = self, self._forks
             return connection
         except BaseException:
             if connection is not None:
                 connection.close()
-            self._give_up(turn)
+            self._cancel(waiter)
             raise
 
     def putconn(self, connection: Connection) -> None:
-        """Give a connection back; an open transaction is rolled back."""
+        """Return a connection to the pool, and roll back its open transaction.
+
+        Args:
+            connection: A connection from `getconn()`.
+
+        Raises:
+            ProgrammingError: The connection is not currently borrowed from this pool.
+        """
         self._end_loan(connection)
         try:
             connection.rollback()
@@ -244,7 +317,10 @@ class ConnectionPool(_Pool[Connection, None]):
                 connection.close()
 
     def close(self) -> None:
-        """Close the idle connections now, and the others when they come back."""
+        """Close the pool and its idle connections.
+
+        Waiting callers get `PoolClosed`. Borrowed connections are closed when they are returned.
+        """
         for connection in self._close():
             connection.close()
 
@@ -257,20 +333,53 @@ class ConnectionPool(_Pool[Connection, None]):
 
 
 class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
-    """Connections for tasks to borrow. The methods are those of `ConnectionPool`."""
+    """The asyncio version of [`ConnectionPool`][raftsql.ConnectionPool].
+
+    It takes the same arguments, except that `configure` and `reset` are coroutine functions.
+    """
+
+    __module__ = "raftsql"
 
     async def open(self, wait: bool = False, timeout: float = 30.0) -> None:
+        """Open the pool.
+
+        Args:
+            wait: Whether to also call `wait()`.
+            timeout: The timeout for `wait()` in seconds.
+        """
         self._closed = False
         if wait:
             await self.wait(timeout)
 
     async def wait(self, timeout: float = 30.0) -> None:
+        """Create `min_size` connections now, to detect a configuration error at startup.
+
+        Args:
+            timeout: Maximum number of seconds to wait for each free slot in the pool.
+
+        Raises:
+            Error: Any error of `getconn()`.
+        """
         async with AsyncExitStack() as borrowed:
             for _ in range(self.min_size):
                 borrowed.push_async_callback(self.putconn, await self.getconn(timeout))
 
     @asynccontextmanager
     async def connection(self, timeout: float | None = None) -> AsyncIterator[AsyncConnection]:
+        """Borrow a connection for an `async with` block.
+
+        The transaction is committed if the block succeeds, and rolled back if it raises. The
+        connection is then returned to the pool.
+
+        Args:
+            timeout: Maximum number of seconds to wait. The default is the pool's `timeout`.
+
+        Yields:
+            The connection.
+
+        Raises:
+            Error: Any error of `getconn()` or of `AsyncConnection.commit()`.
+        """
         connection = await self.getconn(timeout)
         try:
             async with connection:
@@ -279,28 +388,47 @@ class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
             await self.putconn(connection)
 
     async def getconn(self, timeout: float | None = None) -> AsyncConnection:
-        turn, connection = asyncio.Event(), None
-        self._enqueue(turn)
+        """Borrow a connection. You must return it with `putconn()`.
+
+        Args:
+            timeout: Maximum number of seconds to wait. The default is the pool's `timeout`.
+
+        Returns:
+            An idle or a new connection.
+
+        Raises:
+            Error: See [`ConnectionPool.getconn()`][raftsql.ConnectionPool.getconn].
+        """
+        waiter, connection = asyncio.Event(), None
+        self._enqueue(waiter)
         try:
-            if not turn.is_set():
+            if not waiter.is_set():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self.timeout if timeout is None else timeout):
-                        await turn.wait()
-            connection = self._take_idle(turn)
+                        await waiter.wait()
+            connection = self._take_idle(waiter)
             if connection is None:
                 connection = await AsyncConnection.connect(self.conninfo, **self.kwargs)
                 if self._configure is not None:
-                    async with connection:  # A transaction of the callback ends with it.
+                    async with connection:  # Commit any transaction that the callback begins.
                         await self._configure(connection)
             connection._loan = self, self._forks
             return connection
         except BaseException:
             if connection is not None:
                 await connection.close()
-            self._give_up(turn)
+            self._cancel(waiter)
             raise
 
     async def putconn(self, connection: AsyncConnection) -> None:
+        """Return a connection to the pool, and roll back its open transaction.
+
+        Args:
+            connection: A connection from `getconn()`.
+
+        Raises:
+            ProgrammingError: The connection is not currently borrowed from this pool.
+        """
         self._end_loan(connection)
         try:
             await connection.rollback()
@@ -316,6 +444,10 @@ class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
                 await connection.close()
 
     async def close(self) -> None:
+        """Close the pool and its idle connections.
+
+        Waiting callers get `PoolClosed`. Borrowed connections are closed when they are returned.
+        """
         for connection in self._close():
             await connection.close()
 

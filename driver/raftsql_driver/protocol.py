@@ -1,8 +1,8 @@
-"""A client's stream to a node, without sockets, threads and event loops.
+"""The client side of the handshake and of a stream, without any I/O.
 
-`BaseStream` keeps the requests of all connections of a process. Waiting requests are sent in one
-message, and each answer goes to its ticket. In `transport` the calling threads drive the handshake
-and the stream, in `transport_async` an event loop.
+A stream carries the requests of all connections in a process to one node. `BaseStream` batches
+queued requests into messages, and delivers each response to the request's ticket. The I/O is done
+by the calling threads in `transport`, and by an event loop in `transport_async`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from raftsql_common.frames import (
     CloseReason,
     ErrorCode,
     ErrorResponse,
-    Examine,
     Executing,
     Fatal,
     FramingError,
@@ -34,17 +33,19 @@ from raftsql_common.frames import (
     Page,
     Proof,
     Release,
+    Validate,
     Welcome,
+    batch_length,
     decode_server_frames,
     encode_message,
-    portion,
 )
 from raftsql_driver import dial
 from raftsql_driver.conninfo import ConnInfo, tls_context
 from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable, hint
-from raftsql_driver.generators import Lost, next_id
+from raftsql_driver.generators import next_id
+from raftsql_driver.steps import Lost
 
-_NOT_A_NODE: Final = "the server is not a raftsql node: it replied in another protocol"
+_NOT_A_NODE: Final = "the server is not a raftsql node: it responded in a different protocol"
 
 _UNREADABLE: Final = (FramingError, DecodeError, UnicodeDecodeError, RecursionError)
 """The errors that invalid bytes from a node can cause."""
@@ -62,8 +63,8 @@ class Login:
         self._signature = b""
 
     def prove(self, salt: bytes, cost: int, block: int, nonce: bytes) -> bytes:
-        """Return the answer to a node's challenge, which takes a tenth of a second."""
-        message = scram.message_of(self.user, self.nonce, nonce)
+        """Return the proof for a node's challenge. This takes about 0.1 seconds."""
+        message = scram.auth_message(self.user, self.nonce, nonce)
         try:
             proof, self._signature = scram.prove(self._password, salt, cost, block, message)
         except ValueError as error:
@@ -71,19 +72,22 @@ class Login:
         return proof
 
     def check(self, signature: bytes) -> None:
-        """Raise AuthenticationFailed if the node asked for a proof, and does not know the user. A
-        cluster without users asks for none."""
+        """Verify the node's signature, or raise AuthenticationFailed.
+
+        A cluster without users sends no challenge, and then there is no signature to verify.
+        """
         if self._signature and not secrets.compare_digest(signature, self._signature):
             raise AuthenticationFailed(
-                "the node can't prove that it knows this user: check the address, it may be false"
+                "the node could not prove that it knows this user; check the address, because the"
+                " server may be an impostor"
             )
 
 
 class Handshake:
-    """The opening of a stream: a login with the token of an earlier welcome, or by a proof.
+    """The handshake that opens a stream, authenticated by a token or by a password.
 
-    The transport sends `take_output()` and passes what it reads to `receive`, until there are
-    `frames`. The stream then continues with the same `reader`.
+    The transport sends `take_output()` and passes the bytes it reads to `receive`, until `frames`
+    is no longer empty. The stream then continues with the same `reader`.
     """
 
     def __init__(self, node: str, address: ConnInfo, token: str) -> None:
@@ -91,7 +95,7 @@ class Handshake:
         self.reader = MessageReader(MAX_RESPONSE_BYTES)
         self._output = PREAMBLE
         self.frames: list[Any] = []
-        """The welcome, and the frames that followed it."""
+        """The `Welcome` frame, and any frames that arrived after it."""
         self._node = node
         self._login: Login | None = None
         name = address.application_name or "raftsql-python"
@@ -136,16 +140,16 @@ class Handshake:
         node, login = self._node, self._login
         if type(frame) is Challenge:
             if login is None:
-                raise InterfaceError(f"{node} asks for a password in spite of a token")
+                raise InterfaceError(f"{node} sent an unexpected password challenge")
             self._send(Proof(login.prove(frame.salt, frame.cost, frame.block, frame.nonce)))
             return
         if type(frame) is not Welcome:
-            raise InterfaceError(f"{node} did not answer the handshake with a welcome")
+            raise InterfaceError(f"{node} sent an unexpected response to the handshake")
         if frame.protocol != PROTOCOL:
             older = "driver" if frame.protocol > PROTOCOL else "server"
             raise InterfaceError(
-                f"{node} speaks protocol {frame.protocol} (raftsql {frame.version}), this driver "
-                f"speaks {PROTOCOL}: upgrade the {older}"
+                f"protocol version mismatch: {node} uses version {frame.protocol} (raftsql"
+                f" {frame.version}) and this driver uses version {PROTOCOL}; upgrade the {older}"
             )
         if login is not None:
             login.check(frame.signature)
@@ -174,11 +178,11 @@ class Handshake:
 
     @contextmanager
     def translating_errors(self, seconds: float) -> Iterator[None]:
-        """Raise errors of the network as the driver's; `seconds` is the handshake's timeout."""
+        """Convert network errors to `Unavailable`. `seconds` is the handshake timeout."""
         try:
             yield
         except TimeoutError:
-            reason = f"{self._node}: no answer to the handshake within {round(seconds, 2):g} s"
+            reason = f"{self._node}: the handshake timed out after {round(seconds, 2):g} s"
             raise Unavailable(reason) from None
         except (ConnectionResetError, BrokenPipeError) as error:
             raise self.lost(error) from error
@@ -193,23 +197,25 @@ def loss_reason(error: Exception | None) -> str:
 
 # The stream.
 
-SILENCE_S: Final = 1.5
-"""A node that has requests and sends nothing for so long is probed; after as long again it
-counts as lost. A stopped process or a cut cable ends no stream by itself."""
+PROBE_AFTER_S: Final = 1.5
+"""Seconds without any data after which a node with requests in flight is probed. If the probe also
+gets no response in this time, the stream is closed. TCP alone would not detect a suspended process
+or a network partition."""
 
-LONG_BYTES: Final = 64 << 10
+LARGE_MESSAGE_BYTES: Final = 64 << 10
 
-SLOW_BYTES_S: Final = 128 << 10
-"""A message above `LONG_BYTES` may travel so slowly once written: the kernel holds megabytes."""
+MIN_BYTES_PER_SECOND: Final = 128 << 10
+"""The slowest transfer rate assumed for messages larger than `LARGE_MESSAGE_BYTES`. The kernel
+buffers megabytes, so such a message may still be in transit long after it was written."""
 
 _LAST_FRAMES: Final = (Fatal, Welcome, Challenge)
-"""The frames that close an open stream."""
+"""The frames that cause an established stream to close."""
 
 _next_serial: Final = count(1).__next__
 
 
 class Ticket(Protocol):
-    """Receives an answer: the part of a future that a stream needs."""
+    """Receives the response to a request. This is the subset of a future that a stream needs."""
 
     def done(self) -> bool: ...
 
@@ -217,10 +223,10 @@ class Ticket(Protocol):
 
 
 class BaseStream:
-    """The requests of an open stream, without the means to send them."""
+    """Tracks the queued and in-flight requests of a stream. Subclasses do the I/O."""
 
     cancelled_errors: tuple[type[Exception], ...] = ()
-    """The errors that a cancelled ticket raises from `set_result`."""
+    """The errors that a canceled ticket raises from `set_result`."""
 
     def __init__(self, node: str, frames: list[Any], reader: MessageReader | None = None) -> None:
         """`frames` and `reader` come from the handshake."""
@@ -231,7 +237,7 @@ class BaseStream:
         self.welcome: Welcome
         self.welcome, *self.early_frames = frames
         self.closed = ""
-        """The reason for which it is closed; empty while it is open."""
+        """The reason why the stream was closed, or an empty string while it is open."""
         self.on_leader: Callable[[Leader], None] = lambda leader: None
         self.on_close: Callable[[BaseStream], None] = lambda stream: None
         self._pending: dict[int, Ticket] = {}
@@ -239,24 +245,25 @@ class BaseStream:
         """The pending requests for which the node has sent `Executing`."""
         self._term = self.welcome.term
         self._waiting: list[Any] = []
-        """Requests that were not sent yet. Threads only append; the sender takes from the front."""
+        """The frames that haven't been sent yet. Threads append, and the sender removes from the
+        front."""
         self._is_probed = False
-        """The node was probed, and has sent nothing since."""
+        """Whether the node has been probed and has sent nothing since."""
         self._grace_s = 0.0
-        """Further silence that is tolerated, because long messages are on their way."""
+        """Additional seconds to wait before probing, because large messages are in transit."""
 
     def submit(self, frame: Any, ticket: Ticket | None) -> None:
-        """Send a frame without waiting; its answer goes to the ticket."""
+        """Send a frame without waiting. Its response is delivered to the ticket."""
         raise NotImplementedError
 
     def next_message(self) -> bytes:
-        """Take the waiting requests, as many as one message may hold."""
+        """Remove as many queued frames as fit in one message, and return that message."""
         waiting = self._waiting
-        number = 1 if len(waiting) == 1 else portion(waiting)
+        number = 1 if len(waiting) == 1 else batch_length(waiting)
         message = encode_message(waiting[:number])
         del waiting[:number]
-        if len(message) > LONG_BYTES:
-            self._grace_s += len(message) / SLOW_BYTES_S
+        if len(message) > LARGE_MESSAGE_BYTES:
+            self._grace_s += len(message) / MIN_BYTES_PER_SECOND
         return message
 
     def receive(self, data: bytes) -> None:
@@ -276,7 +283,7 @@ class BaseStream:
             self.dispatch(frames)
 
     def dispatch(self, frames: list[Any]) -> None:
-        """Give each of the node's answers to its ticket."""
+        """Deliver each response to its ticket, and handle the node's notices."""
         for frame in frames:
             if isinstance(frame, Leader):
                 self._term = frame.term
@@ -306,24 +313,27 @@ class BaseStream:
     def _lost(self, number: int, reason: str, *, sent: bool) -> Lost:
         return Lost(reason, sent, term=self._term, was_executing=number in self._executing)
 
-    def discard(self, answer: Any) -> None:
-        """Drop an answer that came too late: the node need not keep the rest of its rows."""
-        if type(answer) is Page and answer.cursor:
-            self._waiting.append(Release(answer.cursor))
+    def discard(self, response: Any) -> None:
+        """Drop a response that arrived too late, and release its cursor on the node."""
+        if type(response) is Page and response.cursor:
+            self._waiting.append(Release(response.cursor))
 
-    def on_silence(self) -> None:
-        """Probe a node that owes answers and was silent for `SILENCE_S`; the next time, close."""
+    def on_unresponsive(self) -> None:
+        """Probe a node that has sent nothing for `PROBE_AFTER_S`, or close the stream if the node
+        was already probed."""
         if self._grace_s > 0:
-            self._grace_s -= SILENCE_S
+            self._grace_s -= PROBE_AFTER_S
         elif self._is_probed:
-            self.end(f"{self.node} has not answered for {2 * SILENCE_S:g} s")
+            self.end(f"{self.node} has not responded for {2 * PROBE_AFTER_S:g} s")
         else:
             self._is_probed = True
-            self._waiting.append(Examine(next_id(), "SELECT 1"))
+            self._waiting.append(Validate(next_id(), "SELECT 1"))
 
     def end(self, reason: str) -> None:
-        """Close the stream. Requests without an answer get `Lost`. An interrupt may leave some of
-        this to the next call."""
+        """Close the stream, and complete all pending requests with `Lost`.
+
+        If KeyboardInterrupt stops this method, the next call finishes the work.
+        """
         self.closed = self.closed or reason
         unsent = {getattr(frame, "id", 0) for frame in self._waiting}
         self._waiting.clear()

@@ -1,10 +1,10 @@
-"""Fixtures for tests of programs: a cluster for the session, a clean database for each test.
+"""pytest fixtures that give each test of an application an empty database.
 
-    def test_a_user_is_saved(raftsql_url):
+    def test_saves_user(raftsql_url):
         engine = create_engine(raftsql_url)
 
-pytest finds this module by itself. The cluster is one node in a temporary folder, and each worker
-of pytest-xdist has its own. It needs `raftsql[server]`.
+pytest loads this plugin automatically. The fixtures start one node in a temporary directory, which
+requires `raftsql[server]`. Each pytest-xdist worker gets its own node.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftsql_driver.testing import clean, one_node
+from raftsql_driver.testing import clean, single_node_cluster
 
 
 @pytest.fixture(scope="session")
 def raftsql_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The URL of a cluster that ends with the session. Its database keeps what tests leave."""
-    with one_node(tmp_path_factory.mktemp("raftsql")) as url:
+    """Return the URL of a cluster that all tests share. Its data is not reset between tests."""
+    with single_node_cluster(tmp_path_factory.mktemp("raftsql")) as url:
         yield url
 
 
 @pytest.fixture
 def raftsql_url(raftsql_cluster: str) -> str:
-    """The URL of a database without any tables."""
+    """Return the URL of the shared cluster, after dropping all its tables and views."""
     from raftsql_driver.connection import connect
 
     connection = connect(raftsql_cluster, autocommit=True)

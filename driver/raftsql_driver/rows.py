@@ -1,7 +1,7 @@
-"""Row factories, and the description of columns.
+"""Row factories, and the column descriptions and converters of a result.
 
-A factory is called as in sqlite3, `factory(cursor, values)`, and is set on a connection or a
-cursor.
+As in sqlite3, a row factory is called as `factory(cursor, values)`, and can be set on a connection
+or a cursor.
 """
 
 from __future__ import annotations
@@ -10,18 +10,26 @@ import re
 from collections import UserString, namedtuple
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftsql_common.frames import Column
 from raftsql_driver import conversion
 from raftsql_driver.conversion import PARSE_COLNAMES, PARSE_DECLTYPES, Converter, as_bytes
-from raftsql_driver.errors import WrongType, kind_of
+from raftsql_driver.errors import InvalidType, describe_type
 
 T = TypeVar("T")
 
-Described: TypeAlias = tuple[str, UserString | None, None, None, None, None, None]
+if TYPE_CHECKING:
+    # Type checkers always have typing_extensions. At run time, defaults need Python 3.13.
+    import typing_extensions
 
-Description: TypeAlias = tuple[Described, ...]
+    RowT = typing_extensions.TypeVar("RowT", covariant=True, default=Any)
+else:
+    RowT = TypeVar("RowT", covariant=True)
+
+ColumnDescription: TypeAlias = tuple[str, UserString | None, None, None, None, None, None]
+
+Description: TypeAlias = tuple[ColumnDescription, ...]
 
 Values: TypeAlias = tuple[Any, ...]
 
@@ -33,11 +41,22 @@ class HasDescription(Protocol):
     def description(self) -> Description | None: ...
 
 
-RowFactory: TypeAlias = Callable[[Any, Values], Any]
+RowFactory: TypeAlias = Callable[[Any, Values], RowT]
+"""A function that is called as `factory(cursor, values)` with a tuple, and returns a row."""
 
 
 class Row:
-    """A row whose values are reached by position and by name, in any case of letters."""
+    """A row that supports access by index and by case-insensitive column name, like `sqlite3.Row`.
+
+    Pass the class as `row_factory=raftsql.Row`. A row can also be sliced, iterated over, compared
+    and hashed. An unknown column name raises `IndexError`.
+
+    Args:
+        cursor: The cursor that fetched the row.
+        values: The column values.
+    """
+
+    __module__ = "raftsql"
 
     __slots__ = ("_names", "_values")
 
@@ -45,11 +64,11 @@ class Row:
         try:
             self._names = tuple(column[0] for column in cursor.description or ())
         except AttributeError:
-            raise WrongType(f"a row belongs to a cursor, not to {kind_of(cursor)}") from None
+            raise InvalidType(f"Row() requires a cursor, not {describe_type(cursor)}") from None
         self._values = tuple(values)
 
     def keys(self) -> list[str]:
-        """Return the names of the columns."""
+        """Return the column names, in order."""
         return list(self._names)
 
     def __getitem__(self, key: int | str | slice) -> Any:
@@ -58,7 +77,9 @@ class Row:
         try:
             return self._values[key]
         except TypeError:
-            raise IndexError(f"a row is indexed by int, str or slice, not {kind_of(key)}") from None
+            raise IndexError(
+                f"row index must be an int, a str or a slice, not {describe_type(key)}"
+            ) from None
 
     def __len__(self) -> int:
         return len(self._values)
@@ -88,31 +109,56 @@ Sequence.register(Row)
 def _position(names: tuple[str, ...], name: str) -> int:
     if name in names:
         return names.index(name)
-    folded = [_folded(each) for each in names]
+    folded = [_folded(column) for column in names]
     if _folded(name) in folded:
         return folded.index(_folded(name))
-    raise IndexError(f"no column named {name!r}; there are {', '.join(names)}")
+    raise IndexError(f"no column named {name!r}; the columns are {', '.join(names)}")
 
 
 def _folded(name: str) -> bytes:
-    """Return the name without its case, which SQLite knows of ASCII's letters only."""
+    """Convert a name to lowercase as SQLite does, which changes only ASCII letters."""
     return name.encode("utf-8", "surrogatepass").lower()
 
 
 def tuple_row(cursor: HasDescription, values: Values) -> Values:
-    """Return the row as a tuple, as without a factory."""
+    """Return a row as a tuple. This is the default behavior.
+
+    Args:
+        cursor: The cursor that fetched the row.
+        values: The column values.
+
+    Returns:
+        The values, unchanged.
+    """
     return values
 
 
 def dict_row(cursor: HasDescription, values: Values) -> dict[str, Any]:
-    """Return the row as a dict from column names to values."""
+    """Return a row as a dict.
+
+    Args:
+        cursor: The cursor that fetched the row.
+        values: The column values.
+
+    Returns:
+        A dict that maps column names to values. If names repeat, the last column wins.
+    """
     return {
         column[0]: value for column, value in zip(cursor.description or (), values, strict=True)
     }
 
 
 def namedtuple_row(cursor: HasDescription, values: Values) -> Any:
-    """Return the row as a named tuple; a name that Python can't use becomes `_1`, `_2`, ..."""
+    """Return a row as a named tuple.
+
+    Args:
+        cursor: The cursor that fetched the row.
+        values: The column values.
+
+    Returns:
+        A named tuple. A column whose name is not a valid field name is renamed after its index,
+            such as `_1`.
+    """
     return _named(tuple(column[0] for column in cursor.description or ()))._make(values)
 
 
@@ -122,8 +168,15 @@ def _named(names: tuple[str, ...]) -> Any:
 
 
 def class_row(kind: Callable[..., T]) -> Callable[[HasDescription, Values], T]:
-    """Return a factory that calls a class with each column as a keyword: a dataclass, a model of
-    Pydantic's, or a function."""
+    """Create a row factory that builds instances of a class.
+
+    Args:
+        kind: A dataclass, a Pydantic model or any other callable. It is called with one keyword
+            argument for each column.
+
+    Returns:
+        A row factory to pass as `row_factory`.
+    """
 
     def row(cursor: HasDescription, values: Values) -> T:
         return kind(**dict_row(cursor, values))
@@ -132,38 +185,46 @@ def class_row(kind: Callable[..., T]) -> Callable[[HasDescription, Values], T]:
 
 
 def scalar_row(cursor: HasDescription, values: Values) -> Any:
-    """Return the row's first value."""
+    """Return only the first column of a row.
+
+    Args:
+        cursor: The cursor that fetched the row.
+        values: The column values.
+
+    Returns:
+        The first value.
+    """
     return values[0]
 
 
 _ALIAS: Final = re.compile(r"(.*?)\s*\[([^\]]*)\]\s*$", re.DOTALL)
 
-_KINDS: Final = {int: "INTEGER", str: "TEXT", float: "REAL", bytes: "BLOB"}
+_STORAGE_CLASSES: Final = {int: "INTEGER", str: "TEXT", float: "REAL", bytes: "BLOB"}
 
 
 def describe(columns: list[Column], first: Values | None, detect_types: int) -> Description:
-    """Return PEP 249's seven fields for each column: name, type, and five that SQLite does not
-    know.
+    """Return the PEP 249 description of each column: its name, its type and five None fields.
 
-    The type is the declared one, or for an expression that of the first row's value. It is no str:
-    Polars takes a str for a promise of what the values are, which SQLite does not give.
+    The type is the declared type. For an expression, it is the type of the value in the first row.
+    It is a `UserString`, because Polars treats a `str` as a guarantee that every value has that
+    type, and SQLite makes no such guarantee.
     """
-    described: list[Described] = []
+    described: list[ColumnDescription] = []
     for number, column in enumerate(columns):
         name, declared = column.name, column.declared
         if detect_types & PARSE_COLNAMES and (alias := _ALIAS.match(name)):
             name = alias[1]
         if declared is None and first is not None:
-            declared = _KINDS.get(type(first[number]))
+            declared = _STORAGE_CLASSES.get(type(first[number]))
         kind = None if declared is None else UserString(declared)
         described.append((name, kind, None, None, None, None, None))
     return tuple(described)
 
 
 def converters(columns: list[Column], detect_types: int) -> list[Converter | None] | None:
-    """Return a converter for each column; None if no column has one."""
-    found = [_converter(column, detect_types) for column in columns]
-    return found if any(found) else None
+    """Return the converter for each column, or None if no column has one."""
+    per_column = [_converter(column, detect_types) for column in columns]
+    return per_column if any(per_column) else None
 
 
 def _converter(column: Column, detect_types: int) -> Converter | None:
@@ -177,14 +238,16 @@ def _converter(column: Column, detect_types: int) -> Converter | None:
 def convert(
     values: Values, converters: list[Converter | None] | None, text_factory: Callable[[bytes], Any]
 ) -> Values:
-    """Apply converters to a row, and the text factory to texts without one. NULL stays None, and an
-    empty BLOB becomes it, as in sqlite3."""
+    """Apply the converters to a row, and the text factory to TEXT values that have no converter.
+
+    As in sqlite3, a converter is not called for NULL or an empty BLOB, and the result is None.
+    """
     converted = list(values)
-    for place, value in enumerate(values):
-        converter = converters[place] if converters is not None else None
+    for index, value in enumerate(values):
+        converter = converters[index] if converters is not None else None
         if converter is not None:
             empty = value is None or value == b""
-            converted[place] = None if empty else converter(as_bytes(value))
+            converted[index] = None if empty else converter(as_bytes(value))
         elif type(value) is str and text_factory is not str:
-            converted[place] = text_factory(value.encode())
+            converted[index] = text_factory(value.encode())
     return tuple(converted)

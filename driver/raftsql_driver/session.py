@@ -1,8 +1,11 @@
-"""Sequence numbers for exactly-once writes, and the choice of the node to ask.
+"""Tracks the sequence numbers of exactly-once writes, and chooses the node for each request.
 
-A write is settled when its answer arrived or its caller gave up. The cluster may forget the answers
-up to the highest number below which all writes are settled. Writes and linearizable reads go to the
-leader if it is known, other reads to the first node that works.
+A write is *settled* once its response has arrived or its caller has stopped waiting. Each request
+tells the cluster the highest sequence number up to which all writes are settled, so that the
+cluster can discard their results.
+
+Writes and linearizable reads go to the leader, if it is known. Session and stale reads go to the
+*home node*, which is the first node that the driver could reach.
 """
 
 from __future__ import annotations
@@ -15,48 +18,49 @@ from functools import partial
 from typing import Any, Final
 
 KEEP_MS: Final = 300_000
-"""How long the cluster remembers a silent session, at least; a longer silence costs a new one."""
+"""Minimum time, in milliseconds, for which the cluster keeps an idle session."""
 
-OPEN_MAX: Final = 4_000
-"""Unacknowledged sequences. The cluster keeps the answers of 4096, and refuses what comes then:
-the rest is for the COMMITs of transactions that are open."""
+MAX_UNACKNOWLEDGED: Final = 4_000
+"""Maximum number of unacknowledged writes in a session. The cluster stores 4,096 results for each
+session and rejects further writes. The difference is reserved for COMMITs of open transactions."""
 
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """One registration with a cluster. Used by many threads."""
+    """A client session that is registered with the cluster. This class is thread-safe."""
 
     nonce: bytes = field(default_factory=partial(secrets.token_bytes, 16))
-    """Makes a repeated registration find the same session."""
+    """Identifies the session during registration, which makes `OpenSession` idempotent."""
     number: int = 0
-    """0 until the cluster has given one."""
-    heard_at: float = 0.0
-    """The time of the last answer under it: a silent session is forgotten."""
+    """The session ID that the cluster assigned, or 0 before registration."""
+    last_response_at: float = 0.0
+    """The time of the last response in this session. The cluster expires idle sessions."""
     acknowledged: int = 0
-    """Every sequence up to this one is settled."""
+    """The highest sequence number up to which all writes are settled."""
     _last: int = 0
     _settled: set[int] = field(default_factory=set)
     _lock: Any = field(default_factory=threading.RLock)
-    """Reentrant: the handler of a signal may write while its thread settles a write."""
+    """Reentrant, because a signal handler may write while its thread is settling another write."""
 
     def is_ready(self, now: float) -> bool:
-        """Return whether the cluster certainly still knows it, and can keep one more answer."""
+        """Return whether the session is registered, can't have expired, and has room for a
+        write."""
         return (
             self.number != 0
-            and now - self.heard_at <= KEEP_MS / 2000
-            and self._last - self.acknowledged < OPEN_MAX
+            and now - self.last_response_at <= KEEP_MS / 2000
+            and self._last - self.acknowledged < MAX_UNACKNOWLEDGED
         )
 
     def next_sequence(self) -> int:
-        """Return the next sequence. No other call returns the same one."""
+        """Allocate the next sequence number."""
         with self._lock:
             self._last += 1
             return self._last
 
     def settle(self, sequence: int) -> None:
-        """Note that this sequence will never be sent again."""
+        """Record that the write with this sequence number will never be sent again."""
         with self._lock:
-            assert self.acknowledged < sequence <= self._last, "settled twice, or never taken"
+            assert self.acknowledged < sequence <= self._last, "already settled, or not allocated"
             if sequence != self.acknowledged + 1:
                 self._settled.add(sequence)
                 return
@@ -67,54 +71,54 @@ class Session:
 
 
 AVOID_S: Final = 1.0
-"""A node that could not be reached is not asked for so long while there are others."""
+"""Seconds for which an unreachable node is avoided, if other nodes are available."""
 
 
 class Routes:
-    """The nodes of one cluster, as one process sees them."""
+    """A process's knowledge of a cluster's nodes, leader and recent connection failures."""
 
     __slots__ = ("nodes", "leader", "home", "_avoided")
 
     def __init__(self, nodes: Iterable[str]) -> None:
         self.nodes = list(nodes)
-        """The nodes of the URL, then the other members."""
+        """The addresses from the URL, followed by those of the other members."""
         self.leader = ""
         self.home = self.nodes[0]
-        """The node for weak reads, and for all requests while no leader is known."""
+        """The node for session and stale reads, and for all requests while no leader is known."""
         self._avoided: dict[str, float] = {}
-        """The time until which a node is avoided. Replaced and never changed, since threads share
-        it."""
+        """The time until which each node is avoided. Threads share this dict, so it is replaced
+        instead of modified."""
 
-    def writer(self, now: float) -> str:
+    def write_node(self, now: float) -> str:
         """Return the node for a write or a transaction."""
-        leader = self.leader  # Another thread may clear it meanwhile.
+        leader = self.leader  # Read it once, because another thread may clear it.
         return leader if leader and self._avoided.get(leader, 0.0) <= now else self.home
 
-    def learned(self, leader: str, members: Iterable[str], now: float) -> None:
-        """Note a node's report of the leader and the members.
+    def record_leader(self, leader: str, members: Iterable[str], now: float) -> None:
+        """Record the leader and the members that a node has reported.
 
-        A node that knows no leader does not override another's report: it may be cut off. Nor
-        does one that names a node which has just been unreachable.
+        A known leader is not replaced by an empty report, because the reporting node may be
+        partitioned. It is also not replaced by a node that was recently unreachable.
         """
-        if leader and (self._may_work(leader, now) or not self.leader):
+        if leader and (self._is_usable(leader, now) or not self.leader):
             self.leader = leader
         for member in members:
             if member and member not in self.nodes:
                 self.nodes.append(member)
 
     def stepped_down(self, node: str) -> None:
-        """Note that this node knows no leader, so it does not lead itself."""
+        """Record that a node knows of no leader, which means that it is not the leader itself."""
         if self.leader == node:
             self.leader = ""
 
     def reached(self, node: str) -> None:
-        """Note that a stream to this node is open."""
+        """Record that a stream to a node was opened."""
         if node in self._avoided:
-            self._avoided = {each: until for each, until in self._avoided.items() if each != node}
+            self._avoided = {n: until for n, until in self._avoided.items() if n != node}
 
     def unreachable(self, node: str, now: float) -> None:
-        """Note that this node can't be reached, or broke its stream: ask others first."""
-        others = {each: until for each, until in self._avoided.items() if until > now}
+        """Record that a node is unreachable, and prefer other nodes for `AVOID_S` seconds."""
+        others = {n: until for n, until in self._avoided.items() if until > now}
         self._avoided = others | {node: now + AVOID_S}
         if self.leader == node:
             self.leader = ""
@@ -122,19 +126,19 @@ class Routes:
             self._next_home(now)
 
     def not_leader(self, node: str, leader: str, now: float) -> None:
-        """Note that this node does not lead. It may know the leader."""
+        """Record a NOT_LEADER response from `node`, whose `leader` hint may be empty."""
         if self.leader == node:
             self.leader = ""
         if leader != node:
-            self.learned(leader, [leader], now)
-        if self.writer(now) == node:
+            self.record_leader(leader, [leader], now)
+        if self.write_node(now) == node:
             self._next_home(now)
 
-    def _may_work(self, node: str, now: float) -> bool:
+    def _is_usable(self, node: str, now: float) -> bool:
         return self._avoided.get(node, 0.0) <= now
 
     def _next_home(self, now: float) -> None:
-        """Choose the next node in the list, if possible one that may work."""
-        at = self.nodes.index(self.home) if self.home in self.nodes else -1
-        others = self.nodes[at + 1 :] + self.nodes[: at + 1]
-        self.home = next((n for n in others if self._may_work(n, now)), others[0])
+        """Make the next node the home node, skipping avoided nodes if possible."""
+        index = self.nodes.index(self.home) if self.home in self.nodes else -1
+        others = self.nodes[index + 1 :] + self.nodes[: index + 1]
+        self.home = next((n for n in others if self._is_usable(n, now)), others[0])

@@ -1,7 +1,8 @@
-"""The traits of a statement that the driver needs before it sends it.
+"""Classifies a statement before the driver sends it.
 
-The driver has to know whether a statement certainly only reads, controls a transaction or a setting
-of the connection, or counts rows. The server judges everything else. Results are cached.
+The driver needs to know whether a statement is read-only, whether it controls a transaction or a
+connection setting, and whether it sets `rowcount`. All other validation happens on the node. The
+results are cached.
 """
 
 from __future__ import annotations
@@ -21,41 +22,41 @@ from raftsql_common.tokens import (
     SEMICOLON,
     WORD,
     Token,
-    control_of,
     is_name,
-    pragma_of,
+    parse_control,
+    parse_pragma,
     verb_after_with,
 )
 from raftsql_common.tokens import Control as Control
 from raftsql_driver.constants import LIMITS, SQLITE_LIMIT_VARIABLE_NUMBER
-from raftsql_driver.errors import NotSupportedError, ProgrammingError, WrongValue
+from raftsql_driver.errors import InvalidValue, NotSupportedError, ProgrammingError
 
 
 class StatementTraits(NamedTuple):
     """The traits of a statement that matter to the driver."""
 
     keyword: str
-    """The first word in capitals, or the sign that stands in its place; empty where there is no
-    statement at all."""
+    """The first keyword in uppercase, or the first character if the statement doesn't start with a
+    word. Empty if the SQL contains no statement."""
     reads: bool
-    """The statement certainly changes nothing, and so may be retried."""
+    """Whether the statement is known to be read-only, which makes it safe to retry."""
     counts: bool
-    """The statement sets `rowcount`."""
+    """Whether the statement sets `rowcount`."""
     inserts: bool
-    """The statement sets `lastrowid`."""
+    """Whether the statement sets `lastrowid`."""
     control: Control = Control.NONE
     argument: str = ""
-    """The kind of BEGIN, a savepoint's name, or a setting's name."""
+    """The mode of a BEGIN, or the name of a savepoint or a setting."""
     value: str | None = None
-    """The new value of a setting; None where it is only read."""
+    """The new value of a setting, or None if the PRAGMA only reads it."""
     end: int | None = None
-    """The end of a query without its FOR UPDATE, which nodes don't know."""
+    """The offset of a trailing FOR UPDATE, which the driver removes. None if there is none."""
     is_plain: bool = False
-    """A node runs it as it is: it controls nothing of the connection."""
+    """Whether the statement can be sent unchanged and has no effect on the connection's state."""
 
     @property
     def locks(self) -> bool:
-        """Whether it takes the writer before it reads."""
+        """Whether the statement is a SELECT ... FOR UPDATE, which acquires the write lock."""
         return self.end is not None
 
 
@@ -70,18 +71,18 @@ _PARAMETER: Final = re.compile(
     r"""|(\?\d*|(?:[:@]|(?<![\w$])\$)(?:[\w$]|::)++(?:\([^\s)]{0,100}\))?)""",
     re.DOTALL,
 )
-"""Parameters, and the strings, quoted names and comments in which there are none. The tokenizer
-can't find them: it skips the rows of VALUES."""
+"""Matches parameters, as well as the strings, quoted names and comments that must be skipped. The
+tokenizer can't be used to find parameters, because it skips the rows of VALUES."""
 
 
 def numbered_parameters(sql: str) -> list[str]:
-    """Return a statement's parameters by SQLite's numbers for them; "" for one without a name."""
+    """Return a statement's parameter names in SQLite's order, with "" for each unnamed one."""
     names, known = list[str](), {""}
     for match in _PARAMETER.finditer(sql):
         name = match[1] or ""
         if len(name) > 1 and name[0] == "?":
             number = int(name[1:10])
-            if number <= LIMITS[SQLITE_LIMIT_VARIABLE_NUMBER]:  # Else a node refuses it.
+            if number <= LIMITS[SQLITE_LIMIT_VARIABLE_NUMBER]:  # Otherwise a node rejects it.
                 names += [""] * (number - len(names))
         elif name == "?":
             names.append("")
@@ -94,8 +95,8 @@ def numbered_parameters(sql: str) -> list[str]:
 
 
 def parameter_names(sql: str) -> tuple[str, ...]:
-    """Return the names of a statement's named parameters, without their first sign."""
-    return _cached_names(sql) if len(sql) <= CACHED_LENGTH_MAX else _parameter_names(sql)
+    """Return the names of a statement's named parameters, without the prefix character."""
+    return _cached_names(sql) if len(sql) <= MAX_CACHED_LENGTH else _parameter_names(sql)
 
 
 def _parameter_names(sql: str) -> tuple[str, ...]:
@@ -106,7 +107,7 @@ _cached_names: Final = lru_cache(maxsize=512)(_parameter_names)
 
 
 _WRITING_PRAGMAS: Final = frozenset({"user_version", "application_id"})
-"""PRAGMAs that change the database, where they are given a value."""
+"""The PRAGMAs that write to the database if they are given a value."""
 
 BUSY_TIMEOUT: Final = "busy_timeout"
 
@@ -118,49 +119,49 @@ _ON: Final = frozenset({"on", "yes", "true"})
 
 _NUMBER: Final = re.compile(r"\+?0*(\d{1,9})(?!\d)")
 
-CONTROL_TOKENS_MAX: Final = 20
-"""More than any statement has that controls the connection."""
+MAX_CONTROL_TOKENS: Final = 20
+"""An upper bound on the number of tokens in a transaction control statement or a setting."""
 
-CACHED_LENGTH_MAX: Final = 4_000
-"""Longer statements are not cached: they are seldom repeated, and thousands would fill any
+MAX_CACHED_LENGTH: Final = 4_000
+"""Maximum length of a cached statement. Longer ones are rarely repeated, and use too much
 memory."""
 
 
-def traits_of(sql: str) -> StatementTraits:
+def statement_traits(sql: str) -> StatementTraits:
     """Return the traits of a statement."""
-    return cached_traits(sql) if len(sql) <= CACHED_LENGTH_MAX else _traits_of(sql)
+    return cached_traits(sql) if len(sql) <= MAX_CACHED_LENGTH else _traits_of(sql)
 
 
 def _traits_of(sql: str) -> StatementTraits:
     if "\0" in sql:
-        raise WrongValue("the query contains a null character: pass it inside a parameter")
-    traits = _classified(sql)
+        raise InvalidValue("the query contains a null character: pass it inside a parameter")
+    traits = _classify(sql)
     if ";" in sql.rstrip("; \n") and len(list(islice(tokens.statements(_tokens(sql)), 2))) > 1:
         raise ProgrammingError(
-            "You can only execute one statement at a time; executescript() takes several"
+            "You can only execute one statement at a time; use executescript() to run several"
         )
     is_plain = traits.keyword != "" and traits.control is Control.NONE and traits.end is None
     return traits._replace(is_plain=is_plain)
 
 
 def _tokens(sql: str) -> Iterator[Token]:
-    """Yield as many tokens as a node takes: nodes call this too, and can't pause for seconds."""
-    return islice(tokens.tokens_of(sql), tokens.TOKENS_MAX)
+    """Yield at most `MAX_TOKENS` tokens. Nodes also run this code, and must not block for long."""
+    return islice(tokens.iter_tokens(sql), tokens.MAX_TOKENS)
 
 
-def _classified(sql: str) -> StatementTraits:
+def _classify(sql: str) -> StatementTraits:
     rest = _tokens(sql)
     first = next((token for token in rest if token.kind is not SEMICOLON), None)
     if first is None:
         return StatementTraits("", False, False, False)
     keyword = first.key if first.kind is WORD else sql[first.start]
     if keyword == "PRAGMA" or keyword in CONTROLS:
-        following = islice(rest, CONTROL_TOKENS_MAX)
+        following = islice(rest, MAX_CONTROL_TOKENS)
         statement = [first, *takewhile(lambda token: token.kind is not SEMICOLON, following)]
         if keyword == "PRAGMA":
             return _pragma(statement)
-        control, place = control_of(statement)
-        name = sql[statement[place].start : statement[place].end] if place else ""
+        control, index = parse_control(statement)
+        name = sql[statement[index].start : statement[index].end] if index else ""
         return StatementTraits(keyword, False, False, False, control, _unquoted(name))
     end = _end_before_lock(sql) if keyword in _READING or keyword == "WITH" else None
     if keyword in _READING or (keyword == "WITH" and verb_after_with(rest) in _READING):
@@ -169,22 +170,22 @@ def _classified(sql: str) -> StatementTraits:
 
 
 def _end_before_lock(sql: str) -> int | None:
-    """Return the position of a FOR UPDATE at the end of a query, which SQLite does not know."""
+    """Return the offset of a query's trailing FOR UPDATE clause, which SQLite doesn't support."""
     if _UPDATE.search(sql[-2000:]) is None:
         return None
-    found = [token for token in _tokens(sql) if token.kind is not SEMICOLON]
-    keys = [token.key if token.kind is WORD else "" for token in found]
-    place = next((n for n in range(len(keys) - 1, 0, -1) if keys[n - 1 : n + 1] == _LOCK), 0)
-    if not place or keys[place + 1 : place + 2] not in ([], ["OF"], ["NOWAIT"], ["SKIP"]):
+    significant = [token for token in _tokens(sql) if token.kind is not SEMICOLON]
+    keys = [token.key if token.kind is WORD else "" for token in significant]
+    index = next((n for n in range(len(keys) - 1, 0, -1) if keys[n - 1 : n + 1] == _LOCK), 0)
+    if not index or keys[index + 1 : index + 2] not in ([], ["OF"], ["NOWAIT"], ["SKIP"]):
         return None
-    if KEYWORDS.intersection(keys[place + 2 :]):  # Not the end of the query.
+    if KEYWORDS.intersection(keys[index + 2 :]):  # Not the end of the query.
         return None
     if keys[-1] == "NOWAIT" or keys[-2:] == ["SKIP", "LOCKED"]:
         raise NotSupportedError(
-            "no rows are locked here: FOR UPDATE waits for the one writer, at most for timeout=."
-            " Where several workers take rows of a queue, write UPDATE ... RETURNING instead"
+            "NOWAIT and SKIP LOCKED are not supported: FOR UPDATE acquires the database's write"
+            " lock, not row locks. To claim rows from a queue, use UPDATE ... RETURNING"
         )
-    return found[place - 1].start
+    return significant[index - 1].start
 
 
 _UPDATE: Final = re.compile(r"\bUPDATE\b", re.IGNORECASE)
@@ -193,11 +194,13 @@ _LOCK: Final = ["FOR", "UPDATE"]
 
 
 def _pragma(statement: list[Token]) -> StatementTraits:
-    place, value = pragma_of(statement)
-    name = statement[place].key.lower() if is_name(statement, place) else ""
-    following = [token.key for token in statement[place + 1 :] if token.key not in ("+", "-")]
-    is_whole = len(following) == {"=": 2, "(": 3}.get("".join(following[:1]), 0)
-    if is_whole and (name in SETTINGS or name in (BUSY_TIMEOUT, CACHE_SIZE, *TIMEOUT_PRAGMAS)):
+    index, value = parse_pragma(statement)
+    name = statement[index].key.lower() if is_name(statement, index) else ""
+    following = [token.key for token in statement[index + 1 :] if token.key not in ("+", "-")]
+    is_well_formed = len(following) == {"=": 2, "(": 3}.get("".join(following[:1]), 0)
+    if is_well_formed and (
+        name in SETTINGS or name in (BUSY_TIMEOUT, CACHE_SIZE, *TIMEOUT_PRAGMAS)
+    ):
         value = None if value is None else value.lower()
         return StatementTraits("PRAGMA", True, False, False, Control.SETTING, name, value)
     return StatementTraits("PRAGMA", value is None or name not in _WRITING_PRAGMAS, False, False)
@@ -210,11 +213,11 @@ def _unquoted(name: str) -> str:
 
 
 cached_traits: Final = lru_cache(maxsize=2048)(_traits_of)
-"""`traits_of` for statements of at most `CACHED_LENGTH_MAX` characters."""
+"""`statement_traits` for statements of at most `MAX_CACHED_LENGTH` characters."""
 
 
 def pragma_integer(value: str) -> int:
-    """Return the number that SQLite sees in a PRAGMA's value; 0 where there is none."""
+    """Parse a PRAGMA's value as an integer. As in SQLite, an invalid value is 0."""
     try:
         return int(value)
     except ValueError:
@@ -222,8 +225,8 @@ def pragma_integer(value: str) -> int:
 
 
 def pragma_timeout(value: str) -> float:
-    """Return the timeout of a PRAGMA busy_timeout. It is a second at least, since an answer from a
-    network takes its time."""
+    """Convert the value of PRAGMA busy_timeout to seconds. The result is at least one second, to
+    leave time for a round trip."""
     number = _NUMBER.match(value)
     return max(1.0, int(number[1]) / 1000 if number else 0.0)
 
@@ -239,11 +242,11 @@ def with_setting(settings: int, name: str, value: str) -> int:
 
 
 def split(script: str) -> list[str]:
-    """Return the statements of a script. An incomplete one at its end counts too."""
+    """Split a script into statements, including an incomplete statement at its end."""
     if "\0" in script:
-        raise WrongValue("the script contains a null character: pass it inside a parameter")
-    pieces = list(tokens.split(script))
-    found = [f"{piece.text};" for piece in pieces]
-    if pieces and not tokens.tokenize(script[pieces[-1].end :]):
-        found[-1] = pieces[-1].text
-    return found
+        raise InvalidValue("the script contains a null character: pass it inside a parameter")
+    parts = list(tokens.split(script))
+    statements = [f"{part.text};" for part in parts]
+    if parts and not tokens.tokenize(script[parts[-1].end :]):
+        statements[-1] = parts[-1].text
+    return statements

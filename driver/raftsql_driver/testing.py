@@ -1,6 +1,7 @@
-"""Databases for tests of programs: clusters of one node that end with the tests, and clean ones.
+"""Starts single-node clusters and resets databases, for an application's tests.
 
-pytest's fixtures and Django's test runner use them. A cluster needs `raftsql[server]`.
+The pytest fixtures and the Django test runner use this module. Starting a cluster requires
+`raftsql[server]`.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def one_node(folder: Path) -> Iterator[str]:
-    """Run a cluster of one node in this folder, and yield its URL."""
+def single_node_cluster(directory: Path) -> Iterator[str]:
+    """Run a single-node cluster in `directory`, and yield its URL."""
     command = [
         sys.executable, "-P", "-m", "raftsql", "up",
-        "--nodes", "1", "--port", "0", "--data-dir", str(folder),
+        "--nodes", "1", "--port", "0", "--data-dir", str(directory),
     ]  # fmt: skip
     with (
-        (folder / "up.log").open("w+") as log,
+        (directory / "up.log").open("w+") as log,
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True) as cluster,
     ):
         assert cluster.stdout is not None
@@ -33,14 +34,15 @@ def one_node(folder: Path) -> Iterator[str]:
             if not url:
                 cluster.wait()
                 log.seek(0)
-                raise RuntimeError(f"no cluster for the tests: {log.read().strip()}")
+                raise RuntimeError(f"cannot start the test cluster: {log.read().strip()}")
             yield url
         finally:
             cluster.terminate()
 
 
-CLEAN_SECONDS_MAX: Final = 300.0
-"""SQLite reads the schema again after each of hundreds of tables."""
+RESET_TIMEOUT_S: Final = 300.0
+"""The timeout for resetting a database. SQLite reloads the schema after each DROP TABLE, which is
+slow if there are hundreds of tables."""
 
 _USER_OBJECTS: Final = "FROM sqlite_schema WHERE name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
 
@@ -51,13 +53,13 @@ def is_clean(connection: Connection) -> bool:
 
 
 def clean(connection: Connection) -> None:
-    """Drop everything that tests have made."""
+    """Drop all tables and views, and reset `user_version`."""
     connection.execute("PRAGMA foreign_keys = off")
-    # A virtual table takes its other tables along, and a table its indexes and triggers.
+    # Dropping a virtual table also drops its shadow tables, so virtual tables come first.
     for kind in ("type = 'view'", "sql LIKE 'CREATE VIRTUAL%'", "type = 'table'"):
-        found = connection.execute(
+        objects = connection.execute(
             f"SELECT type, replace(name, '\"', '\"\"') {_USER_OBJECTS} AND {kind}"
         ).fetchall()
-        script = "".join(f'DROP {type_} "{name}";' for type_, name in found)
-        connection.executescript(script, timeout=CLEAN_SECONDS_MAX)
+        script = "".join(f'DROP {type_} "{name}";' for type_, name in objects)
+        connection.executescript(script, timeout=RESET_TIMEOUT_S)
     connection.execute("PRAGMA user_version = 0")

@@ -28,7 +28,7 @@ def from_options(options: ConnInfo) -> Timeouts | None:
         options.transaction_timeout,
         options.idle_transaction_timeout,
     )
-    return Timeouts(*(math.ceil(each * 1000) for each in seconds)) if any(seconds) else None
+    return Timeouts(*(math.ceil(value * 1000) for value in seconds)) if any(seconds) else None
 
 
 def after_pragma(current: Timeouts | None, name: str, value: str) -> Timeouts | None:
@@ -44,4 +44,4 @@ def after_pragma(current: Timeouts | None, name: str, value: str) -> Timeouts | 
 
 def for_migration(current: Timeouts | None) -> Timeouts:
     """Return the timeouts for a migration. Values that are already higher are kept."""
-    return Timeouts(*(max(each, MIGRATION_MS) for each in structs.astuple(current or Timeouts())))
+    return Timeouts(*(max(ms, MIGRATION_MS) for ms in structs.astuple(current or Timeouts())))

@@ -1,9 +1,11 @@
-"""OpenTelemetry spans of a connection's requests.
+"""Records a connection's requests as OpenTelemetry spans.
 
-A span begins with the first request of a call and ends with the call, retries included. The
-statements of a transaction are children of one span. Requests carry the span to the node, which
-adds its own. Values of parameters never appear, and values written into a statement are replaced by
-`?`. This module needs the package opentelemetry-api and is loaded for the option `tracing` only.
+A span covers one call to the driver, including its retries. The statements of a transaction are
+children of a transaction span. Each request carries its trace context to the node, which adds its
+own spans. Parameter values are never recorded. Literals in the SQL are replaced by `?`, unless the
+`tracing` option is `text`.
+
+This module requires opentelemetry-api, and is only imported if the `tracing` option is set.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ import msgspec
 
 from raftsql_common.frames import Commit, ErrorCode, ErrorResponse, OpenSession, Rollback, Run, Work
 from raftsql_driver.errors import InterfaceError, OutcomeUnknown
-from raftsql_driver.generators import Ask, Lost, Send
-from raftsql_driver.statements import traits_of
+from raftsql_driver.statements import statement_traits
+from raftsql_driver.steps import Lost, Request, Send
 
 if TYPE_CHECKING:
-    from raftsql_driver._connection_base import BaseConnection
-    from raftsql_driver.generators import Steps
+    from raftsql_driver._connection_state import ConnectionState
+    from raftsql_driver.steps import Steps
     from raftsql_driver.transaction import RemoteTransaction
 
 try:
@@ -30,11 +32,11 @@ try:
     from opentelemetry.context import Context
     from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 
-    from raftsql_common.traces import header_of
+    from raftsql_common.traces import format_header
 except ImportError as error:
     raise InterfaceError(
-        f"the option tracing needs OpenTelemetry ({error}): pip install 'raftsql[opentelemetry]', "
-        "or leave the option out"
+        f"the tracing option requires OpenTelemetry ({error}); run"
+        " pip install 'raftsql[opentelemetry]', or remove the option"
     ) from error
 
 T = TypeVar("T")
@@ -43,7 +45,7 @@ _tracer: Final = trace.get_tracer("raftsql_driver")
 
 
 class _Sql(msgspec.Struct, array_like=True):
-    """A statement in a frame's body; what comes after its text is skipped, not read."""
+    """The SQL of a statement in a frame's body. Decoding skips the parameters."""
 
     sql: str
 
@@ -53,14 +55,14 @@ class _Rows(msgspec.Struct, array_like=True):
     rows: list[msgspec.Raw]
 
 
-_one: Final = msgspec.msgpack.Decoder(_Sql).decode
+_decode_statement: Final = msgspec.msgpack.Decoder(_Sql).decode
 
-_many: Final = msgspec.msgpack.Decoder(_Rows).decode
+_decode_many: Final = msgspec.msgpack.Decoder(_Rows).decode
 
-_script: Final = msgspec.msgpack.Decoder(list[_Sql]).decode
+_decode_script: Final = msgspec.msgpack.Decoder(list[_Sql]).decode
 
 
-def traced(connection: BaseConnection[Any], steps: Steps[T]) -> Steps[T]:
+def traced(connection: ConnectionState, steps: Steps[T]) -> Steps[T]:
     """Yield a generator's steps, and record them in a span."""
     call = _Call(connection)
     try:
@@ -84,9 +86,9 @@ def traced(connection: BaseConnection[Any], steps: Steps[T]) -> Steps[T]:
 
 
 class _Call:
-    """One call of a program, which has at most one span."""
+    """Records one call to the driver, in at most one span."""
 
-    def __init__(self, connection: BaseConnection[Any]) -> None:
+    def __init__(self, connection: ConnectionState) -> None:
         self._connection = connection
         self._mode = connection._address.tracing
         self._transaction_before = connection._transaction
@@ -94,17 +96,17 @@ class _Call:
         self._began_ns = time.time_ns()
         self._span: Span | None = None
         self._opens_session = False
-        """It has asked for a session: a failure gets a span, though no statement was sent."""
+        """Whether the call has sent `OpenSession`. If that fails, the call still gets a span."""
         self._header = ""
         self._frame: Any = None
         self._size = 0
-        self._tries = 0
+        self._retries = 0
         self._reason = ""
-        """The reason for which the last try failed."""
+        """The reason why the last attempt failed."""
         self._node = ""
 
     def on_step(self, step: Any) -> None:
-        if type(step) is not Ask and type(step) is not Send:
+        if type(step) is not Request and type(step) is not Send:
             return
         frame = step.frame
         if type(frame) is Run:
@@ -119,14 +121,14 @@ class _Call:
         else:
             self._opens_session |= type(frame) is OpenSession
 
-    def _on_request(self, step: Ask | Send, frame: Any) -> None:
+    def _on_request(self, step: Request | Send, frame: Any) -> None:
         self._node = step.node
         is_retry = frame is self._frame or (type(frame) is Commit and type(self._frame) is Commit)
         self._frame = frame
         if self._span is None:
             self._begin(frame)
         elif is_retry:
-            self._tries += 1
+            self._retries += 1
             self._span.add_event("retry", {"raftsql.reason": self._reason, "node": step.node})
         elif type(frame) is Run:
             self._size += _attributes(frame, self._mode)[1]
@@ -138,10 +140,14 @@ class _Call:
             attributes["db.query.summary"], context, SpanKind.CLIENT, attributes, links,
             self._began_ns,
         )  # fmt: skip
-        self._header = header_of(self._span.get_span_context())
+        self._header = format_header(self._span.get_span_context())
 
     def _parent(self) -> tuple[Context | None, list[Link]]:
-        """Return the transaction's span, or the program's own if it has opened one since."""
+        """Return the parent context and the links for a new span.
+
+        The parent is the transaction's span, unless the application has started a span of its own
+        since the transaction began. In that case, the new span links to the transaction instead.
+        """
         transaction = self._transaction = self._connection._transaction
         if transaction is None:
             return None, []
@@ -183,8 +189,8 @@ class _Call:
             span.set_attribute("server.port", int(port))
         if self._size > 1:
             span.set_attribute("db.operation.batch.size", self._size)
-        if self._tries:
-            span.set_attribute("raftsql.retries", self._tries)
+        if self._retries:
+            span.set_attribute("raftsql.retries", self._retries)
         if error is not None:
             name = getattr(error, "sqlite_errorname", "")
             if name:
@@ -209,45 +215,45 @@ class _Call:
         transaction.span = None
 
 
-_SHOWN_MAX: Final = 20
-"""The statements of a script that a span shows."""
+_MAX_SHOWN_STATEMENTS: Final = 20
+"""Maximum number of a script's statements that a span shows."""
 
 
 def _attributes(frame: Any, mode: str) -> tuple[dict[str, str], int]:
-    """Return a span's attributes for a frame, and how many statements or rows that has."""
+    """Return the span attributes for a frame, and the number of statements or rows in it."""
     size = 1
     if type(frame) is not Run:
         texts = ["COMMIT" if type(frame) is Commit else "ROLLBACK"]
     elif frame.work == Work.SCRIPT:
-        texts = [statement.sql for statement in _script(frame.body)]
+        texts = [statement.sql for statement in _decode_script(frame.body)]
         size = len(texts)
     elif frame.work == Work.MANY:
-        many = _many(frame.body)
+        many = _decode_many(frame.body)
         texts, size = [many.sql], len(many.rows)
     else:
-        texts = [_one(frame.body).sql]
-    texts = texts[:_SHOWN_MAX]
-    captions = [caption(text) for text in texts]
-    summary = "; ".join(dict.fromkeys(one.summary for one in captions))
+        texts = [_decode_statement(frame.body).sql]
+    texts = texts[:_MAX_SHOWN_STATEMENTS]
+    summaries = [summarize(text) for text in texts]
+    summary = "; ".join(dict.fromkeys(item.summary for item in summaries))
     summary = summary if len(summary) <= 255 else summary[:254] + "…"
-    found = {"db.system.name": "raftsql", "db.query.summary": summary}
-    operations = {one.operation for one in captions}
+    attributes = {"db.system.name": "raftsql", "db.query.summary": summary}
+    operations = {item.operation for item in summaries}
     if len(operations) == 1:
-        found["db.operation.name"] = ("BATCH " if size > 1 else "") + operations.pop()
-    targets = {target for one in captions for target in one.targets}
+        attributes["db.operation.name"] = ("BATCH " if size > 1 else "") + operations.pop()
+    targets = {target for item in summaries for target in item.targets}
     if len(targets) == 1:
-        found["db.collection.name"] = targets.pop().strip('"`[]')
+        attributes["db.collection.name"] = targets.pop().strip('"`[]')
     if mode != "names" and type(frame) is Run:
-        shown = texts if mode == "text" else [one.masked for one in captions]
-        found["db.query.text"] = shortened("; ".join(text.rstrip("; \t\n") for text in shown))
-    return found, size
+        shown = texts if mode == "text" else [item.masked for item in summaries]
+        attributes["db.query.text"] = truncate("; ".join(text.rstrip("; \t\n") for text in shown))
+    return attributes, size
 
 
-TEXT_MAX: Final = 4_000
-"""Characters of a statement that a span shows."""
+MAX_TEXT_LENGTH: Final = 4_000
+"""Maximum number of characters of SQL in a span."""
 
-TARGETS_MAX: Final = 3
-"""Tables that a summary names."""
+MAX_TARGETS: Final = 3
+"""Maximum number of tables in a statement's summary."""
 
 _TOKEN: Final = re.compile(
     r"""
@@ -268,40 +274,44 @@ _TARGET: Final = re.compile(
 )
 
 
-class Caption(NamedTuple):
-    """A statement, as it may be shown."""
+class StatementSummary(NamedTuple):
+    """The parts of a statement that can be shown in a span without revealing data."""
 
     operation: str
-    """SELECT, INSERT and the like."""
+    """The statement's keyword, such as SELECT or INSERT."""
     targets: tuple[str, ...]
-    """The tables and other things it names first."""
+    """The first few tables, views, indexes or triggers that the statement refers to."""
     masked: str
-    """Its text, with `?` in the place of every value."""
+    """The SQL with every literal replaced by `?`."""
 
     @property
     def summary(self) -> str:
-        """A name for all statements of this kind."""
+        """A low-cardinality name for the span, such as "SELECT users"."""
         return " ".join((self.operation, *self.targets)) or "SQL"
 
 
-def caption(sql: str) -> Caption:
-    """Return the caption of a statement, or of the part of a long one that a span shows."""
-    return _cached_caption(shortened(sql))
+def summarize(sql: str) -> StatementSummary:
+    """Summarize a statement. Only the first `MAX_TEXT_LENGTH` characters are considered."""
+    return _cached_summary(truncate(sql))
 
 
 @lru_cache(maxsize=2048)
-def _cached_caption(text: str) -> Caption:
-    """Return a caption. The key is the shortened text: whole ones would fill any memory."""
+def _cached_summary(text: str) -> StatementSummary:
+    """Summarize a statement that is already truncated, which limits the size of the cache."""
     masked = _TOKEN.sub(_without_values, text).strip()
-    found = (match[1] for match in _TARGET.finditer(masked))
-    targets = tuple(dict.fromkeys(found))[:TARGETS_MAX]
-    keyword = traits_of(text).keyword if len(text) <= TEXT_MAX else masked.partition(" ")[0].upper()
-    return Caption(keyword, targets, masked)
+    names = (match[1] for match in _TARGET.finditer(masked))
+    targets = tuple(dict.fromkeys(names))[:MAX_TARGETS]
+    keyword = (
+        statement_traits(text).keyword
+        if len(text) <= MAX_TEXT_LENGTH
+        else masked.partition(" ")[0].upper()
+    )
+    return StatementSummary(keyword, targets, masked)
 
 
-def shortened(sql: str) -> str:
-    """Return as much of a text as a span shows."""
-    return sql if len(sql) <= TEXT_MAX else sql[:TEXT_MAX] + "…"
+def truncate(sql: str) -> str:
+    """Truncate SQL to `MAX_TEXT_LENGTH` characters."""
+    return sql if len(sql) <= MAX_TEXT_LENGTH else sql[:MAX_TEXT_LENGTH] + "…"
 
 
 def _without_values(match: re.Match[str]) -> str:

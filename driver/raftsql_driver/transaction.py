@@ -1,19 +1,18 @@
-"""The client's side of transactions, and the `with` blocks for them, without I/O.
+"""The client side of a transaction, and the policy for retrying whole transactions.
 
-A transaction lives on one stream to the leader, and ends with it. Only its first statement and its
-COMMIT are retried: before the first the program has seen nothing, and a COMMIT has a sequence
-number like any write. Any other lost answer leaves the transaction `lost`, until a rollback.
+A transaction is bound to one stream to the leader, and is rolled back if that stream closes. The
+driver retries only the first statement and COMMIT. The first statement is safe to retry because the
+application hasn't seen any result yet. COMMIT is safe because it has a sequence number, like any
+other write. If any other response is lost, the transaction is `lost` and can only be rolled back.
 """
 
 from __future__ import annotations
 
 import random
-import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, Final, Generic, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftsql_common.frames import (
     Begin,
@@ -27,9 +26,8 @@ from raftsql_common.frames import (
     Result,
     Rollback,
     Run,
-    decode_answer,
+    decode_result,
 )
-from raftsql_driver._cursor_base import K
 from raftsql_driver.constants import SQLITE_CONSTRAINT
 from raftsql_driver.conversion import pack
 from raftsql_driver.errors import (
@@ -38,28 +36,22 @@ from raftsql_driver.errors import (
     ProgrammingError,
     TimedOut,
     TransactionLost,
-    from_refused,
-    name_of,
+    from_error_response,
 )
 from raftsql_driver.generators import (
-    Ask,
     ClusterState,
-    Lost,
     LostLeaders,
     Retries,
-    Send,
     StatementResult,
-    Steps,
-    Wait,
     budget_ms,
     check_not_fenced,
     ensure_session,
     next_id,
-    result_of,
+    unpack_result,
     write_error,
 )
 from raftsql_driver.session import Session
-from raftsql_driver.statements import traits_of
+from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
 
 BEGINS: Final = {
     "": Begin.DEFERRED,
@@ -67,86 +59,84 @@ BEGINS: Final = {
     "IMMEDIATE": Begin.IMMEDIATE,
     "EXCLUSIVE": Begin.IMMEDIATE,
 }
-"""The meanings of the word after BEGIN."""
+"""The kind of transaction for each mode of BEGIN."""
 
 SERIALIZABLE: Final = {
     "SERIALIZABLE": Begin.DEFERRED,
     "SERIALIZABLE IMMEDIATE": Begin.IMMEDIATE,
 }
-"""Isolation levels whose transactions begin with the first statement of any kind, and how."""
+"""The isolation levels that begin a transaction before a read, and the kind that they begin."""
 
 ROLLBACK_S: Final = 5.0
-"""A rollback waits so long for the node's answer, and counts as done without one too."""
+"""Seconds that a rollback waits for the node's response. It succeeds even without one."""
 
 _next_number: Final = count(1).__next__
-"""Numbers are unique in the process, so that a COMMIT that is retried on another stream can't name
-another transaction there."""
-
-_next_savepoint: Final = count(1).__next__
-
+"""Return a new transaction number. Numbers are unique in the process, so a COMMIT that is retried
+on another stream can't refer to a different transaction."""
 
 _BEGIN_IMMEDIATE: Final = pack("BEGIN IMMEDIATE", None)
 
 
 @dataclass(slots=True, eq=False)
 class RemoteTransaction:
-    """A transaction of a connection. The leader learns of it with its first statement."""
+    """A connection's transaction. The leader opens it when it receives the first statement."""
 
     state: ClusterState
     begin: Begin
     number: int = field(default_factory=_next_number)
     node: str = ""
     serial: int = 0
-    """The stream that carries it."""
+    """The serial number of the transaction's stream."""
     open: bool = False
-    """The node has begun it."""
+    """Whether the leader has opened the transaction."""
     reads_only: bool = True
-    """No statement that could write was sent, so its COMMIT has nothing to make durable."""
+    """Whether the transaction has neither written nor acquired the write lock."""
     lost: Error | None = None
-    """The reason for which it can only be rolled back."""
+    """The error that made the transaction unusable. If it is set, only a rollback is allowed."""
     savepoints: list[str] = field(default_factory=list)
     is_block: bool = False
-    """A `with connection.transaction()` block began it, and only that block ends it."""
+    """Whether a `with connection.transaction()` block began the transaction."""
     is_savepoint: bool = False
-    """A SAVEPOINT began it, and that one's RELEASE commits it."""
+    """Whether a SAVEPOINT began the transaction, so that releasing that savepoint commits it."""
     is_empty: bool = False
-    """Only BEGIN IMMEDIATE was sent, so it can be restarted unnoticed."""
+    """Whether only BEGIN IMMEDIATE was sent, so that the transaction can be restarted safely."""
     span: Any = None
-    """Its span, and the program's current span when it began: see `tracing`."""
+    """The transaction's span, and the application's current span when it began. See `tracing`."""
 
     def _check_usable(self) -> None:
         if self.lost is not None:
-            error = type(self.lost)(f"roll back first: {self.lost}")
+            error = type(self.lost)(f"the transaction has failed, roll back first: {self.lost}")
             raise error from self.lost
 
     def interrupted(self) -> None:
-        """Note that the caller did not wait for a statement, which may have changed rows."""
-        self.lost = TransactionLost("a statement was interrupted before its answer came")
+        """Mark the transaction as lost, because it is unknown whether a statement changed rows."""
+        self.lost = TransactionLost("a statement was interrupted before its response arrived")
 
     def execute(
         self, run: Run, deadline: float, *, reads: bool, pipelined: Sequence[Wait] = ()
     ) -> Steps[StatementResult]:
-        """Run a statement; the first one opens the transaction."""
+        """Run a statement, opening the transaction if it is the first one."""
         self._check_usable()
         self.is_empty = False
         if self.reads_only and (not reads or self.begin is Begin.IMMEDIATE):
-            # Its COMMIT needs a session, which could not be opened while it holds the writer.
+            # COMMIT needs a session, which can't be opened while this holds the write lock.
             try:
                 yield from ensure_session(self.state, deadline)
-            except ProgrammingError:  # The user may write to no table: BEGIN IMMEDIATE only reads.
+            except ProgrammingError:  # A read-only user may still run BEGIN IMMEDIATE, and read.
                 if not reads:
                     raise
             self.reads_only = False
         if not self.open:
             return (yield from self._open(run, deadline, pipelined, reads=reads))
-        return (yield from self._wait_for(self.request(run, deadline, pipelined)))
+        return (yield from self._wait_for(self.make_request(run, deadline, pipelined)))
 
     def execute_pipeline(
         self, runs: list[Run], deadline: float, *, reads: bool
     ) -> Steps[list[StatementResult]]:
-        """Send several statements at once; the node runs them in order.
+        """Send several statements together. The node runs them in order.
 
-        The first error is raised. Later statements may have run, so the transaction is lost.
+        If one fails, its error is raised. The transaction is then lost, because later statements
+        may have run.
         """
         first, *others = runs
         pipelined = [Wait(None, run, "", 0, deadline) for run in others]
@@ -166,28 +156,28 @@ class RemoteTransaction:
             raise
         return results
 
-    def request(self, run: Run, deadline: float, pipelined: Sequence[Wait] = ()) -> Ask:
-        """Return the request for a statement, and number those that are pipelined behind it."""
+    def make_request(self, run: Run, deadline: float, pipelined: Sequence[Wait] = ()) -> Request:
+        """Return the request for a statement, and assign IDs to it and the pipelined statements."""
         self.is_empty = False
         timeout_ms = budget_ms(deadline - self.state.clock())
         run.id, run.transaction, run.timeout_ms = next_id(), self.number, timeout_ms
         for wait in pipelined:
             frame = wait.frame
             frame.id, frame.transaction, frame.timeout_ms = next_id(), self.number, timeout_ms
-        return Ask(self.node, run, deadline, self.serial, pipelined)
+        return Request(self.node, run, deadline, self.serial, pipelined)
 
-    def _wait_for(self, step: Ask | Wait) -> Steps[StatementResult]:
+    def _wait_for(self, step: Request | Wait) -> Steps[StatementResult]:
         try:
             outcome = yield step
         except BaseException:
             self.interrupted()
             raise
-        return self.result_of(step, outcome)
+        return self.unpack_result(step, outcome)
 
-    def result_of(self, step: Ask | Wait, outcome: Any) -> StatementResult:
+    def unpack_result(self, step: Request | Wait, outcome: Any) -> StatementResult:
         """Return the result of a statement in the open transaction, or raise its error."""
         if type(outcome) is Page or type(outcome) is Result:
-            return result_of(step, outcome)
+            return unpack_result(step, outcome)
         error = _error_of(outcome)
         survivable = (ErrorCode.TIMEOUT, ErrorCode.CANCELLED, ErrorCode.BAD_REQUEST)
         if type(outcome) is Lost or outcome.error_code not in survivable:
@@ -197,46 +187,46 @@ class RemoteTransaction:
     def _open(
         self, run: Run, deadline: float, pipelined: Sequence[Wait], *, reads: bool
     ) -> Steps[StatementResult]:
-        """Run the first statement. Nothing was read or written yet, so other nodes may be tried."""
+        """Run the first statement. It can be retried on any leader, since nothing precedes it."""
         state = self.state
-        retries = Retries(state, deadline, repeatable=True)
-        # Only SQL that runs on the writer can crash a leader. Other reads run in worker processes.
+        retries = Retries(state, deadline, idempotent=True)
+        # Only SQL on the writer connection can crash a leader. Other reads run in worker processes.
         is_harmless = reads and (self.begin is not Begin.IMMEDIATE or run.body == _BEGIN_IMMEDIATE)
         run.begin = self.begin
-        if run.consistency >= Consistency.SESSION:  # A transaction reads the newest state.
+        if run.consistency >= Consistency.SESSION:  # A transaction reads the latest state.
             run.consistency = Consistency.LINEARIZABLE
         try:
             while True:
-                self.node, self.serial = state.routes.writer(state.clock()), 0
-                ask = self.request(run, deadline, pipelined)
+                self.node, self.serial = state.routes.write_node(state.clock()), 0
+                request = self.make_request(run, deadline, pipelined)
                 try:
-                    outcome = yield ask
+                    outcome = yield request
                     if type(outcome) is Page or (type(outcome) is Result and _has_begun(outcome)):
-                        self.serial, self.open = ask.serial, True
+                        self.serial, self.open = request.serial, True
                         self._check_usable()  # Another thread may have closed the connection.
-                except BaseException:  # The caller gives up: the node must not keep it open.
-                    yield self._discard(ask)
+                except BaseException:  # Don't leave the transaction open on the node.
+                    yield self._discard(request)
                     raise
                 if self.open:
-                    return result_of(ask, outcome)
-                yield self._discard(ask)
+                    return unpack_result(request, outcome)
+                yield self._discard(request)
                 if type(outcome) is Result:
-                    check_not_fenced(decode_answer(outcome.answer))
-                    return result_of(ask, outcome)
-                yield retries.next_pause(ask, outcome)
+                    check_not_fenced(decode_result(outcome.payload))
+                    return unpack_result(request, outcome)
+                yield retries.next_pause(request, outcome)
                 run.max_term = 0 if is_harmless else retries.lost_leaders.max_term
         finally:
             run.begin = Begin.NO
 
-    def _discard(self, ask: Ask) -> Send:
-        """Return the rollback of a failed first try, begun or not. Its number is used up."""
-        self.open, self.serial = False, ask.serial
+    def _discard(self, request: Request) -> Send:
+        """Return the step that rolls back a failed first attempt, and take a new number."""
+        self.open, self.serial = False, request.serial
         abort = self.abort()
         self.number = _next_number()
         return abort
 
     def commit(self, deadline: float) -> Steps[int]:
-        """Commit, and return the index in the log; 0 if nothing was written."""
+        """Commit, and return the commit's log index, or 0 if nothing was written."""
         self._check_usable()
         if not self.open:
             return 0
@@ -251,40 +241,46 @@ class RemoteTransaction:
             finally:
                 if sequence:
                     session.settle(sequence)
-            session.heard_at = self.state.clock()
-            answer = decode_answer(result.answer)
-            if type(answer) is Done:
+            session.last_response_at = self.state.clock()
+            payload = decode_result(result.payload)
+            if type(payload) is Done:
                 return int(result.index)
-            if error := write_error(retries, session, answer, result.index):
+            if error := write_error(retries, session, payload, result.index):
                 if type(error) is TransactionLost:
                     self.lost = error
                 raise error
-            # The cluster has forgotten the session. Without one the COMMIT is sent just once.
+            # The session has expired. Send the COMMIT without one, which rules out retries.
 
     def _send_commit(self, retries: Retries, session: Session, sequence: int) -> Steps[Result]:
-        """Send COMMIT on the transaction's stream; once it is in doubt, ask the present leader."""
+        """Send COMMIT on the transaction's stream. If its outcome is in doubt, retry on the current
+        leader."""
         state, node, serial = self.state, self.node, self.serial
         number = session.number if sequence else 0
         while True:
-            left_ms = budget_ms(retries.deadline - state.clock())
-            frame = Commit(next_id(), self.number, number, sequence, session.acknowledged, left_ms)
-            ask = Ask(node, frame, retries.deadline, serial)
+            timeout_ms = budget_ms(retries.deadline - state.clock())
+            frame = Commit(
+                next_id(), self.number, number, sequence, session.acknowledged, timeout_ms
+            )
+            request = Request(node, frame, retries.deadline, serial)
             try:
-                outcome = yield ask
-            except Error as error:  # This node refuses the client; an earlier try may have run.
-                raise retries.final(error)  # noqa: B904 - it has its cause
+                outcome = yield request
+            except Error as error:  # The handshake failed, but an earlier attempt may have run.
+                raise retries.final(error)  # noqa: B904 - `final` sets the cause
             if type(outcome) is Result:
                 return outcome
-            if type(outcome) is ErrorResponse and outcome.error_code == ErrorCode.TRANSACTION_GONE:
+            if (
+                type(outcome) is ErrorResponse
+                and outcome.error_code == ErrorCode.TRANSACTION_ABORTED
+            ):
                 self.lost = _rolled_back(outcome.message)
                 raise self.lost
             if (
                 type(outcome) is ErrorResponse
                 and outcome.error_code == ErrorCode.TRANSACTION_TIMEOUT
             ):
-                self.lost = from_refused(outcome)
+                self.lost = from_error_response(outcome)
                 raise self.lost
-            pause = retries.next_pause(ask, outcome)
+            pause = retries.next_pause(request, outcome)
             if retries.in_doubt:
                 if not sequence:
                     raise retries.final(_error_of(outcome))
@@ -293,12 +289,12 @@ class RemoteTransaction:
                 raise self.lost
             yield pause
             if retries.in_doubt:
-                node, serial = state.routes.writer(state.clock()), 0
+                node, serial = state.routes.write_node(state.clock()), 0
 
     def rollback(self) -> Steps[None]:
-        """Roll back. The writer is free for the next transaction when this returns.
+        """Roll back, and wait until the node has released the write lock.
 
-        A node never refuses it, and rolls back by itself when the stream ends.
+        This can't fail, because the node also rolls back when the stream closes.
         """
         if not self.open:
             return
@@ -307,8 +303,8 @@ class RemoteTransaction:
             yield abort
             return
         try:
-            yield Ask(self.node, abort.frame, self.state.clock() + ROLLBACK_S, self.serial)
-        except BaseException:  # The caller gives up waiting, perhaps before the request was sent.
+            yield Request(self.node, abort.frame, self.state.clock() + ROLLBACK_S, self.serial)
+        except BaseException:  # The caller may have been interrupted before the request was sent.
             yield self.abort()
             raise
 
@@ -318,118 +314,40 @@ class RemoteTransaction:
 
 
 def _has_begun(result: Result) -> bool:
-    """Return whether a first statement's answer leaves its transaction open.
+    """Return whether the transaction is open after its first statement returned this result.
 
-    A text that may not run is refused before a transaction begins. A constraint is checked inside
-    of it, and OR FAIL leaves rows behind; so does a later row of many that fails.
+    A statement that fails validation is rejected before the transaction begins. A constraint
+    violation, or an error in a later row of `executemany`, happens inside the transaction and may
+    leave changes behind.
     """
-    answer = decode_answer(result.answer)
-    if type(answer) is not Failed:
-        return type(answer) is Done
-    return answer.row > 0 or answer.code & 0xFF == SQLITE_CONSTRAINT
+    payload = decode_result(result.payload)
+    if type(payload) is not Failed:
+        return type(payload) is Done
+    return payload.row > 0 or payload.code & 0xFF == SQLITE_CONSTRAINT
 
 
 def _error_of(outcome: Any) -> Error:
-    """Return the error for a request of an open transaction that has no result."""
+    """Return the exception for a request in an open transaction that got no result."""
     if type(outcome) is Lost:
-        if outcome.late:
-            return TimedOut("no answer in time inside a transaction, which is now rolled back")
+        if outcome.timed_out:
+            return TimedOut("timed out waiting for a response; the transaction was rolled back")
         error = _rolled_back(outcome.reason)
         error._lost = outcome
         return error
     if outcome.error_code in TRANSIENT:
         return _rolled_back(outcome.message or ErrorCode(outcome.error_code).name)
-    return from_refused(outcome)
+    return from_error_response(outcome)
 
 
 def _rolled_back(reason: str) -> TransactionLost:
-    return TransactionLost(f"the cluster rolled the transaction back: run it again ({reason})")
+    return TransactionLost(f"the cluster rolled back the transaction ({reason}); run it again")
 
 
-class Block(Generic[K]):
-    """The part of a `with` block that does no I/O."""
-
-    def __init__(self, connection: K) -> None:
-        self._connection = connection
-
-    def __repr__(self) -> str:
-        return f"<{name_of(self)} of {self._connection!r}>"
-
-
-class PipelineBlock(Block[K]):
-    """A pipeline. One within another is the same one."""
-
-    _is_outermost = False
-
-    def _enter(self) -> None:
-        self._connection._check_open()
-        if self._connection._queue is None:
-            self._connection._owner = threading.get_ident()
-            self._connection._queue = []
-            self._is_outermost = True
-
-    def _exit(self, failed: bool) -> Steps[None]:
-        """Leave the block. If it failed, statements that were not sent are dropped."""
-        if not failed:
-            yield from self._connection._sync()
-
-    def _end(self) -> None:
-        if self._is_outermost:
-            self._connection._queue = None
-
-
-class TransactionBlock(Block[K]):
-    """A transaction. Nested ones are savepoints."""
-
-    def __init__(self, connection: K, mode: str | None) -> None:
-        super().__init__(connection)
-        self._begin = None if mode is None else BEGINS.get(mode.upper())
-        if mode is not None and self._begin is None:
-            raise ProgrammingError(f"{mode!r}: expected DEFERRED, IMMEDIATE or EXCLUSIVE")
-        self._name = ""
-
-    def _enter(self) -> Steps[None]:
-        connection = self._connection
-        connection._check_open()
-        deadline = connection._deadline(None)
-        if connection._queue:
-            yield from connection._sync()
-        if connection._transaction is None:
-            levels = BEGINS | SERIALIZABLE
-            begin = self._begin or levels[connection._isolation_level]
-            yield from connection._begin(begin, deadline, is_block=True)
-            return
-        self._name = f"raftsql_{_next_savepoint()}"
-        yield from self._savepoint(f"SAVEPOINT {self._name}", deadline)
-
-    def _exit(self, failed: bool) -> Steps[None]:
-        connection = self._connection
-        deadline = connection._deadline(None)
-        if failed and connection._queue:
-            connection._queue.clear()
-        if connection._transaction is None:
-            return
-        if not self._name:
-            yield from connection._end_block(failed, deadline)
-            return
-        if connection._queue:
-            yield from connection._sync()
-        if not failed:
-            yield from self._savepoint(f"RELEASE {self._name}", deadline)
-        elif connection._transaction.lost is None:
-            with suppress(Error):  # If all was rolled back, the first error says why.
-                yield from self._savepoint(f"ROLLBACK TO {self._name}", deadline)
-                yield from self._savepoint(f"RELEASE {self._name}", deadline)
-
-    def _savepoint(self, sql: str, deadline: float) -> Steps[None]:
-        return self._connection._savepoint(traits_of(sql), sql, deadline)
-
-
-RETRIES_MAX: Final = 10
+MAX_RETRIES: Final = 10
 """Default number of retries of a transaction. From its second attempt on, a transaction takes the
 write lock first, so it can't conflict with another one."""
 
-_PAUSE_S_MAX: Final = 1.0
+_MAX_BACKOFF_S: Final = 1.0
 
 IsRetryable: TypeAlias = Callable[[Exception], bool]
 
@@ -446,9 +364,12 @@ class TransactionRetries:
     def next_delay(self, error: Exception) -> float | None:
         """Return the seconds to wait before the next attempt, or None if there must be none."""
         self.failures += 1
-        for each in (error, error.__cause__):  # SQLAlchemy and Django wrap the driver's errors.
-            if isinstance(each, TransactionLost) and each._lost is not None:
-                self._lost_leaders.add(each._lost)
+        for candidate in (
+            error,
+            error.__cause__,
+        ):  # SQLAlchemy and Django wrap the driver's errors.
+            if isinstance(candidate, TransactionLost) and candidate._lost is not None:
+                self._lost_leaders.add(candidate._lost)
         if self._lost_leaders.max_term:
             error.add_note("not retried, because a statement may have crashed the leader")
             return None
@@ -457,7 +378,6 @@ class TransactionRetries:
         return backoff(self.failures)
 
 
-def backoff(tries: int) -> float:
-    """Return the seconds to wait before another try: more each time, and at random, so that clients
-    which conflicted do not conflict again."""
-    return random.uniform(0.5, 1.0) * min(_PAUSE_S_MAX, 0.01 * 2.0**tries)
+def backoff(failures: int) -> float:
+    """Return the seconds to wait before a retry, using exponential backoff with jitter."""
+    return random.uniform(0.5, 1.0) * min(_MAX_BACKOFF_S, 0.01 * 2.0**failures)

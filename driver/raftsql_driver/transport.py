@@ -1,12 +1,13 @@
-"""Streams that the calling threads drive themselves, and the cluster behind them.
+"""The blocking transport, in which the application's threads do all I/O.
 
-A thread sends its request and waits for the answer at the socket. Where several wait, one of them
-reads for all and the others sleep; when it has its answer, it wakes the next one. So the driver
-starts no thread.
+The driver starts no threads. A thread sends its request and then polls the socket for the response.
+If several threads are waiting, one of them (the reader) reads for all, and the others sleep. When
+the reader has its own response, it wakes another thread to take over.
 
-Sending and receiving are short steps under a lock, and never block. A Ctrl-C almost always comes
-while a thread waits, and leaves the stream intact. One that interrupts a step closes the stream,
-since half a message may be lost: requests are then retried under their sequence numbers.
+Sending and receiving are short, non-blocking steps under a lock. KeyboardInterrupt almost always
+arrives while a thread is waiting, which leaves the stream intact. If it interrupts one of those
+steps, part of a message may be lost, so the stream is closed. The other requests are then retried
+with their original sequence numbers.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from raftsql_common.frames import Cancel, CloseSession, Rollback
 from raftsql_driver import dial
 from raftsql_driver.cluster import BaseCluster, stream_lost, unreachable_error
 from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable
-from raftsql_driver.generators import Ask, Lost, Pause, Wait
-from raftsql_driver.protocol import SILENCE_S, BaseStream, Handshake, Ticket, loss_reason
+from raftsql_driver.protocol import PROBE_AFTER_S, BaseStream, Handshake, Ticket, loss_reason
+from raftsql_driver.steps import Lost, Pause, Request, Wait
 
 if TYPE_CHECKING:
     import ssl
@@ -36,29 +37,30 @@ if TYPE_CHECKING:
     from raftsql_driver.conninfo import ConnInfo
 
 WAIT_SLICE_S: Final = 0.5
-"""A thread waits for at most so long at a time: a Ctrl-C just before does not wake it."""
+"""Maximum length of one wait in seconds. A signal that arrives just before a wait doesn't end
+it."""
 
 POLL_S: Final = 0.02
-"""How often a pausing thread checks whether another one has learned of a leader."""
+"""Seconds between checks, by a thread that waits to retry, whether a leader has been reported."""
 
 IDLE_S: Final = 1.0
-"""A stream that has been silent for longer is read before it is used: it may have been closed."""
+"""Seconds of inactivity after which a stream is polled before use, in case it has been closed."""
 
 RECEIVE_BYTES: Final = 64 << 10
 
-BATCH_MAX: Final = 32
-"""So many waiting requests are sent at once, so that the node works while other threads ask."""
+MAX_BATCH: Final = 32
+"""Number of queued requests that triggers a send, so that the node can start working on them."""
 
-IDLE_TURNS_MAX: Final = 2
-"""After so many turns without another request, the waiting ones are sent."""
+MAX_IDLE_YIELDS: Final = 2
+"""Number of times to yield to other threads without getting a new request, before sending."""
 
 
 class ThreadTicket:
-    """A future for one thread."""
+    """A minimal future that one thread waits on."""
 
     outcome: Any = None
     wakeup: LockType | None = None
-    """Wakes the thread; None while it has not slept."""
+    """The lock on which the thread sleeps, or None if the thread hasn't slept yet."""
 
     def done(self) -> bool:
         return self.outcome is not None
@@ -72,61 +74,65 @@ class ThreadTicket:
             self.wake()
 
     def wake(self) -> None:
-        assert self.wakeup is not None, "it sleeps, or has slept"
-        with suppress(RuntimeError):  # It is awake already.
+        assert self.wakeup is not None, "only a thread that has slept can be woken"
+        with suppress(RuntimeError):  # The thread has already been woken.
             self.wakeup.release()
 
 
 class Stream(BaseStream):
-    """An open stream, for threads."""
+    """A stream that is driven by the threads that use it."""
 
     def __init__(self, node: str, handshake: Handshake, opened: socket.socket) -> None:
         super().__init__(node, handshake.frames, handshake.reader)
-        self.heard_at = time.monotonic()
+        self.last_response_at = time.monotonic()
         self._socket = opened
         self._fileno = opened.fileno()
         self._decrypted: Any = getattr(opened, "pending", None)
-        """Returns the number of bytes that TLS has ready, of which the kernel knows nothing."""
+        """With TLS, returns the number of decrypted bytes that are buffered. `poll` can't see
+        them."""
         self._would_block = _would_block(opened)
         self._unsent = bytearray()
         """Bytes that did not fit into the socket's buffer."""
         self._lock = threading.RLock()
         self._exchanging = 0
-        """The thread that sends or receives. A finalizer or a signal handler may re-enter in the
-        same thread, which the lock allows."""
+        """The ID of the thread that is inside `exchange`, or 0. This detects reentry by a finalizer
+        or a signal handler, which the reentrant lock would allow."""
         self._reader: ThreadTicket | None = None
-        """The ticket of the thread that waits at the socket. No other thread may read: the kernel
-        would not wake this one for an answer that another has received."""
+        """The ticket of the thread that is polling the socket. No other thread may read, because
+        the kernel would not wake the reader for a response that another thread has consumed."""
         self._sleepers: dict[ThreadTicket, None] = {}
-        self._silent_s = 0.0
-        """The time for which threads have waited at the socket in vain."""
+        self._unresponsive_s = 0.0
+        """Seconds for which readers have polled the socket without receiving anything."""
         self._expected = 0
-        """Threads that were answered together, and may ask again at once."""
-        self._is_gathering = False
+        """Number of threads that just received responses, and will probably send new requests."""
+        self._is_collecting = False
 
     def fileno(self) -> int:
         return self._fileno
 
-    def ask(self, frame: Any, deadline: float, ticket: ThreadTicket | None = None) -> Any:
-        """Send a request and return the answer, or `Lost`. With a ticket, it was sent before."""
+    def request(self, frame: Any, deadline: float, ticket: ThreadTicket | None = None) -> Any:
+        """Send a request, and return its response or `Lost`.
+
+        If `ticket` is given, the request has already been queued.
+        """
         if self._exchanging == get_ident():
-            return self._ask_reentrantly(frame)
+            return self._request_reentrantly(frame)
         try:
-            if ticket is None:  # The ticket comes first: another thread may send the frame at once.
+            if ticket is None:  # Register it first: another thread may send the frame immediately.
                 ticket = self._pending[frame.id] = ThreadTicket()
                 self._waiting.append(frame)
-            if self._waiting and (self._expected == 0 or self._gather()):
+            if self._waiting and (self._expected == 0 or self._collect_batch()):
                 self.exchange()
             while ticket.outcome is None:
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    return self._give_up(frame.id, ticket)
+                remaining = deadline - time.monotonic()
+                if remaining <= 0:
+                    return self._cancel(frame.id, ticket)
                 if self._reader is None or self._unsent:
-                    self._listen(ticket, min(left, WAIT_SLICE_S))
+                    self._poll_socket(ticket, min(remaining, WAIT_SLICE_S))
                 else:
-                    self._sleep(ticket, min(left, WAIT_SLICE_S))
+                    self._sleep(ticket, min(remaining, WAIT_SLICE_S))
             return ticket.outcome
-        except BaseException:  # KeyboardInterrupt: the caller gives up.
+        except BaseException:  # Usually KeyboardInterrupt.
             self.submit(Cancel(frame.id), None)
             raise
         finally:
@@ -134,7 +140,7 @@ class Stream(BaseStream):
                 self._wake_reader()
 
     def enqueue(self, frame: Any, ticket: ThreadTicket) -> None:
-        """Queue a request for the next message; its answer goes to the ticket."""
+        """Queue a request for the next message. Its response is delivered to the ticket."""
         self._pending[frame.id] = ticket
         self._waiting.append(frame)
 
@@ -146,64 +152,69 @@ class Stream(BaseStream):
         self._waiting.append(frame)
         self.exchange()
 
-    def _ask_reentrantly(self, frame: Any) -> Lost:
-        """Serve a finalizer or signal handler that interrupted `exchange`, and so can't wait."""
+    def _request_reentrantly(self, frame: Any) -> Lost:
+        """Handle a request from a finalizer or a signal handler that interrupted `exchange`.
+
+        Such a caller can't wait for a response, so only a rollback is allowed.
+        """
         if type(frame) is not Rollback:
             raise InterfaceError(
-                "this thread was interrupted while it sent or received. A finalizer or a signal's "
-                "handler can do no more than roll back at that moment: let the program itself ask"
+                "cannot use the database from a finalizer or a signal handler that interrupted the"
+                " driver's I/O; only rollback is allowed there"
             )
         self._waiting.append(frame)
-        return Lost("a finalizer can't wait for the answer", sent=True)
+        return Lost("a finalizer cannot wait for the response", sent=True)
 
-    def _give_up(self, number: int, ticket: ThreadTicket) -> Any:
-        """Cancel a request whose time is up."""
-        with self._lock:  # The answer may be coming at this moment.
+    def _cancel(self, number: int, ticket: ThreadTicket) -> Any:
+        """Cancel a request whose deadline has passed, unless its response has just arrived."""
+        with self._lock:  # Another thread may be delivering the response.
             self._pending.pop(number, None)
         if ticket.outcome is not None:
             return ticket.outcome
         self.submit(Cancel(number), None)
-        return Lost("no answer in time", sent=True, late=True)
+        return Lost("timed out waiting for the response", sent=True, timed_out=True)
 
-    # Several threads.
+    # Coordination between threads.
 
-    def _listen(self, ticket: ThreadTicket, seconds: float) -> None:
-        """Wait at the socket and receive for all threads; if another reads, only wait to send."""
+    def _poll_socket(self, ticket: ThreadTicket, seconds: float) -> None:
+        """Poll the socket and receive for all threads. If there is already a reader, only wait
+        until the socket is writable."""
         reads = self._reader is None
         if reads:
             self._reader = ticket
         try:
-            with self._lock:  # Another thread may be receiving the answer at this moment.
+            with self._lock:  # Another thread may be delivering the response.
                 if ticket.outcome is not None:
                     return
             events = select.POLLIN if reads else select.POLLOUT
             poller = select.poll()
             poller.register(self._fileno, events | select.POLLOUT if self._unsent else events)
             if not poller.poll(seconds * 1000) and reads:
-                self._silent_s += seconds
+                self._unresponsive_s += seconds
             self.exchange(reads=reads)
         finally:
             if self._reader is ticket:
                 self._reader = None
 
     def _sleep(self, ticket: ThreadTicket, seconds: float) -> None:
-        """Sleep until the answer is here, or this thread is to read."""
+        """Sleep until the response arrives or this thread has to become the reader."""
         if ticket.wakeup is None:
             wakeup = allocate_lock()
             wakeup.acquire()
             ticket.wakeup = wakeup
         self._sleepers[ticket] = None
-        # The reader may have left, or brought the answer, before it could see this sleeper.
+        # Check again: the reader may have finished or delivered the response before it could see
+        # this sleeper.
         if (
             self._reader is not None
             and ticket.outcome is None
             and not ticket.wakeup.acquire(timeout=seconds)
         ):
-            self.exchange(reads=True)  # So no lost wake-up could ever stop a program.
+            self.exchange(reads=True)  # This keeps a lost wakeup from blocking the thread forever.
         self._sleepers.pop(ticket, None)
 
     def _wake_reader(self) -> None:
-        """Let one of the sleepers read, if no thread does."""
+        """Wake a sleeping thread to become the reader, if there is no reader."""
         while self._reader is None:
             try:
                 ticket, _ = self._sleepers.popitem()
@@ -213,26 +224,26 @@ class Stream(BaseStream):
                 ticket.wake()
                 return
 
-    def _gather(self) -> bool:
-        """Collect the next requests of threads that were answered together. Returns False where
-        another thread does that, and sends this one's too.
+    def _collect_batch(self) -> bool:
+        """Batch the next requests of threads that received their responses together.
 
-        Threads wake one after the other, and each would send a message of its own. This yields to
-        threads that are ready, and waits for none.
+        These threads wake one at a time, and each would otherwise send a separate message. This
+        method yields to threads that are ready to run, but never blocks. It returns False if
+        another thread is already collecting a batch, which will include this thread's request.
         """
         self._expected -= 1
-        if self._is_gathering:
+        if self._is_collecting:
             return False
-        self._is_gathering = True
+        self._is_collecting = True
         try:
             idle = 0
-            while self._expected > 0 and idle < IDLE_TURNS_MAX and len(self._waiting) < BATCH_MAX:
+            while self._expected > 0 and idle < MAX_IDLE_YIELDS and len(self._waiting) < MAX_BATCH:
                 before = self._expected
                 time.sleep(0)
                 idle = 0 if self._expected < before else idle + 1
         finally:
             self._expected = 0
-            self._is_gathering = False
+            self._is_collecting = False
         return True
 
     @property
@@ -240,19 +251,19 @@ class Stream(BaseStream):
         return self._reader is not None
 
     def poll(self) -> None:
-        """Receive without waiting, unless a thread waits at the socket."""
+        """Receive any available data without blocking, unless there is already a reader."""
         with self._lock:
             if not self.has_reader:
                 self.exchange(reads=True)
 
-    # Steps under the lock.
+    # I/O, done under the lock.
 
     def exchange(self, *, reads: bool = False) -> None:
-        """Send the waiting requests; with `reads`, receive first."""
+        """Send the queued requests. If `reads` is true, receive any available data first."""
         while True:
             with self._lock:
                 if self._exchanging:
-                    return  # This very thread was interrupted in the loop below, which goes on.
+                    return  # This is a reentrant call. The outer call will send the requests.
                 self._exchanging = get_ident()
                 try:
                     if reads and not self.closed:
@@ -282,8 +293,8 @@ class Stream(BaseStream):
             if not data:
                 self.end(f"{self.node}: {loss_reason(None)}")
                 return
-            self.heard_at = time.monotonic()
-            self._silent_s = 0.0
+            self.last_response_at = time.monotonic()
+            self._unresponsive_s = 0.0
             self.receive(data)
             if self.closed:
                 return
@@ -291,9 +302,9 @@ class Stream(BaseStream):
                 break
         if self._sleepers:
             self._expected = pending - len(self._pending)
-        if self._silent_s >= SILENCE_S:
-            self._silent_s = 0.0
-            self.on_silence()
+        if self._unresponsive_s >= PROBE_AFTER_S:
+            self._unresponsive_s = 0.0
+            self.on_unresponsive()
 
     def _send(self) -> None:
         if self._unsent:
@@ -315,28 +326,28 @@ class Stream(BaseStream):
             unsent += data[sent:]
 
     def end(self, reason: str) -> None:
-        """Close the stream; only under the lock."""
+        """Close the stream. The caller must hold the lock."""
         super().end(reason)
         if self._socket.fileno() >= 0:
-            with suppress(OSError):  # A child of this process may have a copy of the socket.
+            with suppress(OSError):  # A forked child may have a copy, so closing is not enough.
                 self._socket.shutdown(socket.SHUT_RDWR)
             self._socket.close()
 
     def close(self) -> None:
-        """Close the stream. Requests without an answer get `Lost`."""
+        """Close the stream, and complete all pending requests with `Lost`."""
         with self._lock:
             self.end("the connection was closed")
 
-    def leave_to_parent(self) -> None:
-        """Close this process's copy of the socket, which the parent goes on using."""
+    def close_in_child(self) -> None:
+        """Close a forked child's copy of the socket, without affecting the parent's connection."""
         self._socket.close()
 
     def __del__(self) -> None:
-        self._socket.close()  # The program need not close a stream.
+        self._socket.close()  # Applications never close streams explicitly.
 
 
 def _would_block(opened: socket.socket) -> tuple[type[OSError], ...]:
-    """Return the errors of a socket that has nothing to read, or a full buffer."""
+    """Return the exception types that a non-blocking socket raises if it isn't ready."""
     if not hasattr(opened, "pending"):
         return (BlockingIOError,)
     import ssl
@@ -344,15 +355,15 @@ def _would_block(opened: socket.socket) -> tuple[type[OSError], ...]:
     return ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
-def open_socket(node: str, context: ssl.SSLContext | None, give_up_at: float) -> socket.socket:
-    """Connect to a node, encrypted if there is a context. Raises OSError or ValueError."""
+def open_socket(node: str, context: ssl.SSLContext | None, deadline: float) -> socket.socket:
+    """Connect to a node, using TLS if `context` is given. Raises OSError or ValueError."""
     host, _, port = node.rpartition(":")
     host = host.strip("[]")
-    opened = dial.connect(host, int(port), max(0.001, give_up_at - time.monotonic()))
+    opened = dial.connect(host, int(port), max(0.001, deadline - time.monotonic()))
     if context is None:
         return opened
     try:
-        opened.settimeout(max(0.001, give_up_at - time.monotonic()))
+        opened.settimeout(max(0.001, deadline - time.monotonic()))
         return context.wrap_socket(opened, server_hostname=host)
     except BaseException:
         opened.close()
@@ -361,12 +372,12 @@ def open_socket(node: str, context: ssl.SSLContext | None, give_up_at: float) ->
 
 def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> Stream:
     """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
-    give_up_at = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     handshake = Handshake(node, address, token)
     with handshake.translating_errors(seconds), ExitStack() as on_error:
-        opened = on_error.enter_context(open_socket(node, handshake.context, give_up_at))
+        opened = on_error.enter_context(open_socket(node, handshake.context, deadline))
         while not handshake.frames:
-            opened.settimeout(max(0.001, give_up_at - time.monotonic()))
+            opened.settimeout(max(0.001, deadline - time.monotonic()))
             if output := handshake.take_output():
                 opened.sendall(output)
             data = opened.recv(RECEIVE_BYTES)
@@ -379,12 +390,13 @@ def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -
 
 
 class _Opening:
-    """A stream that one thread opens, and others may wait for."""
+    """A stream that one thread is opening, and that other threads may wait for."""
 
     def __init__(self) -> None:
         self.done = threading.Event()
         self.outcome: Stream | Lost | None = None
-        """None: the thread has given up before the node did, and another one may try."""
+        """The result. It stays None if the opening thread's own deadline passed, in which case
+        another thread may try."""
         self.thread = get_ident()
 
 
@@ -394,7 +406,7 @@ class Cluster(BaseCluster):
     _new_ticket = ThreadTicket
 
     is_inherited = False
-    """It belongs to the process that forked this one."""
+    """Whether this object was inherited from the parent process by `fork()`."""
 
     def __init__(self, address: ConnInfo) -> None:
         super().__init__(address)
@@ -402,13 +414,13 @@ class Cluster(BaseCluster):
         self._opening: dict[str, _Opening] = {}
         self._lock = threading.RLock()
         self._leader_reports = 0
-        """Counts the reports of a leader, which end pauses."""
+        """Number of times that a leader has been reported. A change ends all retry pauses."""
         _all_clusters.add(self)
 
     def use(self) -> None:
         with self._lock:
             for stream in list(self.streams.values()):
-                stream.poll()  # It may have been closed while no thread called.
+                stream.poll()  # The node may have closed the stream while it was idle.
             super().use()
 
     def release(self) -> None:
@@ -418,14 +430,14 @@ class Cluster(BaseCluster):
     def defer(self, call: Callable[[], None]) -> None:
         call()
 
-    def leave_to_parent(self) -> None:
+    def close_in_child(self) -> None:
         """Close a forked child's copies of the sockets, and replace a lock that may be held."""
         self.is_inherited, self._lock = True, threading.RLock()
         while self.streams:
-            self.streams.popitem()[1].leave_to_parent()
+            self.streams.popitem()[1].close_in_child()
 
     def connect(self) -> None:
-        """Connect to any node. Raises Unavailable with the reason of each."""
+        """Connect to the first reachable node. Raises Unavailable with each node's error."""
         reasons = []
         for node in list(self.state.routes.nodes):
             stream = self.open(node, time.monotonic() + self.address.connect_timeout)
@@ -436,8 +448,8 @@ class Cluster(BaseCluster):
         raise unreachable_error(self.address, reasons)
 
     def open(self, node: str, deadline: float) -> Stream | Lost:
-        """Return the stream to a node, which another thread may be opening already."""
-        while (left := deadline - time.monotonic()) > 0:
+        """Return the stream to a node. Open it, or wait if another thread is already doing so."""
+        while (remaining := deadline - time.monotonic()) > 0:
             stream = self.streams.get(node)
             if stream is not None:
                 return stream
@@ -450,14 +462,14 @@ class Cluster(BaseCluster):
                     reason = f"a signal handler interrupted the handshake with {node}"
                     return Lost(reason, sent=False)
                 else:
-                    opening.done.wait(min(left, WAIT_SLICE_S))
+                    opening.done.wait(min(remaining, WAIT_SLICE_S))
                 if opening.outcome is not None:
                     return opening.outcome
             finally:
                 if self._opening.get(node) is mine:
                     del self._opening[node]
                     mine.done.set()
-        return Lost(f"{node} could not be reached in time", sent=False)
+        return Lost(f"timed out connecting to {node}", sent=False)
 
     def _open(self, node: str, deadline: float) -> Stream | Lost | None:
         seconds = min(deadline - time.monotonic(), self.handshake_seconds)
@@ -465,7 +477,7 @@ class Cluster(BaseCluster):
             stream = self._handshake(node, seconds)
         except Unavailable as error:
             if time.monotonic() >= deadline:
-                return None  # The caller's time is up, and perhaps not the node's.
+                return None  # Only this caller's deadline has passed. The node may still be up.
             self.unreachable(node)
             return Lost(str(error), sent=False)
         lost = self.add_stream(stream)
@@ -478,17 +490,17 @@ class Cluster(BaseCluster):
             try:
                 return open_stream(node, self.address, seconds, token)
             except AuthenticationFailed:
-                self.token = ""  # A new password ends all tokens, and this client may have it.
+                self.token = ""  # A password change revokes tokens, so try the password instead.
         return open_stream(node, self.address, seconds)
 
-    def end_pauses(self) -> None:
+    def wake_retries(self) -> None:
         self._leader_reports += 1
 
-    # Steps of generators.
+    # The steps that generators yield.
 
-    def ask(self, step: Ask) -> Any:
+    def request(self, step: Request) -> Any:
         stream = self.streams.get(step.node)
-        if stream is not None and time.monotonic() - stream.heard_at > IDLE_S:
+        if stream is not None and time.monotonic() - stream.last_response_at > IDLE_S:
             stream.poll()
             stream = self.streams.get(step.node)
         if stream is None or stream.serial != step.serial:
@@ -501,42 +513,42 @@ class Cluster(BaseCluster):
                 stream = opened
             step.serial = stream.serial
         if not step.pipelined:
-            return stream.ask(step.frame, step.deadline)
+            return stream.request(step.frame, step.deadline)
         ticket = ThreadTicket()
         stream.enqueue(step.frame, ticket)
         for wait in step.pipelined:
             wait.ticket = ThreadTicket()
             stream.enqueue(wait.frame, wait.ticket)
-        return stream.ask(step.frame, step.deadline, ticket)
+        return stream.request(step.frame, step.deadline, ticket)
 
     def wait(self, step: Wait) -> Any:
         stream = self.streams.get(step.node)
         if step.ticket.done() or stream is None or stream.serial != step.serial:
-            return step.ticket.outcome or Lost("the stream was lost", sent=True)
-        return stream.ask(step.frame, step.deadline, step.ticket)
+            return step.ticket.outcome or Lost("the connection was lost", sent=True)
+        return stream.request(step.frame, step.deadline, step.ticket)
 
     def pause(self, step: Pause) -> None:
-        """Carry out a `Pause`, and read meanwhile: a node may report a leader."""
+        """Perform a `Pause` step. Keep reading, so that a report of a new leader ends it early."""
         until, before = time.monotonic() + step.seconds, self._leader_reports
-        while self._leader_reports == before and (left := until - time.monotonic()) > 0:
-            streams = [each for each in list(self.streams.values()) if not each.has_reader]
+        while self._leader_reports == before and (remaining := until - time.monotonic()) > 0:
+            streams = [stream for stream in list(self.streams.values()) if not stream.has_reader]
             poller = select.poll()
             for stream in streams:
                 poller.register(stream, select.POLLIN)
             seconds = WAIT_SLICE_S if len(streams) == len(self.streams) else POLL_S
-            if poller.poll(min(left, seconds) * 1000):
+            if poller.poll(min(remaining, seconds) * 1000):
                 for stream in streams:
                     stream.poll()
 
 
 _clusters: dict[Any, Cluster] = {}
-"""The clusters for new connections, by address."""
+"""The cluster that new connections use, by `ConnInfo.key`."""
 
 _all_clusters: Final[WeakSet[Cluster]] = WeakSet()
-"""Those, and the replaced ones that older connections still use."""
+"""All live clusters, including replaced ones that older connections still use."""
 
 
-def cluster_of(address: ConnInfo) -> Cluster:
+def shared_cluster(address: ConnInfo) -> Cluster:
     """Return the cluster at this address, shared by all threads."""
     cluster = _clusters.get(address.key)
     if cluster is not None and cluster.is_replaced:
@@ -546,9 +558,9 @@ def cluster_of(address: ConnInfo) -> Cluster:
 
 
 def connected(address: ConnInfo) -> Cluster:
-    """Return the cluster at this address, with an open stream and one connection more."""
+    """Return the cluster at this address with an open stream, and register a new connection."""
     while True:
-        cluster = cluster_of(address)
+        cluster = shared_cluster(address)
         cluster.use()
         try:
             if not cluster.streams:
@@ -561,9 +573,9 @@ def connected(address: ConnInfo) -> Cluster:
 
 
 def _after_fork_in_child() -> None:
-    """Leave the parent's streams alone: each process has its own."""
+    """Drop the streams inherited from the parent process. The child opens its own."""
     for cluster in _all_clusters:
-        cluster.leave_to_parent()
+        cluster.close_in_child()
     _clusters.clear()
 
 
@@ -572,10 +584,11 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 @atexit.register
 def _end_sessions() -> None:
-    """Close this process's sessions, whose answers the cluster would keep for minutes."""
+    """Close this process's sessions. The cluster would otherwise store their results for
+    minutes."""
     for cluster in _clusters.values():
         session, routes = cluster.state.session, cluster.state.routes
         stream = cluster.streams.get(routes.leader)
         if session.number and stream is not None:
-            cluster.state.renew(session)  # Functions that run later may still write.
+            cluster.state.renew(session)  # Later atexit handlers may still write.
             stream.submit(CloseSession(session.number), None)

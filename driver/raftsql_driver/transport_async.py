@@ -1,7 +1,8 @@
-"""Streams that an event loop drives, and the cluster behind them.
+"""The asyncio transport, in which an event loop does all I/O.
 
-All connections of a loop share them. Requests of one turn of the loop are sent in one message.
-Streams stay open for a time after the last connection, so that the next one need not wait.
+All connections on an event loop share the same streams. Requests that are made in one iteration of
+the loop are sent in one message. Streams stay open for `LINGER_S` after the last connection closes,
+so that a new connection doesn't need a handshake.
 """
 
 from __future__ import annotations
@@ -18,34 +19,36 @@ from raftsql_common.frames import Cancel, MessageReader, Run
 from raftsql_driver import dial
 from raftsql_driver.cluster import BaseCluster, stream_lost, unreachable_error
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
-from raftsql_driver.generators import Ask, Lost, Pause, Wait
-from raftsql_driver.protocol import SILENCE_S, BaseStream, Handshake, Ticket, loss_reason
+from raftsql_driver.protocol import PROBE_AFTER_S, BaseStream, Handshake, Ticket, loss_reason
 from raftsql_driver.session import Session
+from raftsql_driver.steps import Lost, Pause, Request, Wait
 
 if TYPE_CHECKING:
     from raftsql_driver.conninfo import ConnInfo
 
-READS_MAX: Final = 32
+MAX_READ_BATCH: Final = 32
+"""Number of queued reads that triggers a send, so that the node can start working on them."""
 
-WRITES_MAX: Final = 128
-"""So many waiting requests are sent at once, so that the node works while other tasks still ask.
-Writes that arrive together are one batch, so there may be more of them (decision 0230)."""
+MAX_WRITE_BATCH: Final = 128
+"""Number of queued requests that triggers a send if one of them is a write. It is higher than
+`MAX_READ_BATCH`, because the leader commits writes that arrive together in one batch."""
 
 COARSE_S: Final = 1.0
-"""A request with more time than this has no timer of its own: a timer costs as much as the request.
-One timer checks all of them every `CHECK_S`. The node itself ends a request in time."""
+"""Requests with a longer timeout than this, in seconds, share one timer that fires every `CHECK_S`.
+A separate timer would cost as much CPU as the request, and the node enforces the deadline
+anyway."""
 
 CHECK_S: Final = 0.25
 
 POLLED_S: Final = 0.1
-"""`poll` skips its work for so long: no node is replaced by another one in less."""
+"""Minimum number of seconds between two effective calls to `poll`. A node can't restart faster."""
 
 LINGER_S: Final = 30.0
-"""How long streams that no connection uses stay open."""
+"""Seconds for which streams stay open after the last connection closes."""
 
 
 class AsyncStream(BaseStream):
-    """An open stream, for the tasks of one event loop."""
+    """A stream that is driven by an event loop."""
 
     cancelled_errors = (asyncio.InvalidStateError,)
 
@@ -55,34 +58,34 @@ class AsyncStream(BaseStream):
         super().__init__(node, frames, reader)
         self._wire = wire
         self._loop = asyncio.get_running_loop()
-        self._waiting_max = READS_MAX
-        """So many waiting requests are sent at once."""
+        self._batch_size = MAX_READ_BATCH
+        """Number of queued requests that triggers a send."""
         self._has_heard = True
-        """The node has sent something since the last check."""
-        self._silence_timer: asyncio.TimerHandle | None = None
-        """Runs while there are requests without an answer."""
+        """Whether the node has sent anything since the last liveness check."""
+        self._liveness_timer: asyncio.TimerHandle | None = None
+        """The timer for the liveness check, which runs while requests are in flight."""
         self._task = self._loop.create_task(self._close_with_loop())
         self._task._log_destroy_pending = False  # type: ignore[attr-defined]
 
     async def _close_with_loop(self) -> None:
-        """Close the stream when the program's event loop is about to end: programs need not."""
+        """Close the stream when the event loop shuts down, so that applications don't have to."""
         try:
             await self._wire.wait_closed()
         except asyncio.CancelledError:
-            self.end("the event loop has ended")
+            self.end("the event loop was closed")
             raise
 
     def submit(self, frame: Any, ticket: Ticket | None) -> None:
-        """Send a frame with the next message; its answer goes to the ticket."""
+        """Queue a frame for the next message. Its response is delivered to the ticket."""
         if self.closed:
             if ticket is not None and not ticket.done():
                 ticket.set_result(Lost(self.closed, sent=False))
             return
         if ticket is not None:
             self._pending[frame.id] = ticket
-            if self._silence_timer is None:
+            if self._liveness_timer is None:
                 self._has_heard = True
-                self._silence_timer = self._loop.call_later(SILENCE_S, self._check_silence)
+                self._liveness_timer = self._loop.call_later(PROBE_AFTER_S, self._check_liveness)
         elif type(frame) is Cancel:
             self._pending.pop(frame.id, None)
         waiting = self._waiting
@@ -90,46 +93,46 @@ class AsyncStream(BaseStream):
             self._loop.call_soon(self.flush)
         waiting.append(frame)
         if type(frame) is Run and frame.session:
-            self._waiting_max = WRITES_MAX
-        if len(waiting) >= self._waiting_max:
+            self._batch_size = MAX_WRITE_BATCH
+        if len(waiting) >= self._batch_size:
             self.flush()
 
     def flush(self) -> None:
-        """Send the waiting requests, as far as flow control allows."""
+        """Send the queued requests, as far as flow control allows."""
         while self._waiting and not self._wire.is_blocked:
             self._wire.send(self.next_message())
-            self._waiting_max = READS_MAX
+            self._batch_size = MAX_READ_BATCH
 
     def receive(self, data: bytes) -> None:
         self._has_heard = True
         super().receive(data)
 
-    def discard(self, answer: Any) -> None:
-        super().discard(answer)
-        self._loop.call_soon(self.flush)  # There may be no other request to go with.
+    def discard(self, response: Any) -> None:
+        super().discard(response)
+        self._loop.call_soon(self.flush)  # Send the Release even if no other request follows.
 
-    def _check_silence(self) -> None:
-        """Probe a silent node, or close its stream."""
-        self._silence_timer = None
+    def _check_liveness(self) -> None:
+        """Probe an unresponsive node, or close its stream if it was already probed."""
+        self._liveness_timer = None
         if not self._pending:
             return
         if not self._has_heard:
-            self.on_silence()
+            self.on_unresponsive()
             self.flush()
         self._has_heard = False
         if not self.closed:
-            self._silence_timer = self._loop.call_later(SILENCE_S, self._check_silence)
+            self._liveness_timer = self._loop.call_later(PROBE_AFTER_S, self._check_liveness)
 
     def end(self, reason: str) -> None:
-        """Close the stream without waiting for that."""
+        """Start closing the stream, without waiting for the socket to close."""
         if not self.closed:
             super().end(reason)
             self._wire.close()
-            if self._silence_timer is not None:
-                self._silence_timer.cancel()
+            if self._liveness_timer is not None:
+                self._liveness_timer.cancel()
 
     async def close(self, reason: str = "the connection was closed") -> None:
-        """Close the stream. Requests without an answer get `Lost`."""
+        """Close the stream, and complete all pending requests with `Lost`."""
         self.end(reason)
         await self._wire.wait_closed()
 
@@ -139,12 +142,12 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.stream: AsyncStream | None = None
-        """None during the handshake."""
+        """The stream, or None during the handshake."""
         self._is_writing_paused = False
         self._transport: Any = None
         self._closed = asyncio.get_running_loop().create_future()
         self._for_handshake: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
-        """The received bytes, then the argument of `connection_lost`."""
+        """The bytes received during the handshake, followed by `connection_lost`'s argument."""
 
     @property
     def is_blocked(self) -> bool:
@@ -162,8 +165,8 @@ class _Connection(asyncio.Protocol):
         if self.stream is not None:
             self.stream.flush()
 
-    async def shake_hands(self, handshake: Handshake) -> None:
-        """Drive the handshake until the welcome and all bytes behind it are processed."""
+    async def run_handshake(self, handshake: Handshake) -> None:
+        """Run the handshake until `Welcome` and all bytes received after it are processed."""
         self._write_output(handshake)
         while not handshake.frames or not self._for_handshake.empty():
             data = await self._for_handshake.get()
@@ -197,7 +200,7 @@ class _Connection(asyncio.Protocol):
         self._closed.set_result(None)
 
     def close(self) -> None:
-        self._transport.abort()  # A graceful close would wait for a node that may be gone.
+        self._transport.abort()  # A graceful close could wait forever for an unreachable node.
 
     async def wait_closed(self) -> None:
         await asyncio.shield(self._closed)
@@ -213,7 +216,7 @@ async def open_stream(node: str, address: ConnInfo, seconds: float, token: str =
                 _Connection, host.strip("[]"), int(port), handshake.context
             )
             on_error.callback(connection.close)
-            await connection.shake_hands(handshake)
+            await connection.run_handshake(handshake)
         on_error.pop_all()
     connection.stream = AsyncStream(node, handshake.frames, connection, handshake.reader)
     return connection.stream
@@ -228,9 +231,9 @@ class AsyncCluster(BaseCluster):
         self._new_ticket = loop.create_future
         self.streams: dict[str, AsyncStream] = {}
         self._leader_reported = asyncio.Event()
-        """Ends the pauses of requests before their next try."""
+        """Wakes the requests that are waiting to retry."""
         self.awaited: dict[asyncio.Future[Any], tuple[float, AsyncStream, int]] = {}
-        """Answers that tasks wait for: the deadline, the stream and the number of the request."""
+        """The deadline, stream and request ID of each response that a task is waiting for."""
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._opening: dict[str, asyncio.Task[AsyncStream | Lost]] = {}
         self._closer: asyncio.TimerHandle | None = None
@@ -244,7 +247,7 @@ class AsyncCluster(BaseCluster):
             self._closer = None
 
     def release(self) -> None:
-        """Count one connection less; `LINGER_S` after the last one the streams close."""
+        """Unregister a connection. The streams close `LINGER_S` after the last one."""
         super().release()
         if not self._users and not self.loop.is_closed():
             self._closer = self.loop.call_later(LINGER_S, self._close_soon)
@@ -258,14 +261,14 @@ class AsyncCluster(BaseCluster):
     async def close(self) -> None:
         if self._closer is not None:
             self._closer.cancel()
-        opening, self._opening = self._opening, {}  # A request that comes now opens another.
+        opening, self._opening = self._opening, {}  # Later requests open new streams.
         for task in opening.values():
             task.cancel()
         for stream in list(self.streams.values()):
             await stream.close()
 
     async def poll(self) -> None:
-        """Let the loop find out which streams were closed while the program kept it busy."""
+        """Yield to the event loop, so that it notices streams that closed while it was blocked."""
         if self.loop.time() - self._polled_at > POLLED_S:
             for _ in range(3):  # The loop polls the sockets, reads, and ends the stream.
                 await asyncio.sleep(0)
@@ -282,7 +285,7 @@ class AsyncCluster(BaseCluster):
         raise unreachable_error(self.address, reasons)
 
     async def open(self, node: str) -> AsyncStream | Lost:
-        """Return the stream to a node, which many requests may wait for."""
+        """Return the stream to a node. Concurrent callers share one handshake."""
         stream = self.streams.get(node)
         if stream is not None:
             return stream
@@ -312,10 +315,10 @@ class AsyncCluster(BaseCluster):
             try:
                 return await open_stream(node, self.address, seconds, token)
             except AuthenticationFailed:
-                self.token = ""  # A new password ends all tokens, and this client may have it.
+                self.token = ""  # A password change revokes tokens, so try the password instead.
         return await open_stream(node, self.address, seconds)
 
-    def end_pauses(self) -> None:
+    def wake_retries(self) -> None:
         self._leader_reported.set()
         self._leader_reported = asyncio.Event()
 
@@ -324,10 +327,12 @@ class AsyncCluster(BaseCluster):
             async with asyncio.timeout(step.seconds):
                 await self._leader_reported.wait()
 
-    def begin(self, step: Ask) -> asyncio.Future[Any] | None:
-        """Send the request of an `Ask`, and return a future for its answer; None where the stream
-        has to be opened first, or is lost. The task takes the future out of `awaited`, or calls
-        `give_up`."""
+    def begin(self, step: Request) -> asyncio.Future[Any] | None:
+        """Send a request, and return a future for its response.
+
+        Returns None if the stream is not open. Otherwise the caller must later remove the future
+        from `awaited`, or call `cancel`.
+        """
         stream = self.streams.get(step.node)
         if stream is None or (step.serial and step.serial != stream.serial):
             return None
@@ -339,13 +344,13 @@ class AsyncCluster(BaseCluster):
             self._set_timer(future, step.deadline)
         return future
 
-    async def ask(self, step: Ask) -> Any:
+    async def request(self, step: Request) -> Any:
         if not step.serial and step.node not in self.streams:
             try:
                 async with asyncio.timeout(step.deadline - time.monotonic()):
                     opened = await self.open(step.node)
             except TimeoutError:
-                return Lost(f"{step.node} could not be reached in time", sent=False)
+                return Lost(f"timed out connecting to {step.node}", sent=False)
             if isinstance(opened, Lost):
                 return opened
         future = self.begin(step)
@@ -354,41 +359,41 @@ class AsyncCluster(BaseCluster):
         for wait in step.pipelined:
             wait.ticket = self.loop.create_future()
             self.streams[step.node].submit(wait.frame, wait.ticket)
-        return await self._answer(future)
+        return await self._await_response(future)
 
     def _set_timer(self, future: asyncio.Future[Any], deadline: float) -> None:
-        """End the wait for an answer at its deadline."""
-        left = deadline - time.monotonic()
-        if left < COARSE_S:
-            self.loop.call_later(left, self._expire, future)
+        """Arrange for the future to expire at its deadline."""
+        remaining = deadline - time.monotonic()
+        if remaining < COARSE_S:
+            self.loop.call_later(remaining, self._expire, future)
         elif self._deadline_timer is None:
             self._deadline_timer = self.loop.call_later(CHECK_S, self._check_deadlines)
 
-    async def _answer(self, future: asyncio.Future[Any]) -> Any:
+    async def _await_response(self, future: asyncio.Future[Any]) -> Any:
         try:
             return await future
         except asyncio.CancelledError:
-            self.give_up(future)
+            self.cancel(future)
             raise
         finally:
             self.awaited.pop(future, None)
 
-    def give_up(self, future: asyncio.Future[Any]) -> None:
-        """Cancel a request whose task waits no longer."""
+    def cancel(self, future: asyncio.Future[Any]) -> None:
+        """Cancel a request whose task has stopped waiting."""
         _, stream, number = self.awaited.pop(future)
         stream.submit(Cancel(number), None)
-        if future.done() and not future.cancelled():  # The answer has come at the same moment.
+        if future.done() and not future.cancelled():  # The response arrived at the same time.
             stream.discard(future.result())
 
     def _expire(self, future: asyncio.Future[Any]) -> None:
-        """Cancel a request whose time is up."""
+        """Cancel a request whose deadline has passed."""
         if future in self.awaited and not future.done():
             _, stream, number = self.awaited[future]
             stream.submit(Cancel(number), None)
-            future.set_result(Lost("no answer in time", sent=True, late=True))
+            future.set_result(Lost("timed out waiting for the response", sent=True, timed_out=True))
 
     def _check_deadlines(self) -> None:
-        """End the waits that have become too long, and check again while there are others."""
+        """Expire overdue requests, and schedule the next check if any requests remain."""
         now = time.monotonic()
         for future, (deadline, _, _) in self.awaited.items():
             if deadline <= now:
@@ -402,23 +407,23 @@ class AsyncCluster(BaseCluster):
         if stream is not None and not step.ticket.done():
             self.awaited[step.ticket] = step.deadline, stream, step.frame.id
             self._set_timer(step.ticket, step.deadline)
-            return await self._answer(step.ticket)
+            return await self._await_response(step.ticket)
         return await step.ticket
 
 
 _clusters: dict[asyncio.AbstractEventLoop, dict[Any, AsyncCluster]] = {}
 
 _sessions: dict[Any, tuple[str, Session]] = {}
-"""The cluster's id and the session of closed loops, by address: the next loop inherits them. A
-program may run a loop for each job, and the cluster remembers only so many sessions."""
+"""The cluster ID and session of closed event loops, by `ConnInfo.key`. The next loop reuses them,
+because an application may run one loop per job, and the cluster limits the number of sessions."""
 
 
-def cluster_of(address: ConnInfo, loop: asyncio.AbstractEventLoop) -> AsyncCluster:
+def shared_cluster(address: ConnInfo, loop: asyncio.AbstractEventLoop) -> AsyncCluster:
     """Return the cluster at this address, shared by all connections of an event loop."""
-    for each in list(_clusters):
-        if each.is_closed():  # A program may run thousands, one after the other.
-            for key, ended in _clusters.pop(each, {}).items():
-                _sessions[key] = ended.cluster_id, ended.state.session
+    for other in list(_clusters):
+        if other.is_closed():  # An application may run thousands of loops in sequence.
+            for key, closed in _clusters.pop(other, {}).items():
+                _sessions[key] = closed.cluster_id, closed.state.session
     shared = _clusters.setdefault(loop, {})
     cluster = shared.get(address.key)
     if cluster is None or cluster.is_replaced:
@@ -429,7 +434,7 @@ def cluster_of(address: ConnInfo, loop: asyncio.AbstractEventLoop) -> AsyncClust
 
 
 def _after_fork_in_child() -> None:
-    """Forget the parent's loops and sessions: two processes may not use one session."""
+    """Drop the parent's clusters and sessions, because two processes must not share a session."""
     _clusters.clear()
     _sessions.clear()
 

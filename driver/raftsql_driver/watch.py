@@ -1,7 +1,7 @@
-"""The changes of tables, as they were committed: the part of a watch that does no I/O.
+"""The part of a watch that blocking and asyncio code share, without any I/O.
 
-A node answers when there are changes after a position. The position is the whole state of a watch:
-another node can resume from it, and so can another process that has stored it.
+A watch long-polls a node for the changes after a position. That position is the watch's only state,
+so the watch can resume on another node, or in another process that has stored the position.
 """
 
 from __future__ import annotations
@@ -13,38 +13,52 @@ from typing import Any, Final, Generic, Literal, NamedTuple
 from msgspec import json
 
 from raftsql_common import frames
-from raftsql_driver._cursor_base import K
-from raftsql_driver.errors import WrongType
-from raftsql_driver.generators import Ask, Retries, Steps, next_id, result_of
+from raftsql_driver._connection_state import ConnectionT
+from raftsql_driver.errors import InvalidType
+from raftsql_driver.generators import Retries, next_id, unpack_result
+from raftsql_driver.steps import Request, Steps
 
 WAIT_S: Final = 10.0
-"""After so long without changes a node answers all the same, with a newer position."""
+"""Seconds after which a node responds with its current position, even if there are no changes."""
 
 
 class Change(NamedTuple):
-    """One changed row, or a table's new definition."""
+    """A change to one row, or to a table's definition."""
 
     kind: Literal["insert", "update", "delete", "schema"]
+    """The type of change."""
     table: str
+    """The name of the table."""
     old: dict[str, Any] | None
-    """The row before, by its columns. For `schema`: `sql` and the definition before, None if the
-    table is new."""
+    """The row before the change, by column name, or None for an insert. For a schema change, it is
+    `{"sql": definition}`, or None if the table was created."""
     new: dict[str, Any] | None
-    """The same after the change; None for a row or a table that is gone."""
+    """The row after the change, by column name, or None for a delete. For a schema change, it is
+    `{"sql": definition}`, or None if the table was dropped."""
 
 
 class Changes(list[Change]):
-    """The changes of one transaction, in their order. Empty ones only bring a newer position."""
+    """A list of the changes that one transaction made, in order.
+
+    A watch occasionally yields an empty list, to report that its position has advanced.
+    """
+
+    __module__ = "raftsql"
 
     def __init__(self, position: str, time: datetime | None, changes: list[Any]) -> None:
         super().__init__(Change(*change) for change in changes)
-        self.position = position
-        """The position to resume from: `watch(..., since=position)`."""
-        self.time = time
-        """When they were made, by the cluster's clock; None without changes."""
+        self.position: str = position
+        """The position after this transaction. Pass it to `watch()` as `since` to resume."""
+        self.time: datetime | None = time
+        """The time of the transaction by the cluster's clock, or None if the list is empty."""
 
     def json(self) -> bytes:
-        """Return them as a JSON object of one line. Blobs are `{"blob": base64}`."""
+        """Encode the changes as JSON.
+
+        Returns:
+            One line of JSON with the keys `position`, `time` and `changes`. A BLOB value is encoded
+                as `{"blob": base64}`.
+        """
         changes = [
             {"kind": kind, "table": table, "old": _json_row(old), "new": _json_row(new)}
             for kind, table, old, new in self
@@ -58,20 +72,21 @@ def _json_row(row: dict[str, Any] | None) -> dict[str, Any] | None:
     }
 
 
-class BaseWatch(Generic[K]):
-    """The changes after a position, one transaction after the other."""
+class BaseWatch(Generic[ConnectionT]):
+    """Fetches the changes after a position, and returns them one transaction at a time."""
 
     def __init__(
         self,
-        connection: K,
+        connection: ConnectionT,
         tables: tuple[str, ...],
         since: str | None,
         columns: list[str] | None,
     ) -> None:
         if since is not None and not isinstance(since, str):
-            raise WrongType(f"since={since!r}: expected the text of a position")
-        self.position = since
-        """The position after the last changes that were returned; None before the first answer."""
+            raise InvalidType(f"invalid position: since={since!r}; expected a str")
+        self.position: str | None = since
+        """The position after the last changes that were yielded, or None before the watch
+        starts."""
         self._connection = connection
         self._tables = list(tables)
         self._columns = list(columns or ())
@@ -81,35 +96,35 @@ class BaseWatch(Generic[K]):
         """Return the changes of the next transaction."""
         while not self._buffered:
             before = self.position
-            found = yield from self._ask()
-            for position, clock_ms, changes in frames.decode_commits(found.commits):
+            response = yield from self._poll()
+            for position, clock_ms, changes in frames.decode_commits(response.commits):
                 time = datetime.fromtimestamp(clock_ms / 1000, UTC)
                 self._buffered.append(Changes(position, time, changes))
             if not self._buffered and before is None:
-                self.position = found.position
-            elif not self._buffered and found.position != before:
-                self._buffered.append(Changes(found.position, None, []))
+                self.position = response.position
+            elif not self._buffered and response.position != before:
+                self._buffered.append(Changes(response.position, None, []))
         changes = self._buffered.popleft()
         self.position = changes.position
         return changes
 
     def _begin(self) -> Steps[None]:
-        """Take a position: all later commits will be reported."""
-        self.position = (yield from self._ask()).position
+        """Fetch the current position, so that all later commits are reported."""
+        self.position = (yield from self._poll()).position
 
-    def _ask(self) -> Steps[frames.Changes]:
+    def _poll(self) -> Steps[frames.Changes]:
         connection = self._connection
         state = connection._cluster.state
-        retries = Retries(state, connection._deadline(None) + WAIT_S, repeatable=True)
+        retries = Retries(state, connection._deadline(None) + WAIT_S, idempotent=True)
         while True:
             connection._check_open()
             frame = frames.Watch(
                 next_id(), self.position, self._tables, self._columns, int(WAIT_S * 1000)
             )
-            ask = Ask(state.routes.home, frame, connection._deadline(None) + WAIT_S)
-            outcome = yield ask
+            request = Request(state.routes.home, frame, connection._deadline(None) + WAIT_S)
+            outcome = yield request
             if type(outcome) is frames.Changes:
                 return outcome
             if type(outcome) is frames.Result:
-                result_of(ask, outcome)
-            yield retries.next_pause(ask, outcome)
+                unpack_result(request, outcome)
+            yield retries.next_pause(request, outcome)

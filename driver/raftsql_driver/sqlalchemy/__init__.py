@@ -1,8 +1,5 @@
-"""SQLAlchemy on raftsql: the dialects `raftsql://` and `raftsql+aio://`, and what goes with them.
+"""The SQLAlchemy dialects `raftsql://` and `raftsql+aio://`.
 
-This package is the only one of the driver that needs SQLAlchemy: `pip install raftsql[sqlalchemy]`.
+SQLAlchemy loads the dialects through entry points. Applications import the retry helpers from
+`raftsql.sqlalchemy`. No other part of the driver imports SQLAlchemy.
 """
-
-from raftsql_driver.sqlalchemy.retry import run_async_transaction, run_transaction
-
-__all__ = ["run_transaction", "run_async_transaction"]

@@ -1,6 +1,7 @@
-"""The dialect `raftsql+aio://`: the same for asyncio.
+"""The `raftsql+aio://` dialect, for SQLAlchemy's asyncio extension.
 
-SQLAlchemy runs its own, blocking, code in a greenlet, and awaits what the adapters here hand it.
+SQLAlchemy runs its blocking code in a greenlet. The adapters in this module give that code a
+blocking interface, and await the asyncio driver behind it.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from raftsql_driver.sqlalchemy.dialect import (
 
 
 class AdaptedConnection(AsyncAdapt_terminate, AsyncAdapt_dbapi_connection):
-    """An AsyncConnection that looks like a blocking one."""
+    """Adapts an `AsyncConnection` to the blocking DB-API interface."""
 
     __slots__ = ()
     _connection: Any
 
     @property
     def isolation_level(self) -> str | None:
-        """The driver's isolation level; None for autocommit."""
+        """The driver's isolation level, or None in autocommit mode."""
         level: str | None = self._connection.isolation_level
         return level
 
@@ -47,14 +48,14 @@ class AdaptedConnection(AsyncAdapt_terminate, AsyncAdapt_dbapi_connection):
         await self._connection.close()
 
     def _terminate_force_close(self) -> None:
-        """Close it without waiting, so that its transaction does not keep the writer."""
+        """Close the connection without waiting, so that its transaction releases the write lock."""
         loop = self._connection._cluster.loop
         if not loop.is_closed():
             asyncio.run_coroutine_threadsafe(self._connection.close(), loop)
 
 
 class AsyncDbapi(AsyncAdapt_dbapi_module):
-    """The driver as a module whose `connect` makes adapted connections."""
+    """A DB-API module whose `connect` returns adapted connections."""
 
     def __init__(self) -> None:
         self.driver = raftsql_driver
@@ -64,20 +65,20 @@ class AsyncDbapi(AsyncAdapt_dbapi_module):
         return getattr(raftsql_driver, name)
 
     def connect(self, *args: Any, **options: Any) -> AdaptedConnection:
-        """Connect, within SQLAlchemy's greenlet."""
+        """Connect to a cluster. Must be called inside SQLAlchemy's greenlet."""
         connect: Callable[..., Any] = options.pop("async_creator_fn", AsyncConnection.connect)
         return AdaptedConnection(self, await_only(connect(*args, **options)))
 
 
 class AsyncExecutionContext(RaftsqlExecutionContext):
-    """Makes cursors that stream where rows are asked for one page at a time."""
+    """Adds server-side cursors, which fetch rows one page at a time."""
 
     def create_server_side_cursor(self) -> Any:
         return self._with_consistency(self._dbapi_connection.cursor(server_side=True))
 
 
 class AsyncRaftsqlDialect(RaftsqlDialect):
-    """SQLAlchemy's view of a cluster, for asyncio."""
+    """The SQLAlchemy dialect for asyncio connections."""
 
     driver = "aio"
     is_async = True

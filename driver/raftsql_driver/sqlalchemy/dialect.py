@@ -1,9 +1,9 @@
-"""SQLAlchemy's dialect `raftsql://`: SQLite's SQL on a cluster.
+"""The `raftsql://` dialect for SQLAlchemy.
 
-Its name is `sqlite`, because that is what it compiles and what Alembic looks for. It differs from
-SQLAlchemy's SQLite dialect in connections, the start of transactions, the consistency of reads and
-the detection of lost connections. The connections of a pool share the position in the log that they
-have seen.
+The dialect's name is `sqlite`, because it generates SQLite's SQL and Alembic selects its behavior
+by that name. It differs from SQLAlchemy's SQLite dialect in how it connects, begins transactions,
+sets the consistency level and detects lost connections. The connections of an engine share a
+bookmark, so a `session` read on one connection sees the writes of the others.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from threading import RLock
 from typing import Any, Final
 
 from sqlalchemy import event, exc, pool
+from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.sqlite.base import SQLiteCompiler, SQLiteDialect, SQLiteExecutionContext
 from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 from sqlalchemy.engine.url import URL
@@ -40,46 +41,49 @@ _ISOLATION_LEVELS: Final[dict[str, str | None]] = {
     "IMMEDIATE": "SERIALIZABLE IMMEDIATE",
     "AUTOCOMMIT": None,
 }
-"""SQLAlchemy's isolation levels, as the driver's `isolation_level`. IMMEDIATE is serializable too,
-and waits for its turn at its first statement instead of failing at its first write."""
+"""Maps SQLAlchemy's isolation levels to the driver's. IMMEDIATE is also serializable. It waits for
+the write lock at its first statement, so its first write can't fail with a conflict."""
 
 
-IDLE_MAX: Final = 256
-"""Connections that a pool without a bound keeps for later."""
+MAX_IDLE_CONNECTIONS: Final = 256
+"""Maximum number of idle connections in a pool that has no configured size."""
 
 
 class RaftsqlPool(pool.QueuePool):
-    """Makes as many connections as are wanted at once: they are no sockets, and requests that wait
-    together travel together. `pool_size` and `max_overflow` bound it as usual."""
+    """A pool that has no size limit unless `pool_size` or `max_overflow` is set.
+
+    Connections share their sockets, so they are cheap, and concurrent requests are sent in batches.
+    """
 
     def __init__(self, creator: Any, **options: Any) -> None:
         if not {"pool_size", "max_overflow"} & options.keys():
-            options |= {"pool_size": IDLE_MAX, "max_overflow": -1}
+            options |= {"pool_size": MAX_IDLE_CONNECTIONS, "max_overflow": -1}
         super().__init__(creator, **options)
 
 
 class AsyncRaftsqlPool(RaftsqlPool, pool.AsyncAdaptedQueuePool):
-    """The same for asyncio."""
+    """The asyncio version of `RaftsqlPool`."""
 
 
 class RaftsqlCompiler(SQLiteCompiler):
-    """SQLite's SQL with FOR UPDATE, which the driver knows."""
+    """Generates SQLite's SQL plus FOR UPDATE, which the driver implements."""
 
     _locks = False
-    """A query of the statement is to lock what it reads."""
+    """Whether any SELECT in the statement has a FOR UPDATE clause."""
 
     def for_update_clause(self, select: Any, **kw: Any) -> str:
         self._locks = True
         return ""
 
     def visit_select(self, select_stmt: Any, *args: Any, **kw: Any) -> str:
-        """Lock for the whole statement, as a node does, also where an inner query asks for it."""
+        """Move FOR UPDATE from subqueries to the end of the statement, because the write lock
+        covers the whole database."""
         text: str = super().visit_select(select_stmt, *args, **kw)
         return f"{text} FOR UPDATE" if self._locks and not self.stack else text
 
 
 def _set_consistency(cursor: Any, level: str) -> None:
-    """Set a cursor's consistency. For asyncio SQLAlchemy wraps the driver's cursor."""
+    """Set a cursor's consistency level, unwrapping SQLAlchemy's asyncio adapter if necessary."""
     getattr(cursor, "_cursor", cursor).consistency = level
 
 
@@ -106,12 +110,12 @@ class RaftsqlExecutionContext(SQLiteExecutionContext):
 
 
 class RaftsqlDialect(SQLiteDialect):
-    """SQLAlchemy's view of a cluster, for threads."""
+    """The SQLAlchemy dialect for blocking connections."""
 
     driver = "raftsql"
     supports_statement_cache = True
     returns_native_bytes = True
-    colspecs = SQLiteDialect_pysqlite.colspecs  # They heed `native_datetime`.
+    colspecs = SQLiteDialect_pysqlite.colspecs  # These types respect `native_datetime`.
     statement_compiler = RaftsqlCompiler
     execution_ctx_cls = RaftsqlExecutionContext
 
@@ -125,23 +129,25 @@ class RaftsqlDialect(SQLiteDialect):
 
     @classmethod
     def get_async_dialect_cls(cls, url: URL) -> type[SQLiteDialect]:
-        from raftsql_driver.sqlalchemy.aio import AsyncRaftsqlDialect
-
-        return AsyncRaftsqlDialect
+        dialect: type[SQLiteDialect] = registry.load("raftsql.aio")
+        return dialect
 
     @classmethod
     def engine_created(cls, engine: Any) -> None:
-        bookmark = Bookmark()  # All its connections share one.
+        bookmark = Bookmark()  # Shared by all connections of the engine.
         event.listen(engine, "checkout", _replace_closed)
         event.listen(engine, "checkout", bookmark.on_checkout)
         event.listen(engine, "checkin", bookmark.on_checkin)
         event.listen(engine, "checkin", restore_timeouts)
 
     def create_connect_args(self, url: URL) -> Any:
-        """Return the driver's URL; where this one names no host, RAFTSQL_URL counts."""
+        """Return the arguments for `connect`. If the URL has no host, RAFTSQL_URL is used."""
         if url.database:
-            raise exc.ArgumentError("a cluster has just one database: write raftsql://host:port/")
-        # A pool hands a connection from thread to thread, one at a time.
+            raise exc.ArgumentError(
+                f"unexpected database name in URL: {url.database!r}; a cluster has only one"
+                " database, so use raftsql://host:port/"
+            )
+        # The pool passes a connection between threads, but only one uses it at a time.
         options: dict[str, Any] = {} if self.is_async else {"check_same_thread": False}
         if url.host or "host" in url.query:
             text = url.set(drivername="raftsql").render_as_string(hide_password=False)
@@ -154,15 +160,15 @@ class RaftsqlDialect(SQLiteDialect):
         return [], options
 
     def _get_server_version_info(self, connection: Any) -> tuple[int, ...]:
-        # Of the connected node, however old its data: this must not begin a transaction.
-        here = {"consistency": "session"}
+        # Use a session read, because it never begins a transaction and needs no leader.
+        options = {"consistency": "session"}
         version = connection.exec_driver_sql(
-            "SELECT sqlite_version()", execution_options=here
+            "SELECT sqlite_version()", execution_options=options
         ).scalar()
         return tuple(int(part) for part in version.split("."))
 
     def get_schema_names(self, connection: Any, **kw: Any) -> list[str]:
-        """Return the one database that a cluster has."""
+        """Return the name of the cluster's only schema."""
         return ["main"]
 
     def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
@@ -174,7 +180,7 @@ class RaftsqlDialect(SQLiteDialect):
     def get_isolation_level(self, dbapi_connection: Any) -> Any:
         mode = dbapi_connection.isolation_level
         return next(
-            (name for name, each in _ISOLATION_LEVELS.items() if each == mode), "READ COMMITTED"
+            (name for name, level in _ISOLATION_LEVELS.items() if level == mode), "READ COMMITTED"
         )
 
     def do_begin(self, dbapi_connection: Any) -> None:
@@ -184,7 +190,7 @@ class RaftsqlDialect(SQLiteDialect):
         connection = self.get_driver_connection(dbapi_connection)
         try:
             super().do_commit(dbapi_connection)
-        finally:  # A COMMIT that fails may have ended the transaction too.
+        finally:  # A failed COMMIT may or may not have ended the transaction.
             connection._set_managed(connection.in_transaction)
 
     def do_rollback(self, dbapi_connection: Any) -> None:
@@ -195,30 +201,33 @@ class RaftsqlDialect(SQLiteDialect):
         return dbapi_conn.isolation_level is None
 
     def do_rollback_to_savepoint(self, connection: Any, name: str) -> None:
-        """Undo a nested transaction. Under autocommit it is the whole one, and ends here: else it
-        would keep the writer, and take in the statements that follow."""
+        """Roll back a nested transaction.
+
+        In autocommit mode, the savepoint began the transaction, so it is also released. Otherwise
+        the transaction would keep the write lock and include all later statements.
+        """
         super().do_rollback_to_savepoint(connection, name)
         if self.detect_autocommit_setting(connection.connection.dbapi_connection):
             self.do_release_savepoint(connection, name)
 
     def do_ping(self, dbapi_connection: Any) -> bool:
-        """Ask the connected node, with a read that involves no other and begins nothing."""
+        """Check that a node responds. A stale read involves one node and begins no transaction."""
         cursor = dbapi_connection.cursor()
         try:
             _set_consistency(cursor, "stale")
             cursor.execute("SELECT 1")
-        except TooStale:  # The node answered, and stricter reads are answered elsewhere.
+        except TooStale:  # The node responded, so the connection works.
             pass
         finally:
             cursor.close()
         return True
 
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
-        """Return whether the connection's state at the cluster is gone.
+        """Return whether SQLAlchemy should treat an error as a lost connection.
 
-        The driver itself finds its way to another node. But a transaction that was lost with its
-        leader can't go on, not even to an outer savepoint, and SQLAlchemy knows that only of a
-        connection that it takes for lost.
+        The driver fails over to another node automatically. However, a transaction that the cluster
+        has rolled back can't continue, even from an outer savepoint. Reporting a lost connection is
+        the only way to tell SQLAlchemy that.
         """
         if isinstance(e, TransactionLost | TransactionTimeout | Unavailable):
             return True
@@ -226,21 +235,22 @@ class RaftsqlDialect(SQLiteDialect):
 
 
 class Bookmark:
-    """The position in the log that an engine's connections have seen together."""
+    """The highest log position that any connection of an engine has seen."""
 
     _lock = RLock()
-    """One for all engines. Reentrant: the garbage collector may return a connection meanwhile."""
+    """Shared by all engines. It is reentrant, because the garbage collector may return a connection
+    to the pool while the lock is held."""
 
     def __init__(self) -> None:
         self._seen = ""
 
     def on_checkout(self, connection: Any, record: Any, proxy: Any) -> None:
         if self._seen:
-            with suppress(ProgrammingError):  # Another cluster is at the address now.
+            with suppress(ProgrammingError):  # A different cluster now uses this address.
                 record.driver_connection.bookmark = self._seen
 
     def on_checkin(self, connection: Any, record: Any) -> None:
-        """Remember the position of a returned connection; None is one that was lost."""
+        """Record the bookmark of a returned connection. `connection` is None if it was lost."""
         if connection is not None:
             with Bookmark._lock:
                 self.on_checkout(connection, record, None)
@@ -248,7 +258,7 @@ class Bookmark:
 
 
 def _after_fork_in_child() -> None:
-    """Replace the lock, which a thread that exists in the parent alone may have held."""
+    """Replace the lock, because a thread of the parent process may have held it during the fork."""
     Bookmark._lock = RLock()
 
 
@@ -256,6 +266,6 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def _replace_closed(connection: Any, record: Any, proxy: Any) -> None:
-    """Have the pool reconnect if a connection's event loop has ended: a program may run many."""
+    """Make the pool replace a closed connection, such as one whose event loop has been closed."""
     if record.driver_connection.closed:
         raise exc.DisconnectionError("the connection is closed")

@@ -1,7 +1,8 @@
-"""Retry a transaction of SQLAlchemy's after a conflict or a failover.
+"""Retries SQLAlchemy transactions after a conflict or a failover.
 
-A SerializationFailure means that nothing happened, so the work may be repeated from its beginning.
-Only the program knows that beginning, and passes the work as a function.
+A transaction that fails with `SerializationFailure` was rolled back, so it can safely run again
+from the start. The application passes the transaction's body as a function, so that it can be
+called again.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ from sqlalchemy.orm import sessionmaker
 from raftsql_driver.connection import retry
 from raftsql_driver.connection_async import retry_async
 from raftsql_driver.errors import SerializationFailure
-from raftsql_driver.transaction import RETRIES_MAX
+from raftsql_driver.transaction import MAX_RETRIES
 
-if TYPE_CHECKING:  # It needs greenlet, which SQLAlchemy 2.1 only installs for asyncio.
+if TYPE_CHECKING:  # This import requires greenlet, which is optional in SQLAlchemy 2.1.
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
 
 T = TypeVar("T")
 
 
 def _options(is_retry: bool) -> dict[str, Any]:
-    """Return a serializable level whatever the engine's is: the reads must hold at the write."""
+    """Return execution options for a serializable transaction, overriding the engine's level."""
     return {"isolation_level": "IMMEDIATE" if is_retry else "SERIALIZABLE"}
 
 
@@ -37,11 +38,26 @@ def run_transaction(
     begin: Engine | sessionmaker[Any],
     work: Callable[[Any], T],
     *,
-    retries_max: int = RETRIES_MAX,
+    max_retries: int = MAX_RETRIES,
 ) -> T:
-    """Call `work` with a connection, or a session, in a transaction of its own, and commit.
+    """Call a function in a serializable transaction, and retry after a conflict or a failover.
 
-    `work` may run more than once, so it must do nothing that a rollback does not undo.
+    The transaction is committed if `work` returns, and rolled back if it raises. `work` may be
+    called more than once, so it must not have side effects outside the database.
+
+    Args:
+        begin: An `Engine` or a `sessionmaker`.
+        work: The function to run. It receives a `Connection` if `begin` is an engine, and a new
+            `Session` if `begin` is a session maker.
+        max_retries: Maximum number of retries after the first attempt.
+
+    Returns:
+        The value that `work` returned in the attempt that was committed.
+
+    Raises:
+        sqlalchemy.exc.OperationalError: All attempts failed, or the outcome of the commit is
+            unknown. Its `orig` attribute is the driver's exception, such as
+            `raftsql.SerializationFailure` or `raftsql.OutcomeUnknown`.
     """
 
     def attempt(is_retry: bool) -> T:
@@ -52,16 +68,32 @@ def run_transaction(
             session.connection(execution_options=_options(is_retry))
             return work(session)
 
-    return retry(attempt, retries_max, _is_retryable)
+    return retry(attempt, max_retries, _is_retryable)
 
 
 async def run_async_transaction(
     begin: AsyncEngine | async_sessionmaker[Any],
     work: Callable[[Any], Awaitable[T]],
     *,
-    retries_max: int = RETRIES_MAX,
+    max_retries: int = MAX_RETRIES,
 ) -> T:
-    """Do the same for asyncio: `work` is called with an AsyncConnection or an AsyncSession."""
+    """Await a function in a serializable transaction, and retry after a conflict or a failover.
+
+    This is the asyncio version of [`run_transaction`][raftsql.sqlalchemy.run_transaction].
+
+    Args:
+        begin: An `AsyncEngine` or an `async_sessionmaker`.
+        work: The coroutine function to run. It receives an `AsyncConnection` if `begin` is an
+            engine, and a new `AsyncSession` if `begin` is a session maker.
+        max_retries: Maximum number of retries after the first attempt.
+
+    Returns:
+        The value that `work` returned in the attempt that was committed.
+
+    Raises:
+        sqlalchemy.exc.OperationalError: All attempts failed, or the outcome of the commit is
+            unknown. Its `orig` attribute is the driver's exception.
+    """
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     async def attempt(is_retry: bool) -> T:
@@ -72,4 +104,4 @@ async def run_async_transaction(
             await session.connection(execution_options=_options(is_retry))
             return await work(session)
 
-    return await retry_async(attempt, retries_max, _is_retryable)
+    return await retry_async(attempt, max_retries, _is_retryable)

@@ -1,0 +1,233 @@
+"""Decides when a connection's transactions begin and end, without doing any I/O.
+
+This covers implicit transactions as in sqlite3, BEGIN, COMMIT, ROLLBACK, savepoints and pipelines.
+`transaction.RemoteTransaction` implements the protocol for a single transaction.
+"""
+
+from __future__ import annotations
+
+import threading
+
+from raftsql_common.frames import Begin, Consistency, Run
+from raftsql_driver import conninfo, conversion, errors, statements
+from raftsql_driver._cursor_base import AnyCursor
+from raftsql_driver._sqlite3_compat import Sqlite3Compat
+from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
+from raftsql_driver.generators import StatementResult
+from raftsql_driver.statements import Control, StatementTraits
+from raftsql_driver.steps import Steps
+from raftsql_driver.transaction import SERIALIZABLE, RemoteTransaction
+
+
+class TransactionControl(Sqlite3Compat):
+    """Adds transactions, savepoints and pipelines to a connection."""
+
+    _owner = 0
+    """The ID of the thread that began the transaction or the pipeline."""
+    _is_managed = False
+    """Whether a framework controls the transaction. If so, the transaction doesn't end when its
+    first savepoint is released, or when a statement with OR ROLLBACK fails."""
+    _has_conflicted = False
+    """Whether the previous transaction was rolled back because of a conflict."""
+    _queue: list[tuple[AnyCursor, StatementTraits, Run]] | None = None
+    """The pipeline's statements that haven't been sent yet, or None outside a pipeline."""
+
+    @property
+    def _is_free(self) -> bool:
+        """Whether statements are independent, so that threads and tasks need no lock."""
+        return self._autocommit and self._transaction is None and self._queue is None
+
+    @property
+    def _is_in_block(self) -> bool:
+        return self._transaction is not None and self._transaction.is_block
+
+    def _check_no_transaction(self) -> None:
+        self._check_open()
+        if self._transaction is not None:
+            raise errors.ProgrammingError(
+                "cannot call run_transaction() inside a transaction; commit or roll back first"
+            )
+
+    def _set_managed(self, is_managed: bool) -> None:
+        """Set `_is_managed`. SQLAlchemy's proxies forward method calls, but not assignments."""
+        self._is_managed = is_managed
+
+    def _set_autocommit(self, autocommit: bool) -> Steps[None]:
+        """Change autocommit. As in sqlite3, turning it on commits an open transaction."""
+        self._check_open()
+        yield from self._sync()
+        is_on = bool(autocommit) and autocommit != LEGACY_TRANSACTION_CONTROL
+        if is_on and not self._autocommit:
+            yield from self._commit(self._deadline(None))
+        self._autocommit = is_on
+
+    def _set_isolation_level(self, level: str | None) -> Steps[None]:
+        if level is None:
+            yield from self._set_autocommit(True)
+            return
+        self._isolation_level = conninfo.isolation_level(level)
+        yield from self._set_autocommit(False)
+
+    def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
+        """Return the kind of transaction that begins implicitly before a statement, if any.
+
+        As in sqlite3, a transaction begins at the first INSERT, UPDATE or DELETE. It acquires the
+        write lock immediately, so it can't conflict. Earlier reads and schema changes run in
+        autocommit mode.
+
+        With SERIALIZABLE, any statement begins a transaction, except for session and stale reads,
+        which may return old data anyway.
+        """
+        if traits.counts or traits.locks:
+            return Begin.IMMEDIATE
+        before_read = SERIALIZABLE.get(self._isolation_level)
+        if before_read is None or (traits.reads and consistency >= Consistency.SESSION):
+            return Begin.NO
+        return before_read if traits.reads else Begin.IMMEDIATE
+
+    def _new_transaction(self, begin: Begin) -> RemoteTransaction:
+        if self._has_conflicted:  # Lock first, or a faster client could starve every retry.
+            begin, self._has_conflicted = Begin.IMMEDIATE, False
+        self._owner = threading.get_ident()
+        self._transaction = RemoteTransaction(self._cluster.state, begin)
+        return self._transaction
+
+    def _begin(self, begin: Begin, deadline: float, *, is_block: bool = False) -> Steps[None]:
+        """Begin a transaction. A deferred transaction is sent with its first statement."""
+        if self._transaction is not None:
+            raise errors.OperationalError("cannot start a transaction within a transaction")
+        current = self._new_transaction(begin)
+        current.is_block = is_block
+        if begin is Begin.IMMEDIATE:
+            try:
+                yield from self._execute_control(current, "BEGIN IMMEDIATE", deadline, reads=True)
+            except BaseException:
+                yield from self._rollback()
+                raise
+            current.is_empty = True
+
+    def _acquire_write_lock(self, current: RemoteTransaction, deadline: float) -> Steps[None]:
+        """Acquire the write lock for a transaction that may only have read so far."""
+        if not current.open:
+            current.begin = Begin.IMMEDIATE
+        elif current.reads_only:
+            for sql in ("SAVEPOINT raftsql_writer", "RELEASE raftsql_writer"):
+                yield from self._execute_control(current, sql, deadline)
+
+    def _execute_control(
+        self, current: RemoteTransaction, sql: str, deadline: float, *, reads: bool = False
+    ) -> Steps[StatementResult]:
+        """Send a transaction control statement to the node."""
+        run = self._make_run(conversion.pack(sql, None), None)
+        return current.execute(run, deadline, reads=reads)
+
+    def _commit(self, deadline: float) -> Steps[None]:
+        if self._queue:
+            yield from self._sync()
+        current = self._transaction
+        if current is None:
+            return
+        self._trace_statement("COMMIT")
+        try:
+            index = yield from current.commit(deadline)
+        except errors.OutcomeUnknown:
+            self._forget_transaction()
+            raise
+        except errors.Error:  # The transaction is still open or is lost. Both need a rollback.
+            raise
+        except BaseException:  # The caller was interrupted, so the outcome is unknown.
+            self._forget_transaction()
+            self._abandon(current)
+            raise
+        self._seen_index = max(self._seen_index, index)
+        self._forget_transaction()
+
+    def _rollback(self) -> Steps[None]:
+        if self._queue:
+            self._queue.clear()
+        if self._transaction is None:
+            return
+        self._trace_statement("ROLLBACK")
+        self._has_conflicted = type(self._transaction.lost) is errors.SerializationFailure
+        try:
+            yield from self._transaction.rollback()
+        finally:
+            self._forget_transaction()
+
+    def _forget_transaction(self) -> None:
+        self._transaction = None
+        self._settings &= ~statements.SETTINGS["defer_foreign_keys"]
+
+    def _end_block(self, failed: bool, deadline: float | None = None) -> Steps[None]:
+        """Commit or roll back at the end of a `with` block. A failed commit is rolled back."""
+        if failed:
+            yield from self._rollback()
+            return
+        try:
+            yield from self._commit(deadline or self._deadline(None))
+        except errors.Error:
+            yield from self._rollback()
+            raise
+
+    def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
+        """Run SAVEPOINT, RELEASE or ROLLBACK TO.
+
+        As in SQLite, a SAVEPOINT outside a transaction begins one, and its RELEASE commits it.
+        """
+        name = traits.argument.casefold()
+        current, begins = self._transaction, self._transaction is None
+        if current is None:
+            if traits.control is not Control.SAVEPOINT:
+                raise errors.OperationalError(f"no such savepoint: {traits.argument}")
+            current = self._new_transaction(Begin.IMMEDIATE)
+            current.is_savepoint = self._autocommit or (self._is_legacy and not self._is_managed)
+        names = current.savepoints
+        index = len(names) - 1 - names[::-1].index(name) if name in names else -1
+        if traits.control is Control.RELEASE and index == 0 and current.is_savepoint:
+            yield from self._commit(deadline)
+            return
+        try:
+            # A savepoint counts as a write, because the node acquires the write lock for it.
+            yield from self._execute_control(current, sql, deadline)
+        except BaseException:
+            if begins:
+                yield from self._rollback()
+            raise
+        if traits.control is Control.SAVEPOINT:
+            names.append(name)
+        elif index >= 0:
+            del names[index + (traits.control is Control.ROLLBACK_TO) :]
+
+    def _sync(self) -> Steps[None]:
+        """Send the pipeline's queued statements, and wait for all results.
+
+        The statements run in one transaction. If this call begins that transaction, it also commits
+        it in autocommit mode, or if reads alone don't begin a transaction and nothing was written.
+        """
+        self._check_open()
+        if not self._queue:
+            return
+        queue, self._queue = self._queue, []
+        current, deadline = self._transaction, self._deadline(None)
+        reads = all(traits.reads and not traits.locks for _, traits, _ in queue)
+        commits = current is None and (self._autocommit or (reads and self._is_legacy))
+        if current is None:
+            current = self._new_transaction(Begin.DEFERRED if reads else Begin.IMMEDIATE)
+        elif any(traits.locks for _, traits, _ in queue):
+            yield from self._acquire_write_lock(current, deadline)
+        runs = [run for _, _, run in queue]
+        for run in runs:
+            if run.consistency >= Consistency.SESSION:  # A transaction reads the latest state.
+                run.consistency = Consistency.LINEARIZABLE
+        try:
+            results = yield from current.execute_pipeline(runs, deadline, reads=reads)
+        except BaseException:
+            if commits or not current.open:
+                yield from self._rollback()
+            raise
+        for (cursor, traits, _), result in zip(queue, results, strict=True):
+            cursor._reset_result()  # The cursor may hold the result of an earlier statement.
+            self._record(traits, result)
+            cursor._set_result(traits, result, self._last_rowid)
+        if commits:
+            yield from self._end_block(failed=False, deadline=deadline)

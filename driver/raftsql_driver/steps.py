@@ -1,0 +1,89 @@
+"""The I/O operations that the driver's generators yield, and their outcomes.
+
+The driver's logic is written once, as generators that do no I/O. A generator yields a step. The
+blocking or the asyncio transport performs the step, and sends its outcome back into the generator.
+The outcome of a request is either a frame from the node or `Lost`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from dataclasses import dataclass
+from inspect import GEN_CLOSED, getgeneratorstate
+from typing import Any, TypeAlias, TypeVar
+
+from msgspec import Struct
+
+T = TypeVar("T")
+
+
+class Request(Struct, eq=False):
+    """A step that sends a request to a node and waits for the response until the deadline."""
+
+    node: str
+    frame: Any
+    deadline: float
+    serial: int = 0
+    """The serial number of the stream to use. If it is 0, the transport picks a stream to the node
+    and stores its serial number here."""
+    pipelined: Sequence[Wait] = ()
+    """Requests to send immediately after this one. The transport sets their tickets."""
+
+
+@dataclass(slots=True)
+class Send:
+    """A step that sends a frame without waiting. Its outcome is a ticket for the response."""
+
+    node: str
+    frame: Any
+    serial: int
+    """The serial number of the stream to use. The frame is meaningless on any other stream."""
+
+
+@dataclass(slots=True)
+class Wait:
+    """A step that waits for the response to a request that was sent earlier."""
+
+    ticket: Any
+    frame: Any
+    node: str
+    serial: int
+    deadline: float
+
+
+@dataclass(slots=True)
+class Pause:
+    """A step that waits before a retry. It ends early if a node reports a leader."""
+
+    seconds: float
+
+
+@dataclass(slots=True)
+class Lost:
+    """The outcome of a request that will never get a result. This includes OUTCOME_UNKNOWN."""
+
+    reason: str
+    sent: bool
+    """Whether the node may have received the request."""
+    timed_out: bool = False
+    """Whether the caller's deadline has passed."""
+    fatal: bool = False
+    """Whether retrying is pointless."""
+    term: int = 0
+    """The Raft term in which the response was lost, or 0 if it is unknown."""
+    was_executing: bool = False
+    """Whether the leader had reported that the statement was taking long to execute."""
+
+
+Step: TypeAlias = Request | Send | Wait | Pause
+
+Steps: TypeAlias = Generator[Step, Any, T]
+"""A generator that yields steps, receives their outcomes, and returns a `T`."""
+
+
+def has_ended(steps: Steps[Any]) -> bool:
+    """Return whether a generator has finished.
+
+    This distinguishes an exception that the generator raised from one that interrupted its caller.
+    """
+    return getgeneratorstate(steps) == GEN_CLOSED
