@@ -30,7 +30,7 @@ from raftsql.engine.backup import checksum_of, dump, remove_internals
 from raftsql.engine.restore import describe_corruption, header_problem
 from raftsql.engine.snapshot import FILE_HEADER_BYTES, open_immutable
 from raftsql.net.metrics import shortened
-from raftsql.replica.stores import found_branch
+from raftsql.replica.stores import bootstrap_branch
 from raftsql.server import backup_files as files
 from raftsql.server.archive import (
     END_OF_TIME_MS,
@@ -45,7 +45,7 @@ from raftsql.server.archive import (
     newest_writes,
 )
 from raftsql.server.status import printable_line
-from raftsql.storage.datadir import check_folder, check_free
+from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql_shell.admin import AdminClient, Unreachable
@@ -495,7 +495,7 @@ def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
     directory: Path = options.directory
     parent = directory.absolute().parent
     try:
-        check_folder(directory)
+        check_directory(directory)
         if directory.exists():
             check_free(directory, Files())
     except DataDirError as error:
@@ -506,7 +506,7 @@ def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
     # An existing directory may be a mount point, whose parent is read-only or on another disk.
     scratch = Path(gettempdir()) if directory.exists() else parent
     with _rebuilt_backup(archive, point, scratch) as path:
-        found_branch(directory, path, Files())
+        bootstrap_branch(directory, path, Files())
     if options.json:
         result = {"entry": point.entry, "time": format_time(point.clock_ms)}
         print(json.dumps({"directory": str(directory), **result}))

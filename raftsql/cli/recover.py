@@ -20,7 +20,7 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.headers import header_of, kind_of
 from raftsql.raft.membership import Member, Membership, decode
 from raftsql.raft.messages import Entry, EntryKind, HardState
-from raftsql.replica.install import missing, wanted_by
+from raftsql.replica.install import missing, restore_file_of
 from raftsql.replica.stores import Stores, open_stores
 from raftsql.server.settings import address
 from raftsql.sql.commands import CommandKind, encode, encode_command
@@ -106,7 +106,7 @@ def _restore_warnings(stores: Stores) -> Iterator[str]:
     for entry in _unapplied(stores):
         if entry.kind is not EntryKind.COMMAND or kind_of(entry.payload) is not CommandKind.RESTORE:
             continue
-        wanted = wanted_by(entry)
+        wanted = restore_file_of(entry)
         if wanted is None:
             continue
         yield f"  entry {entry.index} restores the whole database from a file"
@@ -167,8 +167,10 @@ def _rewrite(stores: Stores, current: Membership, wanted: dict[int, str]) -> Non
     entry = Entry(
         term, journal.last.index + 1, EntryKind.MEMBERSHIP, Membership(members, removed).encode()
     )
-    commands = (item.payload for item in _unapplied(stores) if item.kind is EntryKind.COMMAND)
-    clock_ms = max([stores.machine.clock_ms, *(header_of(item).clock_ms for item in commands)])
+    commands = (e.payload for e in _unapplied(stores) if e.kind is EntryKind.COMMAND)
+    clock_ms = max(
+        [stores.machine.clock_ms, *(header_of(payload).clock_ms for payload in commands)]
+    )
     body = encode_command(CommandKind.RECOVERED, encode(None), clock_ms=clock_ms, seed=randbits(64))
     marker = Entry(term, entry.index + 1, EntryKind.COMMAND, body)
     journal.save(HardState(term, 0), [entry, marker])

@@ -102,7 +102,9 @@ class Api:
         self._server = server
         self.clusters = LoopbackClusters(server.clients, "http")
         self._tasks: list[asyncio.Task[None]] = []
-        self.endpoints = {path: partial(self._serve, item) for path, item in ENDPOINTS.items()}
+        self.endpoints = {
+            path: partial(self._serve, endpoint) for path, endpoint in ENDPOINTS.items()
+        }
         """The ASGI application for each endpoint path."""
 
     @property
@@ -115,7 +117,10 @@ class Api:
 
     async def _index(self, _: Request) -> Response:
         """List the endpoints. libSQL clients request /v2 or /v3 to detect the protocol version."""
-        lines = [f"{item.method:4} {path:13} {item.summary}" for path, item in ENDPOINTS.items()]
+        lines = [
+            f"{endpoint.method:4} {path:13} {endpoint.summary}"
+            for path, endpoint in ENDPOINTS.items()
+        ]
         pages = ["GET  /openapi.json, /metrics, /livez, /readyz"]
         if self._server.settings.console:
             pages.append("GET  /console/")
@@ -218,7 +223,9 @@ def _credentials(header: str) -> str:
 
 
 def description() -> dict[str, Any]:
-    types = [kind for item in ENDPOINTS.values() for kind in (item.body, *item.responses)]
+    types = [
+        kind for endpoint in ENDPOINTS.values() for kind in (endpoint.body, *endpoint.responses)
+    ]
     types.append(ErrorResponse)
     reference = "#/components/schemas/{name}"
     schemas, components = msgspec.json.schema_components(types, ref_template=reference)
@@ -228,8 +235,8 @@ def description() -> dict[str, Any]:
         "openapi": "3.1.0",
         "info": {"title": "raftsql", "version": raftsql.__version__},
         "paths": {
-            path: {item.method.lower(): _operation(item, schema_of)}
-            for path, item in ENDPOINTS.items()
+            path: {endpoint.method.lower(): _operation(endpoint, schema_of)}
+            for path, endpoint in ENDPOINTS.items()
         },
         "components": {"schemas": components, "securitySchemes": schemes},
         "security": [{"basic": []}, {"bearer": []}, {}],

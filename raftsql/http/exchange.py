@@ -26,7 +26,7 @@ from raftsql.http.messages import (
 )
 from raftsql.net.auth import Caller
 from raftsql.net.loopback import LoopbackConnection
-from raftsql_driver import errors
+from raftsql_driver import embedded, errors
 from raftsql_driver.connection_async import AsyncCursor
 from raftsql_driver.statements import StatementTraits
 
@@ -152,7 +152,7 @@ class Exchange:
 
     async def part(self, cursor: AsyncCursor, encode: Callable[[list[Any]], bytes]) -> bytes:
         """Encode the next chunk of rows, or return b"" at the end. Large results are throttled."""
-        columns = cursor._columns
+        columns = embedded.result_columns(cursor)
         if not columns:
             return b""
         if self._encoding_seconds:

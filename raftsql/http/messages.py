@@ -83,7 +83,7 @@ def _is_own_name(header: bytes, *addresses: str) -> bool:
 
 
 async def read_body(
-    receive: Receive, bytes_max: int, reserve: Callable[[int], None] | None = None
+    receive: Receive, max_bytes: int, reserve: Callable[[int], None] | None = None
 ) -> bytearray:
     """Read a request body. `reserve` is called with each chunk's size, and may raise to reject."""
     content, has_more = bytearray(), True
@@ -94,8 +94,8 @@ async def read_body(
         if reserve is not None:
             reserve(len(part["body"]))
         content += part["body"]
-        if len(content) > bytes_max:
-            raise too_large(bytes_max)
+        if len(content) > max_bytes:
+            raise too_large(max_bytes)
         has_more = part["more_body"]
     return content
 

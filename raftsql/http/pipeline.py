@@ -27,7 +27,7 @@ from raftsql.net.auth import Caller
 from raftsql.net.loopback import LoopbackConnection, release
 from raftsql_common.frames import Column
 from raftsql_common.tokens import OPERATOR, WORD, tokenize
-from raftsql_driver import statements
+from raftsql_driver import embedded, statements
 from raftsql_driver.connection_async import AsyncCursor
 from raftsql_driver.conversion import MAX_INTEGER, MIN_INTEGER
 from raftsql_driver.errors import Error
@@ -116,14 +116,14 @@ class Stmt(msgspec.Struct):
         _check_sql(self)
         if self.args and self.named_args:
             raise bad_request("a statement cannot have both args and named_args")
-        for source in (*(self.args or ()), *(item.value for item in self.named_args or ())):
-            if type(source) in (Integer, Blob):
-                source.plain()
+        for arg in (*(self.args or ()), *(item.value for item in self.named_args or ())):
+            if type(arg) in (Integer, Blob):
+                arg.plain()
 
     def parameters(self, sql: str) -> list[Any]:
         """Return the values in the order of SQLite's parameter numbers."""
         if not self.named_args:
-            return [source.plain() for source in self.args or ()]
+            return [arg.plain() for arg in self.args or ()]
         values = {_bare(item.name): item.value.plain() for item in self.named_args}
         names = numbered_parameters(sql)
         for name in names:
@@ -293,7 +293,7 @@ class Stream:
     def has_state(self) -> bool:
         """Whether the stream has state that would be lost if its connection were closed."""
         connection = self.connection
-        has_settings = connection._settings != 1 or connection._timeouts is not None
+        has_settings = embedded.has_custom_settings(connection)
         return connection.in_transaction or bool(self.texts) or has_settings
 
     def text(self, source: Stmt | Script | Describe) -> str:
@@ -387,7 +387,7 @@ class Streams:
                 raise busy("too many streams are open; close some of them")
             counters = baton_counters(baton or STATELESS)
             connection = self._api.clusters[caller].connection()
-            connection._last_rowid, connection._changes, connection._total_changes = counters
+            embedded.restore_counters(connection, counters)
             return Stream(connection, caller)
         stream = self._waiting.get(baton)
         if baton in self._expired:
@@ -462,9 +462,7 @@ async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
         baton = streams.keep(stream)
     else:
         if not is_closed:
-            baton = stateless_baton(
-                connection._last_rowid, connection._changes, connection.total_changes
-            )
+            baton = stateless_baton(*embedded.counters(connection))
         await connection.close()
     return JsonResponse(PipelineResponse(baton, None, results))
 
@@ -516,7 +514,7 @@ async def _execute(exchange: Exchange, stream: Stream, statement: Stmt) -> dict[
             rows = await exchange.rows(cursor, rows_json)
     finally:
         await release(cursor)
-    return _result(cursor._columns, rows, *effects(traits, cursor))
+    return _result(embedded.result_columns(cursor), rows, *effects(traits, cursor))
 
 
 async def _batch(exchange: Exchange, stream: Stream, steps: list[Step]) -> dict[str, Any]:
@@ -588,7 +586,7 @@ async def _describe(stream: Stream, sql: str) -> dict[str, Any]:
             query, nulls = await scan(body, _returning_query), []
         if query:
             cursor = await stream.connection.execute(query, nulls)
-            columns = _columns(cursor._columns)
+            columns = _columns(embedded.result_columns(cursor))
             await release(cursor)
     return {
         "params": [{"name": _bare(name) or None} for name in names],
@@ -662,13 +660,15 @@ async def _step(
     exchange: Exchange, stream: Stream, statement: Stmt, number: int
 ) -> AsyncGenerator[bytes, None]:
     traits, rows = await stream.start(exchange, statement)
-    api, holds = exchange.api, rows._has_more_pages
+    api, holds = exchange.api, embedded.has_more_pages(rows)
     if holds and api.held_results >= MAX_STREAMED_RESULTS:
         await release(rows)
         raise busy("too many large results are being streamed; try again later")
     api.held_results += holds
     try:
-        yield json_line({"type": "step_begin", "step": number, "cols": _columns(rows._columns)})
+        yield json_line(
+            {"type": "step_begin", "step": number, "cols": _columns(embedded.result_columns(rows))}
+        )
         if statement.want_rows is not False:
             while lines := await exchange.part(rows, _row_lines):
                 yield lines

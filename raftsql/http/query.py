@@ -28,6 +28,7 @@ from raftsql.http.exchange import (
 from raftsql.http.messages import JsonResponse, StreamedResponse, parameters
 from raftsql.net.loopback import LoopbackConnection, encode_script, execute_encoded
 from raftsql_common.frames import Statement
+from raftsql_driver import embedded
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, AsyncWatch
 from raftsql_driver.errors import Error, OutcomeUnknown, ResultLost
 from raftsql_driver.statements import Control, StatementTraits
@@ -144,7 +145,7 @@ async def _script(connection: AsyncConnection, queries: list[Query]) -> QueryRes
 
 async def _result(exchange: Exchange, traits: StatementTraits, cursor: AsyncCursor) -> QueryResult:
     rows = await exchange.rows(cursor, rows_json)
-    columns = cursor._columns
+    columns = embedded.result_columns(cursor)
     changes, rowid = effects(traits, cursor)
     return QueryResult(
         None if columns is None else [column.name for column in columns],

@@ -168,8 +168,8 @@ class Archiver:
         # Hold back compaction first, so that no entries are lost if the destination is slow.
         self._replica_loop.log_compaction.archived = node.log.base.index
         archive = await self.list_archive()
-        known = [segment for segment in archive.segments if node.log.holds(segment.end)]
-        bases = [base for base in archive.bases if node.log.holds(base.end)]
+        known = [segment for segment in archive.segments if node.log.contains(segment.end)]
+        bases = [base for base in archive.bases if node.log.contains(base.end)]
         chain: list[Segment] = []
         if known:
             chain = archive.chain(known[-1])

@@ -475,15 +475,15 @@ def _shown_default(setting: Setting) -> str:
     return "" if is_unset else str(setting.default)
 
 
-def resolve(raw: argparse.Namespace, environment: Mapping[str, str]) -> Configuration:
+def resolve(flags: argparse.Namespace, environment: Mapping[str, str]) -> Configuration:
     """Resolve the settings from flags, environment, file and defaults. Raises SettingsError."""
-    file_name = raw.config or environment.get("RAFTSQL_CONFIG")
+    file_name = flags.config or environment.get("RAFTSQL_CONFIG")
     from_file = _read_file(Path(file_name)) if file_name else {}
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for setting in SETTINGS:
-        if getattr(raw, setting.name) is not None:
-            source, value = setting.flag, getattr(raw, setting.name)
+        if getattr(flags, setting.name) is not None:
+            source, value = setting.flag, getattr(flags, setting.name)
         elif environment.get(setting.variable):
             source, value = setting.variable, environment[setting.variable]
         elif setting.name in from_file:

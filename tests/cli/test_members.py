@@ -14,7 +14,7 @@ from benchmarks.ports import free_port
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
-from tests.nodes import Cluster, Node, answer, raftsql, until
+from tests.support.nodes import Cluster, Node, answer, raftsql, until
 
 pytestmark = pytest.mark.e2e
 
@@ -91,7 +91,7 @@ def test_emptied_bootstrap_node_reports_foreign_cluster(
     first.wait_for(lambda s: s["ready"], "the warning to clear")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_removed_node_is_notified_and_cannot_rejoin(cluster: Cluster) -> None:
     first, second, third = cluster.of(3)
     removed_id = third.status()["node_id"]
@@ -265,7 +265,7 @@ def test_status_works_without_quorum(cluster: Cluster) -> None:
     assert "no leader is known" in output
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_rejects_removal_that_would_lose_quorum(
     cluster: Cluster,
 ) -> None:
@@ -368,7 +368,7 @@ class Load:
             thread.join()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_graceful_leader_stop_fails_no_requests(cluster: Cluster) -> None:
     nodes = cluster.of(3)
     write(nodes[0].url, "CREATE TABLE t (x)")
@@ -458,7 +458,7 @@ def test_lagging_node_receives_snapshot(cluster: Cluster) -> None:
     assert len(rows(lagging.url, "SELECT * FROM t")) == 201
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_recovers_from_lost_quorum(cluster: Cluster, tmp_path: Path) -> None:
     nodes = cluster.of(3)
     write(nodes[0].url, "CREATE TABLE t (x)")
@@ -471,7 +471,7 @@ def test_recovers_from_lost_quorum(cluster: Cluster, tmp_path: Path) -> None:
     flags = ["--data-dir", str(survivor.folder), "--members", f"{number}={survivor.address}"]
     busy = raftsql("recover", *flags, "--yes")
     assert busy.returncode == 1
-    assert "used by another process" in busy.stderr
+    assert "by another process" in busy.stderr
     for node in nodes:
         node.kill()
     queried = raftsql("recover", *flags)

@@ -18,7 +18,7 @@ import raftsql as client
 from benchmarks.ports import free_ports
 from raftsql.cli import up
 from raftsql_driver.conninfo import parse
-from tests.nodes import raftsql, until
+from tests.support.nodes import raftsql, until
 from tests.shell.terminal import Terminal
 
 pytestmark = pytest.mark.e2e
@@ -192,7 +192,7 @@ def test_does_not_bootstrap_again_if_first_data_directory_is_lost(
     (tmp_path / "node1").rename(tmp_path / "lost")
     result = raftsql("up", "--port", str(port), "--data-dir", str(tmp_path))
     assert result.returncode == 1
-    assert "`raftsql remove 1`" in result.stderr
+    assert "different data directory" in result.stderr
 
 
 def test_restarts_killed_node(tmp_path: Path) -> None:

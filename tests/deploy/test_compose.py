@@ -21,7 +21,7 @@ import yaml
 
 import raftsql
 from benchmarks.ports import free_ports
-from tests.nodes import Cluster, put_program, status_of, typed, until
+from tests.support.nodes import Cluster, put_program, status_of, typed, until
 from tests.operations.page import environment
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"

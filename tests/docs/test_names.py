@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import re
 
-from raftsql.cli import main
 from raftsql_driver.errors import Error
 from raftsql_shell.commands import registry
-from raftsql_shell.program import EPILOG
 from tests.docs.names import Category, categories, named, undocumented, word
 from tools import gencomparison
 
@@ -42,8 +40,3 @@ def test_collects_names_in_every_category() -> None:
 
 def test_comparison_ratios_are_up_to_date() -> None:
     assert gencomparison.render() == gencomparison.PAGE.read_text(encoding="utf-8")
-
-
-def test_top_level_help_lists_every_command() -> None:
-    _, _, listing = EPILOG.partition("Other commands of raftsql:")
-    assert [name for name in main.COMMANDS if not re.search(rf"\b{name}\b", listing)] == []

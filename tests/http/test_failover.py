@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.ports import free_ports
 from tests.http.client import SECONDS, Client, execute
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 
 class HttpNodes(Nodes):

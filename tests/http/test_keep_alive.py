@@ -144,7 +144,7 @@ async def test_anonymous_connection_is_rejected_once_users_exist(
             assert "401" in (await connection.request("/query", {"sql": "SELECT 1"}))[0][0]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body", "code"),
     [

@@ -113,7 +113,7 @@ async def test_disconnect_closes_cursor(tmp_path: Path) -> None:
         await until(lambda: not any(stream.cursors or stream.requests for stream in streams))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         streams = node.host.clients.streams
@@ -130,7 +130,7 @@ async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
             await until(lambda: not sql_of(node).held_bytes)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_closes_idle_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftsql.http.pipeline.TRANSACTION_IDLE_SECONDS", 0.0)
     async with served(tmp_path, "--http-sql") as node:
@@ -169,7 +169,7 @@ async def test_one_user_cannot_exhaust_the_idempotency_keys_of_another(
         assert (await post(root, "/query", write, idempotency_key="d"))[0] == 200
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_times_out_incomplete_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange, "BODY_SECONDS", 0.1)
     async with served(tmp_path, "--http-sql") as node:

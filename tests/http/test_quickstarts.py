@@ -13,9 +13,9 @@ import pytest
 from benchmarks.ports import free_port
 from tests.docs.markdown import ROOT, blocks
 from tests.http.client import Client
-from tests.nodes import Node
+from tests.support.nodes import Node
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 ADDRESS = "127.0.0.1:8001"
 """The node address that the examples use."""

@@ -22,7 +22,7 @@ from raftsql.net import idempotency
 from raftsql.net.auth import CallRejected
 from raftsql_driver.statements import numbered_parameters
 from tests.http.client import Client, execute, rows, statement
-from tests.nodes import Node
+from tests.support.nodes import Node
 
 LARGEST, SMALLEST = (1 << 63) - 1, -(1 << 63)
 CLOSE = {"type": "close"}

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.ports import free_port
 from tests.http.client import SECONDS, Client
-from tests.nodes import Node
+from tests.support.nodes import Node
 
 
 @pytest.fixture

@@ -40,6 +40,5 @@ def test_fork_server_loads_only_what_a_query_needs() -> None:
         "re2",
         "raftsql",
         "raftsql_common",
-        "re2",
         "typing_extensions",
     }

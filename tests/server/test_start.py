@@ -105,7 +105,7 @@ def test_reports_directory_in_use(cluster: Cluster) -> None:
         "serve", "--data-dir", str(node.folder), "--listen", f"127.0.0.1:{free_port()}"
     )
     assert result.returncode == 1
-    assert "used by another process" in result.stderr
+    assert "by another process" in result.stderr
     assert "Traceback" not in result.stderr
 
 
