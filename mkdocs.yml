@@ -22,7 +22,25 @@ theme:
 
 extra_css: [site.css]
 
-plugins: [search]  # the "offline" plugin would load an external script
+plugins:
+  - search  # the "offline" plugin would load an external script
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [., driver]
+          options:
+            preload_modules: [raftsql_driver, raftsql_django]
+            extensions: [tools/api_exports.py]
+            heading_level: 3
+            show_root_heading: true
+            show_source: false
+            show_overloads: false
+            show_bases: false
+            inherited_members: true
+            filters: ["!^_"]
+            separate_signature: true
+            show_signature_annotations: true
+            docstring_section_style: list
 
 markdown_extensions:
   - tables
@@ -57,6 +75,7 @@ nav:
       - Consistency levels: concepts/consistency.md
       - Transactions and retries: concepts/transactions.md
       - Reliability: concepts/reliability.md
+      - Security model: concepts/security.md
       - Performance: concepts/performance.md
       - Comparison: concepts/comparison.md
   - Operations:
@@ -65,7 +84,11 @@ nav:
       - Backup and restore: operations/backup.md
       - Monitoring: operations/monitoring.md
       - Tracing: operations/tracing.md
+      - Restarts and upgrades: operations/upgrade.md
+      - Certificate rotation: operations/certificates.md
+      - Inspecting a database file: operations/database-file.md
       - Runbooks:
+          - Overview: operations/runbooks/README.md
           - operations/runbooks/replace-node.md
           - operations/runbooks/corrupted-node.md
           - operations/runbooks/divergence.md
@@ -76,6 +99,9 @@ nav:
           - operations/runbooks/clock-skew.md
           - operations/runbooks/blocked-writes.md
   - Reference:
+      - Python API: reference/python.md
+      - SQLAlchemy API: reference/python-sqlalchemy.md
+      - Django API: reference/python-django.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Connections: reference/connection.md
@@ -84,8 +110,10 @@ nav:
       - gRPC API: reference/grpc.md
       - Compatibility: reference/compatibility.md
       - SQL support: reference/sql.md
+      - Errors: reference/errors.md
       - Limits: reference/limits.md
       - Metrics: reference/metrics.md
+      - Status fields: reference/status.md
       - Benchmarks: reference/benchmarks.md
       - Changelog: changelog.md
   - Internals:

@@ -60,7 +60,7 @@ def table(rows: tuple[str, ...]) -> str:
     if missing := [row for row in rows if row not in results]:
         sys.exit(f"workloads missing from the benchmark results: {missing}")
     chosen = [results[row] for row in rows]
-    lines = [f"| three nodes | raftsql | {' | '.join(f'to {peer}' for peer in PEERS)} |"]
+    lines = [f"| Workload | raftsql | {' | '.join(f'vs. {peer}' for peer in PEERS)} |"]
     lines.append("|---|---|" + "---|" * len(PEERS))
     for cells in chosen:
         rate = cells["raftsql"].partition(" (")[0]
@@ -84,7 +84,7 @@ def main() -> None:
     if "--check" not in sys.argv:
         PAGE.write_text(text, encoding="utf-8")
     elif text != PAGE.read_text(encoding="utf-8"):
-        sys.exit(f"{PAGE} is out of date; run `make configuration`")
+        sys.exit(f"{PAGE} is out of date; run `make generate`")
 
 
 if __name__ == "__main__":

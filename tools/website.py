@@ -22,7 +22,12 @@ EXTRA_PAGES = {
 }
 """The site path of each page that is outside docs/."""
 DECISIONS = "decisions/README.md"
-_LINK = re.compile(r"\[(?P<text>(?:[^\]\[]|\[[^\]]*\])*)\]\((?P<target>[^)\s]+)\)")
+_CODE_OR_LINK = re.compile(
+    r"(?P<code>^ *```.*?^ *```|`[^`\n]*`)"
+    r"|\[(?P<text>(?:[^\]\[]|\[[^\]]*\])*)\]\((?P<target>[^)\s]+)\)",
+    re.MULTILINE | re.DOTALL,
+)
+"""A link, or a code block or span. Code is matched so that links inside it are left unchanged."""
 
 
 def on_files(files: Files, config: Any) -> Files:
@@ -48,6 +53,8 @@ def rewrite_links(text: str, directory: str, page: str, files: Files, config: An
     """Return the text with its links, which are relative to `directory`, rewritten for the site."""
 
     def rewrite(link: re.Match[str]) -> str:
+        if link["code"]:
+            return link[0]
         target, separator, anchor = link["target"].partition("#")
         if "://" in target or not target:
             return link[0]
@@ -57,8 +64,7 @@ def rewrite_links(text: str, directory: str, page: str, files: Files, config: An
             return link["text"]
         return f"[{link['text']}]({relative(site_path, page)}{separator}{anchor})"
 
-    parts = re.split(r"(^ *```.*?^ *```|`[^`\n]*`(?!\]))", text, flags=re.MULTILINE | re.DOTALL)
-    return "".join(part if k % 2 else _LINK.sub(rewrite, part) for k, part in enumerate(parts))
+    return _CODE_OR_LINK.sub(rewrite, text)
 
 
 def site_path_of(repo_path: str, files: Files, config: Any) -> str:

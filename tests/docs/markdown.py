@@ -3,6 +3,7 @@
 An HTML comment on the line above a fenced block is the block's marker:
 
 - `<!-- output -->`: the expected output of the previous block.
+- `<!-- output: sample -->`: like `output`, but numbers, node roles and padding may differ.
 - `<!-- file: NAME -->`: a file that the reader saves as NAME.
 - `<!-- prompt -->`: a transcript of the interactive shell.
 - `<!-- screen: NAME -->`: a screen that tests/shell/test_screens.py checks.

@@ -10,12 +10,13 @@ import sqlite3
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from datetime import UTC, datetime
 from typing import Any
 
 import raftsql
 from tests.docs.markdown import ROOT
 from tests.docs.session import PEER_PORT_OFFSET, Session, consecutive_free_ports
-from tests.nodes import launch, until, until_archived
+from tests.support.nodes import launch, wait_until, wait_until_archived
 
 BOOKS = (
     "CREATE TABLE author(id INTEGER PRIMARY KEY, name TEXT, born INTEGER);"
@@ -51,12 +52,14 @@ class Machines:
         (session.directory / "bucket" / "daily").mkdir(parents=True)
         session.substitutions["/etc/raftsql/node.toml"] = str(session.directory / "node.toml")
         (session.directory / "node.toml").write_text(
-            f'archive_to = "{session.directory}/bucket/archive"\narchive_every_seconds = 1\n'
+            f'archive_to = "{session.directory}/bucket/archive"\narchive_interval_seconds = 1\n'
         )
+        session.substitutions["/etc/raftsql/secret"] = str(session.directory / "secret")
         url = session.to_actual("raftsql://10.0.0.1:4001,10.0.0.2:4001,10.0.0.3:4001/")
         session.environment |= {"RAFTSQL_URL": url, "PRODUCTION": url}
         session.hooks |= {
             "raftsql serve --data-dir /var/lib/raftsql/data": self.serve,
+            "systemctl enable": self.bootstrap_from_file,
             "systemctl restart": self.restart,
             "systemctl reload": self.reload,
             "systemctl start": self.start_service,
@@ -66,9 +69,7 @@ class Machines:
             "systemctl stop": self.stop_survivor,
             "cp -a /var/lib/raftsql/data": lambda _, line: self.with_data_dir(2, line),
             "raftsql recover": lambda _, line: self.with_data_dir(2, line),
-            "raftsql restore backup.db --url …": lambda *_: "raftsql restore backup.db --yes",
-            "raftsql restore --at": self.restore_point_in_time,
-            "raftsql 127.0.0.1:5001": lambda _, line: line.replace("…", "account"),
+            "raftsql restore --at now": self.after_archiving,
         }
 
     def serve(self, _: Session, line: str) -> None:
@@ -86,6 +87,16 @@ class Machines:
         elif "--join" in line:
             self.start(int(match[1]), line, empty=True)
             self.until_voters(3)
+
+    def bootstrap_from_file(self, *_: object) -> None:
+        """Simulate `systemctl enable --now` on every host, with the page's settings file."""
+        for number in (1, 2, 3):
+            self.start(
+                number,
+                "raftsql serve --config node.toml --data-dir /var/lib/raftsql/data "
+                f"--listen 10.0.0.{number}:4001 --http 10.0.0.{number}:4080 --node-id {number}",
+            )
+        self.until_voters(3)
 
     def start(self, number: int, line: str, *, empty: bool = False) -> None:
         """Start a host's node, in a new data directory if `empty` is true."""
@@ -112,18 +123,18 @@ class Machines:
         self.start(3, f"{line} --join 10.0.0.1:4001,10.0.0.2:4001", empty=True)
         self.until_voters(3)
 
-    def restore_point_in_time(self, *_: object) -> str:
-        self.until_archived()
-        return "raftsql restore --at now --yes"
+    def after_archiving(self, _: Session, line: str) -> str:
+        self.wait_until_archived()
+        return line
 
-    def until_archived(self) -> None:
+    def wait_until_archived(self) -> None:
         """Wait until the archive contains every committed write."""
 
         def leader() -> dict[str, Any]:
             statuses = [self.status(number) for number in (1, 2, 3)]
             return next((status for status in statuses if status.get("role") == "leader"), {})
 
-        until_archived(leader)
+        wait_until_archived(leader)
 
     def stop_survivor(self, *_: object) -> None:
         self.stop(2)
@@ -152,14 +163,14 @@ class Machines:
         for line in self.lines.values():
             self.session.services[line].send_signal(signal.SIGHUP)
 
-    def remove(self, _: Session, line: str) -> str:
+    def remove(self, _: Session, line: str) -> None:
         """Remove host 3's node from the cluster, and stop it."""
         number = self.status(3)["node_id"]
         self.session.finish(line.replace("remove 3", f"remove {number}"))
         self.stop(3)
-        return "# removed"
 
     def lose_quorum(self, _: Session, line: str) -> str:
+        self.wait_until_archived()
         self.stop(1)
         self.stop(3)
         return line
@@ -172,7 +183,7 @@ class Machines:
             members = [m for m in self.status(2).get("members", []) if m["voter"]]
             return len(members) == count and all(self.status(n).get("ready") for n in (1, 2, 3))
 
-        until(voters, f"{count} voters")
+        wait_until(voters, f"{count} voters")
 
 
 def running_machines(session: Session) -> Machines:
@@ -187,28 +198,59 @@ def running_machines(session: Session) -> Machines:
     return machines
 
 
+def deleted_accounts(session: Session) -> None:
+    """Start a cluster, and delete rows by mistake just before the page runs `raftsql history`."""
+    machines = running_machines(session)
+
+    def make_mistake(_: Session, line: str) -> str:
+        machines.wait_until_archived()
+        session.substitutions["2026-05-01 09:30:00"] = datetime.now(UTC).isoformat()
+        session.run("raftsql -c 'DELETE FROM account'")
+        machines.wait_until_archived()
+        return line
+
+    session.hooks["raftsql history"] = make_mistake
+
+
 def deleted_customers(session: Session) -> None:
     """Start a cluster, and delete rows by mistake. The page calls the index before that 48212."""
     machines = running_machines(session)
     (port,) = consecutive_free_ports(1)
     session.substitutions["127.0.0.1:5001"] = f"127.0.0.1:{port}"
-    machines.until_archived()  # The archive needs a base copy from before the mistake.
+    machines.wait_until_archived()  # The archive needs a base copy from before the mistake.
     url = session.environment["RAFTSQL_URL"]
     with closing(raftsql.connect(url, autocommit=True)) as connection:
         connection.execute("CREATE TABLE customers(id INTEGER PRIMARY KEY, name)")
         connection.execute("INSERT INTO customers(name) VALUES ('Anna'), ('Boris')")
         connection.execute("DELETE FROM customers")
-    machines.until_archived()
+    machines.wait_until_archived()
     session.run("raftsql history customers --json")
-    session.substitutions["48212"] = str(json.loads(session.output)[-1]["entry"] - 1)
+    entry = json.loads(session.output)[-1]["entry"] - 1
+    session.hooks["raftsql branch"] = lambda _, line: line.replace("48212", str(entry))
+
+
+def blocking_transaction(session: Session) -> None:
+    """Hold the write lock, and map 10.0.0.1 to the leader. The page calls the transaction 1207."""
+    connection = raftsql.connect(session.environment["RAFTSQL_URL"])
+    connection.execute("CREATE TABLE account(cents)")
+    connection.commit()
+    connection.execute("UPDATE account SET cents = ?", (0,))
+    leader = session.status("127.0.0.1:4001")["leader_address"]
+    session.substitutions = {"10.0.0.1:4001": leader}
+    number = session.status(leader)["write_lock_holder"]["transaction"]
+
+    def unlock(_: Session, line: str) -> None:
+        with closing(connection):
+            session.finish(line.replace("1207", str(number)))
+
+    session.hooks["raftsql unlock"] = unlock
 
 
 def shared_machines(session: Session) -> None:
     """Map the addresses of the three hosts to the shared test cluster."""
     for number in (1, 2, 3):
-        session.substitutions[f"10.0.0.{number}:4001"] = session.substitutions[
-            f"127.0.0.1:400{number}"
-        ]
+        address = session.substitutions.pop(f"127.0.0.1:400{number}")
+        session.substitutions[f"10.0.0.{number}:4001"] = address
 
 
 PASSWORD = "correct-horse-battery"
@@ -226,8 +268,8 @@ class SecureMachines:
         session.hooks |= {
             "raftsql serve": self.serve,
             "raftsql user add": lambda _, line: f"echo {PASSWORD} | {line}",
-            "raftsql 'raftsql://root": lambda _, line: f"{line} -c .tables".replace("…", PASSWORD),
-            "raftsql.connect": self.connect,
+            "raftsql 'raftsql://root": self.open_shell,
+            "export RAFTSQL_URL": self.connect,
         }
 
     def serve(self, _: Session, line: str) -> None:
@@ -235,16 +277,17 @@ class SecureMachines:
             command = line.replace("--listen 10.0.0.1", f"--listen 10.0.0.{number}")
             self.session.serve_node(f"{command} --data-dir node{number}")
         url = "raftsql://10.0.0.1:4001/?sslrootcert=/etc/ca.crt"
-        until(lambda: self.session.status(url).get("leader"), "a leader")
+        wait_until(lambda: self.session.status(url).get("leader"), "a leader")
+
+    def open_shell(self, _: Session, line: str) -> str:
+        """Put the password in the URL, because the shell prompts only on a terminal."""
+        return line.replace("root@", f"root:{PASSWORD}@") + " -c .tables"
 
     def connect(self, session: Session, line: str) -> None:
-        """Create the user `ann`, and run the documented `raftsql.connect` call."""
+        """Create the user `ann`, and run a query through the documented URL."""
         url = f"raftsql://root:{PASSWORD}@10.0.0.1:4001/?sslrootcert=ca.crt"
         session.run(f"raftsql user add ann --role read --url '{url}'")
-        call = session.to_actual(line.replace("…", PASSWORD))
-        exec(f"import raftsql; connection = {call}", session.names)
-        assert session.names["connection"].execute("SELECT 1").fetchall() == [(1,)]
-        session.names["connection"].close()
+        session.finish(f"{line.replace('PASSWORD', PASSWORD)}; raftsql -c 'SELECT 1'")
 
 
 def copy_proto_file(session: Session) -> None:
@@ -275,12 +318,12 @@ def run_uvicorn_in_background(session: Session) -> None:
         command = [sys.executable, "-m", *line.split(), "--port", str(port)]
         log = session.directory / "uvicorn.log"
         session.services[line] = launch(command, log, session.environment, session.directory)
-        until(lambda: "Uvicorn running" in log.read_text(), "uvicorn to start")
+        wait_until(lambda: "Uvicorn running" in log.read_text(), "uvicorn to start")
 
     session.hooks["uvicorn "] = start
 
 
-STARTS_OWN_NODES = (running_machines, deleted_customers)
+STARTS_OWN_NODES = (Machines, running_machines, deleted_accounts, deleted_customers)
 """Setup functions that start nodes, so their pages don't need the shared cluster."""
 
 SETUP: dict[str, Callable[[Session], object]] = {
@@ -291,7 +334,9 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/operations/deployment.md": Machines,
     "docs/operations/monitoring.md": shared_machines,
     "docs/operations/runbooks/disk-full.md": shared_machines,
-    "docs/operations/backup.md": running_machines,
+    "docs/operations/runbooks/blocked-writes.md": blocking_transaction,
+    "docs/operations/upgrade.md": running_machines,
+    "docs/operations/backup.md": deleted_accounts,
     "docs/operations/runbooks/deleted-rows.md": deleted_customers,
     "docs/operations/runbooks/replace-node.md": running_machines,
     "docs/operations/runbooks/corrupted-node.md": running_machines,

@@ -23,10 +23,10 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.ports import is_free
-from tests import nodes
 from tests.docs.markdown import ROOT, Block
-from tests.nodes import BOUND_SECONDS, status_of, until
 from tests.shell.terminal import Terminal
+from tests.support import nodes
+from tests.support.nodes import WAIT_TIMEOUT_SECONDS, status_of, wait_until
 
 COMMAND_SECONDS = 60.0
 PEER_PORT_OFFSET = 1_000
@@ -51,8 +51,7 @@ class Session:
         self.output = ""
         self.substitutions: dict[str, str] = {}
         self.hooks: dict[str, Callable[[Session, str], str | None]] = {}
-        """Callbacks by command prefix. Each returns the command to run instead, or None to skip
-        it."""
+        """Callbacks by command prefix. Each returns the command to run, or None to skip it."""
         self.services: dict[str, nodes.Process] = {}
         self.names: dict[str, Any] = {"__name__": "page"}
         self.environment = self._environment()
@@ -61,7 +60,7 @@ class Session:
 
     def _environment(self) -> dict[str, str]:
         programs = self.directory / "programs"
-        nodes.put_program(programs)
+        nodes.install_launcher(programs)
         for name, module in (
             ("python", sys.executable),
             ("ssh", f"{sys.executable} -c {shlex.quote(SSH)}"),
@@ -75,7 +74,9 @@ class Session:
             "HOME": str(self.directory),
             "PAGER": "cat",
         }
+        python_path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
         environment |= {"PYTHONPATH": python_path, "NO_COLOR": "1", "TMPDIR": str(self.directory)}
+        environment["PYTEST_ADDOPTS"] = "-p no:asyncio"  # This plugin warns unless configured.
         return environment
 
     def use_cluster(self, addresses: list[str]) -> None:
@@ -105,6 +106,8 @@ class Session:
             target.write_text(self.to_actual(block.text) + "\n", encoding="utf-8")
         elif block.marker == "output":
             assert_output(block.text, self.output)
+        elif block.marker == "output: sample":
+            assert_output(mask_varying(block.text), mask_varying(self.output))
         elif block.marker == "prompt":
             self._prompt(block)
         elif block.kind == "python":
@@ -160,7 +163,7 @@ class Session:
         words = shlex.split(self.to_actual(line))
         address = words[words.index("--listen") + 1] if "--listen" in words else ""
         log = self._start(line, words)
-        until(lambda: self._serves(line, log, address), f"a response from {line}")
+        wait_until(lambda: self._serves(line, log, address), f"a response from {line}")
 
     def _serves(self, line: str, log: Path, address: str) -> bool:
         code = self.services[line].poll()
@@ -183,7 +186,7 @@ class Session:
         for number, port in enumerate(ports):
             self.substitutions[f"127.0.0.1:{first + number}"] = f"127.0.0.1:{port}"
         log = self._start(line, [self.to_actual(word) for word in words])
-        until(lambda: "raftsql://" in self._output_of(line, log), "the cluster's URL")
+        wait_until(lambda: "raftsql://" in self._output_of(line, log), "the cluster's URL")
         self.output = self.to_documented(log.read_text())
         if first == 4001:
             self.use_cluster([f"127.0.0.1:{port}" for port in ports])
@@ -197,10 +200,10 @@ class Session:
     def _start(self, line: str, words: list[str]) -> Path:
         log = self.directory / f"service{len(self.services)}.log"
         command = [*nodes.PROGRAM, *words[1:]]
-        assert nodes.forks is not None, "the fork server is not running"
+        assert nodes.fork_server is not None, "the fork server is not running"
         with log.open("wb") as out, open(os.devnull) as devnull:
             files = devnull.fileno(), out.fileno(), out.fileno()
-            self.services[line] = nodes.forks.start(
+            self.services[line] = nodes.fork_server.start(
                 command, files, self.environment, self.directory
             )
         return log
@@ -210,7 +213,7 @@ class Session:
         process = self.services.pop(line)
         process.send_signal(signal.SIGTERM)
         try:
-            process.wait(BOUND_SECONDS)
+            process.wait(WAIT_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -286,6 +289,12 @@ def console_commands(text: str) -> Iterator[tuple[str, str]]:
         while lines[count - 1].endswith("\\"):
             count += 1
         yield "\n".join(lines[:count]).replace("\\\n", ""), "\n".join(lines[count:])
+
+
+def mask_varying(text: str) -> str:
+    """Replace numbers, checksums and node roles with 0, and remove column padding."""
+    masked = re.sub(r"\b(?:[0-9a-f]{12,}|leader|follower|voter)\b|\d+", "0", text)
+    return "\n".join(" ".join(line.split()) for line in masked.splitlines())
 
 
 def assert_output(expected: str, output: str) -> None:

@@ -18,111 +18,155 @@ ROWS = list(ROW.finditer((ROOT / "docs/reference/limits.md").read_text(encoding=
 
 SETTINGS = "raftsql.server.settings.ServeSettings"
 CONSTANTS = {
-    "a text, a blob": "raftsql.sql.admission.MAX_LENGTH",
-    "the text of a statement": "raftsql.sql.admission.MAX_STATEMENT_CHARACTERS",
-    "names, numbers": "raftsql_common.tokens.MAX_TOKENS",
-    "a script": "raftsql.sql.commands.MAX_STATEMENTS raftsql.net.admission.MAX_SCRIPT_CHARACTERS",
-    "a statement or script": "raftsql_driver._connection_base.BODY_BYTES_MAX",
-    "parameters": "raftsql.sql.admission.MAX_PARAMETERS",
-    "values in one": "raftsql.sql.admission.MAX_VALUES",
-    "JSON values": "raftsql.http.messages.MAX_JSON_VALUES",
-    "table and column": "raftsql.net.client_stream.MAX_WATCH_CHARACTERS",
-    "a transaction with": "raftsql_common.frames.MAX_TRANSACTION_BYTES",
-    "the statements in one": "raftsql.engine.chunks.CHUNK_BYTES",
-    "results compared": "raftsql.engine.read_set.MAX_RECORDED_READS "
-    "raftsql.engine.read_set.MAX_COMPARED_ROWS raftsql.engine.read_set.MAX_COMPARED_BYTES",
-    "a result of `RETURNING`": "raftsql.engine.statements.MAX_ROWS_BYTES",
-    "a chunk of": "raftsql_driver.conversion.MAX_CHUNK_ROWS "
-    "raftsql_driver.conversion.MAX_CHUNK_BYTES",
-    "a page of": "raftsql.engine.reader.MAX_PAGE_ROWS raftsql.engine.reader.MAX_PAGE_BYTES",
-    "columns and functions": "raftsql.engine.authorizer.MAX_ACTIONS",
-    "a rowid": "raftsql.engine.rowids.MAX_ROWID",
-    "changes of": "raftsql.engine.changes.MAX_ENTRY_BYTES",
-    "changes that": "raftsql.engine.changes.RETENTION_MS raftsql.engine.changes.MAX_RETAINED_BYTES",
-    "a call of the driver": "raftsql_driver.conninfo.ConnInfo.timeout",
-    "statement timeout": f"{SETTINGS}.statement_timeout_ms",
-    "transaction timeout": f"{SETTINGS}.transaction_timeout_ms",
-    "idle transaction timeout": f"{SETTINGS}.idle_transaction_timeout_ms",
-    "interrupt grace": "raftsql.replica.watchdog.GRACE_MS",
-    "maximum timeout": f"{SETTINGS}.max_timeout_ms",
-    "idle time of a transaction": "raftsql.replica.scheduler.UNCONTENDED_IDLE_MS",
-    "age of": "raftsql.replica.scheduler.READING_MS_MAX",
-    "a result that is half": "raftsql.net.cursors.MAX_CURSOR_IDLE_MS "
-    "raftsql.net.cursors.MAX_CURSOR_AGE_MS",
-    "an answer that": "raftsql.engine.sessions.MAX_STORED_RESULT_BYTES",
-    "a token": "raftsql.net.auth.TOKEN_SECONDS raftsql.net.auth.MAX_LOGIN_SECONDS",
-    "arrival": "raftsql.net.client_limits.PARTIAL_TIMEOUT_SECONDS",
-    "the pause": "raftsql.net.login_guards.MAX_BACKOFF_SECONDS",
-    "a login challenge": "raftsql.net.login_guards.CHALLENGE_SECONDS "
-    "raftsql.net.login_guards.MAX_USED_NONCES",
-    "records of wrong": "raftsql.net.login_guards.MAX_FAILURE_RECORDS "
-    "raftsql.net.login_guards.UNKNOWN_NAME_SLOTS",
-    "the time that `verify`": "raftsql.net.backup_service.VERIFY_SECONDS",
-    "databases that a node keeps": "raftsql.engine.restore.MAX_REPLACED_FILES",
-    "client processes": "raftsql.net.client_service.MAX_STREAMS",
-    "connections": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",
-    "unauthenticated connections": "raftsql.net.listener.MAX_UNAUTHENTICATED_CONNECTIONS",
-    "time to authenticate": "raftsql.net.listener.AUTHENTICATION_TIMEOUT_SECONDS",
-    "gRPC bytes before": "raftsql.net.grpc_server.MAX_UNAUTHENTICATED_BYTES",
-    "gRPC calls before": "raftsql.net.grpc_quota.MAX_PUBLIC_CALLS",
-    "gRPC connections of a user": "raftsql.net.grpc_quota.MAX_CONNECTIONS_PER_USER",
-    "gRPC calls of a user": "raftsql.net.grpc_quota.MAX_CALLS_PER_USER",
-    "gRPC requests of a user": "raftsql.net.grpc_quota.MAX_READS_PER_USER",
-    "sockets that wait": "raftsql.net.listener.MAX_WAITING_CONNECTIONS",
-    "concurrent gRPC calls": "raftsql.net.grpc_server.MAX_CONCURRENT_CALLS",
-    "bytes before": "raftsql_common.frames.MAX_HANDSHAKE_BYTES",
-    "open requests": "raftsql.net.open_requests.MAX_OPEN_REQUESTS",
-    "open transactions": "raftsql.net.stream_transactions.MAX_TRANSACTIONS",
-    "transactions that hold": "",
-    "transactions that wait": "raftsql.replica.scheduler.WAITING_MAX",
-    "writes that wait for": "raftsql.replica.requests.GATHERED_MAX "
-    "raftsql.replica.requests.GATHERED_BYTES_MAX",
-    "writes that wait to": "raftsql.net.forwarding.MAX_QUEUED_BYTES",
-    "messages": "raftsql.net.client_limits.MAX_PARTIAL_BYTES",
-    "reads that": "raftsql.replica.requests.WAITING_MAX",
-    "text of a cheap": "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS "
-    "raftsql.sql.cost.MAX_CHEAP_TABLES",
-    "values of a cheap": "raftsql.engine.inline_reader.MAX_VALUE_BYTES",
-    "work of a cheap": "raftsql.engine.inline_reader.MAX_STEPS "
-    "raftsql.engine.inline_reader.MAX_PAGES",
-    "memory of a worker": f"{SETTINGS}.max_read_memory_bytes",
-    "memory of partly": "raftsql.replica.worker_pool.SMALL_SNAPSHOT_BYTES",
-    "time for a worker": "raftsql.replica.worker_pool.GRACE_MS",
-    "idle time of a worker": "raftsql.replica.worker_pool.IDLE_MS",
-    "reads that run in": f"{SETTINGS}.max_read_workers",
-    "reads that wait for a worker": "raftsql.replica.worker_pool.MAX_WAITING",
-    "half-read": "raftsql.replica.worker_pool.MAX_HELD",
-    "partly read": "raftsql.replica.worker_pool.MAX_CURSORS",
-    "processes": "raftsql.engine.sessions.MAX_SESSIONS",
-    "the time for which": "raftsql_driver.session.KEEP_MS raftsql.engine.sessions.MAX_KEEP_MS",
-    "answers kept": "raftsql.engine.sessions.MAX_RETAINED_BYTES",
-    "those of one": "raftsql.engine.sessions.MAX_SESSION_BYTES",
-    "unanswered": "raftsql.engine.sessions.MAX_UNACKNOWLEDGED",
-    "answers that a client": "raftsql.net.responses.MAX_QUEUED_BYTES",
-    "backups": "raftsql.net.backup_service.MAX_BACKUPS",
-    "HTTP connections": "raftsql.server.web.CONNECTIONS_MAX raftsql.server.web.PAGES_MAX",
-    "HTTP request headers": "raftsql.server.web.MAX_HEADER_BYTES",
-    "time for HTTP request": "raftsql.server.http_connections.HEADER_TIMEOUT_SECONDS",
-    "time for an HTTP request": "raftsql.http.messages.BODY_SECONDS",
-    "idle time of an HTTP": "raftsql.server.web.KEEP_ALIVE_SECONDS",
-    "time without reading": "raftsql.server.http_connections.SEND_TIMEOUT_SECONDS",
-    "pages that listen": "raftsql.console.monitor.LISTENERS_MAX",
-    "queries": "raftsql.console.sql.ALL_QUERIES_MAX raftsql.console.sql.QUERIES_MAX",
-    "requests and answers": "raftsql.http.exchange.MEMORY_BYTES_MAX",
-    "gRPC calls": "raftsql.net.database_service.MAX_CALLS",
-    "gRPC request": "raftsql.net.database_messages.MAX_REQUEST_BYTES "
-    "raftsql.net.database_messages.MAX_STATEMENTS",
-    "gRPC `Execute`": "raftsql.net.database_service.MAX_READ_BYTES",
-    "open streams": "raftsql.http.pipeline.STREAMS_MAX",
-    "the log": f"{SETTINGS}.max_log_entries",
-    "its size": f"{SETTINGS}.max_log_bytes",
-    "entries that no": "raftsql.raft.config.Config.uncommitted_entries_max "
-    "raftsql.raft.config.Config.uncommitted_bytes_max",
-    "entries in memory": "raftsql.raft.config.Config.unapplied_entries_max "
-    "raftsql.raft.config.Config.unapplied_bytes_max",
-    "users": "raftsql.sql.access.MAX_USER_NUMBER",
-    "a user's": "raftsql.sql.access.MAX_NAME_LENGTH",
-    "a password": "raftsql_common.scram.MAX_PASSWORD_BYTES",
+    "Statement timeout": f"{SETTINGS}.statement_timeout_ms",
+    "Transaction timeout": f"{SETTINGS}.transaction_timeout_ms",
+    "Idle transaction timeout": f"{SETTINGS}.idle_transaction_timeout_ms",
+    "Maximum timeout": f"{SETTINGS}.max_timeout_ms",
+    "Interrupt grace period": "raftsql.replica.watchdog.GRACE_MS",
+    "Duration of a driver call": "raftsql_driver.conninfo.ConnInfo.timeout",
+    "Idle time of a transaction that blocks no writer": (
+        "raftsql.replica.scheduler.UNCONTENDED_IDLE_MS"
+    ),
+    "Age of a transaction's snapshot": "raftsql.replica.scheduler.MAX_SNAPSHOT_AGE_MS",
+    "Lifetime of a partly fetched result": (
+        "raftsql.net.cursors.MAX_CURSOR_IDLE_MS raftsql.net.cursors.MAX_CURSOR_AGE_MS"
+    ),
+    "Time to receive one message from a client": (
+        "raftsql.net.client_limits.PARTIAL_TIMEOUT_SECONDS"
+    ),
+    "Time that `raftsql verify` waits for a node": "raftsql.net.backup_service.VERIFY_SECONDS",
+    "Size of a string": "raftsql.sql.admission.MAX_LENGTH",
+    "Length of a statement": "raftsql.sql.admission.MAX_STATEMENT_CHARACTERS",
+    "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
+    "Length of a script": (
+        "raftsql.sql.commands.MAX_STATEMENTS raftsql.net.admission.MAX_SCRIPT_CHARACTERS"
+    ),
+    "Size of a statement or script": "raftsql_driver._connection_state.MAX_BODY_BYTES",
+    "Parameters per statement": "raftsql.sql.admission.MAX_PARAMETERS",
+    "Values per request": "raftsql.sql.admission.MAX_VALUES",
+    "Size of a transaction": "raftsql_common.frames.MAX_TRANSACTION_BYTES",
+    "Size of the statements in one log entry": "raftsql.engine.chunks.CHUNK_BYTES",
+    "Results compared for": (
+        "raftsql.engine.read_set.MAX_RECORDED_READS "
+        "raftsql.engine.read_set.MAX_COMPARED_ROWS raftsql.engine.read_set.MAX_COMPARED_BYTES"
+    ),
+    "Size of a `RETURNING` result": "raftsql.engine.statements.MAX_ROWS_BYTES",
+    "Size of an `executemany` chunk": (
+        "raftsql_driver.conversion.MAX_CHUNK_ROWS raftsql_driver.conversion.MAX_CHUNK_BYTES"
+    ),
+    "Size of a result page": (
+        "raftsql.engine.reader.MAX_PAGE_ROWS raftsql.engine.reader.MAX_PAGE_BYTES"
+    ),
+    "Columns and functions used by a write": "raftsql.engine.authorizer.MAX_ACTIONS",
+    "Largest rowid": "raftsql.engine.rowids.MAX_ROWID",
+    "Length of a cheap read": (
+        "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS "
+        "raftsql.sql.cost.MAX_CHEAP_TABLES"
+    ),
+    "Size of the values in a cheap read": "raftsql.engine.inline_reader.MAX_VALUE_BYTES",
+    "Cost of a cheap read": (
+        "raftsql.engine.inline_reader.MAX_STEPS raftsql.engine.inline_reader.MAX_PAGES"
+    ),
+    "Concurrent reads in workers": f"{SETTINGS}.max_read_workers",
+    "Reads waiting for a worker": "raftsql.replica.worker_pool.MAX_WAITING",
+    "Memory per worker": f"{SETTINGS}.max_read_memory_bytes",
+    "Partly fetched results and read-only transactions": "raftsql.replica.worker_pool.MAX_HELD",
+    "Partly fetched results per transaction": "raftsql.replica.worker_pool.MAX_CURSORS",
+    "Memory of partly fetched results": "raftsql.replica.worker_pool.SMALL_SNAPSHOT_BYTES",
+    "Time for a worker to stop after a timeout or cancellation": (
+        "raftsql.replica.worker_pool.GRACE_MS"
+    ),
+    "Idle time of a worker": "raftsql.replica.worker_pool.IDLE_MS",
+    "Total length of the table and column names in one `watch": (
+        "raftsql.net.client_stream.MAX_WATCH_CHARACTERS"
+    ),
+    "Size of the recorded changes of one transaction": "raftsql.engine.changes.MAX_ENTRY_BYTES",
+    "Retention of recorded changes": (
+        "raftsql.engine.changes.RETENTION_MS raftsql.engine.changes.MAX_RETAINED_BYTES"
+    ),
+    "Sessions per cluster": "raftsql.engine.sessions.MAX_SESSIONS",
+    "Lifetime of an idle session": (
+        "raftsql_driver.session.KEEP_MS raftsql.engine.sessions.MAX_KEEP_MS"
+    ),
+    "Writes in flight per session": "raftsql.engine.sessions.MAX_UNACKNOWLEDGED",
+    "Size of one stored result": "raftsql.engine.sessions.MAX_STORED_RESULT_BYTES",
+    "Stored results per session": "raftsql.engine.sessions.MAX_SESSION_BYTES",
+    "Stored results per cluster": "raftsql.engine.sessions.MAX_RETAINED_BYTES",
+    "Client processes per node": "raftsql.net.client_service.MAX_STREAMS",
+    "Requests in flight": "raftsql.net.open_requests.MAX_OPEN_REQUESTS",
+    "Open transactions": "raftsql.net.stream_transactions.MAX_TRANSACTIONS",
+    "Transactions holding the write lock": "",
+    "Transactions waiting for the write lock": "raftsql.replica.scheduler.MAX_WAITING_TRANSACTIONS",
+    "Writes queued on the leader": (
+        "raftsql.replica.requests.MAX_QUEUED_WRITES raftsql.replica.requests.MAX_QUEUED_WRITE_BYTES"
+    ),
+    "Writes queued for forwarding": "raftsql.net.forwarding.MAX_QUEUED_BYTES",
+    "Reads waiting for their read index to be applied": (
+        "raftsql.replica.requests.MAX_WAITING_READS"
+    ),
+    "Partly received messages": "raftsql.net.client_limits.MAX_PARTIAL_BYTES",
+    "Unread responses per connection": "raftsql.net.responses.MAX_QUEUED_BYTES",
+    "Concurrent backups per node": "raftsql.net.backup_service.MAX_BACKUPS",
+    "Connections per node": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",
+    "Unauthenticated connections per node": "raftsql.net.listener.MAX_UNAUTHENTICATED_CONNECTIONS",
+    "Connections waiting to be served": "raftsql.net.listener.MAX_WAITING_CONNECTIONS",
+    "Time to authenticate": "raftsql.net.listener.AUTHENTICATION_TIMEOUT_SECONDS",
+    "Bytes from a driver before authentication": "raftsql_common.frames.MAX_HANDSHAKE_BYTES",
+    "Users per cluster": "raftsql.sql.access.MAX_USER_NUMBER",
+    "Length of a user name": "raftsql.sql.access.MAX_NAME_LENGTH",
+    "Length of a password": "raftsql_common.scram.MAX_PASSWORD_BYTES",
+    "Lifetime of a login token": (
+        "raftsql.net.auth.TOKEN_SECONDS raftsql.net.auth.MAX_LOGIN_SECONDS"
+    ),
+    "Lifetime of a login challenge": (
+        "raftsql.net.login_guards.CHALLENGE_SECONDS raftsql.net.login_guards.MAX_USED_NONCES"
+    ),
+    "Longest delay after failed logins": "raftsql.net.login_guards.MAX_BACKOFF_SECONDS",
+    "Records of failed logins": (
+        "raftsql.net.login_guards.MAX_FAILURE_RECORDS raftsql.net.login_guards.UNKNOWN_NAME_SLOTS"
+    ),
+    "Bytes per gRPC connection before authentication": (
+        "raftsql.net.grpc_server.MAX_UNAUTHENTICATED_BYTES"
+    ),
+    "Unauthenticated gRPC calls per address": "raftsql.net.grpc_quota.MAX_PUBLIC_CALLS",
+    "gRPC connections per user and node": "raftsql.net.grpc_quota.MAX_CONNECTIONS_PER_USER",
+    "gRPC calls in flight": "raftsql.net.grpc_quota.MAX_CALLS_PER_USER",
+    "gRPC requests being received": "raftsql.net.grpc_quota.MAX_READS_PER_USER",
+    "gRPC calls in flight per connection": "raftsql.net.grpc_server.MAX_CONCURRENT_CALLS",
+    "`Database` calls in flight per node": "raftsql.net.database_service.MAX_CALLS",
+    "Size of a `Database` request": (
+        "raftsql.net.database_messages.MAX_REQUEST_BYTES "
+        "raftsql.net.database_messages.MAX_STATEMENTS"
+    ),
+    "Size of a read's result in `Execute`": "raftsql.net.database_service.MAX_READ_BYTES",
+    "HTTP connections per node": (
+        "raftsql.server.web.MAX_PROBE_CONNECTIONS raftsql.server.web.MAX_CLIENT_CONNECTIONS"
+    ),
+    "Size of the request headers": "raftsql.server.web.MAX_HEADER_BYTES",
+    "Time to send the request headers": "raftsql.server.http_connections.HEADER_TIMEOUT_SECONDS",
+    "Time to send the request body": "raftsql.http.messages.BODY_SECONDS",
+    "Idle time between HTTP requests": "raftsql.server.web.KEEP_ALIVE_SECONDS",
+    "Time that a client may leave a response unread": (
+        "raftsql.server.http_connections.SEND_TIMEOUT_SECONDS"
+    ),
+    "JSON values per request": "raftsql.http.messages.MAX_JSON_VALUES",
+    "Memory for SQL requests and responses": "raftsql.http.exchange.MAX_MEMORY_BYTES",
+    "Open SQL streams per node": "raftsql.http.pipeline.MAX_STREAMS",
+    "Open console tabs per node": "raftsql.console.events.MAX_LISTENERS",
+    "Concurrent console queries": (
+        "raftsql.console.sql.MAX_QUERIES raftsql.console.sql.MAX_QUERIES_PER_SESSION"
+    ),
+    "Entries in the Raft log": f"{SETTINGS}.max_log_entries",
+    "Size of the Raft log": f"{SETTINGS}.max_log_bytes",
+    "Uncommitted entries": (
+        "raftsql.raft.config.Config.max_uncommitted_entries "
+        "raftsql.raft.config.Config.max_uncommitted_bytes"
+    ),
+    "Unapplied entries in memory": (
+        "raftsql.raft.config.Config.max_unapplied_entries "
+        "raftsql.raft.config.Config.max_unapplied_bytes"
+    ),
+    "Databases kept after": "raftsql.engine.restore.MAX_REPLACED_FILES",
 }
 """The constants behind each row's numbers, in order, keyed by the first words of the row."""
 

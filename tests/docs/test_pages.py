@@ -21,13 +21,13 @@ from tests.docs.markdown import ROOT, Block, blocks, name_of, pages
 from tests.docs.scenarios import SETUP, STARTS_OWN_NODES
 from tests.docs.session import PROGRAMS, Session, consecutive_free_ports, logical_lines
 from tests.docs.skipped import SKIPPED
-from tests.nodes import Cluster
+from tests.support.nodes import Cluster
 
-pytestmark = [pytest.marker.e2e, pytest.marker.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 CHECKED_ELSEWHERE = ("screen",)
 """Markers of the blocks that tests/shell/test_screens.py checks."""
-STARTS_NODES = re.compile(r"^(?:\$ )?raftsql (?:up|serve)\b(?!.*--print-config)", re.MULTILINE)
+STARTS_NODES = re.compile(r"^(?:\$ )?raftsql (?:up|serve)\b(?!:|.*--print-config)", re.MULTILINE)
 STATIC = ("toml", "text", "plain", "sql", "json", "proto", "http")
 PACKAGES = "alembic|dbos|django|fastapi|flask|langgraph|pandas|polars|sqlalchemy|sqlmodel"
 """Optional packages. If a block imports one that is missing, the rest of its page is skipped."""
@@ -39,13 +39,13 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("nodes"))
     try:
         addresses = [f"127.0.0.1:{port}" for port in consecutive_free_ports(3)]
-        first = cluster.node(address=addresses[0]).start().serves()
+        first = cluster.node(address=addresses[0]).start().wait_until_ready()
         for address in addresses[1:]:
-            cluster.node("--join", addresses[0], address=address).start().serves()
+            cluster.node("--join", addresses[0], address=address).start().wait_until_ready()
         first.wait_for(lambda s: sum(m["voter"] for m in s["members"]) == 3, "three voters")
         yield cluster
     finally:
-        cluster.end()
+        cluster.close()
 
 
 def drop_all(url: str) -> None:
@@ -71,7 +71,7 @@ def is_runnable(block: Block) -> bool:
     """Return whether the block is code to run, a file to save, or output to compare."""
     if block.kind in ("python", "console", "sh") or block.marker.startswith("file: "):
         return True
-    if block.marker in ("output", "prompt"):
+    if block.marker in ("output", "output: sample", "prompt"):
         return True
     return block.kind == "indented" and _first_word(block.text) in PROGRAMS
 
@@ -92,13 +92,13 @@ def parts(block: Block) -> Iterator[Block]:
 
 def _page_params() -> list[Any]:
     """Return the pages as test parameters. Pages that manage their own clusters are long."""
-    slow = {"docs/operations/deployment.md", "docs/operations/security.md"}
+    slow = {"docs/operations/security.md"}
     slow |= {name for name, setup in SETUP.items() if setup in STARTS_OWN_NODES}
-    marks = pytest.marker.long
+    marks = pytest.mark.slow
     return [pytest.param(page, marks=marks if name_of(page) in slow else []) for page in pages()]
 
 
-@pytest.marker.parametrize("page", _page_params(), ids=map(name_of, pages()))
+@pytest.mark.parametrize("page", _page_params(), ids=map(name_of, pages()))
 def test_page_examples_run(page: Path, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     runnable = [block for block in blocks(page) if is_runnable(block)]
     if not runnable:

@@ -1,4 +1,4 @@
-"""Three nodes as docs/operations/deployment.md starts them: by one command line, at first and ever after."""
+"""A three-node cluster that bootstraps as described in docs/operations/deployment.md."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.nodes import Cluster, Node, until
-from tests.operations.nodes import FAST
+from tests.support.admin_cluster import FAST
+from tests.support.nodes import Cluster, Node, wait_until
 
 
 def voters(node: Node) -> list[int]:
-    """The numbers of those with a vote, as a node knows them."""
+    """Return the IDs of the voters, according to `node`."""
     return [m["node_id"] for m in node.status().get("members", []) if m["voter"]]
 
 
 @contextmanager
 def documented(folder: Path) -> Iterator[Cluster]:
-    """A cluster, which ends with the block. Its log is short, so that new nodes get snapshots."""
-    made = Cluster(folder)
+    """Run a cluster that keeps only a short log, so that new nodes receive snapshots."""
+    cluster = Cluster(folder)
     for _ in range(3):
-        made.node(*FAST, "--bootstrap-expect", "3", "--log-tail-entries", "1")
-    for node in made.nodes:
-        node.flags += ["--join", ",".join(one.address for one in made.nodes)]
+        cluster.node(*FAST, "--bootstrap-expect", "3", "--log-tail-entries", "1")
+    for node in cluster.nodes:
+        node.flags += ["--join", ",".join(peer.address for peer in cluster.nodes)]
     try:
-        for node in made.nodes:
+        for node in cluster.nodes:
             node.start()
-        until(lambda: len(voters(made.nodes[0])) == 3, "three voters")
-        yield made
+        wait_until(lambda: len(voters(cluster.nodes[0])) == 3, "three voters")
+        yield cluster
     finally:
-        made.end()
+        cluster.close()

@@ -1,4 +1,4 @@
-"""A node is lost, or a quorum: their pages are followed to the letter, on real nodes."""
+"""Follows the runbooks for a lost node and a lost quorum on real nodes."""
 
 from __future__ import annotations
 
@@ -7,29 +7,30 @@ from pathlib import Path
 
 import pytest
 
-import raftsql as driver
-from tests.nodes import Cluster, Node, until
+import raftsql
 from tests.operations.documented import documented, voters
-from tests.operations.nodes import FAST
-from tests.operations.page import Operator, block, section
+from tests.operations.page import Operator, block
+from tests.support.admin_cluster import FAST
+from tests.support.nodes import Cluster, Node, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 
 ROWS = 300
-LOST, REPLACING = "Losing a quorum", "Replacing a node"
+LOST_QUORUM = "runbooks/lost-quorum.md"
+REPLACE_NODE = "runbooks/replace-node.md"
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with documented(tmp_path) as made:
-        with driver.connect(made.url, autocommit=True) as connection:
+    with documented(tmp_path) as cluster:
+        with raftsql.connect(cluster.url, autocommit=True) as connection:
             connection.execute("CREATE TABLE item(id INTEGER PRIMARY KEY)")
             connection.executemany("INSERT INTO item VALUES (?)", [(n,) for n in range(ROWS)])
-        yield made
+        yield cluster
 
 
-def before(cluster: Cluster, node: Node, **places: str) -> Operator:
-    """Who sits before a node's machine; `places` has the page's other words."""
+def operator_on(cluster: Cluster, node: Node, substitutions: dict[str, str]) -> Operator:
+    """Return a shell on the node's simulated machine."""
 
     def systemctl(verb: str) -> None:
         if verb == "start":
@@ -37,81 +38,86 @@ def before(cluster: Cluster, node: Node, **places: str) -> Operator:
         else:
             assert node.stop() == 0
 
-    def serve(words: list[str]) -> None:
-        """As it is typed there, but for the times, which are those of tests."""
-        assert words[:2] == ["--data-dir", str(node.folder)]
-        assert words[2:4] == ["--listen", node.address]
-        node.flags = [*words[4:], *FAST]
+    def serve(arguments: list[str]) -> None:
+        """Start the node with the documented flags and short timeouts."""
+        assert arguments[:2] == ["--data-dir", str(node.directory)]
+        assert arguments[2:4] == ["--listen", node.address]
+        node.flags = [*arguments[4:], *FAST]
         node.start()
 
-    folder = cluster.folder / f"operator{len(list(cluster.folder.glob('operator*')))}"
-    data = {"/var/lib/raftsql/data": str(node.folder)}
-    return Operator(folder, places | data, systemctl, serve=serve)
+    directory = cluster.directory / f"operator{len(list(cluster.directory.glob('operator*')))}"
+    data_dir = {"/var/lib/raftsql/data": str(node.directory)}
+    return Operator(directory, substitutions | data_dir, systemctl, serve=serve)
 
 
-def holds_everything(cluster: Cluster) -> None:
-    with driver.connect(cluster.url, autocommit=True, timeout=20) as connection:
-        counted = connection.execute("SELECT count(*) FROM item WHERE id < ?", (ROWS,)).fetchone()
-        assert counted == (ROWS,)
-        connection.execute("CREATE TABLE written(since)")
+def assert_complete_and_writable(cluster: Cluster) -> None:
+    with raftsql.connect(cluster.url, autocommit=True, timeout=20) as connection:
+        row = connection.execute("SELECT count(*) FROM item WHERE id < ?", (ROWS,)).fetchone()
+        assert row == (ROWS,)
+        connection.execute("CREATE TABLE written(a)")
 
 
-def test_a_quorum_is_lost_and_a_survivor_goes_on(cluster: Cluster) -> None:
-    survivor, *gone = cluster.nodes
+def test_recovers_from_lost_quorum_with_one_survivor(cluster: Cluster) -> None:
+    survivor, *lost = cluster.nodes
     index = cluster.leader().status()["commit_index"]
-    until(lambda: survivor.status()["applied_index"] >= index, "it to be level")
-    number = survivor.status()["node_id"]
-    for node in gone:
+    wait_until(lambda: survivor.status()["applied_index"] >= index, "the survivor to catch up")
+    node_id = survivor.status()["node_id"]
+    for node in lost:
         node.kill()
-    operator = before(
-        cluster, survivor, **{
-            "--node 2": f"--node {number}", "2=10.0.0.2:4001": f"{number}={survivor.address}",
-            "10.0.0.2:4001": survivor.address,
-        },
-    )  # fmt: skip
-    look, rescue = block(LOST, "raftsql status --json")
-    assert '"stored_index"' in operator.follows([look])[0].stdout
-    operator.follows([rescue])
-    done = operator.follows(block(LOST, "systemctl stop raftsql"))
-    assert "nothing was changed" in done[2].stdout
-    until(survivor.leads, "it to lead alone")
-    assert operator.types("raftsql verify --file rescued.db --url 10.0.0.2:4001").returncode == 0
-    assert "raftsql verify --file rescued.db" in section(LOST)
-    for node in gone:
-        before(cluster, node).follows(block(LOST, "mv /var/lib/raftsql/data"))
-        node.serves()
-    until(lambda: len(voters(survivor)) == 3, "three voters again")
-    assert set(voters(survivor)).isdisjoint({1, 2, 3} - {number})
-    holds_everything(cluster)
-    (again,) = operator.follows(["raftsql verify --url 10.0.0.2:4001"])
-    assert "all nodes are equal" in again.stdout
+    substitutions = {
+        "--node 2": f"--node {node_id}",
+        "2=10.0.0.2:4001": f"{node_id}={survivor.address}",
+        "10.0.0.2:4001": survivor.address,
+    }
+    operator = operator_on(cluster, survivor, substitutions)
+
+    (status,) = operator.run_all(block(LOST_QUORUM, "raftsql status --json"))
+    assert '"last_index"' in status.stdout
+    operator.run_all(block(LOST_QUORUM, "raftsql backup"))
+    operator.run_all(block(LOST_QUORUM, "systemctl stop"))
+    (preview,) = block(LOST_QUORUM, "raftsql recover")
+    assert "--yes" in operator.run_all([preview])[0].stdout
+    operator.run_all(block(LOST_QUORUM, f"{preview} --yes"))
+    wait_until(survivor.leads, "the survivor to become the leader")
+    (verify,) = block(LOST_QUORUM, "raftsql verify")
+    operator.run_all([f"{verify} --file rescued.db"])
+
+    for node in lost:
+        operator_on(cluster, node, {}).run_all(block(LOST_QUORUM, "mv /var/lib/raftsql/data"))
+        node.wait_until_ready()
+    wait_until(lambda: len(voters(survivor)) == 3, "three voters")
+    assert set(voters(survivor)).isdisjoint({1, 2, 3} - {node_id})
+    assert_complete_and_writable(cluster)
+    operator.run_all([verify])
 
 
-def test_a_node_whose_machine_is_lost_is_replaced(cluster: Cluster) -> None:
+def test_replaces_node_after_machine_is_lost(cluster: Cluster) -> None:
     first, second, lost = cluster.nodes
-    number = lost.status()["node_id"]
+    node_id = lost.status()["node_id"]
     lost.kill()
-    lost.folder.rename(cluster.folder / "the-old-machine")
-    operator = before(
-        cluster, lost, **{
-            "remove 3": f"remove {number}", "10.0.0.1:4001": first.address,
-            "10.0.0.2:4001": second.address, "10.0.0.3:4001": lost.address,
-        },
-    )  # fmt: skip
-    operator.follows(block(REPLACING, "raftsql members"))
-    operator.follows(block(REPLACING, "raftsql serve"))
-    until(lambda: len(voters(first)) == 3, "its vote")
-    assert number not in voters(first)
-    holds_everything(cluster)
+    lost.directory.rename(cluster.directory / "lost-machine")
+    substitutions = {
+        "remove 3": f"remove {node_id}",
+        "10.0.0.1:4001": first.address,
+        "10.0.0.2:4001": second.address,
+        "10.0.0.3:4001": lost.address,
+    }
+    operator = operator_on(cluster, lost, substitutions)
+    for prefix in ("raftsql members", "raftsql remove", "raftsql serve"):
+        operator.run_all(block(REPLACE_NODE, prefix))
+    wait_until(lambda: len(voters(first)) == 3, "the new node to become a voter")
+    assert node_id not in voters(first)
+    assert_complete_and_writable(cluster)
 
 
-def test_a_node_that_was_removed_says_so_and_is_not_ready(cluster: Cluster) -> None:
-    first, _, gone = cluster.nodes
-    number = gone.status()["node_id"]
-    places = {"remove 3": f"remove {number}", "10.0.0.1:4001": first.address}
-    _, remove = block(REPLACING, "raftsql members")
-    before(cluster, first, **places).follows([remove])
-    until(lambda: "was removed from the cluster" in gone.says(), "its word")
-    status = gone.status()
+def test_removed_node_reports_removal_and_is_not_ready(cluster: Cluster) -> None:
+    first, _, removed = cluster.nodes
+    node_id = removed.status()["node_id"]
+    substitutions = {"remove 3": f"remove {node_id}", "10.0.0.1:4001": first.address}
+    operator_on(cluster, first, substitutions).run_all(block(REPLACE_NODE, "raftsql remove"))
+    wait_until(
+        lambda: "removed from the cluster" in removed.output(), "the node to log its removal"
+    )
+    status = removed.status()
     assert status["role"] == "removed"
     assert not status["ready"]
