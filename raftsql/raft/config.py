@@ -1,4 +1,4 @@
-"""The settings of a node, all in plain numbers. Times are milliseconds of a monotonic clock."""
+"""The configuration of a Raft node. Durations are in milliseconds of a monotonic clock."""
 
 from __future__ import annotations
 
@@ -10,68 +10,96 @@ MIB = 1 << 20
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of one node. The times should be the same on every node of a cluster, but they
-    may differ safely while they are being changed (see `Node.report_max_lease`)."""
+    """Timeouts and limits of one Raft node.
+
+    All nodes of a cluster should use the same timeouts. They may safely differ during a rolling
+    change (see `Node.report_max_lease`).
+    """
 
     node: NodeId
     cluster: int
 
-    heartbeat_ms: int = 75
-    """The interval at which a leader proves that it lives, if no other message did."""
-    election_ms: int = 750
-    """A follower campaigns after a silence of between this and twice this."""
+    heartbeat_interval_ms: int = 75
+    """Interval between the leader's heartbeats."""
+    election_timeout_ms: int = 750
+    """Minimum election timeout. Each timeout is randomized between this value and twice it."""
     lease_ms: int = 300
-    """The time for which a voter that heard a leader refuses to elect another one. A leader's
-    lease is shorter by `drift_ms`. Lease reads and the rule for restarts stand on this alone."""
-    drift_ms: int = 30
-    """The time by which a voter's clock may outrun the leader's during one lease."""
-    disk_ms_max: int = 3_000
-    """A save under way for longer says that the disk hangs. Such a node neither leads nor
-    campaigns, however well it is heard: it would keep others from leading and answer no request."""
-    down_stagger_ms: int = 40
-    """When the leader's death is known, voters campaign one after the other, this far apart."""
-    commit_notice_ms: int = 50
-    """A follower hears of a new commit index after this time, if no append carried it. A read that
-    waits for the index asks for it."""
-    backlog_entries_max: int = 1_000
-    """A node with more committed entries to apply leaves leadership to others, and gets no vote
-    yet: as the leader it would keep all clients waiting until they are applied."""
-    promote_rounds_max: int = 10
-    """A learner that needed so many catch-up rounds is promoted anyway when it is caught up."""
-    ship_ms_max: int = 30_000
-    """A snapshot transfer without any progress for so long counts as failed."""
+    """Time for which a voter ignores vote requests after a message from the leader.
 
-    append_bytes_max: int = MIB
-    append_entries_max: int = 8192
-    """The bounds of one append to a peer; one entry may be larger."""
-    inflight_messages_max: int = 64
-    inflight_bytes_max: int = 16 * MIB
-    """Appends on their way to one peer; more leave as they are answered."""
-    uncommitted_bytes_max: int = 64 * MIB
-    uncommitted_entries_max: int = 100_000
-    """Commands that wait for a majority. More are refused, and may be sent again."""
-    unapplied_bytes_max: int = 256 * MIB
-    unapplied_entries_max: int = 500_000
-    """Entries that wait in memory for the state machine: with more a leader takes no commands, and
-    a follower reads them back from the disk."""
-    apply_bytes_max: int = 4 * MIB
-    apply_entries_max: int = 4096
-    """The committed entries of one Ready."""
-    tail_bytes_max: int = 16 * MIB
-    """Entries already stored and applied that are kept in memory for followers."""
-    tail_entries_max: int = 20_000
-    read_rounds_max: int = 4
-    """Read rounds in flight; reads that arrive meanwhile wait and share the next one."""
+    The leader's own lease is shorter by `max_drift_ms`. Lease reads depend on this duration.
+    """
+    max_drift_ms: int = 30
+    """Maximum time that a voter's clock may gain on the leader's clock during one lease."""
+    disk_timeout_ms: int = 3_000
+    """Time after which an unfinished save means that the disk has stalled.
+
+    A node with a stalled disk neither leads nor campaigns. As leader it would complete no request,
+    and its heartbeats would prevent the election of another node.
+    """
+    down_stagger_ms: int = 40
+    """Delay between the campaigns of successive voters after the leader's process has exited."""
+    commit_notice_ms: int = 50
+    """Maximum delay before the leader sends a new commit index to an idle follower.
+
+    Reads on a follower don't wait for this delay, because they request the index themselves.
+    """
+    max_backlog_entries: int = 1_000
+    """Maximum number of committed but unapplied entries before a node counts as behind.
+
+    A node that is behind delays its campaign and isn't promoted to voter. As leader it would keep
+    all clients waiting until it had applied its backlog.
+    """
+    max_promote_rounds: int = 10
+    """Number of catch-up rounds after which a slow learner is promoted anyway."""
+    snapshot_timeout_ms: int = 30_000
+    """Time without progress after which a snapshot transfer counts as failed."""
+
+    max_append_bytes: int = MIB
+    """Maximum payload size of one append message. A single entry may exceed this limit."""
+    max_append_entries: int = 8192
+    """Maximum number of entries in one append message."""
+    max_inflight_messages: int = 64
+    """Maximum number of unacknowledged append messages per peer."""
+    max_inflight_bytes: int = 16 * MIB
+    """Maximum payload size of the unacknowledged append messages per peer."""
+    max_uncommitted_bytes: int = 64 * MIB
+    """Maximum size of uncommitted commands. The leader drops proposals above this limit."""
+    max_uncommitted_entries: int = 100_000
+    """Maximum number of uncommitted entries. The leader drops proposals above this limit."""
+    max_unapplied_bytes: int = 256 * MIB
+    """Maximum size of the unapplied entries in memory.
+
+    Above this limit a leader drops proposals, and a follower evicts stored entries from memory.
+    """
+    max_unapplied_entries: int = 500_000
+    """Maximum number of unapplied entries in memory. See `max_unapplied_bytes`."""
+    max_apply_bytes: int = 4 * MIB
+    """Maximum payload size of the committed entries in one `Ready`."""
+    max_apply_entries: int = 4096
+    """Maximum number of committed entries in one `Ready`."""
+    max_tail_bytes: int = 16 * MIB
+    """Maximum size of the stored and applied entries that are cached for slow followers."""
+    max_tail_entries: int = 20_000
+    """Maximum number of stored and applied entries that are cached for slow followers."""
+    max_read_rounds: int = 4
+    """Maximum number of ReadIndex rounds in flight. Further reads share the next round."""
     read_quorum_ms: int = 3
-    """For so long a round asks a quorum only, and no second round is opened."""
-    reads_waiting_max: int = 100_000
-    """Reads that wait for a round. More are refused."""
+    """Time for which a ReadIndex round contacts only a quorum, before it contacts all peers.
+
+    The leader starts no second round during this time.
+    """
+    max_waiting_reads: int = 100_000
+    """Maximum number of reads that wait for a round. Further reads are rejected."""
 
     def __post_init__(self) -> None:
-        """Refuse settings that would make the promises untrue."""
-        assert self.node > 0, "a node id is positive"
-        assert self.heartbeat_ms > 0, "heartbeats must take some time"
-        assert self.down_stagger_ms > 0, "turns must take some time"
-        assert self.heartbeat_ms * 2 < self.lease_ms, "two heartbeats must fit into a lease"
-        assert 0 <= self.drift_ms < self.lease_ms, "the drift margin would eat the whole lease"
-        assert self.lease_ms <= self.election_ms, "no campaign may start within a lease"
+        """Reject settings that would break Raft's guarantees."""
+        assert self.node > 0, "node ID must be positive"
+        assert self.heartbeat_interval_ms > 0, "heartbeat_interval_ms must be positive"
+        assert self.down_stagger_ms > 0, "down_stagger_ms must be positive"
+        assert self.heartbeat_interval_ms * 2 < self.lease_ms, (
+            "lease_ms must exceed twice heartbeat_interval_ms"
+        )
+        assert 0 <= self.max_drift_ms < self.lease_ms, "max_drift_ms must be between 0 and lease_ms"
+        assert self.lease_ms <= self.election_timeout_ms, (
+            "lease_ms must not exceed election_timeout_ms"
+        )

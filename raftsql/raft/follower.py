@@ -1,11 +1,17 @@
-"""Follower and candidate: a node follows its leader, and campaigns when it hears none for too long.
+"""The follower and candidate roles, and leader election.
 
-A node that knows no leader, a learner and a removed node are followers too; they differ only in
-whether they may campaign.
+A follower replicates the leader's log. Each append names the entry that precedes it, and the
+follower accepts the append only if its log contains that entry. By induction, the two logs are
+then identical up to the end of the append (Raft 5.3). Learners and removed nodes also use the
+follower role, but they never campaign.
 
-A candidate first asks for promises (pre-vote, thesis 9.6). That changes nothing on any node, so a
-node that can't win never disturbs a working cluster. Only after a majority of promises it takes a
-new term, and counts its own vote when that is durable.
+If a follower receives nothing from a leader for an election timeout, it becomes a candidate.
+Timeouts are randomized, so one node usually campaigns before the others and split votes are rare.
+
+An election has two phases. In the pre-vote phase (thesis 9.6), the candidate asks whether the
+voters would vote for it. A pre-vote changes no state, so a node that can't win, such as one that
+was partitioned, never disrupts a working cluster. With a quorum of pre-votes, the candidate
+increments its term and requests real votes. Its own vote counts only once that vote is durable.
 """
 
 from __future__ import annotations
@@ -13,24 +19,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, assert_never
 
-from raftsql.raft.membership import won
+from raftsql.raft.membership import vote_result
 from raftsql.raft.messages import (
     NO_NODE,
     Append,
     AppendAccepted,
     AppendRejected,
     Heartbeat,
-    HeartbeatReply,
+    HeartbeatResponse,
     InstallSnapshot,
     Message,
     NodeId,
     Position,
-    ReadIndexReply,
     ReadIndexRequest,
+    ReadIndexResponse,
     Removed,
     TimeoutNow,
-    VoteReply,
     VoteRequest,
+    VoteResponse,
 )
 from raftsql.raft.ready import DropReason, ProposalDropped, Proposed
 
@@ -39,11 +45,11 @@ if TYPE_CHECKING:
 
 
 class LogLost(AssertionError):
-    """This node's log lacks entries that a leader knows to be stored here: replace the node."""
+    """The log lacks entries that this node has acknowledged. The node must be replaced."""
 
 
 class NonLeader:
-    """The behaviour that followers and candidates share."""
+    """Behavior shared by followers and candidates."""
 
     __slots__ = ("node", "deadline")
 
@@ -53,82 +59,91 @@ class NonLeader:
         """The time of the next campaign."""
 
     def reset_timeouts(self) -> None:
-        """After a pause of this process, wait: the missing messages may still be in the socket."""
-        self.deadline = max(self.deadline, self.node.now + 2 * self.node.config.heartbeat_ms)
+        """Extend the deadline after a process pause, since messages may still be in the socket."""
+        self.deadline = max(
+            self.deadline, self.node.now + 2 * self.node.config.heartbeat_interval_ms
+        )
 
     def propose(self, payloads: Sequence[bytes]) -> Proposed:
         raise ProposalDropped(DropReason.NOT_LEADER, self.node.leader)
 
     def stored(self) -> None:
-        """React to a save that has become durable."""
+        """Handle the completion of a save."""
 
     def flush(self) -> None:
-        """Make the messages that gather between two Readys."""
+        """Create the messages that are batched between two calls to `Node.ready`."""
 
 
 class Follower(NonLeader):
-    """Takes entries from the leader, and passes it the reads of this node's clients."""
+    """A follower replicates the leader's entries and requests read indexes from the leader."""
 
-    __slots__ = ("verified", "answered", "_timeout", "_timeout_for")
+    __slots__ = ("verified", "responded_sequence", "_timeout", "_timeout_for")
 
     def __init__(self, node: Node) -> None:
         super().__init__(node)
         self.verified = 0
-        """The log is known to equal this leader's up to here."""
-        self.answered = -1
-        """The newest probe of a heartbeat that was answered."""
-        self._draw_timeout()
+        """The index up to which this log is known to match the current leader's log."""
+        self.responded_sequence = -1
+        """The highest sequence number of a heartbeat to which this follower has responded."""
+        self._randomize_timeout()
         self.postpone()
 
-    def _draw_timeout(self) -> None:
-        """Draw an election timeout: longer where another voter has a higher priority."""
+    def _randomize_timeout(self) -> None:
+        """Choose a random election timeout, and extend it if a voter has a higher priority."""
         node = self.node
-        self._timeout = node.config.election_ms + node.random_below(node.config.election_ms)
+        self._timeout = node.config.election_timeout_ms + node.random_below(
+            node.config.election_timeout_ms
+        )
         self._timeout_for = node.membership
-        mine = node.membership.members.get(node.id)
+        member_self = node.membership.members.get(node.id)
         voters = [member for member in node.membership.members.values() if member.voter]
-        if mine is not None and any(voter.priority > mine.priority for voter in voters):
-            self._timeout += node.config.election_ms // 2
+        if member_self is not None and any(
+            voter.priority > member_self.priority for voter in voters
+        ):
+            self._timeout += node.config.election_timeout_ms // 2
 
     def postpone(self) -> None:
         node = self.node
         if self._timeout_for is not node.membership:
-            self._draw_timeout()
+            self._randomize_timeout()
         self.deadline = node.now + self._timeout
         if self.deadline < node.tick_at:
             node.tick_at = self.deadline
 
     @property
     def _campaigns_at(self) -> int:
-        """The deadline, delayed while this node is behind, and no longer: under load all nodes have
-        much to apply when the leader dies, and little a moment later."""
-        delay = self.node.config.election_ms if self.node.is_behind else 0
+        """The time of the next campaign, including a delay while this node is behind.
+
+        The delay ends as soon as the node catches up. Under load, every node has a backlog when the
+        leader fails, but only briefly.
+        """
+        delay = self.node.config.election_timeout_ms if self.node.is_behind else 0
         return self.deadline + delay
 
     def tick(self) -> None:
-        """Campaign after too long a silence; ask again for reads that got no answer."""
+        """Campaign if the election timeout has elapsed, or resend an overdue ReadIndex request."""
         node = self.node
         if node.now >= self._campaigns_at:
             if node.promotable:
                 node.become_candidate(pre=True)
                 return
             node.set_leader(NO_NODE)
-            node.refuse_reads(node.read_requests.take_all())
-            self._draw_timeout()
+            node.reject_reads(node.read_requests.take_all())
+            self._randomize_timeout()
             self.postpone()
-        elif node.read_requests.asked and node.now >= self._ask_again_at():
-            self._ask()
+        elif node.read_requests.in_flight and node.now >= self._read_retry_at():
+            self._request_read_index()
 
     def wake_at(self) -> int:
-        if self.node.read_requests.asked:
-            return min(self._campaigns_at, self._ask_again_at())
+        if self.node.read_requests.in_flight:
+            return min(self._campaigns_at, self._read_retry_at())
         return self._campaigns_at
 
-    def _ask_again_at(self) -> int:
-        return self.node.read_requests.asked_at + 3 * self.node.config.heartbeat_ms
+    def _read_retry_at(self) -> int:
+        return self.node.read_requests.sent_at + 3 * self.node.config.heartbeat_interval_ms
 
     def leader_died(self) -> None:
-        """The leader's process is gone: campaign when its lease is over, one voter at a time."""
+        """Schedule a campaign for the end of the dead leader's lease, staggered between voters."""
         node = self.node
         others = [v for v in node.membership.voters if v != node.leader]
         if node.id not in others:
@@ -146,9 +161,9 @@ class Follower(NonLeader):
 
     def read(self, request: int, *, lease: bool) -> int | None:
         node = self.node
-        full = len(node.read_requests.waiting) >= node.config.reads_waiting_max
+        full = len(node.read_requests.waiting) >= node.config.max_waiting_reads
         if node.leader == NO_NODE or full:
-            node.refuse_reads([request])
+            node.reject_reads([request])
         else:
             node.read_requests.wait(request, lease=lease)
             node.has_ready = True
@@ -158,49 +173,49 @@ class Follower(NonLeader):
         return self.node.read_requests.take_all()
 
     def flush(self) -> None:
-        """Send one read request at a time; reads that arrive meanwhile share the next."""
-        if self.node.read_requests.waiting and not self.node.read_requests.asked:
-            self._ask()
+        """Send a ReadIndex request for all waiting reads, unless one is already in flight."""
+        if self.node.read_requests.waiting and not self.node.read_requests.in_flight:
+            self._request_read_index()
 
-    def _ask(self) -> None:
+    def _request_read_index(self) -> None:
         node = self.node
         round_, lease = node.read_requests.begin(node.now)
         node.send(node.leader, ReadIndexRequest(node.term, round_, lease))
-        node.tick_at = min(node.tick_at, self._ask_again_at())
+        node.tick_at = min(node.tick_at, self._read_retry_at())
 
     # Messages.
 
     def step(self, source: NodeId, message: Message) -> None:
         match message:
             case Append():
-                self._note_leader(source)
+                self._record_leader(source)
                 self._on_append(source, message)
             case Heartbeat():
-                self._note_leader(source)
+                self._record_leader(source)
                 self._on_heartbeat(source, message)
-            case ReadIndexReply():
+            case ReadIndexResponse():
                 self._on_read_index(message)
             case InstallSnapshot():
-                self._note_leader(source)
+                self._record_leader(source)
                 self._on_snapshot(source, message)
             case TimeoutNow():
                 if source == self.node.leader and self.node.promotable:
                     self.node.become_candidate(pre=False, forced=True)
             case ReadIndexRequest():
-                self.node.send(source, ReadIndexReply(self.node.term, message.round, index=0))
-            case AppendAccepted() | AppendRejected() | HeartbeatReply() | VoteReply():
-                pass  # Answers to requests of an earlier role.
+                self.node.send(source, ReadIndexResponse(self.node.term, message.round, index=0))
+            case AppendAccepted() | AppendRejected() | HeartbeatResponse() | VoteResponse():
+                pass  # Late responses to requests that this node sent in an earlier role.
             case VoteRequest() | Removed():
-                raise AssertionError("the node answers these in every role")
+                raise AssertionError("Node.step handles these messages for every role")
             case _:
                 assert_never(message)
 
-    def _note_leader(self, source: NodeId) -> None:
-        """Record a message from this term's leader: votes for others are refused for a while."""
+    def _record_leader(self, source: NodeId) -> None:
+        """Record a message from the current leader, and restart the election timeout."""
         node = self.node
         if node.leader != source:
             assert node.leader == NO_NODE, (
-                f"one leader a term: {node.leader} and {source} both lead term {node.term}"
+                f"two leaders in term {node.term}: nodes {node.leader} and {source}"
             )
             node.set_leader(source)
         node.heard_at = node.now
@@ -210,91 +225,95 @@ class Follower(NonLeader):
     def _on_append(self, source: NodeId, append: Append) -> None:
         node, log = self.node, self.node.log
         if node.installing is not None:
-            return  # The log is about to be replaced; the leader waits for the snapshot.
+            return  # The snapshot is about to replace the log.
         if append.prev.index < log.base.index:
-            # Entries before the base are committed, and the leader has all of them too.
-            self._accept(source, match=log.committed, probe=append.probe)
+            # Entries up to the base are committed, so they match the leader's log.
+            self._accept(source, match=log.committed, read_sequence=append.read_sequence)
             return
         if append.prev == log.last:
             if append.entries:
                 node.append(append.entries)
-        elif log.holds(append.prev):
+        elif log.contains(append.prev):
             self._merge(append)
         else:
             hint = log.newest_at_most(append.prev)
-            rejected = AppendRejected(node.term, append.prev.index, hint, append.probe)
+            rejected = AppendRejected(node.term, append.prev.index, hint, append.read_sequence)
             node.send_with_state(source, rejected)
             return
         last = append.prev.index + len(append.entries)
         self.verified = max(self.verified, last)
         node.commit(min(append.commit, last))
-        self._accept(source, match=last, probe=append.probe)
+        self._accept(source, match=last, read_sequence=append.read_sequence)
 
     def _merge(self, append: Append) -> None:
-        """Add new entries, and remove only those that conflict (Raft 5.3)."""
+        """Append the new entries, truncating the log only at a conflict (Raft 5.3)."""
         node, log = self.node, self.node.log
         for offset, entry in enumerate(append.entries):
-            if log.holds(Position(entry.index, entry.term)):
+            if log.contains(Position(entry.index, entry.term)):
                 continue
             if entry.index <= log.last.index:
                 node.truncate(entry.index)
             node.append(append.entries[offset:])
             return
 
-    def _accept(self, source: NodeId, *, match: int, probe: int) -> None:
+    def _accept(self, source: NodeId, *, match: int, read_sequence: int) -> None:
         node = self.node
-        node.send_when_stored(source, AppendAccepted(node.term, match, probe))
+        node.send_when_stored(source, AppendAccepted(node.term, match, read_sequence))
 
     def _on_heartbeat(self, source: NodeId, heartbeat: Heartbeat) -> None:
         node = self.node
         if heartbeat.commit > node.log.last.index:
             raise LogLost(
-                "acknowledged entries are lost: the leader knows entries to be stored here "
-                f"up to {heartbeat.commit}, but the log ends at {node.log.last.index}. An old copy "
-                "of the data directory was started, or the disk lost what it had stored"
+                "acknowledged entries are lost: this node acknowledged entries up to index "
+                f"{heartbeat.commit}, but its log ends at {node.log.last.index}. Either the node "
+                "was started from an old copy of its data directory, or the disk lost data"
             )
         if node.installing is None:
             node.commit(heartbeat.commit)
-        if heartbeat.probe > self.answered:
-            # A heartbeat that only carries a commit index repeats an old probe.
-            self.answered = heartbeat.probe
-            reply = HeartbeatReply(
-                node.term, heartbeat.probe, node.log.applied, node.is_behind, node.low_on_disk
+        if heartbeat.read_sequence > self.responded_sequence:
+            # A heartbeat that only updates the commit index repeats an old sequence number.
+            self.responded_sequence = heartbeat.read_sequence
+            reply = HeartbeatResponse(
+                node.term,
+                heartbeat.read_sequence,
+                node.log.applied,
+                node.is_behind,
+                node.low_on_disk,
             )
             node.send_with_state(source, reply)
 
-    def _on_read_index(self, reply: ReadIndexReply) -> None:
+    def _on_read_index(self, reply: ReadIndexResponse) -> None:
         node = self.node
-        requests = node.read_requests.answered(reply.round)
+        requests = node.read_requests.complete(reply.round)
         if node.read_requests.waiting:
             node.has_ready = True
         if reply.index == 0:
-            node.refuse_reads(requests)
+            node.reject_reads(requests)
             return
         if node.installing is None:
             node.commit(min(reply.index, self.verified))
         node.grant_reads(requests, reply.index)
 
     def _on_snapshot(self, source: NodeId, message: InstallSnapshot) -> None:
-        """Install, fast-forward or ignore: the log decides.
+        """Handle a snapshot from the leader.
 
-        - at or below the commit index: everything in it is here already, ignore it;
-        - the log holds its last entry: all of it is here, so it is committed up to there;
-        - else the log is too short, or conflicts with it: the snapshot replaces both.
+        - If the snapshot ends at or before the commit index, ignore it.
+        - If the log contains the snapshot's last entry, only advance the commit index.
+        - Otherwise, install the snapshot, which replaces the log and the state machine.
         """
         node, last = self.node, message.snapshot.last
         if node.installing is not None:
             return
-        if last.index > node.log.committed and not node.log.holds(last):
+        if last.index > node.log.committed and not node.log.contains(last):
             node.start_install(message.snapshot)
             return
         node.commit(last.index)
         self.verified = max(self.verified, last.index)
-        self._accept(source, match=node.log.committed, probe=0)
+        self._accept(source, match=node.log.committed, read_sequence=0)
 
 
 class Candidate(NonLeader):
-    """Collects promises, then votes."""
+    """A candidate collects a quorum of pre-votes, and then a quorum of votes."""
 
     __slots__ = ("pre", "forced", "votes")
 
@@ -302,18 +321,18 @@ class Candidate(NonLeader):
         super().__init__(node)
         self.pre = pre
         self.forced = forced
-        """The leader itself asked for this election, so voters need not defend it."""
+        """Whether the leader requested this election. If so, voters ignore the leader's lease."""
         self.votes: dict[NodeId, bool | None] = dict.fromkeys(node.membership.voters)
         self.deadline = node.now + self._retry_ms()
 
     def _retry_ms(self) -> int:
-        """Return the time to wait for answers before all are asked again."""
+        """Return the time to wait for responses before starting another election."""
         node = self.node
         if self.pre and node.down_leader != NO_NODE:
-            # A voter that refused may only have heard the dead leader a little later. The voters
-            # ask in turns, and after the last of them it is this one's again.
+            # A voter may have ignored the request only because it heard from the dead leader a
+            # little later than this node. Retry as soon as every other voter has had its turn.
             return len(self.votes) * node.config.down_stagger_ms
-        half = node.config.election_ms // 2
+        half = node.config.election_timeout_ms // 2
         return half + node.random_below(half)
 
     def begin(self) -> None:
@@ -331,7 +350,7 @@ class Candidate(NonLeader):
             self._count(node.id, granted=True)
 
     def stored(self) -> None:
-        """Count the own vote when it is durable, like those of others."""
+        """Count this node's own vote once it is durable."""
         own = self.votes.get(self.node.id, False)
         if not self.pre and own is None and self.node.state_is_durable():
             self._count(self.node.id, granted=True)
@@ -340,7 +359,7 @@ class Candidate(NonLeader):
         if voter not in self.votes:
             return
         self.votes[voter] = granted
-        match won(self.votes.values()):
+        match vote_result(self.votes.values()):
             case True if self.pre and self.node.promotable:
                 self.node.become_candidate(pre=False, forced=self.forced)
             case True if self.pre:
@@ -353,11 +372,11 @@ class Candidate(NonLeader):
                 pass
 
     def tick(self) -> None:
-        """After a split vote, or without answers, ask again."""
+        """Start another election after a split vote or a timeout."""
         if self.node.now >= self.deadline:
             if not self.pre and not self.node.state_is_durable():
-                # The requests have not left: they wait for the disk, and so does the next term.
-                self.deadline = self.node.now + 2 * self.node.config.heartbeat_ms
+                # The vote requests are still waiting for the disk. A new term would wait too.
+                self.deadline = self.node.now + 2 * self.node.config.heartbeat_interval_ms
             elif self.node.promotable:
                 self.node.become_candidate(pre=True)
             else:
@@ -367,38 +386,38 @@ class Candidate(NonLeader):
         return self.deadline
 
     def voted(self) -> None:
-        assert self.pre, "a candidate has voted for itself"
+        assert self.pre, "a candidate cannot vote for another node"
         self.node.become_follower(self.node.term)
 
     def read(self, request: int, *, lease: bool) -> int | None:
-        self.node.refuse_reads([request])
+        self.node.reject_reads([request])
         return None
 
     def open_reads(self) -> list[int]:
         return []
 
     def step(self, source: NodeId, message: Message) -> None:
-        """Process a message of this term, or the promise of a vote in the next."""
+        """Process a message of the current term, or a pre-vote granted for the next term."""
         node = self.node
         match message:
             case Append() | Heartbeat() | InstallSnapshot():
                 node.become_follower(node.term, leader=source)
                 node.role.step(source, message)
-            case VoteReply():
-                asked = node.term + 1 if self.pre and message.granted else node.term
-                if message.pre == self.pre and message.term == asked:
+            case VoteResponse():
+                expected_term = node.term + 1 if self.pre and message.granted else node.term
+                if message.pre == self.pre and message.term == expected_term:
                     self._count(source, granted=message.granted)
             case ReadIndexRequest():
-                node.send(source, ReadIndexReply(node.term, message.round, index=0))
+                node.send(source, ReadIndexResponse(node.term, message.round, index=0))
             case (
                 AppendAccepted()
                 | AppendRejected()
-                | HeartbeatReply()
-                | ReadIndexReply()
+                | HeartbeatResponse()
+                | ReadIndexResponse()
                 | TimeoutNow()
             ):
-                pass  # Answers to requests of an earlier role.
+                pass  # Late responses to requests that this node sent in an earlier role.
             case VoteRequest() | Removed():
-                raise AssertionError("the node answers these in every role")
+                raise AssertionError("Node.step handles these messages for every role")
             case _:
                 assert_never(message)

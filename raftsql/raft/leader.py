@@ -1,8 +1,20 @@
-"""A leader replicates its log, commits entries that a majority stores, and proves that it leads.
+"""The leader role: log replication, commitment, heartbeats and leadership transfer.
 
-The leader's own disk is one more follower: its stored entries count like any acknowledgement, and
-appends leave while it writes (thesis 10.2.1). Appends to each peer leave in `flush`, once for all
-inputs since the last Ready, so that entries which came together travel together.
+The leader appends each proposal to its log and sends it to every peer. For each peer it tracks the
+match index, up to which the peer has durably stored the leader's log (see `progress.py`). An entry
+is committed when a quorum of voters has stored it.
+
+The leader counts replicas only for entries of its own term. An entry of an earlier term can be
+overwritten even if a quorum has stored it (Raft 5.4.2, figure 8). Such entries commit indirectly,
+together with the empty entry that each new leader appends.
+
+The leader writes to its own disk in parallel with replication, and counts that write like any
+follower's acknowledgment (thesis 10.2.1). Appends are sent by `flush`, once per `Ready`, so
+proposals that arrive together share one message.
+
+Heartbeats keep followers from starting elections, and the responses confirm that this node still
+leads. If no quorum responds for an election timeout, the leader steps down so that clients can find
+a new leader (CheckQuorum, thesis 6.2).
 """
 
 from __future__ import annotations
@@ -20,9 +32,9 @@ from raftsql.raft.membership import (
     Change,
     Membership,
     PromoteMember,
-    agreed,
     change_membership,
     majority,
+    quorum_value,
 )
 from raftsql.raft.messages import (
     NO_NODE,
@@ -32,19 +44,19 @@ from raftsql.raft.messages import (
     Entry,
     EntryKind,
     Heartbeat,
-    HeartbeatReply,
+    HeartbeatResponse,
     InstallSnapshot,
     Message,
     NodeId,
-    ReadIndexReply,
     ReadIndexRequest,
+    ReadIndexResponse,
     Removed,
     TimeoutNow,
-    VoteReply,
     VoteRequest,
+    VoteResponse,
 )
 from raftsql.raft.progress import Progress, StateProbe, StateReplicate, StateSnapshot
-from raftsql.raft.read_index import Probes, Reader, ReadRounds
+from raftsql.raft.read_index import Reader, ReadRounds, ReadSequences
 from raftsql.raft.ready import DropReason, PeerStatus, ProposalDropped, Proposed
 
 if TYPE_CHECKING:
@@ -54,7 +66,7 @@ _PAYLOAD: Final = attrgetter("payload")
 
 
 class Transfer(Struct):
-    """Leadership is being transferred to `target`; given up at `deadline`."""
+    """A leadership transfer to `target`, which is aborted at `deadline`."""
 
     target: NodeId
     deadline: int
@@ -62,53 +74,59 @@ class Transfer(Struct):
 
 
 class Leader:
-    """The progress of all peers, and the proposals and reads that wait for them."""
+    """A leader replicates its log to the peers, commits entries and confirms reads."""
 
     __slots__ = (
-        "node", "progress", "probes", "reads", "first_index", "heartbeat_at", "check_at",
-        "notice_at", "proved_at", "transfer", "lease_ms", "lease_void", "priority_at",
-        "uncommitted", "uncommitted_bytes", "leaving", "ask_all_at", "_opened", "_append_made",
+        "node", "progress", "sequences", "reads", "first_index", "heartbeat_at", "check_at",
+        "notice_at", "quorum_seen_at", "transfer", "lease_ms", "lease_revoked", "priority_at",
+        "uncommitted", "uncommitted_bytes", "leaving", "broadcast_at", "_opened", "_cached_append",
     )  # fmt: skip
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.progress: dict[NodeId, Progress] = {}
-        self.probes = Probes()
+        self.sequences = ReadSequences()
         self.reads = ReadRounds()
         self.first_index = node.log.last.index + 1
-        """The first entry of this term: before it commits, no read and no change is served."""
+        """The index of this term's first entry, which must commit before any read is granted."""
         self.heartbeat_at = node.now
-        self.check_at = node.now + node.config.heartbeat_ms
-        """The time of the next check of peers. It is apart from `heartbeat_at`, which every read
-        round may postpone."""
+        self.check_at = node.now + node.config.heartbeat_interval_ms
+        """The time of the next periodic check of the peers.
+
+        This timer is separate from `heartbeat_at`, which read rounds can postpone indefinitely.
+        """
         self.notice_at: int | None = None
         """The time at which idle followers are sent a new commit index."""
-        self.proved_at = node.now
-        """The start of the timeout for a silent quorum."""
+        self.quorum_seen_at = node.now
+        """The earliest time from which the CheckQuorum timeout is measured."""
         self.transfer: Transfer | None = None
-        self.lease_ms = node.config.lease_ms - node.config.drift_ms
-        """The duration of this leader's lease. It never grows during a term, because a peer may
-        have sent its last response before it restarted with a longer lease."""
-        self.lease_void = False
-        """TimeoutNow has left in this term, and may arrive at any time: there is no lease."""
-        self.priority_at = node.now + 2 * node.config.election_ms
-        """The earliest time of a transfer to a voter of higher priority: not at once, nor soon
-        after a transfer that failed."""
+        self.lease_ms = node.config.lease_ms - node.config.max_drift_ms
+        """The duration of this leader's lease.
+
+        The lease never grows during a term, because a peer may have sent its last response before
+        it restarted with a longer lease.
+        """
+        self.lease_revoked = False
+        """Whether the lease is permanently invalid because TimeoutNow was sent in this term."""
+        self.priority_at = node.now + 2 * node.config.election_timeout_ms
+        """The earliest time for a leadership transfer to a voter with a higher priority."""
         self.uncommitted: deque[tuple[int, int]] = deque()
-        """The last index and the bytes of each proposal that is not committed yet."""
+        """The last index and the size in bytes of each uncommitted proposal."""
         self.uncommitted_bytes = 0
         self.leaving: dict[NodeId, int] = {}
-        """Nodes removed by entries that are not committed yet, with the index of the entry."""
-        self.ask_all_at: int | None = None
-        """The time at which a round that asked only a quorum asks all peers."""
+        """Nodes whose removal is not committed yet, mapped to the index of the removal entry."""
+        self.broadcast_at: int | None = None
+        """The time at which a read round that contacted only a quorum contacts all peers."""
         self._opened = False
-        """Whether a round was opened whose probe has not left yet."""
-        self._append_made: tuple[int, Append, int] | None = None
-        """The first index, the newest append of this flush, and its bytes: peers at the same place
-        get the same one."""
+        """Whether a read round has started whose heartbeats have not been sent yet."""
+        self._cached_append: tuple[int, Append, int] | None = None
+        """The latest append of this flush, as (first index, message, size in bytes).
+
+        Peers with the same next index share this message.
+        """
 
     def begin(self) -> None:
-        """Append an entry of this term, so that all before it may commit, and send heartbeats."""
+        """Start the term by appending an empty entry and sending heartbeats."""
         self._track(self.node.membership)
         self._append(EntryKind.NOOP, [b""])
         self._heartbeat()
@@ -132,24 +150,28 @@ class Leader:
     # Proposals.
 
     def propose(self, payloads: Sequence[bytes]) -> Proposed:
-        """Append commands, unless too many wait already."""
+        """Append commands to the log, or raise `ProposalDropped` if the leader can't take them."""
         config = self.node.config
         if self.transfer is not None:
             raise ProposalDropped(DropReason.TRANSFERRING, self.node.id)
         size = sum(map(len, payloads))
         waiting = self.node.log.last.index - self.node.log.committed
         if self.uncommitted and (
-            self.uncommitted_bytes + size > config.uncommitted_bytes_max
-            or waiting + len(payloads) > config.uncommitted_entries_max
+            self.uncommitted_bytes + size > config.max_uncommitted_bytes
+            or waiting + len(payloads) > config.max_uncommitted_entries
         ):
             raise ProposalDropped(DropReason.OVERLOADED, self.node.id)
-        # While the state machine is repaired, only the repair itself proposes.
-        if self.node.has_much_to_apply and self.node.applies:
+        # While the state machine is being repaired, all proposals come from the repair itself.
+        if self.node.has_apply_backlog and self.node.can_apply:
             raise ProposalDropped(DropReason.BEHIND, self.node.id)
         return self._append(EntryKind.COMMAND, payloads, size)
 
     def change(self, change: Change) -> Proposed:
-        """Append a membership change: one at a time, and none before an own entry committed."""
+        """Append a membership change, or raise `ProposalDropped`.
+
+        Only one change may be uncommitted at a time, and the leader must first commit an entry of
+        its own term. Otherwise two quorums might not overlap.
+        """
         node = self.node
         if self.transfer is not None:
             raise ProposalDropped(DropReason.TRANSFERRING, node.id)
@@ -162,37 +184,44 @@ class Leader:
         if after.voters != before.voters:
             self._check_voters(after.voters)
         proposed = self._append(EntryKind.MEMBERSHIP, [after.encode()])
-        for gone in before.members.keys() - after.members.keys():
-            self.leaving[gone] = proposed.first
+        for removed_id in before.members.keys() - after.members.keys():
+            self.leaving[removed_id] = proposed.first
         self._track(after)
         self._advance_commit()
         self._confirm()
         return proposed
 
     def _check_voters(self, voters: list[NodeId]) -> None:
-        """Refuse a change that leaves these voters, unless a majority of them answers: it could
-        neither be committed nor taken back, and no node could lead. One of them has to have all
-        data, since what the others lack may be a file that only the removed ones had."""
+        """Reject a membership change if the resulting voters could not keep the cluster running.
+
+        A majority of the new voters must be responsive. Otherwise the change could be neither
+        committed nor undone, and no leader could be elected. One responsive voter must also be
+        caught up, because the others may be waiting for a restore file that only the removed node
+        has.
+        """
         node = self.node
-        answering = [v for v in voters if v == node.id or self._answers(self.progress[v])]
-        if len(answering) < majority(len(voters)):
+        responsive = [v for v in voters if v == node.id or self._is_responsive(self.progress[v])]
+        if len(responsive) < majority(len(voters)):
             raise ProposalDropped(DropReason.TOO_FEW_VOTERS, node.id)
-        if all(node.is_behind if v == node.id else self.progress[v].is_behind for v in answering):
+        if all(node.is_behind if v == node.id else self.progress[v].is_behind for v in responsive):
             raise ProposalDropped(DropReason.NO_DATA, node.id)
 
     @property
     def disks_are_full(self) -> bool:
-        """Whether a voter is low on disk space, and too few others answer and have enough."""
+        """Whether low disk space leaves no quorum of responsive voters that can store entries."""
         voters = self.node.membership.voters
         peers = [self.progress[v] for v in voters if v != self.node.id]
         if not (self.node.low_on_disk or any(peer.low_on_disk for peer in peers)):
             return False
-        with_space = sum(self._answers(peer) and not peer.low_on_disk for peer in peers)
+        with_space = sum(self._is_responsive(peer) and not peer.low_on_disk for peer in peers)
         return with_space + (not self.node.low_on_disk) < majority(len(voters))
 
-    def _answers(self, progress: Progress) -> bool:
+    def _is_responsive(self, progress: Progress) -> bool:
         node = self.node
-        return progress.probe > 0 and node.now - progress.heard_at < 2 * node.config.heartbeat_ms
+        return (
+            progress.read_sequence > 0
+            and node.now - progress.heard_at < 2 * node.config.heartbeat_interval_ms
+        )
 
     def _append(self, kind: EntryKind, payloads: Sequence[bytes], size: int = 0) -> Proposed:
         node = self.node
@@ -204,7 +233,7 @@ class Leader:
 
     @property
     def committed_in_term(self) -> bool:
-        """Whether an entry of this term is committed, and so everything before it known to be."""
+        """Whether an entry of this term is committed, which commits all earlier entries too."""
         return self.node.log.committed >= self.first_index
 
     # Committing.
@@ -214,13 +243,13 @@ class Leader:
             self._advance_commit()
 
     def _advance_commit(self) -> None:
-        """Commit what a majority of voters has stored, if it is of this term (Raft 5.4.2)."""
+        """Commit the highest entry stored on a quorum, if it is from this term (Raft 5.4.2)."""
         node, log = self.node, self.node.log
         matches = [
             log.stored if voter == node.id else self.progress[voter].match
             for voter in node.membership.voters
         ]
-        index = agreed(matches)
+        index = quorum_value(matches)
         if index <= log.committed or index < self.first_index:
             return
         before = node.committed_membership
@@ -235,22 +264,22 @@ class Leader:
             self._notify_removed()
 
     def _notify_removed(self) -> None:
-        """Notify removed nodes, and step down if this node is no voter any more."""
+        """Notify nodes whose removal has committed, and step down if no longer a voter."""
         node = self.node
-        for gone in [n for n, index in self.leaving.items() if index <= node.log.committed]:
-            del self.leaving[gone]
-            if gone != node.id:
-                node.send(gone, Removed(node.term))
+        for removed_id in [n for n, index in self.leaving.items() if index <= node.log.committed]:
+            del self.leaving[removed_id]
+            if removed_id != node.id:
+                node.send(removed_id, Removed(node.term))
         is_committed = node.history.index <= node.log.committed
         if is_committed and not node.committed_membership.is_voter(node.id):
             self.step_down()
 
     def step_down(self) -> None:
-        """Ask the best of the voters to campaign at once, and follow."""
+        """Tell the most up-to-date voter to campaign immediately, and become a follower."""
         node = self.node
         peers = [(self.progress[v], v) for v in node.membership.voters if v != node.id]
         if peers:
-            # The commit index must not arrive first: the voter would ignore a removed node.
+            # Don't send the commit index first. The voter would then ignore this node as removed.
             _, _, best = max((peer.match, not peer.is_behind, v) for peer, v in peers)
             node.send(best, TimeoutNow(node.term))
         node.become_follower(node.term)
@@ -258,18 +287,20 @@ class Leader:
     # Time.
 
     def tick(self) -> None:
-        """Prove leadership or give it up, send new commit indexes, and check the peers."""
+        """Step down without a quorum. Otherwise send due heartbeats and check the peers."""
         node = self.node
-        proved_at = max(self.proved_at, self.probes.confirmed_at or self.proved_at)
-        if node.now - proved_at > node.config.election_ms or node.disk_hangs:
+        quorum_seen_at = max(
+            self.quorum_seen_at, self.sequences.confirmed_at or self.quorum_seen_at
+        )
+        if node.now - quorum_seen_at > node.config.election_timeout_ms or node.disk_is_stalled:
             node.become_follower(node.term)
             return
         transfer = self.transfer
         if transfer is not None and node.now >= transfer.deadline:
             self.transfer = None
-            self.priority_at = node.now + 4 * node.config.election_ms
-        if self.ask_all_at is not None and node.now >= self.ask_all_at:
-            self.heartbeat_at, self.ask_all_at = node.now, None
+            self.priority_at = node.now + 4 * node.config.election_timeout_ms
+        if self.broadcast_at is not None and node.now >= self.broadcast_at:
+            self.heartbeat_at, self.broadcast_at = node.now, None
         if node.now >= self.heartbeat_at:
             self._heartbeat()
         elif self.notice_at is not None and node.now >= self.notice_at:
@@ -278,41 +309,44 @@ class Leader:
                 if progress.commit_sent < min(node.log.committed, progress.match):
                     self._send_heartbeat(peer)
         if node.now >= self.check_at:
-            self.check_at = node.now + node.config.heartbeat_ms
+            self.check_at = node.now + node.config.heartbeat_interval_ms
             self._check_peers()
 
     def wake_at(self) -> int:
         due = min(self.heartbeat_at, self.check_at)
         if self.notice_at is not None:
             due = min(due, self.notice_at)
-        if self.node.now < self.node.gather_until:
-            due = min(due, self.node.gather_until)
-        return due if self.ask_all_at is None else min(due, self.ask_all_at)
+        if self.node.now < self.node.batch_until:
+            due = min(due, self.node.batch_until)
+        return due if self.broadcast_at is None else min(due, self.broadcast_at)
 
     def reset_timeouts(self) -> None:
-        self.proved_at = self.node.now
+        self.quorum_seen_at = self.node.now
 
     def _heartbeat(self) -> None:
         node = self.node
-        self.heartbeat_at = node.now + node.config.heartbeat_ms
-        self.probes.send(node.now)
+        self.heartbeat_at = node.now + node.config.heartbeat_interval_ms
+        self.sequences.send(node.now)
         for peer in self.progress:
             self._send_heartbeat(peer)
         self.notice_at = None
         self._confirm()
 
     def _send_heartbeat(self, peer: NodeId) -> None:
-        """Send a heartbeat, with a commit index that this peer is known to have stored."""
+        """Send a heartbeat whose commit index is capped at the peer's match index."""
         node, progress = self.node, self.progress[peer]
         commit = min(node.log.committed, progress.match)
         progress.commit_sent = max(progress.commit_sent, commit)
-        node.send(peer, Heartbeat(node.term, commit, self.probes.newest))
+        node.send(peer, Heartbeat(node.term, commit, self.sequences.newest))
 
     def _check_peers(self) -> None:
         config, now = self.node.config, self.node.now
         for progress in self.progress.values():
             state = progress.state
-            if isinstance(state, StateSnapshot) and now - state.heard_at > config.ship_ms_max:
+            if (
+                isinstance(state, StateSnapshot)
+                and now - state.heard_at > config.snapshot_timeout_ms
+            ):
                 progress.probe_from(self.node.log.base.index + 1)
                 self.node.has_ready = True
         self._promote_learners()
@@ -321,70 +355,70 @@ class Leader:
     def _promote_learners(self) -> None:
         node, last = self.node, self.node.log.last.index
         for learner in node.membership.learners:
-            if not node.membership.members[learner].promote:  # As the leader itself, demoted.
+            if not node.membership.members[learner].promote:  # For example, a demoted leader.
                 continue
             progress = self.progress[learner]
-            # A voter that does not answer only raises the quorum.
-            if self._answers(progress) and progress.keeps_up(last, node.now, node.config):
-                # Refused while another change is under way: the next check tries again.
+            # Promoting an unresponsive learner would only increase the quorum size.
+            if self._is_responsive(progress) and progress.is_caught_up(last, node.now, node.config):
+                # If another change is pending, the proposal is dropped and the next check retries.
                 with suppress(ProposalDropped):
                     self.change(PromoteMember(learner))
                 return
 
     def _prefer_priority(self) -> None:
-        """Transfer leadership to a voter of higher priority that has the whole log."""
+        """Transfer leadership to a caught-up voter with a higher priority, if there is one."""
         node = self.node
-        mine = node.membership.members.get(node.id)
-        if mine is None or node.now < self.priority_at or self.transfer is not None:
+        member_self = node.membership.members.get(node.id)
+        if member_self is None or node.now < self.priority_at or self.transfer is not None:
             return
         better = [
             (node.membership.members[v].priority, v)
             for v in node.membership.voters
             if v != node.id
-            and node.membership.members[v].priority > mine.priority
+            and node.membership.members[v].priority > member_self.priority
             and self.progress[v].match == node.log.last.index
             and not self.progress[v].is_behind
-            and node.now - self.progress[v].heard_at < 3 * node.config.heartbeat_ms
+            and node.now - self.progress[v].heard_at < 3 * node.config.heartbeat_interval_ms
         ]
         if better and self.committed_in_term:
             self.transfer_leadership(max(better)[1])
 
-    # Transfer of leadership.
+    # Leadership transfer.
 
     @property
     def transferring_to(self) -> NodeId:
         return NO_NODE if self.transfer is None else self.transfer.target
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Stop taking proposals, let the target catch up, and ask it to campaign."""
+        """Stop accepting proposals, wait for the target to catch up, and tell it to campaign."""
         node = self.node
         if target == node.id:
             self.transfer = None
             return
         if not node.membership.is_voter(target):
             raise ProposalDropped(DropReason.NOT_A_VOTER, node.id)
-        deadline = node.now + node.config.election_ms
+        deadline = node.now + node.config.election_timeout_ms
         self.transfer = Transfer(target, deadline)
         self._continue_transfer(target)
 
     def _continue_transfer(self, peer: NodeId) -> None:
-        """Ask the target to campaign once it has the whole log."""
+        """Send TimeoutNow if `peer` is the transfer target and has caught up."""
         transfer, node = self.transfer, self.node
         if transfer is None or transfer.target != peer or transfer.sent:
             return
         progress = self.progress[peer]
         if progress.match == node.log.last.index and not progress.is_behind:
-            transfer.sent = self.lease_void = True
+            transfer.sent = self.lease_revoked = True
             node.send(peer, TimeoutNow(node.term))
 
     # Reads.
 
     def read(self, request: int, *, lease: bool) -> int | None:
-        """Serve the read from the lease when asked for and valid, else with the next round."""
+        """Return the read index if `lease` is set and the lease is valid, or queue the read."""
         if lease and self.lease_valid():
             return self.node.log.committed
-        if len(self.reads.waiting) >= self.node.config.reads_waiting_max:
-            self.node.refuse_reads([request])
+        if len(self.reads.waiting) >= self.node.config.max_waiting_reads:
+            self.node.reject_reads([request])
         else:
             self.reads.waiting.append(Reader(self.node.id, request))
             self.node.has_ready = True
@@ -394,40 +428,48 @@ class Leader:
         return self.reads.open(self.node.id)
 
     def lease_valid(self) -> bool:
-        """Return whether no other leader can exist now, if clocks drift no more than allowed."""
+        """Return whether the lease rules out another leader, assuming bounded clock drift."""
         return (
             self.node.log.committed >= self.first_index
-            and not self.lease_void
+            and not self.lease_revoked
             and self.transfer is None
-            and self.probes.lease_valid(self.node.now, self.lease_ms)
+            and self.sequences.lease_valid(self.node.now, self.lease_ms)
         )
 
     def _open_round(self) -> None:
-        """Open one round for all waiting reads, but not before this term's first commit: until then
-        this leader may not know what its predecessor committed (Raft 8)."""
-        under_way, config = len(self.reads.rounds), self.node.config
-        late = self.ask_all_at is None and under_way < config.read_rounds_max
-        if not self.committed_in_term or (under_way and not late):
+        """Start one ReadIndex round for all waiting reads.
+
+        No round starts until an entry of this term is committed. Before that, the leader may not
+        know how far its predecessor committed (Raft 8).
+        """
+        in_flight, config = len(self.reads.rounds), self.node.config
+        late = self.broadcast_at is None and in_flight < config.max_read_rounds
+        if not self.committed_in_term or (in_flight and not late):
             return
-        self.reads.begin(probe=self.probes.newest + 1, read_index=self.node.log.committed)
-        if under_way:
+        self.reads.begin(
+            read_sequence=self.sequences.newest + 1, read_index=self.node.log.committed
+        )
+        if in_flight:
             self._heartbeat()
         else:
-            self._opened, self.ask_all_at = True, self.node.now + config.read_quorum_ms
-            self.node.tick_at = min(self.node.tick_at, self.ask_all_at)
-            self.probes.send(self.node.now)
+            self._opened, self.broadcast_at = True, self.node.now + config.read_quorum_ms
+            self.node.tick_at = min(self.node.tick_at, self.broadcast_at)
+            self.sequences.send(self.node.now)
 
-    def _ask_quorum(self) -> None:
-        """Send the round's probe to as many voters as are needed: first those to which an append
-        has carried it already, then those heard last, then those that answered last."""
-        node, newest = self.node, self.probes.newest
+    def _contact_quorum(self) -> None:
+        """Send the round's sequence number to just enough voters to form a quorum.
+
+        Prefer voters that already received the number in an append, then the voters that responded
+        most recently.
+        """
+        node, newest = self.node, self.sequences.newest
         voters = node.membership.voters
         needed = majority(len(voters)) - (node.id in voters)
         if needed == 0:  # This node is the only voter.
             self._confirm()
             return
         others = [
-            (progress.appended_probe == newest, progress.heard_at, progress.probe, -peer)
+            (progress.appended_sequence == newest, progress.heard_at, progress.read_sequence, -peer)
             for peer, progress in self.progress.items()
             if peer in voters
         ]
@@ -436,18 +478,18 @@ class Leader:
                 self._send_heartbeat(-number)
 
     def _confirm(self) -> None:
-        """Serve the reads that waited for the newest probe that a quorum has answered."""
+        """Grant the reads of every round whose sequence number a quorum has acknowledged."""
         node = self.node
-        answered = [
-            self.probes.newest if voter == node.id else self.progress[voter].probe
+        acknowledged = [
+            self.sequences.newest if voter == node.id else self.progress[voter].read_sequence
             for voter in node.membership.voters
         ]
-        if not self.probes.confirm(agreed(answered)):
+        if not self.sequences.confirm(quorum_value(acknowledged)):
             return
-        for round_ in self.reads.confirmed(self.probes.confirmed):
+        for round_ in self.reads.confirmed(self.sequences.confirmed):
             self._serve(round_.readers, round_.read_index)
         if not self.reads.rounds:
-            self.ask_all_at = None
+            self.broadcast_at = None
         if self.reads.waiting:
             node.has_ready = True
 
@@ -456,28 +498,30 @@ class Leader:
         node.grant_reads([r.request for r in readers if r.node == node.id], read_index)
         for reader in readers:
             if reader.node != node.id:
-                node.send(reader.node, ReadIndexReply(node.term, reader.request, read_index))
+                node.send(reader.node, ReadIndexResponse(node.term, reader.request, read_index))
 
     # Sending.
 
     def flush(self) -> None:
-        """Open a read round, and send every peer the entries that it lacks. An append carries the
-        round's probe, so that reads among writes cost no messages of their own."""
+        """Start a read round, and send each peer the entries that it lacks.
+
+        Appends carry the round's sequence number, so reads need no extra messages under write load.
+        """
         if self.reads.waiting:
             self._open_round()
-        if self.node.now >= self.node.gather_until:
-            last, self._append_made = self.node.log.last.index, None
+        if self.node.now >= self.node.batch_until:
+            last, self._cached_append = self.node.log.last.index, None
             for peer, progress in self.progress.items():
                 if progress.next_index <= last or not isinstance(progress.state, StateReplicate):
                     self._replicate(peer, progress)
         if self._opened:
             self._opened = False
-            self._ask_quorum()
+            self._contact_quorum()
 
     def _replicate(self, peer: NodeId, progress: Progress) -> None:
         log, config = self.node.log, self.node.config
         if progress.next_index <= log.base.index and not isinstance(progress.state, StateSnapshot):
-            # Perhaps it has more than was acknowledged: ask at the base before sending a snapshot.
+            # The peer may have unacknowledged entries. Probe at the base before sending a snapshot.
             progress.probe_from(log.base.index + 1)
         while progress.may_send(config):
             if isinstance(progress.state, StateProbe) and progress.match == log.last.index:
@@ -488,13 +532,13 @@ class Leader:
                 return
 
     def _send_append(self, peer: NodeId, progress: Progress, *, empty: bool = False) -> None:
-        node, made = self.node, self._append_made
-        if empty or made is None or made[0] != progress.next_index:
-            made = self._make_append(progress.next_index, empty=empty)
-        _, append, size = made
+        node, cached = self.node, self._cached_append
+        if empty or cached is None or cached[0] != progress.next_index:
+            cached = self._make_append(progress.next_index, empty=empty)
+        _, append, size = cached
         node.send(peer, append)
         last = append.prev.index + len(append.entries)
-        progress.appended_probe = append.probe
+        progress.appended_sequence = append.read_sequence
         progress.commit_sent = max(progress.commit_sent, min(append.commit, last))
         if isinstance(progress.state, StateReplicate) and not progress.state.inflight:
             progress.moved_at = node.now
@@ -507,15 +551,15 @@ class Leader:
             entries = log.slice(
                 first,
                 log.last.index,
-                bytes_max=config.append_bytes_max,
-                entries_max=config.append_entries_max,
+                max_bytes=config.max_append_bytes,
+                max_entries=config.max_append_entries,
             )
         prev = log.position(first - 1)
-        append = Append(node.term, prev, entries, log.committed, self.probes.newest)
-        made = first, append, sum(map(len, map(_PAYLOAD, entries)))
+        append = Append(node.term, prev, entries, log.committed, self.sequences.newest)
+        cached = first, append, sum(map(len, map(_PAYLOAD, entries)))
         if not empty:
-            self._append_made = made
-        return made
+            self._cached_append = cached
+        return cached
 
     # Messages.
 
@@ -525,44 +569,44 @@ class Leader:
             case AppendAccepted():
                 if progress is not None:
                     self._on_accepted(source, progress, message)
-            case HeartbeatReply():
+            case HeartbeatResponse():
                 if progress is not None:
                     progress.applied, progress.is_behind = message.applied, message.is_behind
                     progress.low_on_disk = message.low_on_disk
-                    self._note_reply(progress, message.probe)
-                    self._on_heartbeat_reply(source, progress)
+                    self._record_response(progress, message.read_sequence)
+                    self._on_heartbeat_response(source, progress)
                     if self.transfer is not None:
                         self._continue_transfer(source)
             case ReadIndexRequest():
                 self._on_read_index_request(source, message)
             case AppendRejected():
                 if progress is not None:
-                    self._note_reply(progress, message.probe)
+                    self._record_response(progress, message.read_sequence)
                     self._on_rejected(source, progress, message)
             case Append() | Heartbeat() | InstallSnapshot() | TimeoutNow():
                 raise AssertionError(
-                    f"one leader a term: {source} also leads term {self.node.term}"
+                    f"two leaders in term {self.node.term}: nodes {self.node.id} and {source}"
                 )
-            case ReadIndexReply() | VoteReply():
-                pass  # Answers to requests of an earlier role.
+            case ReadIndexResponse() | VoteResponse():
+                pass  # Late responses to requests that this node sent in an earlier role.
             case VoteRequest() | Removed():
-                raise AssertionError("the node answers these in every role")
+                raise AssertionError("Node.step handles these messages for every role")
             case _:
                 assert_never(message)
 
-    def _note_reply(self, progress: Progress, probe: int) -> None:
+    def _record_response(self, progress: Progress, read_sequence: int) -> None:
         progress.heard_at = self.node.now
-        if probe > progress.probe:
-            progress.probe = probe
+        if read_sequence > progress.read_sequence:
+            progress.read_sequence = read_sequence
             self._confirm()
 
     def _on_accepted(self, source: NodeId, progress: Progress, message: AppendAccepted) -> None:
         assert message.match <= self.node.log.last.index, (
-            f"node {source} claims entries up to {message.match} that this leader never had"
+            f"node {source} acknowledged index {message.match}, beyond the end of the leader's log"
         )
         progress.heard_at = self.node.now
-        if message.probe > progress.probe:
-            self._note_reply(progress, message.probe)
+        if message.read_sequence > progress.read_sequence:
+            self._record_response(progress, message.read_sequence)
         if progress.accepted(message.match):
             progress.moved_at = self.node.now
             if self.transfer is not None:
@@ -572,32 +616,35 @@ class Leader:
         if progress.next_index <= self.node.log.last.index:
             self.node.has_ready = True
 
-    def _on_heartbeat_reply(self, source: NodeId, progress: Progress) -> None:
-        """Probe the peer again if an append or its answer may be lost."""
+    def _on_heartbeat_response(self, source: NodeId, progress: Progress) -> None:
+        """Probe the peer again if an append or its response may have been lost."""
         match progress.state:
             case StateProbe():
-                progress.state.asked = False
+                progress.state.in_flight = False
                 self.node.has_ready = True
             case StateReplicate(inflight):
-                # Under load an append is always under way: only one without progress may be lost.
-                still = 2 * (self.node.now - progress.moved_at) >= self.node.config.heartbeat_ms
-                if inflight and still and progress.next_index > self.node.log.base.index:
+                # Under load, appends are always in flight. Suspect a loss only if they stall.
+                stalled = (
+                    2 * (self.node.now - progress.moved_at)
+                    >= self.node.config.heartbeat_interval_ms
+                )
+                if inflight and stalled and progress.next_index > self.node.log.base.index:
                     progress.moved_at = self.node.now
                     self._send_append(source, progress, empty=True)
             case StateSnapshot():
                 pass
 
     def _on_rejected(self, source: NodeId, progress: Progress, message: AppendRejected) -> None:
-        """Go back by whole terms from the conflict at `prev_index`, or send a snapshot."""
+        """Move the peer's next index back past the conflicting terms, or request a snapshot."""
         log = self.node.log
         match progress.state:
             case StateSnapshot():
                 return
             case StateProbe() if message.prev_index != progress.next_index - 1:
-                return  # An old answer.
+                return  # A stale response to an earlier probe.
             case _:
                 if message.prev_index <= progress.match:
-                    return  # An old answer: it has acknowledged that entry since.
+                    return  # A stale response: the peer has since acknowledged that entry.
         hint = message.hint
         shared = log.newest_at_most(hint) if hint.index >= log.base.index else hint
         next_index = min(shared.index, message.prev_index - 1) + 1
@@ -611,9 +658,9 @@ class Leader:
     def _on_read_index_request(self, source: NodeId, message: ReadIndexRequest) -> None:
         node = self.node
         if message.lease and self.lease_valid():
-            node.send(source, ReadIndexReply(node.term, message.round, node.log.committed))
-        elif len(self.reads.waiting) >= node.config.reads_waiting_max:
-            node.send(source, ReadIndexReply(node.term, message.round, index=0))
+            node.send(source, ReadIndexResponse(node.term, message.round, node.log.committed))
+        elif len(self.reads.waiting) >= node.config.max_waiting_reads:
+            node.send(source, ReadIndexResponse(node.term, message.round, index=0))
         else:
             self.reads.waiting.append(Reader(source, message.round))
             node.has_ready = True

@@ -1,11 +1,23 @@
-"""The log as consensus sees it: the terms of all entries, and the newest entries themselves.
+"""The in-memory view of the Raft log.
 
-The core must know every entry's term at once, but its payload only for the newest entries: those
-not yet stored, not yet applied, or just about to be sent. So the log keeps *runs* (the index at
-which each term starts: a handful of numbers for a log of millions) and a *tail* of entries. Older
-entries are read back from the disk through a function that the caller gave.
+The log is a sequence of entries, each identified by its index and the term in which a leader
+created it. If two logs contain an entry with the same index and term, they are identical up to that
+entry (the Log Matching property, Raft 5.3).
 
-Pointers, always in this order: base <= applied <= committed <= last, applied <= stored <= last.
+Consensus needs the term of every entry, but the payloads of recent entries only: those that are not
+yet stored, applied or sent. The log therefore keeps two structures in memory. The *runs* record
+the index at which each term starts, which takes a few numbers even for millions of entries. The
+*tail* holds the newest entries in full. Older entries are read from disk through a callback.
+
+Five indexes describe the state of the log:
+
+- `base`: the last entry that was compacted or replaced by a snapshot
+- `applied`: the last entry applied to the state machine
+- `committed`: the last entry known to be committed
+- `stored`: the last entry that is durable on this node
+- `last`: the last entry
+
+Invariants: base <= applied <= committed <= last, and applied <= stored <= last.
 """
 
 from __future__ import annotations
@@ -16,16 +28,16 @@ from collections.abc import Callable, Sequence
 from raftsql.raft.messages import ORIGIN, Entry, EntryKind, Position
 
 ReadEntries = Callable[[int, int, int], Sequence[Entry]]
-"""(first, last, bytes_max) -> the stored entries from first on, at least one, last included."""
+"""A callback `(first, last, max_bytes)` that reads at least one entry of a range from disk."""
 
 
-def read_nothing(first: int, last: int, bytes_max: int) -> Sequence[Entry]:
-    """The reader of a log that has nothing on disk."""
+def read_nothing(first: int, last: int, max_bytes: int) -> Sequence[Entry]:
+    """Fail on any read. This is the default callback, for a log with no entries on disk."""
     raise AssertionError(f"entries {first}..{last} are neither in memory nor on disk")
 
 
 class Log:
-    """A sequence of entries after `base`, of which the end is in memory."""
+    """The entries that follow `base`. Only the newest entries are held in memory."""
 
     __slots__ = (
         "base", "last", "stored", "committed", "applied",
@@ -41,7 +53,7 @@ class Log:
         applied: int | None = None,
         read: ReadEntries = read_nothing,
     ) -> None:
-        """Start from the log on disk: `runs` are the first positions of each term after `base`."""
+        """Describe a stored log. `runs` has the first position of each term after `base`."""
         self.base = base
         self._run_firsts = [run.index for run in runs]
         self._run_terms = [run.term for run in runs]
@@ -54,7 +66,7 @@ class Log:
         self._tail: list[Entry] = []
         self._tail_first = last_index + 1
         self._tail_bytes = 0
-        assert base.index <= self.applied <= last_index, "the log must hold the applied entries"
+        assert base.index <= self.applied <= last_index, "applied index is outside the log"
 
     def term(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None outside the log."""
@@ -71,18 +83,18 @@ class Log:
         assert term is not None, f"entry {index} is not in the log"
         return Position(index, term)
 
-    def holds(self, position: Position) -> bool:
-        """Return whether the entry at this index is of this term (Raft 5.3, log matching)."""
+    def contains(self, position: Position) -> bool:
+        """Return whether the log has an entry with this index and term (Raft 5.3)."""
         return self.term(position.index) == position.term
 
     def up_to_date(self, other: Position) -> bool:
-        """Return whether a log that ends at `other` is at least as new as this one (Raft 5.4.1)."""
+        """Return whether a log ending at `other` is at least as up to date as this (Raft 5.4.1)."""
         return (other.term, other.index) >= (self.last.term, self.last.index)
 
     def newest_at_most(self, limit: Position) -> Position:
         """Return the last position at or below `limit.index` whose term is at most `limit.term`.
 
-        Both sides of a conflict use it, so that each skips whole terms the other can't have.
+        The leader and the follower both use this to skip whole terms when they resolve a conflict.
         """
         index = min(limit.index, self.last.index)
         while index > self.base.index:
@@ -94,31 +106,31 @@ class Log:
         return self.base
 
     def append(self, entries: Sequence[Entry]) -> bool:
-        """Add entries that follow the last one; return whether one of them holds a membership."""
+        """Append entries, and return whether any of them is a membership entry."""
         index, term, size = self.last.index, self.last.term, 0
-        found = False
+        has_membership = False
         for entry in entries:
             index += 1
-            assert entry.index == index, "entries must follow each other"
-            assert entry.term >= term, "terms never fall along a log"
+            assert entry.index == index, "entry indexes must be consecutive"
+            assert entry.term >= term, "entry terms must not decrease"
             if entry.term != term or not self._run_firsts:
                 term = entry.term
                 self._run_firsts.append(index)
                 self._run_terms.append(term)
             if entry.kind is EntryKind.MEMBERSHIP:
-                found = True
+                has_membership = True
             size += len(entry.payload)
         self._tail += entries
         self._tail_bytes += size
         self.last = Position(index, term)
-        return found
+        return has_membership
 
     def truncate(self, first: int) -> None:
-        """Remove the entry at `first` and all after it: they conflict with the leader's log."""
+        """Remove the entries from index `first` on, which conflict with the leader's log."""
         assert first > self.committed, (
-            f"a committed entry never changes: {first} conflicts, {self.committed} is committed"
+            f"cannot truncate committed entry {first}: the commit index is {self.committed}"
         )
-        assert first > self.base.index, "entries up to the base are no part of the log"
+        assert first > self.base.index, "cannot truncate compacted entries"
         if first < self._tail_first:
             self._tail, self._tail_first, self._tail_bytes = [], first, 0
         else:
@@ -131,24 +143,24 @@ class Log:
         self.last = Position(first - 1, last_term)
         self.stored = min(self.stored, first - 1)
 
-    def slice(self, first: int, last: int, *, bytes_max: int, entries_max: int) -> Sequence[Entry]:
-        """Return entries from `first` to at most `last`: at least one, then as many as fit."""
+    def slice(self, first: int, last: int, *, max_bytes: int, max_entries: int) -> Sequence[Entry]:
+        """Return entries from `first` to `last` up to the given limits, but at least one entry."""
         assert self.base.index < first <= last <= self.last.index, f"no entries {first}..{last}"
-        last = min(last, first + entries_max - 1)
+        last = min(last, first + max_entries - 1)
         if first < self._tail_first:
-            return self._read(first, min(last, self._tail_first - 1), bytes_max)
+            return self._read(first, min(last, self._tail_first - 1), max_bytes)
         entries = self._tail[first - self._tail_first : last - self._tail_first + 1]
-        if self._tail_bytes <= bytes_max:
+        if self._tail_bytes <= max_bytes:
             return entries
         size = 0
         for count, entry in enumerate(entries):
             size += len(entry.payload)
-            if size > bytes_max and count > 0:
+            if size > max_bytes and count > 0:
                 return entries[:count]
         return entries
 
     def compact(self, upto: int) -> None:
-        """Remove the entries up to and including `upto`; only the applied state has them then."""
+        """Discard the entries up to and including `upto`, which must be stored and applied."""
         assert upto <= self.applied, "only applied entries may be compacted"
         assert upto <= self.stored, "only stored entries may be compacted"
         if upto <= self.base.index:
@@ -166,22 +178,22 @@ class Log:
                 del self._run_firsts[0], self._run_terms[0]
         self._release(upto)
 
-    def exceeds(self, *, bytes_max: int, entries_max: int) -> bool:
-        """Return whether more than this is in memory: entries stay there until they are applied."""
-        return self._tail_bytes > bytes_max or len(self._tail) > entries_max
+    def exceeds(self, *, max_bytes: int, max_entries: int) -> bool:
+        """Return whether the entries in memory exceed either limit."""
+        return self._tail_bytes > max_bytes or len(self._tail) > max_entries
 
     def release_stored(self) -> None:
-        """Release entries from memory that are stored, applied or not: they are read back."""
+        """Evict all stored entries from memory, including unapplied ones."""
         self._release(self.stored)
 
-    def trim_tail(self, *, bytes_max: int, entries_max: int) -> None:
-        """Release the oldest stored and applied entries from memory when a bound is exceeded."""
-        if self._tail_bytes <= bytes_max and len(self._tail) <= entries_max:
+    def trim_tail(self, *, max_bytes: int, max_entries: int) -> None:
+        """Evict the oldest stored and applied entries if the tail exceeds either limit."""
+        if self._tail_bytes <= max_bytes and len(self._tail) <= max_entries:
             return
         limit = min(self.applied, self.stored)
         size, upto = self._tail_bytes, self._tail_first - 1
         while upto < limit and (
-            size > bytes_max // 2 or self.last.index - upto > max(entries_max // 2, 1)
+            size > max_bytes // 2 or self.last.index - upto > max(max_entries // 2, 1)
         ):
             upto += 1
             size -= len(self._tail[upto - self._tail_first].payload)
@@ -197,8 +209,8 @@ class Log:
             self._tail_first = self.last.index + 1
 
     def reset(self, base: Position) -> None:
-        """Empty the log after a snapshot that ends at `base`."""
-        assert base.index > self.committed, "a snapshot may only move the log forward"
+        """Discard all entries after installing a snapshot that ends at `base`."""
+        assert base.index > self.committed, "snapshot must be newer than the commit index"
         self.base = self.last = base
         self.stored = self.committed = self.applied = base.index
         self._run_firsts, self._run_terms = [], []

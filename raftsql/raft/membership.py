@@ -1,11 +1,16 @@
-"""The members of the cluster, their changes one server at a time (thesis 4.1), and majorities.
+"""Cluster membership, membership changes and quorum arithmetic.
 
-A Membership is a value; a change makes a new one, or is refused with the reason. It is in force
-on a node from the moment its entry is in that node's log, committed or not, and is taken back when
-the entry is truncated: `History` keeps the memberships that this needs.
+Nodes can't all switch to a new membership at the same instant. If the old and the new membership
+had disjoint majorities, each could elect a leader. Raft avoids this by changing one node at a time,
+because any majority of the old voters then overlaps any majority of the new voters (thesis 4.1).
 
-New members start as learners: they receive all entries, and have no vote. The ids of removed
-members are kept for ever, so that none is used twice.
+A membership is an immutable value that is replicated as a log entry. It takes effect on a node as
+soon as the entry is in that node's log, even before it commits. If the entry is truncated, the node
+reverts to the previous membership, which `History` keeps for that purpose.
+
+A new member starts as a learner, which receives entries but doesn't count toward a quorum. It is
+promoted after it has caught up, so adding a node never reduces availability. The IDs of removed
+members are kept permanently, so that no ID is reused.
 """
 
 from __future__ import annotations
@@ -23,16 +28,16 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-def agreed(values: Collection[int]) -> int:
-    """Return the highest value that a majority has reached, given the value of each voter.
+def quorum_value(values: Collection[int]) -> int:
+    """Return the highest value that a majority of voters has reached, given one value per voter.
 
-    That is the middle one, or the lower of two. Without voters it is 0, the lowest value there is.
+    This is the lower median, or 0 if there are no voters.
     """
     return sorted(values)[(len(values) - 1) // 2] if values else 0
 
 
-def won(votes: Iterable[bool | None]) -> bool | None:
-    """Return True when a majority said yes, False when none can any more, None while open."""
+def vote_result(votes: Iterable[bool | None]) -> bool | None:
+    """Return True if the election is won, False if it is lost, and None if it is undecided."""
     cast = list(votes)
     needed = majority(len(cast))
     if sum(vote is True for vote in cast) >= needed:
@@ -44,25 +49,28 @@ def won(votes: Iterable[bool | None]) -> bool | None:
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
     address: str
-    """host:port of its one port."""
+    """The node's address, as host:port."""
     identity: str
-    """The name of its data directory: another directory under the same id is another node."""
+    """The unique identity of the node's data directory, which detects reuse of a node ID."""
     voter: bool = True
     promote: bool = True
-    """A learner becomes a voter by itself when it has caught up."""
+    """Whether to promote this learner to voter automatically once it has caught up."""
     priority: int = 0
-    """The leader transfers leadership to a voter of higher priority that has caught up."""
+    """Leadership priority. The leader hands over to a caught-up voter with a higher value."""
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True, dict=True):
-    """The members by id, and the ids of removed members. (`dict` lets properties be cached.)"""
+    """The current members by ID, and the IDs of removed members.
+
+    `dict=True` is required by `cached_property`.
+    """
 
     members: dict[NodeId, Member] = {}
     removed: tuple[NodeId, ...] = ()
 
     @cached_property
     def voters(self) -> list[NodeId]:
-        """The members whose votes and acknowledgements count, in order of id."""
+        """The sorted IDs of the members whose votes and acknowledgments count toward a quorum."""
         return sorted(node for node, member in self.members.items() if member.voter)
 
     @cached_property
@@ -74,7 +82,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return member is not None and member.voter
 
     def encode(self) -> bytes:
-        """Return the bytes for a log entry or a snapshot; equal memberships have equal bytes."""
+        """Encode the membership for a log entry or snapshot. Equal memberships encode equally."""
         members = dict(sorted(self.members.items()))
         return _encode(Membership(members, tuple(sorted(self.removed))))
 
@@ -84,12 +92,12 @@ decode = msgspec.msgpack.Decoder(Membership).decode
 
 
 def first_membership_entry(membership: Membership) -> Entry:
-    """Return the entry that every founding member's log starts with."""
+    """Return the first log entry of every node that bootstraps a cluster."""
     return Entry(term=1, index=1, kind=EntryKind.MEMBERSHIP, payload=membership.encode())
 
 
 class AddMember(msgspec.Struct, frozen=True, tag=True):
-    """A new node becomes a learner; with `promote` it becomes a voter when it has caught up."""
+    """Add a node as a learner. With `promote`, it becomes a voter once it has caught up."""
 
     node: NodeId
     address: str
@@ -107,7 +115,7 @@ class DemoteMember(msgspec.Struct, frozen=True, tag=True):
 
 
 class RemoveMember(msgspec.Struct, frozen=True, tag=True):
-    """A node leaves for good; its id is never accepted again."""
+    """Remove a node permanently. Its ID can't be reused."""
 
     node: NodeId
 
@@ -122,7 +130,7 @@ Change = AddMember | PromoteMember | DemoteMember | RemoveMember | UpdateMember
 
 
 class InvalidMembershipChange(Exception):
-    """The membership can't change so; the message says why."""
+    """The requested change is not valid for the current membership."""
 
 
 def change_membership(membership: Membership, change: Change) -> Membership:
@@ -142,7 +150,7 @@ def change_membership(membership: Membership, change: Change) -> Membership:
     match change:
         case PromoteMember():
             if member.voter:
-                raise InvalidMembershipChange(f"node {node} is a voter already")
+                raise InvalidMembershipChange(f"node {node} is already a voter")
             members[node] = msgspec.structs.replace(member, voter=True)
         case DemoteMember():
             _check_leaves_a_voter(membership, node)
@@ -162,39 +170,37 @@ def change_membership(membership: Membership, change: Change) -> Membership:
 
 def _check_new(membership: Membership, change: AddMember) -> None:
     if change.node <= 0:
-        raise InvalidMembershipChange("a node id is a positive number")
+        raise InvalidMembershipChange(f"invalid node ID: {change.node} (must be positive)")
     if change.node in membership.removed:
         raise InvalidMembershipChange(
-            f"node {change.node} was removed from this cluster and its id can't be used again: "
-            "join with a new id"
+            f"node {change.node} was removed from this cluster and its ID cannot be reused: "
+            "join with a new ID"
         )
     known = membership.members.get(change.node)
     if known is not None and known.identity != change.identity:
         raise InvalidMembershipChange(
-            f"node {change.node} is a member with another data directory: remove it first, "
-            "then join with a new id"
+            f"node {change.node} is already a member with a different data directory: remove it "
+            "first, then join with a new ID"
         )
     if known is not None:
-        raise InvalidMembershipChange(f"node {change.node} is a member already")
+        raise InvalidMembershipChange(f"node {change.node} is already a member")
     for node, member in membership.members.items():
         if member.identity == change.identity:
-            raise InvalidMembershipChange(f"this data directory is member {node} already")
+            raise InvalidMembershipChange(f"this data directory already belongs to node {node}")
 
 
 def _check_leaves_a_voter(membership: Membership, node: NodeId) -> None:
     if membership.voters == [node]:
-        raise InvalidMembershipChange(
-            f"node {node} is the last voter: make another one a voter first"
-        )
+        raise InvalidMembershipChange(f"node {node} is the last voter: promote another node first")
 
 
 class History:
-    """The memberships along the log: the one in force at the applied index, and all later ones."""
+    """The membership in effect at the applied index, and all later memberships in the log."""
 
     __slots__ = ("_steps",)
 
     def __init__(self, index: int, membership: Membership) -> None:
-        """Start from the membership in force at `index`, which can't be truncated any more."""
+        """Start with the membership in effect at `index`, which must be committed."""
         self._steps: list[tuple[int, Membership]] = [(index, membership)]
 
     @property
@@ -203,16 +209,16 @@ class History:
 
     @property
     def index(self) -> int:
-        """The index at which the current membership came into force."""
+        """The index at which the current membership took effect."""
         return self._steps[-1][0]
 
     def at(self, index: int) -> Membership:
-        """Return the membership in force at `index`, which is not before the oldest known."""
-        return next(kept for start, kept in reversed(self._steps) if start <= index)
+        """Return the membership in effect at `index`, which must not have been released."""
+        return next(membership for start, membership in reversed(self._steps) if start <= index)
 
     def since(self, index: int) -> list[Membership]:
-        """Return the membership in force at `index`, and the later ones."""
-        first = max(place for place, step in enumerate(self._steps) if step[0] <= index)
+        """Return the membership in effect at `index`, followed by all later ones."""
+        first = max(position for position, step in enumerate(self._steps) if step[0] <= index)
         return [membership for _, membership in self._steps[first:]]
 
     def append(self, entries: Iterable[Entry]) -> None:
@@ -222,10 +228,10 @@ class History:
 
     def truncate(self, first: int) -> None:
         while self._steps[-1][0] >= first:
-            assert len(self._steps) > 1, "a committed membership can't be taken back"
+            assert len(self._steps) > 1, "cannot truncate a committed membership"
             del self._steps[-1]
 
     def release(self, index: int) -> None:
-        """Forget memberships that were replaced at or before `index`, which is applied."""
+        """Discard the memberships that were superseded at or before the applied index `index`."""
         while len(self._steps) > 1 and self._steps[1][0] <= index:
             del self._steps[0]

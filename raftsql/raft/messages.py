@@ -1,11 +1,17 @@
-"""Entries, positions, and the messages between Raft nodes, as plain values.
+"""Log entries and the messages that Raft nodes exchange.
 
-Each kind of message has a class of its own with only the fields it needs, and `Message` is the
-closed union of them: a `match` over it that forgets a kind is a type error. An `Envelope` adds
-source, target and cluster.
+Each message type is an immutable class, and `Message` is their union, so the type checker reports
+a `match` that misses a type. An `Envelope` adds the sender, the recipient and the cluster ID.
 
-All are msgspec structs, since a write makes many of them: their constructors run in C.
-`raftsql.net.peer_codec` converts them to and from the protobuf messages that travel between nodes.
+Every message carries the sender's term. A node that sees a higher term becomes a follower in that
+term, and a node ignores the content of messages from a lower term. Pre-votes are the exception.
+The protocol tolerates lost, duplicated, delayed and reordered messages.
+
+Appends and heartbeats carry a `read_sequence` number that the response echoes. The leader uses it
+to confirm reads and to renew its lease (see `read_index.py`).
+
+The classes are msgspec structs because each write creates many of them, and their constructors run
+in C. `raftsql.net.peer_codec` converts them to and from protobuf messages.
 """
 
 from __future__ import annotations
@@ -16,21 +22,21 @@ from enum import IntEnum
 from msgspec import Struct
 
 NodeId = int
-"""A node's number in its cluster: positive, bound to one data directory, never used again."""
+"""A node's ID: a positive integer that belongs to one data directory and is never reused."""
 
 NO_NODE: NodeId = 0
-"""No leader known, or no vote cast."""
+"""The placeholder ID for an unknown leader or an unused vote."""
 
 
 class EntryKind(IntEnum):
-    """The kind of an entry's payload, as far as consensus must know."""
+    """The type of a log entry's payload."""
 
     NOOP = 0
-    """Empty; a new leader appends one so that older entries can commit (Raft 5.4.2)."""
+    """An empty entry, which a new leader appends so that older entries can commit (Raft 5.4.2)."""
     COMMAND = 1
-    """Bytes for the state machine, opaque here."""
+    """A command for the state machine, which Raft treats as opaque bytes."""
     MEMBERSHIP = 2
-    """An encoded Membership, in force from the moment it is appended (thesis 4.1)."""
+    """An encoded `Membership`, which takes effect as soon as it is appended (thesis 4.1)."""
 
 
 class Entry(Struct, frozen=True, array_like=True, gc=False):
@@ -41,14 +47,14 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
 
 
 class HardState(Struct, frozen=True, gc=False):
-    """Term and vote: persisted together, before any message that depends on them."""
+    """The current term and vote, which must be durable before any message that depends on them."""
 
     term: int
     vote: NodeId
 
 
 class Position(Struct, frozen=True, array_like=True, gc=False):
-    """An index of the log and the term of the entry there; (0, 0) is before the first entry."""
+    """The index and term of a log entry. (0, 0) is the position before the first entry."""
 
     index: int
     term: int
@@ -58,64 +64,70 @@ ORIGIN = Position(index=0, term=0)
 
 
 class SnapshotMeta(Struct, frozen=True):
-    """The last entry whose effect a snapshot holds, and the membership in force there."""
+    """The position of the last entry that a snapshot includes, and the membership at that entry."""
 
     last: Position
     membership: bytes
 
 
 class Append(Struct, frozen=True):
-    """Entries that follow `prev` (Raft 5.3); an empty one is a probe for the place of `prev`."""
+    """A request to append entries after `prev` (AppendEntries, Raft 5.3).
+
+    An append without entries only checks whether the follower's log contains `prev`.
+    """
 
     term: int
     prev: Position
     entries: Sequence[Entry]
     commit: int
-    probe: int
+    read_sequence: int
 
 
 class AppendAccepted(Struct, frozen=True, gc=False):
-    """The follower's log agrees with the leader's up to `match`, durably."""
+    """A response that the follower's durable log matches the leader's log up to index `match`."""
 
     term: int
     match: int
-    probe: int
+    read_sequence: int
 
 
 class AppendRejected(Struct, frozen=True):
-    """The follower has no entry at `prev_index` of the leader's term; look at or below `hint`."""
+    """A response that the follower's log doesn't match the leader's log at `prev_index`.
+
+    `hint` is the last position at which the two logs could match.
+    """
 
     term: int
     prev_index: int
     hint: Position
-    probe: int
+    read_sequence: int
 
 
 class Heartbeat(Struct, frozen=True, gc=False):
-    """The leader lives. `commit` never exceeds what this follower is known to hold."""
+    """A periodic message from the leader. `commit` never exceeds the follower's match index."""
 
     term: int
     commit: int
-    probe: int
+    read_sequence: int
 
 
-class HeartbeatReply(Struct, frozen=True, gc=False):
-    """The follower heard probe number `probe`, and knows no higher term."""
+class HeartbeatResponse(Struct, frozen=True, gc=False):
+    """A follower's confirmation that it accepted the heartbeat with this `read_sequence`."""
 
     term: int
-    probe: int
+    read_sequence: int
     applied: int = 0
     """The follower's applied index."""
     is_behind: bool = False
-    """The follower is a poor leader now: it has much to apply, or its process is about to end."""
+    """Whether the follower is unfit to lead, for example because it is lagging or shutting down."""
     low_on_disk: bool = False
 
 
 class VoteRequest(Struct, frozen=True):
-    """Asks for a vote; `pre` only asks whether one would be given (thesis 9.6).
+    """A request for a vote (RequestVote, Raft 5.2), or for a pre-vote if `pre` is set (thesis 9.6).
 
-    `term` is the term the candidate would lead. `forced` is set when the leader itself asked for
-    the election (leadership transfer), so that voters do not defend it.
+    `term` is the term that the candidate would lead. `forced` is set during a leadership transfer,
+    and tells voters to ignore the current leader's lease.
     """
 
     term: int
@@ -124,8 +136,8 @@ class VoteRequest(Struct, frozen=True):
     forced: bool
 
 
-class VoteReply(Struct, frozen=True, gc=False):
-    """An answer to a VoteRequest. A refusal carries the voter's own term."""
+class VoteResponse(Struct, frozen=True, gc=False):
+    """A response to a `VoteRequest`. A rejection carries the voter's own term."""
 
     term: int
     granted: bool
@@ -133,22 +145,23 @@ class VoteReply(Struct, frozen=True, gc=False):
 
 
 class InstallSnapshot(Struct, frozen=True):
-    """A snapshot has been received and verified, and may replace the state machine."""
+    """A notification that a snapshot from the leader has been received and verified."""
 
     term: int
     snapshot: SnapshotMeta
 
 
 class TimeoutNow(Struct, frozen=True, gc=False):
-    """The leader transfers leadership: campaign at once (thesis 3.10)."""
+    """A request from the leader to campaign immediately, to transfer leadership (thesis 3.10)."""
 
     term: int
 
 
 class ReadIndexRequest(Struct, frozen=True, gc=False):
-    """A follower asks for the index that it must have applied to serve reads.
+    """A follower's request for the index that it must apply before it serves a batch of reads.
 
-    `round` names the request. With `lease` the leader may answer from its lease, without a quorum.
+    `round` identifies the request. If `lease` is set, the leader may respond from its lease without
+    contacting a quorum.
     """
 
     term: int
@@ -156,8 +169,8 @@ class ReadIndexRequest(Struct, frozen=True, gc=False):
     lease: bool
 
 
-class ReadIndexReply(Struct, frozen=True, gc=False):
-    """Reads of request `round` may be served once `index` is applied; 0 when they may not."""
+class ReadIndexResponse(Struct, frozen=True, gc=False):
+    """The read index for request `round`. An `index` of 0 means that the request was rejected."""
 
     term: int
     round: int
@@ -165,7 +178,7 @@ class ReadIndexReply(Struct, frozen=True, gc=False):
 
 
 class Removed(Struct, frozen=True, gc=False):
-    """The cluster has removed the receiver, whose id will never be accepted again."""
+    """A notification that the recipient has been permanently removed from the cluster."""
 
     term: int
 
@@ -174,22 +187,22 @@ PeerMessage = (
     Append
     | AppendAccepted
     | Heartbeat
-    | HeartbeatReply
+    | HeartbeatResponse
     | ReadIndexRequest
-    | ReadIndexReply
+    | ReadIndexResponse
     | AppendRejected
     | VoteRequest
-    | VoteReply
+    | VoteResponse
     | TimeoutNow
     | Removed
 )
-"""The messages that travel on the streams between nodes."""
+"""The messages that are sent on the streams between nodes."""
 
 Message = PeerMessage | InstallSnapshot
 
 
 class Envelope(Struct, frozen=True):
-    """A message on its way from one node of a cluster to another."""
+    """A message with its cluster ID, sender and recipient."""
 
     cluster: int
     source: NodeId

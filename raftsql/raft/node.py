@@ -1,12 +1,20 @@
-"""A Raft node: inputs go in, a Ready comes out, and nothing else happens.
+"""A Raft node: a state machine that turns inputs into a `Ready`, without performing any I/O.
 
-`Node` has what every role needs: term, vote, log, membership and the work for the next Ready. The
-behaviour of each role is in `follower.py` and `leader.py`; the caller's duties are in `ready.py`.
-Values that are read often (`leader`, `membership`, `committed_membership`) are attributes, assigned
-where the value changes.
+The main inputs are `step` (a message arrived), `tick` (time passed), `propose` and `read` (a client
+made a request), and `saved`, `applied` and `installed` (the caller finished some work). `ready`
+returns the resulting work. `ready.py` describes what the caller must do with it.
 
-Time enters with every input that needs it, as milliseconds of a monotonic clock; randomness is a
-function that the caller gave.
+`Node` holds the state that all roles share: the term, the vote, the log, the membership and the
+pending output. It also handles term changes and vote requests. Everything else is delegated to the
+current role, which is a `Follower`, a `Candidate` or a `Leader`:
+
+    Follower --election timeout--> Candidate (pre-vote) --quorum--> Candidate --quorum--> Leader
+
+A candidate that loses, a leader without a quorum, and any node that sees a higher term become
+followers.
+
+The caller passes the current time, in milliseconds of a monotonic clock, with each input that needs
+it. The caller also supplies the random number generator.
 """
 
 from __future__ import annotations
@@ -26,15 +34,15 @@ from raftsql.raft.messages import (
     Envelope,
     HardState,
     Heartbeat,
-    HeartbeatReply,
+    HeartbeatResponse,
     InstallSnapshot,
     Message,
     NodeId,
     Removed,
     SnapshotMeta,
     TimeoutNow,
-    VoteReply,
     VoteRequest,
+    VoteResponse,
 )
 from raftsql.raft.progress import Progress, StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.read_index import ReadIndexRequests
@@ -52,24 +60,24 @@ from raftsql.raft.ready import (
 from raftsql.raft.saves import MessageQueue, PendingSaves
 
 RandomBelow = Callable[[int], int]
-"""random_below(n) returns a whole number from 0 to n - 1."""
+"""A function that returns a random integer from 0 to n - 1, given n."""
 
 
 class Node:
-    """A member of a cluster, or a node that wants to join one."""
+    """The Raft state of one cluster member, or of a node that is about to join a cluster."""
 
     role: Follower | Candidate | Leader
 
     is_leaving = False
-    """Set when this process is about to end: it should neither lead nor get a vote any more."""
-    applies = True
-    """Cleared while this node's state machine is repaired: others should rather lead."""
+    """Whether the process is shutting down, and so should neither lead nor be promoted."""
+    can_apply = True
+    """Whether the state machine is applying entries. False while it is being repaired."""
     low_on_disk = False
     """Whether this node's disk is almost full."""
     awaits_file = False
-    """Whether the file that a restore in the log names is still to come."""
-    has_much_to_apply = False
-    """Whether too much waits in memory for the state machine."""
+    """Whether the state machine is waiting for the database file of a committed restore."""
+    has_apply_backlog = False
+    """Whether the unapplied entries in memory exceed the configured limits."""
 
     def __init__(
         self,
@@ -81,60 +89,63 @@ class Node:
         now: int,
         random_below: RandomBelow,
     ) -> None:
-        """Start, or start again, from durable state.
+        """Start or restart a node from its durable state.
 
-        `membership` is the one in force at `log.applied`; later ones are found in the log.
+        `membership` is the membership in effect at `log.applied`. Later ones are read from the log.
         """
         self.config = config
         self.id = config.node
         self.random_below = random_below
         self.now = now
         self.tick_at = now
-        """The time at which `tick` is needed, if nothing else happens before."""
-        self.gather_until = now
-        """Until then a leader neither saves nor sends new entries, so that more go with them."""
+        """The time by which the caller must call `tick`."""
+        self.batch_until = now
+        """The time until which a leader delays saving and sending entries, to batch them."""
         self.has_ready = True
-        """Whether `ready()` may hold something."""
+        """Whether `ready()` may return work."""
         self.role_is_new = True
-        """Whether role, term or leader may differ from those of the last `role_change`."""
+        """Whether the role, term or leader may have changed since the last `Ready.role_change`."""
         self.term = state.term
         self.vote = state.vote
         self.leader = NO_NODE
         self.log = log
         self.history = History(log.applied, membership)
         self.membership = membership
-        """The membership in force, committed or not."""
+        """The latest membership in the log, whether or not it is committed."""
         self.committed_membership = membership
-        """The newest membership that is committed."""
+        """The latest committed membership."""
         self.removed = config.node in membership.removed
         self.heard_at = now
-        """The time of the last message from a leader. A start counts as one: a lease that this node
-        confirmed before it crashed may still run."""
+        """The time of the last message from a leader.
+
+        Startup counts as such a message, because a lease that this node confirmed before it crashed
+        may still be valid.
+        """
         self.down_leader = NO_NODE
-        """A leader whose process is known to have ended."""
+        """The ID of the leader if its process is known to have exited, or `NO_NODE`."""
         self.max_leases: dict[NodeId, int] = {}
         """For each peer, the longest lease in milliseconds that its responses justify."""
         self.installing: SnapshotMeta | None = None
-        """The snapshot that replaces the state: meanwhile no entry is appended or applied."""
+        """The snapshot being installed. No entries are appended or applied while this is set."""
         self.to_install: SnapshotMeta | None = None
         self.read_requests = ReadIndexRequests(first_round=random_below(1 << 40))
         self.queue = MessageQueue()
         self.saves = PendingSaves(unsaved_first=log.last.index + 1)
         self.reads: list[ReadGranted] = []
-        self.reads_refused: list[int] = []
+        self.reads_rejected: list[int] = []
         self.snapshots_needed: list[NodeId] = []
-        """Peers found since the last Ready to need entries that the log no longer has."""
+        """Peers found to need compacted entries since the last `Ready`."""
         self._find_memberships()
         self.applying_index = log.applied
-        """Entries up to here were handed out to be applied, and may have been."""
+        """The last index that was returned in `Ready.committed`."""
         self._announced: RoleChange | None = None
         self.role = Follower(self)
-        if self._alone():
+        if self._is_sole_voter():
             self.role.deadline = now
         self.tick_at = self.role.wake_at()
 
-    def _alone(self) -> bool:
-        """Return whether no other voter can lead now, not even one that just removed itself."""
+    def _is_sole_voter(self) -> bool:
+        """Return whether no membership since the applied index has any other voter."""
         known = self.history.since(self.log.applied)
         return self.promotable and all(m.voters in ([], [self.id]) for m in known)
 
@@ -142,7 +153,7 @@ class Node:
         first = self.log.applied + 1
         while first <= self.log.last.index:
             chunk = self.log.slice(
-                first, self.log.last.index, bytes_max=1 << 22, entries_max=1 << 14
+                first, self.log.last.index, max_bytes=1 << 22, max_entries=1 << 14
             )
             self.history.append(chunk)
             first = chunk[-1].index + 1
@@ -150,13 +161,15 @@ class Node:
 
     @property
     def disks_are_full(self) -> bool:
-        """Whether this node leads a cluster that lacks the disk space to store more."""
+        """Whether this node is the leader and a quorum lacks the disk space for more entries."""
         return isinstance(self.role, Leader) and self.role.disks_are_full
 
     @property
     def committed_in_term(self) -> bool:
-        """Whether this node leads and has committed an entry of its term: only then it may serve
-        reads and change the membership."""
+        """Whether this node is the leader and has committed an entry of its current term.
+
+        A leader can't serve reads or change the membership before that.
+        """
         return isinstance(self.role, Leader) and self.role.committed_in_term
 
     def status(self) -> Status:
@@ -193,20 +206,21 @@ class Node:
     # Inputs.
 
     def tick(self, now: int) -> None:
-        """Advance the time to `now`, and do what is due."""
+        """Advance the clock to `now`, and run any timers that are due."""
         if now > self.now:
             self.now = now
         if self.now < self.tick_at:
             return
         due = self.role.wake_at()
         if self.now >= due:
-            if self.now - due > self.config.election_ms // 2:
+            if self.now - due > self.config.election_timeout_ms // 2:
                 self.role.reset_timeouts()
             self.role.tick()
             due = self.role.wake_at()
         self.tick_at = due
 
     def step(self, envelope: Envelope, now: int) -> None:
+        """Process a message from another node."""
         if now > self.now:
             self.now = now
         source, message = envelope.source, envelope.message
@@ -214,8 +228,8 @@ class Node:
             return
         if source in (NO_NODE, self.id):
             return
-        # A node that is in no membership is heard all the same: this node may not know yet that the
-        # others have added it, and follow it (thesis 4.2.2). Only voters are counted.
+        # Accept messages from unknown nodes. The sender may be a new leader whose addition hasn't
+        # reached this node's log yet (thesis 4.2.2). Only known voters count toward a quorum.
         if source in self.committed_membership.removed:
             self.send(source, Removed(self.term))
         elif isinstance(message, Removed):
@@ -226,37 +240,42 @@ class Node:
         elif isinstance(message, VoteRequest):
             self._on_vote_request(source, message)
         elif message.term < self.term:
-            # A leader of an older term must learn that it is over, or it blocks a stuck candidate.
+            # Tell a stale leader about the newer term, so that it steps down. Otherwise this node
+            # could neither follow that leader nor win an election against it.
             if isinstance(message, Append | Heartbeat | InstallSnapshot | TimeoutNow):
-                self.send_with_state(source, HeartbeatReply(self.term, probe=0))
+                self.send_with_state(source, HeartbeatResponse(self.term, read_sequence=0))
         else:
-            if message.term > self.term and not _is_promise(message):
+            if message.term > self.term and not _is_granted_pre_vote(message):
                 self.become_follower(message.term)
             self.role.step(source, message)
 
     def propose(self, payloads: Sequence[bytes]) -> Proposed:
+        """Append commands to the leader's log, or raise `ProposalDropped`."""
         return self.role.propose(payloads)
 
-    def gather(self, milliseconds: int) -> None:
-        """Let commands wait for others for so long before they are saved and sent. The time counts
-        from the first that waits; 0 ends it."""
+    def batch_for(self, milliseconds: int) -> None:
+        """Delay saving and sending new commands, so that later commands join the same batch.
+
+        The delay is measured from the first command of the batch. A value of 0 ends the delay.
+        """
         if not isinstance(self.role, Leader):
             return
         if milliseconds == 0:
-            self.gather_until = self.now
-        elif self.saves.holding_all == self.saves.given:
-            self.gather_until = self.now + milliseconds
-            self.tick_at = min(self.tick_at, self.gather_until)
+            self.batch_until = self.now
+        elif self.saves.pending_save == self.saves.issued:
+            self.batch_until = self.now + milliseconds
+            self.tick_at = min(self.tick_at, self.batch_until)
 
     def change(self, change: Change) -> Proposed:
+        """Propose a membership change, or raise `ProposalDropped` or `InvalidMembershipChange`."""
         return self._leading().change(change)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Transfer leadership to a voter; a second call with another one changes the target."""
+        """Start a leadership transfer to a voter, replacing any transfer in progress."""
         self._leading().transfer_leadership(target)
 
     def step_down(self) -> None:
-        """Give up leadership, if this node has it, without waiting for a successor to catch up."""
+        """Step down if this node is the leader, without waiting for a successor to catch up."""
         if isinstance(self.role, Leader):
             self.role.step_down()
 
@@ -266,15 +285,17 @@ class Node:
         return self.role
 
     def read(self, request: int, now: int, *, lease: bool = False) -> int | None:
-        """Return the index from which on the read may be served, if this leader's lease is
-        valid; else a Ready grants or refuses the read."""
+        """Request a read index for a linearizable read.
+
+        If `lease` is set and this node is the leader with a valid lease, return the index
+        immediately. Otherwise return None. A later `Ready` then grants or rejects the read.
+        """
         if now > self.now:
             self.now = now
         return self.role.read(request, lease=lease)
 
     def saved(self, number: int) -> list[Envelope]:
-        """Record that this save and all before it are durable, and return the messages that waited
-        for them."""
+        """Record that saves up to `number` are durable, and return the messages held for them."""
         stored = self.saves.finish(number)
         if stored > self.log.stored:
             self.log.stored = stored
@@ -288,24 +309,27 @@ class Node:
 
     def applied(self, index: int) -> None:
         """Record that the state machine has applied everything up to `index`."""
-        assert index <= self.applying_index, f"entry {index} was not handed out to be applied"
+        assert index <= self.applying_index, f"entry {index} was not returned in Ready.committed"
         log, config = self.log, self.config
         if index <= log.applied:
             return
-        if log.committed - log.applied > config.backlog_entries_max:
-            self.tick_at = self.now  # A follower that is behind no more campaigns earlier.
+        if log.committed - log.applied > config.max_backlog_entries:
+            self.tick_at = self.now  # Catching up may bring the election deadline forward.
         log.applied = index
 
     def apply_again(self, *, after: int) -> None:
-        """Hand out the committed entries again, because the state machine was replaced by one that
-        has reached entry `after`. It must skip the entries that it has already applied."""
-        assert after >= self.log.base.index, "the log must hold the entries that are applied again"
+        """Return committed entries again, after the state machine was replaced.
+
+        `after` is the applied index of the new state machine, which must skip any entries that it
+        has already applied.
+        """
+        assert after >= self.log.base.index, "cannot reapply compacted entries"
         self.applying_index = self.log.applied = min(self.log.applied, after)
         self.has_ready = True
 
     def installed(self, snapshot: SnapshotMeta) -> None:
-        """Record that the snapshot of the last Ready.install is installed, durably."""
-        assert snapshot == self.installing, "this snapshot was not handed out to be installed"
+        """Record that the snapshot from `Ready.install` is durably installed."""
+        assert snapshot == self.installing, "snapshot was not returned in Ready.install"
         self.installing = None
         self.has_ready = True
         if snapshot.last.index <= self.log.committed:
@@ -314,33 +338,35 @@ class Node:
         self.history = History(snapshot.last.index, decode(snapshot.membership))
         self.applying_index = snapshot.last.index
         self.saves.reset_log(snapshot.last)
-        self.queue.drop_acknowledgements()
+        self.queue.drop_acknowledgments()
         self.update_memberships()
         if isinstance(self.role, Follower) and self.leader:
             self.role.verified = snapshot.last.index
-            accepted = AppendAccepted(self.term, match=snapshot.last.index, probe=0)
+            accepted = AppendAccepted(self.term, match=snapshot.last.index, read_sequence=0)
             self.send_when_stored(self.leader, accepted)
 
     def install_failed(self) -> None:
-        """Record that the snapshot of the last Ready.install failed; the leader will try again."""
+        """Record that installing the snapshot from `Ready.install` failed. The leader retries."""
         self.installing = self.to_install = None
         self.has_ready = True
 
-    def bound_memory(self) -> None:
-        """Keep the part of the log that is in memory small. Called every now and then. While too
-        much waits for the state machine, a leader takes no commands, and a follower reads the
-        entries back later."""
+    def limit_memory(self) -> None:
+        """Limit the memory used by the log. The caller must call this periodically.
+
+        While too many entries are unapplied, a leader drops proposals. A follower instead evicts
+        its stored entries from memory and reads them back from disk later.
+        """
         log, config = self.log, self.config
-        log.trim_tail(bytes_max=config.tail_bytes_max, entries_max=config.tail_entries_max)
-        self.has_much_to_apply = log.exceeds(
-            bytes_max=config.unapplied_bytes_max + config.tail_bytes_max,
-            entries_max=config.unapplied_entries_max + config.tail_entries_max,
+        log.trim_tail(max_bytes=config.max_tail_bytes, max_entries=config.max_tail_entries)
+        self.has_apply_backlog = log.exceeds(
+            max_bytes=config.max_unapplied_bytes + config.max_tail_bytes,
+            max_entries=config.max_unapplied_entries + config.max_tail_entries,
         )
-        if self.has_much_to_apply and not isinstance(self.role, Leader):
+        if self.has_apply_backlog and not isinstance(self.role, Leader):
             log.release_stored()
 
     def compact(self, upto: int) -> None:
-        """Remove entries up to `upto` from the log: they are durable in the applied state."""
+        """Discard the entries up to `upto`, which must be durable in the state machine."""
         self.log.compact(upto)
         self.has_ready = True
 
@@ -348,29 +374,32 @@ class Node:
         return self.role.progress.get(peer) if isinstance(self.role, Leader) else None
 
     def report_snapshot_progress(self, peer: NodeId, now: int) -> None:
-        """Record that a part of the snapshot has reached the peer."""
+        """Record that the peer has received another chunk of the snapshot."""
         self.now = max(self.now, now)
         progress = self._progress(peer)
         if progress is not None and isinstance(progress.state, StateSnapshot):
             progress.state.heard_at = self.now
 
     def report_snapshot(self, peer: NodeId) -> None:
-        """Record that a snapshot's transfer has ended, successfully or not. The peer is probed when
-        it answers next: only the peer knows whether the snapshot is installed."""
+        """Record that a snapshot transfer has finished or failed.
+
+        Only the peer knows whether it installed the snapshot, so the leader probes the peer after
+        its next heartbeat response.
+        """
         progress = self._progress(peer)
         if progress is not None and isinstance(progress.state, StateSnapshot):
             progress.probe_from(self.log.base.index + 1)
-            progress.state = StateProbe(asked=True)
+            progress.state = StateProbe(in_flight=True)
 
     def report_unreachable(self, peer: NodeId) -> None:
-        """Probe the peer from its last acknowledged entry: later messages may be lost."""
+        """Record that messages to the peer may be lost, and probe it from its match index."""
         progress = self._progress(peer)
         if progress is not None and isinstance(progress.state, StateReplicate):
             progress.probe_from(progress.match + 1)
             self.has_ready = True
 
     def report_max_lease(self, peer: NodeId, lease_ms: int) -> None:
-        """Record a peer's `lease_ms - drift_ms`. A leader uses the shortest lease of all members.
+        """Record a peer's `lease_ms - max_drift_ms`. A leader uses the shortest reported lease.
 
         The caller reports this before it delivers any message from a new process of that peer.
         Without a report, the peer is assumed to have this node's settings.
@@ -380,7 +409,7 @@ class Node:
             self.role.limit_lease()
 
     def report_process_exit(self, peer: NodeId, now: int) -> None:
-        """Record that the peer's process has ended: its address refuses connections."""
+        """Record that the peer's process has exited, as shown by a refused connection."""
         self.now = max(self.now, now)
         if isinstance(self.role, Follower) and peer == self.leader:
             self.down_leader = peer
@@ -389,10 +418,10 @@ class Node:
     # Output.
 
     def ready(self, *, take_save: bool = True, take_committed: bool = True) -> Ready:
-        """Return all work since the last Ready.
+        """Return the work that has accumulated since the last `Ready`.
 
-        A caller whose disk or state machine is still busy leaves that part: the entries that gather
-        meanwhile are then one batch.
+        If the disk or the state machine is still busy, pass `take_save=False` or
+        `take_committed=False`. That work then accumulates into a single batch for a later call.
         """
         if not self.has_ready:
             return NOTHING
@@ -400,34 +429,35 @@ class Node:
         messages, self.queue.ready = self.queue.ready, []
         log, saves = self.log, self.saves
         save = install = None
-        is_unsaved = saves.holding_all > saves.given
-        if is_unsaved and take_save and self.now >= self.gather_until:
+        is_unsaved = saves.pending_save > saves.issued
+        if is_unsaved and take_save and self.now >= self.batch_until:
             save = saves.take(term=self.term, vote=self.vote, log=log, now=self.now)
-        # A term is durable no later than a state that has it. And the journal follows one snapshot
-        # before the next is installed: a start finds a note of the newest, and of no other.
+        # The term must be durable before a snapshot from that term is installed. The journal must
+        # also have been reset to the previous snapshot, because the install marker that recovery
+        # relies on records only the latest snapshot.
         if self.to_install is not None and self.state_is_durable() and saves.reset_is_durable:
             install, self.to_install = self.to_install, None
         upto = min(log.committed, log.stored) if self.installing is None else 0
         committed: Sequence[Entry] = ()
         if take_committed and upto > self.applying_index:
             committed = self._take_committed(upto)
-        reads, refused, snapshots = self.reads, self.reads_refused, self.snapshots_needed
+        reads, rejected, snapshots = self.reads, self.reads_rejected, self.snapshots_needed
         if reads:
             self.reads = []
-        if refused:
-            self.reads_refused = []
+        if rejected:
+            self.reads_rejected = []
         if snapshots:
             self.snapshots_needed = []
         change = self._take_role_change() if self.role_is_new else None
         self.has_ready = self.applying_index < upto or (is_unsaved and save is None)
-        return Ready(messages, save, install, committed, reads, refused, snapshots, change)
+        return Ready(messages, save, install, committed, reads, rejected, snapshots, change)
 
     def _take_committed(self, upto: int) -> Sequence[Entry]:
         entries = self.log.slice(
             self.applying_index + 1,
             upto,
-            bytes_max=self.config.apply_bytes_max,
-            entries_max=self.config.apply_entries_max,
+            max_bytes=self.config.max_apply_bytes,
+            max_entries=self.config.max_apply_entries,
         )
         self.applying_index = entries[-1].index
         return entries
@@ -440,23 +470,23 @@ class Node:
         self._announced = change
         return change
 
-    # Changes of role: no other code assigns it.
+    # Role transitions. No other methods change `role`.
 
     def become_follower(self, term: int, leader: NodeId = NO_NODE) -> None:
-        assert term >= self.term, "terms never go back"
-        self.refuse_reads(self.role.open_reads())
+        assert term >= self.term, "term must not decrease"
+        self.reject_reads(self.role.open_reads())
         if term > self.term:
             self.set_state(term, NO_NODE)
         self.down_leader = NO_NODE
-        self.snapshots_needed = []  # Only a leader sends them, in its own term.
+        self.snapshots_needed = []  # Only the current leader may send snapshots.
         self.set_leader(leader)
         self.role = Follower(self)
         self.tick_at = self.role.wake_at()
 
     def become_candidate(self, *, pre: bool, forced: bool = False) -> None:
-        assert self.promotable, "only a voter with complete state may campaign"
-        assert not isinstance(self.role, Leader), "a leader need not campaign"
-        self.refuse_reads(self.role.open_reads())
+        assert self.promotable, "only a promotable node may campaign"
+        assert not isinstance(self.role, Leader), "a leader cannot campaign"
+        self.reject_reads(self.role.open_reads())
         if not pre:
             self.set_state(self.term + 1, self.id)
         self.set_leader(NO_NODE)
@@ -466,54 +496,54 @@ class Node:
 
     def become_leader(self) -> None:
         assert isinstance(self.role, Candidate), "only a candidate can be elected"
-        assert not self.role.pre, "a majority of promises is not an election"
+        assert not self.role.pre, "pre-votes cannot elect a leader"
         self.set_leader(self.id)
         self.role = Leader(self)
         self.role.begin()
         self.tick_at = self.role.wake_at()
 
     def set_leader(self, leader: NodeId) -> None:
-        self.leader, self.gather_until = leader, self.now
+        self.leader, self.batch_until = leader, self.now
         self.has_ready = self.role_is_new = True
 
     def set_state(self, term: int, vote: NodeId) -> None:
-        """Change term or vote; messages that depend on them wait for the next save."""
-        assert (term, bool(vote)) >= (self.term, bool(self.vote)), "a vote is never taken back"
+        """Set the term and vote. Messages that depend on them are held until the next save."""
+        assert (term, bool(vote)) >= (self.term, bool(self.vote)), "a vote cannot be withdrawn"
         self.term, self.vote = term, vote
         self.saves.state_changed()
         self.has_ready = self.role_is_new = True
 
     @property
     def promotable(self) -> bool:
-        """Whether this node may campaign: a voter by its own log, with complete state.
+        """Whether this node may campaign.
 
-        A voter that its newest entries remove or demote is needed until they commit: perhaps no
-        other node holds those entries, and then no other can be elected (thesis 4.2.2).
+        The node must be a voter, with a working disk and no snapshot installation in progress. A
+        voter may still campaign while its removal or demotion is uncommitted. It may be the only
+        node with those entries, in which case no other node can win (thesis 4.2.2).
         """
         voter = any(m.is_voter(self.id) for m in self.history.since(self.log.committed))
-        able = self.installing is None and not self.disk_hangs
+        able = self.installing is None and not self.disk_is_stalled
         return voter and able and not self.removed
 
     @property
     def is_behind(self) -> bool:
-        """Whether others should rather lead: this process is about to end, has much to
-        apply, or can't apply."""
-        if self.is_leaving or self.awaits_file or not self.applies:
+        """Whether this node is unfit to lead: shutting down, lagging or unable to apply entries."""
+        if self.is_leaving or self.awaits_file or not self.can_apply:
             return True
-        return self.log.committed - self.log.applied > self.config.backlog_entries_max
+        return self.log.committed - self.log.applied > self.config.max_backlog_entries
 
     @property
-    def disk_hangs(self) -> bool:
-        """Whether a save has been under way for so long that this node can't serve."""
+    def disk_is_stalled(self) -> bool:
+        """Whether a save has been in flight for longer than `Config.disk_timeout_ms`."""
         begun_at = self.saves.begun_at
-        return begun_at is not None and self.now - begun_at > self.config.disk_ms_max
+        return begun_at is not None and self.now - begun_at > self.config.disk_timeout_ms
 
-    # Messages that every role answers alike.
+    # Vote requests, which are handled the same way in every role.
 
     def _on_vote_request(self, source: NodeId, request: VoteRequest) -> None:
-        # A vote still free in this very term would end the leader of an older one just as well.
+        # A vote in the current term can also depose the leader of an older term during its lease.
         free = request.term == self.term and self.vote == NO_NODE and not request.pre
-        if (request.term > self.term or free) and not request.forced and self._defends_a_leader():
+        if (request.term > self.term or free) and not request.forced and self._in_leader_lease():
             return
         if request.term > self.term and not request.pre:
             self.become_follower(request.term)
@@ -521,25 +551,25 @@ class Node:
         if granted and not request.pre:
             if self.vote != source:
                 self.set_state(self.term, source)
-            assert not isinstance(self.role, Leader), "a leader has voted for itself"
+            assert not isinstance(self.role, Leader), "a leader cannot vote for another node"
             self.role.voted()
-        # A refusal carries this node's term, so that a candidate of an older one moves on. A
-        # promise is not binding, so it need not wait for the disk.
+        # A rejection carries this node's term, so that a stale candidate catches up. A pre-vote is
+        # not binding, so its response doesn't wait for the disk.
         if request.pre:
             term = request.term if granted else self.term
-            self.send(source, VoteReply(term, granted, pre=True))
+            self.send(source, VoteResponse(term, granted, pre=True))
         else:
-            self.send_with_state(source, VoteReply(self.term, granted, pre=False))
+            self.send_with_state(source, VoteResponse(self.term, granted, pre=False))
 
-    def _defends_a_leader(self) -> bool:
-        """Return whether a vote now could end a leader that lives (thesis 6.2.3, 4.2.3)."""
+    def _in_leader_lease(self) -> bool:
+        """Return whether to ignore vote requests because a leader may be alive (thesis 4.2.3)."""
         if isinstance(self.role, Leader):
             return True
         since = self.now - self.heard_at
         if since < self.config.lease_ms:
             return True
         follows = isinstance(self.role, Follower) and self.leader != NO_NODE
-        return follows and self.down_leader == NO_NODE and since < self.config.election_ms
+        return follows and self.down_leader == NO_NODE and since < self.config.election_timeout_ms
 
     def _would_vote(self, source: NodeId, request: VoteRequest) -> bool:
         if not self.log.up_to_date(request.last):
@@ -551,17 +581,17 @@ class Node:
     # Messages and reads.
 
     def send(self, target: NodeId, message: Message) -> None:
-        """Send a message that depends on nothing that isn't durable."""
+        """Send a message that doesn't depend on unsaved state."""
         self.queue.ready.append(Envelope(self.config.cluster, self.id, target, message))
         self.has_ready = True
 
     def send_with_state(self, target: NodeId, message: Message) -> None:
-        """Send a message when term and vote are durable."""
+        """Send a message once the current term and vote are durable."""
         self._send_after(self.saves.state_in, target, message)
 
     def send_when_stored(self, target: NodeId, message: Message) -> None:
-        """Send a message when the whole log, and term and vote, are durable."""
-        self._send_after(self.saves.holding_all, target, message)
+        """Send a message once the current term, the vote and the whole log are durable."""
+        self._send_after(self.saves.pending_save, target, message)
 
     def _send_after(self, save: int, target: NodeId, message: Message) -> None:
         if save <= self.saves.done:
@@ -570,50 +600,50 @@ class Node:
             self.queue.hold(save, Envelope(self.config.cluster, self.id, target, message))
 
     def state_is_durable(self) -> bool:
-        """Return whether term and vote would survive a crash now."""
+        """Return whether the current term and vote are durable."""
         return self.saves.state_in <= self.saves.done
 
     def grant_reads(self, requests: list[int], read_index: int) -> None:
-        """Let these reads be served from `read_index` on."""
+        """Report that these reads may be served once `read_index` is applied."""
         for request in requests:
             self.reads.append(ReadGranted(request, read_index))
             self.has_ready = True
 
-    def refuse_reads(self, requests: list[int]) -> None:
-        """Report that no leader can vouch for these reads now."""
+    def reject_reads(self, requests: list[int]) -> None:
+        """Report that no leader can confirm these reads at the moment."""
         if requests:
-            self.reads_refused += requests
+            self.reads_rejected += requests
             self.has_ready = True
 
     # The log.
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Put entries at the end of the log, and their memberships in force."""
+        """Append entries to the log, and adopt any membership that they contain."""
         if self.log.append(entries):
             self.history.release(self.log.applied)
             self.history.append(entries)
             self.update_memberships()
-        self.saves.holding_all = self.saves.given + 1
+        self.saves.pending_save = self.saves.issued + 1
         self.has_ready = True
 
     def truncate(self, first: int) -> None:
-        """Remove entries that the leader does not have, and their memberships."""
+        """Remove the entries from index `first` on, and revert their membership changes."""
         self.log.truncate(first)
         self.history.truncate(first)
         self.saves.truncated(first)
         self.update_memberships()
 
     def commit(self, index: int) -> None:
-        """Note that everything up to `index` is committed."""
+        """Advance the commit index to `index`."""
         if index > self.log.committed:
-            assert index <= self.log.last.index, "only entries of the log can be committed"
+            assert index <= self.log.last.index, "cannot commit beyond the end of the log"
             self.log.committed = index
             self.has_ready = True
             if self.committed_membership is not self.membership:
                 self.update_memberships()
 
     def update_memberships(self) -> None:
-        """Find the memberships again, after the log or its commit index has changed."""
+        """Recompute the current and committed memberships after the log has changed."""
         self.membership = self.history.current
         self.committed_membership = self.history.at(self.log.committed)
         if self.id in self.committed_membership.removed:
@@ -621,11 +651,11 @@ class Node:
         self.has_ready = self.role_is_new = True
 
     def start_install(self, snapshot: SnapshotMeta) -> None:
-        """Ask the caller to replace the state machine by a received snapshot."""
+        """Ask the caller to replace the state machine with a received snapshot."""
         self.installing = self.to_install = snapshot
         self.has_ready = True
 
 
-def _is_promise(message: Message) -> bool:
-    """Return whether the message grants a vote in a term that has not begun."""
-    return isinstance(message, VoteReply) and message.pre and message.granted
+def _is_granted_pre_vote(message: Message) -> bool:
+    """Return whether the message grants a pre-vote, whose term has not started yet."""
+    return isinstance(message, VoteResponse) and message.pre and message.granted

@@ -1,12 +1,16 @@
-"""The position of one follower, and how much may be sent to it.
+"""The leader's view of each follower's replication progress, and flow control.
 
-A follower is in one of three states, each with its own fields:
+The leader tracks two indexes per follower. `match` is the last entry known to be durable in the
+follower's log, and `next_index` is the next entry to send. Always, `match < next_index`.
 
-- `StateProbe`: the leader does not know where the logs part; one append at a time, until an answer;
-- `StateReplicate`: the logs agree; appends follow each other without waiting, within the window;
-- `StateSnapshot`: the log no longer reaches back far enough; a snapshot is on its way.
+As in etcd/raft, a follower is in one of three states:
 
-Invariant: match < next_index, and all entries up to match are the leader's, durably.
+- `StateProbe`: the leader doesn't know where the two logs diverge. It sends one append at a time,
+  and moves `next_index` back after each rejection until an append is accepted.
+- `StateReplicate`: the logs match. The leader pipelines appends without waiting for responses, up
+  to a limit on the messages and bytes in flight.
+- `StateSnapshot`: the follower needs entries that were compacted. The leader sends no appends until
+  the snapshot transfer ends.
 """
 
 from __future__ import annotations
@@ -20,14 +24,14 @@ from raftsql.raft.config import Config
 
 
 class StateProbe(Struct):
-    """At most one append is under way."""
+    """The leader is searching for the last matching entry, with at most one append in flight."""
 
     name: ClassVar[str] = "probing"
-    asked: bool = False
+    in_flight: bool = False
 
 
 class StateReplicate(Struct):
-    """Appends under way: the last index of each, and its bytes."""
+    """The leader is pipelining appends. `inflight` has the last index and the size of each."""
 
     name: ClassVar[str] = "replicating"
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
@@ -35,15 +39,18 @@ class StateReplicate(Struct):
 
 
 class StateSnapshot(Struct):
-    """A snapshot is being made or sent; `heard_at` is the time of the last sign of progress."""
+    """A snapshot is being created or sent. `heard_at` is the time when it last made progress."""
 
-    name: ClassVar[str] = "shipping"
+    name: ClassVar[str] = "snapshot"
     heard_at: int
 
 
 class CatchUp(Struct):
-    """A learner's way to a vote, in rounds (thesis 4.2.1): each runs to where the log ended when
-    it began. A round shorter than an election timeout shows that the learner keeps up."""
+    """A learner's current catch-up round (thesis 4.2.1).
+
+    `target` is the leader's last index at the start of the round. A learner that reaches the target
+    within an election timeout is fast enough to become a voter.
+    """
 
     target: int
     started_at: int
@@ -51,20 +58,20 @@ class CatchUp(Struct):
 
 
 class Progress(Struct):
-    """The leader's knowledge of one peer."""
+    """A peer's replication progress, as seen by the leader."""
 
     next_index: int
     heard_at: int
     match: int = 0
     applied: int = 0
-    probe: int = 0
-    """The newest probe that the peer answered in this term."""
-    appended_probe: int = 0
-    """The newest probe that an append carried to it."""
+    read_sequence: int = 0
+    """The highest sequence number that the peer has acknowledged in this term."""
+    appended_sequence: int = 0
+    """The highest sequence number sent to the peer in an append."""
     commit_sent: int = 0
-    """The newest commit index that was sent to it."""
+    """The highest commit index sent to the peer."""
     moved_at: int = 0
-    """The last time that an append left with none under way, or one was acknowledged."""
+    """The last time that the match index advanced or an append was sent with none in flight."""
     state: StateProbe | StateReplicate | StateSnapshot = field(default_factory=StateProbe)
     is_behind: bool = False
     low_on_disk: bool = False
@@ -74,16 +81,16 @@ class Progress(Struct):
         match self.state:
             case StateReplicate(inflight, size):
                 return (
-                    len(inflight) < config.inflight_messages_max
-                    and size < config.inflight_bytes_max
+                    len(inflight) < config.max_inflight_messages
+                    and size < config.max_inflight_bytes
                 )
-            case StateProbe(asked):
-                return not asked
+            case StateProbe(in_flight):
+                return not in_flight
             case StateSnapshot():
                 return False
 
     def sent(self, last: int, size: int) -> None:
-        """Note that an append that ends at `last` leaves."""
+        """Record that an append of `size` bytes, ending at index `last`, was sent."""
         match self.state:
             case StateReplicate(inflight):
                 if last >= self.next_index:
@@ -91,14 +98,14 @@ class Progress(Struct):
                     self.state.inflight_bytes += size
                     self.next_index = last + 1
             case StateProbe():
-                self.state.asked = True
+                self.state.in_flight = True
             case StateSnapshot():
-                raise AssertionError("no append may leave while a snapshot is on its way")
+                raise AssertionError("cannot send an append during a snapshot transfer")
 
     def accepted(self, match: int) -> bool:
-        """Note that the peer holds everything up to `match`; return whether that is news."""
-        news = match > self.match
-        if news:
+        """Record an acknowledgment up to `match`, and return whether the match index advanced."""
+        advanced = match > self.match
+        if advanced:
             self.match = match
         match self.state:
             case StateReplicate(inflight):
@@ -107,37 +114,39 @@ class Progress(Struct):
             case StateProbe():
                 self.replicate()
             case StateSnapshot():
-                if news:
+                if advanced:
                     self.replicate()
         if self.next_index <= self.match:
             self.next_index = self.match + 1
-        return news
+        return advanced
 
-    def keeps_up(self, last: int, now: int, config: Config) -> bool:
-        """Return whether a learner of a log that ends at `last` may become a voter: its round has
-        ended in less than an election timeout. Where it took longer, the next round begins."""
+    def is_caught_up(self, last: int, now: int, config: Config) -> bool:
+        """Return whether this learner has caught up quickly enough to be promoted.
+
+        If the learner finished its round too slowly, start another round that ends at `last`.
+        """
         if isinstance(self.state, StateSnapshot) or self.match == 0 or self.is_behind:
             return False
         catch_up = self.catch_up
         if catch_up is None:
             self.catch_up = CatchUp(last, now)
             return False
-        # Entries are not enough: the file that one of them restores may still have to come.
+        # Use the applied index, because a stored restore entry may still be waiting for its file.
         if self.applied < catch_up.target:
             return False
-        quick = now - catch_up.started_at <= config.election_ms
-        if quick or catch_up.rounds >= config.promote_rounds_max:
+        quick = now - catch_up.started_at <= config.election_timeout_ms
+        if quick or catch_up.rounds >= config.max_promote_rounds:
             return True
         self.catch_up = CatchUp(last, now, catch_up.rounds + 1)
         return False
 
     def replicate(self) -> None:
-        """Stream entries from `match` on, up to which the logs agree."""
+        """Start pipelining entries after the match index."""
         self.state = StateReplicate()
         self.next_index = self.match + 1
 
     def probe_from(self, next_index: int) -> None:
-        """Probe again after a conflict or a lost append, never below `match`."""
+        """Start probing at `next_index`, but never at or below the match index."""
         self.state = StateProbe()
         self.next_index = max(next_index, self.match + 1)
 

@@ -1,18 +1,24 @@
-"""Reads that see every write acknowledged before they began (ReadIndex, thesis 6.4), and the lease.
+"""Linearizable reads, using ReadIndex (thesis 6.4) or the leader lease (thesis 6.4.1).
 
-Everything a leader sends carries the number of its newest probe, and every answer carries it back.
-An answer to probe n proves that its sender followed this leader at a moment after n was *sent*. So
+A linearizable read must see every write that was acknowledged before the read began. The leader's
+commit index covers all such writes, but only if no newer leader exists. The leader therefore
+records its commit index as the *read index*, and then confirms its leadership with a quorum. Any
+node can serve the read after it has applied the read index.
 
-- a read registered before probe n was sent may be served once a quorum has answered n or later
-  (Raft 8; the number is what tells an old answer from a new one);
-- the leader holds a lease from the send time of the newest probe that a quorum has answered, for
-  as long as voters defend a leader they heard, less the clock drift allowed for;
-- a leader whose newest such probe is an election timeout old has lost its quorum.
+Appends and heartbeats carry the leader's latest sequence number, and each response echoes it. A
+response with number n proves that the follower still accepted this leader after n was sent. This
+has three uses:
 
-On the leader, reads gather until the next round: one probe for all reads that wait. On a follower,
-reads gather until the next request to the leader, which treats each request as one read of its own.
-In both, a number ties an answer to its question, so that a late or repeated answer can never
-confirm a read that came after it.
+- ReadIndex: a read that arrived before n was sent is confirmed when a quorum has acknowledged n.
+- Lease: voters ignore vote requests for a fixed time after each message from the leader. Once a
+  quorum has acknowledged n, no other leader can be elected for that time, measured from when n was
+  sent. The leader subtracts a margin for clock drift, and serves reads without a round trip.
+- CheckQuorum: if no number sent within the last election timeout is acknowledged by a quorum, the
+  leader steps down.
+
+Reads are batched. The leader confirms all waiting reads in one round. A follower sends one request
+for all of its waiting reads. Rounds and requests are numbered, so a late or duplicated response can
+never confirm a later read.
 """
 
 from __future__ import annotations
@@ -24,8 +30,8 @@ from msgspec import Struct
 from raftsql.raft.messages import NodeId
 
 
-class Probes:
-    """The probes that a leader sent in its term, and the newest that a quorum has answered."""
+class ReadSequences:
+    """The sequence numbers that a leader has sent in its term, with their send times."""
 
     __slots__ = ("newest", "confirmed", "confirmed_at", "_sent")
 
@@ -33,47 +39,49 @@ class Probes:
         self.newest = 0
         self.confirmed = 0
         self.confirmed_at: int | None = None
-        """The send time of the newest confirmed probe."""
+        """The send time of the highest sequence number that a quorum has acknowledged."""
         self._sent: deque[tuple[int, int]] = deque()
 
     def send(self, now: int) -> int:
-        """Return the number of a new probe. It leaves now, or later, which shortens the lease."""
+        """Allocate the next sequence number. Sending it after `now` only shortens the lease."""
         self.newest += 1
         self._sent.append((self.newest, now))
         return self.newest
 
-    def confirm(self, probe: int) -> bool:
-        """Note that a quorum has answered `probe` or later ones; return whether that is news."""
-        if probe <= self.confirmed:
+    def confirm(self, read_sequence: int) -> bool:
+        """Record a quorum's acknowledgment, and return whether it is newer than the last one."""
+        if read_sequence <= self.confirmed:
             return False
-        assert probe <= self.newest, f"probe {probe} was answered, but was not sent"
-        self.confirmed = probe
-        while self._sent and self._sent[0][0] <= probe:
+        assert read_sequence <= self.newest, (
+            f"sequence number {read_sequence} was acknowledged but never sent"
+        )
+        self.confirmed = read_sequence
+        while self._sent and self._sent[0][0] <= read_sequence:
             self.confirmed_at = self._sent.popleft()[1]
         return True
 
     def lease_valid(self, now: int, length_ms: int) -> bool:
-        """Return whether no other leader can exist now, if clocks drift no more than allowed."""
+        """Return whether the lease rules out another leader, assuming bounded clock drift."""
         return self.confirmed_at is not None and now < self.confirmed_at + length_ms
 
 
 class Reader(Struct, frozen=True, gc=False):
-    """A read of this leader's own clients, or a follower's request on behalf of its clients."""
+    """A local read on the leader, or a follower's request for a batch of reads."""
 
     node: NodeId
     request: int
 
 
 class Round(Struct, frozen=True):
-    """Reads that are served at `read_index` once a quorum has answered `probe`."""
+    """A batch of reads that waits for a quorum to acknowledge `read_sequence`."""
 
-    probe: int
+    read_sequence: int
     read_index: int
     readers: list[Reader]
 
 
 class ReadRounds:
-    """The leader's reads: those that wait for a round, and the rounds under way."""
+    """The leader's pending reads: those waiting for a round, and the rounds in flight."""
 
     __slots__ = ("waiting", "rounds")
 
@@ -81,62 +89,62 @@ class ReadRounds:
         self.waiting: list[Reader] = []
         self.rounds: deque[Round] = deque()
 
-    def begin(self, *, probe: int, read_index: int) -> None:
-        """Put all waiting reads into the round that `probe` opens."""
-        assert self.waiting, "a round needs a read"
-        self.rounds.append(Round(probe, read_index, self.waiting))
+    def begin(self, *, read_sequence: int, read_index: int) -> None:
+        """Move all waiting reads into a new round."""
+        assert self.waiting, "cannot start a round without reads"
+        self.rounds.append(Round(read_sequence, read_index, self.waiting))
         self.waiting = []
 
-    def confirmed(self, probe: int) -> list[Round]:
+    def confirmed(self, read_sequence: int) -> list[Round]:
         done: list[Round] = []
-        while self.rounds and self.rounds[0].probe <= probe:
+        while self.rounds and self.rounds[0].read_sequence <= read_sequence:
             done.append(self.rounds.popleft())
         return done
 
     def open(self, node: NodeId) -> list[int]:
-        """Return the requests of a node that were not answered yet."""
+        """Return the IDs of the pending requests from `node`."""
         readers = [reader for round_ in self.rounds for reader in round_.readers]
         return [r.request for r in (*readers, *self.waiting) if r.node == node]
 
 
 class ReadIndexRequests:
-    """A follower's reads: those that wait, and those of the one request to the leader under way.
+    """A follower's pending reads: those in the request in flight, and those waiting for the next.
 
-    While an answer is awaited new reads gather for the next request. The count of rounds starts at
-    a random number and lives as long as the node, so that no earlier answer fits a later request.
+    Request numbers start at a random value and are never reset while the node runs. A response to
+    an earlier request, even from before a restart, therefore can't match the current request.
     """
 
-    __slots__ = ("round", "asked", "asked_at", "waiting", "lease_enough")
+    __slots__ = ("round", "in_flight", "sent_at", "waiting", "lease_enough")
 
     def __init__(self, first_round: int) -> None:
         self.round = first_round
-        self.asked: list[int] = []
-        self.asked_at = 0
+        self.in_flight: list[int] = []
+        self.sent_at = 0
         self.waiting: list[int] = []
         self.lease_enough = True
-        """Whether the leader's lease suffices for all waiting reads."""
+        """Whether all waiting reads accept a lease read."""
 
     def wait(self, request: int, *, lease: bool) -> None:
         self.waiting.append(request)
         self.lease_enough = self.lease_enough and lease
 
     def begin(self, now: int) -> tuple[int, bool]:
-        """Start the next request, for all waiting reads and for those whose answer never came."""
-        lease = self.lease_enough and not self.asked
+        """Start a request for all pending reads, and return its number and its `lease` flag."""
+        lease = self.lease_enough and not self.in_flight
         self.round += 1
-        self.asked += self.waiting
-        self.waiting, self.asked_at, self.lease_enough = [], now, True
+        self.in_flight += self.waiting
+        self.waiting, self.sent_at, self.lease_enough = [], now, True
         return self.round, lease
 
-    def answered(self, round_: int) -> list[int]:
-        """Return the reads that an answer to this request decides: none if it is an old one."""
+    def complete(self, round_: int) -> list[int]:
+        """Remove and return the reads of request `round_`, or no reads if that request is stale."""
         if round_ != self.round:
             return []
-        done, self.asked = self.asked, []
+        done, self.in_flight = self.in_flight, []
         return done
 
     def take_all(self) -> list[int]:
-        """Remove and return all reads: the leader that was asked can't answer them any more."""
-        done = self.asked + self.waiting
-        self.asked, self.waiting, self.lease_enough = [], [], True
+        """Remove and return all pending reads, for example after a leader change."""
+        done = self.in_flight + self.waiting
+        self.in_flight, self.waiting, self.lease_enough = [], [], True
         return done

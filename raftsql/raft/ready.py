@@ -1,19 +1,19 @@
-"""`Ready`: the whole contract between the core and its caller.
+"""`Ready`: the contract between the Raft core and its caller.
 
-The caller gives the node inputs. While `node.has_ready` is set it takes `ready()`, and then, in
-this order,
+The core performs no I/O. After passing inputs to a `Node`, the caller calls `node.ready()` for as
+long as `node.has_ready` is set. It processes each `Ready` in this order:
 
-1. sends `messages`; they depend on nothing that isn't durable already;
-2. hands `save` to the disk, and calls `saved(number)` when it is durable. Saves are done in the
-   order they were given. Messages that must wait for one (acknowledgements, votes) are returned by
-   `saved`: the core holds them back, and drops them if the term has moved on;
-3. does `install`, and calls `installed(snapshot)` when the snapshot is installed, durably;
-4. applies `committed` in order, and calls `applied(index)`;
-5. answers `reads` as soon as their index is applied.
+1. Send `messages`. They depend only on state that is already durable.
+2. Write `save` to disk, and call `saved(number)` when it is durable. Saves must complete in order.
+   `saved` returns the acknowledgments and votes that were waiting for the save, unless the term has
+   changed in the meantime. Send those too.
+3. Install the snapshot in `install`, and call `installed(snapshot)` when it is durable.
+4. Apply the entries in `committed` in order, and call `applied(index)`.
+5. Serve each read in `reads` once its read index has been applied.
 
-Nothing has to be finished before the next `ready()` is taken. An input that leaves work sets
-`has_ready`; `ready()` clears it, unless the caller left a save or committed entries (`take_save`,
-`take_committed`).
+The caller may take the next `Ready` before this work has finished. Any input that creates work sets
+`has_ready`. `ready()` clears it unless work remains, for example because the caller passed
+`take_save=False` or `take_committed=False`.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from raftsql.raft.messages import Entry, Envelope, HardState, NodeId, Position, 
 
 
 class Save(Struct, frozen=True):
-    """State and entries that must become durable together, with one sync at the end.
+    """Hard state and entries that must become durable together.
 
-    With `reset` the journal is first emptied, and continues after that position. Entries replace
-    any that the journal holds at or after the index of the first of them.
+    If `reset` is set, first empty the journal and make that position its base. The entries replace
+    any stored entries at or after the first entry's index.
     """
 
     number: int
@@ -42,7 +42,7 @@ class Save(Struct, frozen=True):
 
 
 class ReadGranted(Struct, frozen=True, gc=False):
-    """The read may be answered from any state that has applied `read_index` or more."""
+    """A read that may be served once the state machine has applied `read_index`."""
 
     request: int
     read_index: int
@@ -57,7 +57,7 @@ class RoleName(StrEnum):
 
 
 class RoleChange(NamedTuple):
-    """The role, term and leader of a node, of which at least one is new since the last Ready."""
+    """A node's role, term and leader, at least one of which has changed since the last `Ready`."""
 
     role: RoleName
     term: int
@@ -65,27 +65,29 @@ class RoleChange(NamedTuple):
 
 
 class Ready(Struct, frozen=True):
-    """All work for the caller since the last Ready."""
+    """The messages to send, state to save, entries to apply and reads to serve."""
 
     messages: Sequence[Envelope] = ()
     save: Save | None = None
     install: SnapshotMeta | None = None
     committed: Sequence[Entry] = ()
     reads: Sequence[ReadGranted] = ()
-    reads_refused: Sequence[int] = ()
-    """Reads that no leader could vouch for; ask again when there is one."""
+    reads_rejected: Sequence[int] = ()
+    """Reads that no leader could confirm. The caller may retry them when a leader is known."""
     snapshots_needed: Sequence[NodeId] = ()
-    """Nodes that lack entries which the log no longer has: send them a snapshot, then call
-    `report_snapshot`."""
+    """Peers that need compacted entries. Send each a snapshot, then call `report_snapshot`."""
     role_change: RoleChange | None = None
 
 
 NOTHING = Ready()
-"""The Ready of a node that has no work for its caller."""
+"""The empty `Ready`, returned when a node has no work for its caller."""
 
 
 class Proposed(Struct, frozen=True, gc=False):
-    """The place of proposals in the log: if another term's entry commits there, they are lost."""
+    """The first index and the term of a batch of proposals.
+
+    A proposal is lost if an entry from a different term commits at its index.
+    """
 
     first: int
     term: int
@@ -94,18 +96,18 @@ class Proposed(Struct, frozen=True, gc=False):
 class DropReason(StrEnum):
     NOT_LEADER = "not the leader"
     TRANSFERRING = "leadership is being transferred"
-    OVERLOADED = "too much is waiting to be committed"
-    BEHIND = "the database can't keep up with the log; try again later"
+    OVERLOADED = "too many writes are waiting to be committed"
+    BEHIND = "too many writes are waiting to be applied; try again later"
     CHANGE_PENDING = "another membership change is not committed yet"
     TERM_NOT_COMMITTED = "the leader has not committed an entry of its own term yet"
-    TOO_FEW_VOTERS = "too few of the remaining voters answer: no node could lead any more"
-    NO_DATA = "none of the remaining voters has applied all that is committed: try again later"
+    TOO_FEW_VOTERS = "too few of the remaining voters are reachable to elect a leader"
+    NO_DATA = "none of the remaining voters has caught up; try again later"
     NOT_A_VOTER = "the target is not a voter of this cluster"
     NO_LEADER = "no leader is known"
 
 
 class ProposalDropped(Exception):
-    """The call had no effect. `leader` is the node to ask, if it is known."""
+    """A proposal was rejected and had no effect. `leader` is the current leader, if known."""
 
     def __init__(self, reason: DropReason, leader: NodeId) -> None:
         super().__init__(reason.value)
@@ -117,12 +119,12 @@ class PeerStatus(NamedTuple):
     match: int
     next_index: int
     state: str
-    heard_ms_ago: int
+    last_contact_ms: int
     is_behind: bool
 
 
 class Status(Struct, frozen=True):
-    """A copy of the core's state, for reports and tests."""
+    """A copy of a node's Raft state, for monitoring and tests."""
 
     node: NodeId
     role: RoleName

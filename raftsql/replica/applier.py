@@ -1,7 +1,8 @@
 """Applies committed entries and received snapshots to the database, in log order.
 
-The work runs in the writer thread, unless only the COMMIT of cheap statements is left to do. A
-RESTORE entry splits a batch: the installer replaces the file, and the rest of the batch follows.
+The work runs in the writer thread, unless it only needs to commit cheap statements that have
+already executed. A RESTORE entry splits a batch: the installer replaces the database file, and the
+rest of the batch is applied afterward.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from raftsql.replica.replica import Replica
 log = logging.getLogger("raftsql.replica")
 
 LONG_APPLY_SECONDS = 10.0
-"""An apply that takes longer than this is logged."""
+"""Time after which an unfinished apply is logged as slow."""
 
 
 class _Running(Struct):
-    """An apply in the writer thread."""
+    """A batch of entries that the writer thread is applying."""
 
     last_index: int
     started: float
@@ -55,7 +56,7 @@ class Applier:
         self._running: _Running | None = None
 
     def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
-        """Return the entries' results, or return None and call `Replica.applied` later."""
+        """Apply entries. Return their results, or return None and call `Replica.applied` later."""
         short = self._replica.io.machine.pipeline.commits_cheaply(entries)
         job, done = partial(self._apply, entries), partial(self._applied, entries)
         results = self._database.submit(job, done, short=short)
@@ -83,8 +84,10 @@ class Applier:
         self._wake()
 
     def install(self, snapshot: SnapshotMeta, *, keep_data: bool) -> None:
-        """Replace the database with a snapshot from the leader, unless `keep_data` is set. Call
-        `Replica.installed` or `Node.install_failed` later."""
+        """Replace the database with a snapshot from the leader, unless `keep_data` is set.
+
+        The outcome is reported later, to `Replica.installed` or `Node.install_failed`.
+        """
         if keep_data:
             asyncio.get_running_loop().call_soon(self._replica.node.install_failed)
             return
@@ -92,7 +95,7 @@ class Applier:
         self._database.submit(job, partial(self._installed, snapshot), short=False)
 
     def _installed(self, snapshot: SnapshotMeta, is_installed: bool) -> None:
-        self._running = None  # A repair may have dropped an apply, which the snapshot replaces.
+        self._running = None  # A repair may have dropped an apply, which the snapshot supersedes.
         if is_installed:
             self._metrics.snapshots_installed += 1
             log.info("installed a snapshot up to entry %d", snapshot.last.index)
@@ -102,7 +105,7 @@ class Applier:
 
     @property
     def running_seconds(self) -> float:
-        """How long the current apply has been running, or 0 if there is none."""
+        """The duration of the current apply so far, or 0 if none is running."""
         if self._running is None or self._replica.suspended:
             return 0.0
         return time.monotonic() - self._running.started
@@ -112,6 +115,6 @@ class Applier:
         if running and not running.is_logged and self.running_seconds > LONG_APPLY_SECONDS:
             running.is_logged = True
             log.warning(
-                "applying the log up to entry %d has taken more than %g s: later writes and the"
-                " reads that must see them are waiting", running.last_index, LONG_APPLY_SECONDS,
+                "applying the log up to entry %d has taken more than %g s: later writes and"
+                " reads that depend on it are waiting", running.last_index, LONG_APPLY_SECONDS,
             )  # fmt: skip

@@ -1,6 +1,8 @@
-"""Background jobs (backup, checksum, snapshot copy) that have the database file open.
+"""Tracks the background jobs that read the database file: backups, checksums and snapshots.
 
-They work in steps. Before the file is replaced, `close()` cancels them and blocks new ones.
+The database file must not be replaced while such a job has it open. Jobs therefore work in short
+steps and check for cancellation between steps. `BackgroundJobs.close` cancels the running jobs,
+waits for them, and rejects new ones.
 """
 
 from __future__ import annotations
@@ -18,19 +20,19 @@ from typing import Final
 import apsw
 
 from raftsql.engine.checksum import Checksum, checksum_file
-from raftsql.engine.errors import DatabaseDamaged, MachineStopped
+from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
 from raftsql.raft.messages import Position
 
 CLOSE_SECONDS: Final = 10.0
-"""A step takes milliseconds: a job that still runs after so long hangs."""
+"""Maximum time to wait for cancelled jobs to stop. A step normally takes milliseconds."""
 
 
 class JobCancelled(Exception):
-    """The database is being replaced, so a job on the old file is of no use any more."""
+    """A background job was cancelled because the database is being replaced."""
 
 
 class BackgroundJobs:
-    """The jobs that have the file open now. Any thread may call."""
+    """A thread-safe count of the jobs that have the database file open."""
 
     def __init__(self) -> None:
         self._running = 0
@@ -39,7 +41,7 @@ class BackgroundJobs:
 
     @contextmanager
     def run(self) -> Iterator[None]:
-        """Register a job. The caller closes the file before the block ends."""
+        """Register a job for the duration of the block. The job must close the file inside it."""
         with self._changed:
             self.check()
             self._running += 1
@@ -51,12 +53,12 @@ class BackgroundJobs:
                 self._changed.notify_all()
 
     def check(self) -> None:
-        """Raise JobCancelled when jobs have to close the file. They call it between two steps."""
+        """Raise `JobCancelled` if the jobs were cancelled. Each job calls this between steps."""
         if self._closed:
-            raise JobCancelled("the database is being replaced by another one; try again")
+            raise JobCancelled("the database is being replaced; try again")
 
     def cancel(self) -> None:
-        """Refuse new jobs until `open`, and cancel the running ones at their next step."""
+        """Cancel the running jobs at their next step, and reject new jobs until `open`."""
         self._closed = True
 
     def close(self) -> None:
@@ -64,121 +66,128 @@ class BackgroundJobs:
         with self._changed:
             self._closed = True
             if not self._changed.wait_for(lambda: not self._running, CLOSE_SECONDS):
-                raise TimeoutError("the database can't be replaced: it is still being copied")
+                raise TimeoutError(
+                    "cannot replace the database: a background job still has it open"
+                )
 
     def open(self) -> None:
-        """Accept jobs again, once `close` has ended all."""
+        """Accept new jobs again after `close`."""
         self._closed = False
 
 
-KEPT_MAX: Final = 8
-"""Checksums that are kept; the oldest goes first."""
+MAX_CACHED_CHECKSUMS: Final = 8
+"""Maximum number of checksums to keep. The oldest finished checksum is discarded first."""
 
-UNDER_WAY_MAX: Final = 2
-"""Each holds a read snapshot, and with it the WAL."""
+MAX_CONCURRENT_CHECKSUMS: Final = 2
+"""Maximum number of concurrent checksums. Each holds a read snapshot, which pins the WAL."""
 
 
-GENTLE_PAUSE: Final = 9.0
-"""The pause of a checksum that no operator waits for, as a multiple of its work: it takes a tenth
-of a core."""
+THROTTLE_RATIO: Final = 9.0
+"""Ratio of sleep time to CPU time for a throttled checksum, which limits it to 10% of a core."""
 
 
 class NoChecksum(Exception):
-    """This node has no checksum of that entry; the text says why."""
+    """This node has no checksum for the requested entry. The message gives the reason."""
 
 
 class Checksums:
-    """The checksums of one node, by the index of the entry."""
+    """Computes database checksums in background threads, and caches them by log index."""
 
     def __init__(self, jobs: BackgroundJobs) -> None:
         self._jobs = jobs
-        self._thread = ThreadPoolExecutor(UNDER_WAY_MAX, thread_name_prefix="checksum")
+        self._thread = ThreadPoolExecutor(MAX_CONCURRENT_CHECKSUMS, thread_name_prefix="checksum")
         self._checksums: OrderedDict[int, Future[Checksum]] = OrderedDict()
         self.newest = 0
-        """The last VERIFY entry that was applied here."""
+        """The index of the most recently requested checksum."""
         self.newest_at = time.monotonic()
-        """When that was, or when this node started."""
+        """The monotonic time of that request, or of the node's start."""
         self._stopped = False
         self._lock = threading.Lock()
-        """Held while a checksum begins, so that none begins after the stop."""
-        self.damage: DatabaseDamaged | None = None
-        """Set when the database was found damaged: this node has to stop, once it has said so."""
+        """Prevents a checksum from starting after `stop`."""
+        self.corruption: DatabaseCorrupted | None = None
+        """The corruption that a checksum found, if any. The node must report it and then stop."""
 
-    def begin(self, path: Path, index: int, *, gently: bool = False) -> None:
-        """Begin the checksum of the database as it is after entry `index`, the last one applied."""
+    def begin(self, path: Path, index: int, *, throttled: bool = False) -> None:
+        """Start computing the checksum of the database, whose last applied entry is `index`."""
         self.newest_at = time.monotonic()
         if index in self._checksums:
             return
-        taken = threading.Event()
+        opened = threading.Event()
         with self._lock:
-            under_way = sum(not checksum.done() for checksum in self._checksums.values())
-            if self._stopped or under_way >= UNDER_WAY_MAX:
-                refused: Future[Checksum] = Future()
-                crowded = "too many checksums were under way then"
-                refused.set_exception(NoChecksum("the node stops" if self._stopped else crowded))
-                self._keep(index, refused)
+            in_progress = sum(not checksum.done() for checksum in self._checksums.values())
+            if self._stopped or in_progress >= MAX_CONCURRENT_CHECKSUMS:
+                rejected: Future[Checksum] = Future()
+                reason = (
+                    "the node is shutting down"
+                    if self._stopped
+                    else "too many checksums were in progress"
+                )
+                rejected.set_exception(NoChecksum(reason))
+                self._keep(index, rejected)
                 return
-            self._keep(index, self._thread.submit(self._compute, path, index, taken, gently))
-        # The thread opens the file itself. No other entry is applied before it has.
-        taken.wait()
+            self._keep(index, self._thread.submit(self._compute, path, index, opened, throttled))
+        # No further entry may be applied until the thread has opened its read snapshot.
+        opened.wait()
 
     def _keep(self, index: int, checksum: Future[Checksum]) -> None:
         self._checksums[index] = checksum
         self.newest = index
-        while len(self._checksums) > KEPT_MAX:
-            # One under way stays: it is awaited, and counts among those that may be.
-            del self._checksums[next(old for old, each in self._checksums.items() if each.done())]
+        while len(self._checksums) > MAX_CACHED_CHECKSUMS:
+            # Keep unfinished checksums, because they count toward the concurrency limit.
+            oldest = next(old for old, future in self._checksums.items() if future.done())
+            del self._checksums[oldest]
 
-    def _compute(self, path: Path, index: int, taken: threading.Event, gently: bool) -> Checksum:
+    def _compute(
+        self, path: Path, index: int, opened: threading.Event, throttled: bool
+    ) -> Checksum:
         began = time.thread_time()
 
         def begun(position: Position) -> None:
             assert position.index == index, (
-                f"the checksum of entry {index} would be of {position.index}"
+                f"expected the database at entry {index}, but it is at entry {position.index}"
             )
-            taken.set()
+            opened.set()
 
         def between() -> None:
             nonlocal began
             self._jobs.check()
             if self._stopped:
-                raise NoChecksum("the node stops")
-            if gently:
-                time.sleep(GENTLE_PAUSE * (time.thread_time() - began))
+                raise NoChecksum("the node is shutting down")
+            if throttled:
+                time.sleep(THROTTLE_RATIO * (time.thread_time() - began))
             began = time.thread_time()
 
         try:
             with self._jobs.run():
                 return checksum_file(path, begun, between, cluster=True)
-        except DatabaseDamaged as error:
-            self.damage = error
+        except DatabaseCorrupted as error:
+            self.corruption = error
             raise NoChecksum(str(error)) from error
-        except (JobCancelled, MachineStopped, apsw.Error, OSError) as error:
+        except (JobCancelled, StateMachineStopped, apsw.Error, OSError) as error:
             raise NoChecksum(str(error)) from error
         finally:
-            taken.set()
+            opened.set()
 
     def clear(self) -> None:
         """Discard all checksums, because the database that they describe is being replaced."""
         self._checksums.clear()
 
     def known(self, index: int) -> bool:
-        """Return whether the checksum of entry `index` is made or under way here."""
+        """Return whether the checksum at entry `index` is available or in progress."""
         return index in self._checksums
 
     async def of(self, index: int) -> Checksum:
-        """Return the checksum at entry `index`. Raises NoChecksum."""
+        """Return the checksum at entry `index`, or raise `NoChecksum`."""
         checksum = self._checksums.get(index)
         if checksum is None:
             raise NoChecksum(
-                "this node has no checksum of that entry: it was started since, or installed a"
-                " snapshot"
+                "this node has no checksum for that entry, because it has restarted or installed a"
+                " snapshot since then"
             )
         return await asyncio.shield(asyncio.wrap_future(checksum))
 
     def stop(self) -> None:
-        """Begin no more checksums, and wait for those under way: the thread that applies needs
-        them."""
+        """Reject new checksums, and wait for the running ones to stop."""
         with self._lock:
             self._stopped = True
         self._thread.shutdown(wait=True)

@@ -1,11 +1,12 @@
-"""Group commit: takes the queued autocommit writes through execution and into the log.
+"""Group commit: executes queued autocommit writes in batches and proposes them to Raft.
 
 A batch is executed on the leader's database (`engine/pipeline.py`), proposed, and applied with one
 SQLite COMMIT. SQLite cannot commit part of a transaction, so only one batch is in flight: the next
 one starts when the whole log is applied. Writes that arrive in the meantime form that next batch,
 so batching needs no timer and a single write never waits.
 
-The same rule makes a new leader apply its whole log before it executes anything, and keeps readers
+This rule has two further effects. A new leader applies its whole log before it executes anything.
+Readers never wait for a long write, because every committed entry is applied before a batch starts.
 from waiting for a long write: while a batch executes, every committed entry is already applied.
 
 A request that is too large for one log entry is a batch of its own, and is proposed in chunks.
@@ -21,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftsql.engine import chunks
-from raftsql.engine.apply import BATCH_ENTRIES_MAX
+from raftsql.engine.apply import MAX_BATCH_ENTRIES
 from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.pipeline import Executed
 from raftsql.raft.ready import DropReason, ProposalDropped
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
 
 MAX_BATCH_MS: Final = 50
-"""No further write of a batch starts after this time. The rest returns to the queue."""
+"""Time after which a batch starts no further writes. The remaining writes return to the queue."""
 
 _CAN_SHARE: Final = frozenset(
     {
@@ -42,7 +43,7 @@ _CAN_SHARE: Final = frozenset(
         CommandKind.QUERY_OUTCOME,
     }
 )
-"""Later writes may overtake these commands. Any other command is the last one of its batch."""
+"""Commands that later writes may overtake. Any other command ends its batch."""
 
 
 class WriteBatcher:
@@ -67,8 +68,10 @@ class WriteBatcher:
 
     @property
     def awaits_commit(self) -> bool:
-        """Whether part of the proposed batch is not yet committed. Applying the committed part
-        would roll back the rest."""
+        """Whether part of the proposed batch is uncommitted.
+
+        The committed part must not be applied yet, because that would roll back the rest.
+        """
         log = self._node.log
         return min(log.committed, log.stored) < self._last_index
 
@@ -79,7 +82,7 @@ class WriteBatcher:
     def start(self) -> None:
         """Execute the next batch of queued writes, and then propose it."""
         replica = self._replica
-        batch = replica.writes.take(entries_max=BATCH_ENTRIES_MAX, bytes_max=chunks.CHUNK_BYTES)
+        batch = replica.writes.take(max_entries=MAX_BATCH_ENTRIES, max_bytes=chunks.CHUNK_BYTES)
         for count, write in enumerate(batch, start=1):
             if write.kind not in _CAN_SHARE:
                 replica.writes.put_back(batch[count:])
@@ -105,8 +108,10 @@ class WriteBatcher:
         return all(is_cheap(write.work, write.body, write.settings) for write in writes)
 
     def _execute(self, writes: list[Write], clock_ms: int) -> list[Executed | None]:
-        """Return the commands of the first writes, or None for each abandoned one. This is a job
-        of the database, which may run in the writer thread."""
+        """Execute writes until the batch is full, and return a command for each executed write.
+
+        The command of an abandoned write is None. This method may run in the writer thread.
+        """
         io, pipeline = self._io, self._io.machine.pipeline
         commands: list[Executed | None] = []
         end_ms = io.now_ms() + MAX_BATCH_MS
@@ -123,7 +128,7 @@ class WriteBatcher:
 
     def _executed(self, batch: list[Write], commands: list[Executed | None]) -> None:
         if batch is not self.executing:
-            return  # `abort` has rejected it.
+            return  # `abort` has already rejected the batch.
         propose = partial(self._propose_batch, batch, commands)
         if commands and (first := commands[0]) is not None and first.chunks is not None:
             self._replica.chunks.start(first, lambda: batch is self.executing, propose)
@@ -146,12 +151,10 @@ class WriteBatcher:
                 writes.append(write)
                 payloads.append(command.payload)
             else:
-                error_code, reason = out_of_time(
-                    "the write had finished", cancelled=write.cancelled
-                )
-                write.reply.refused(error_code, f"{reason}, so it was rolled back")
+                error_code, reason = out_of_time("the write finished", cancelled=write.cancelled)
+                write.reply.rejected(error_code, f"{reason}, so it was rolled back")
         if writes or others:
-            self._propose(writes, others, payloads + [self._command(each) for each in others])
+            self._propose(writes, others, payloads + [self._command(other) for other in others])
         self._finish()
 
     def _command(self, write: Write) -> bytes:
@@ -162,13 +165,13 @@ class WriteBatcher:
         )  # fmt: skip
 
     def _propose(self, writes: list[Write], others: list[Write], payloads: list[bytes]) -> None:
-        place = self._replica.propose(writes + others, payloads)
-        if isinstance(place, ProposalDropped):
+        proposal = self._replica.propose(writes + others, payloads)
+        if isinstance(proposal, ProposalDropped):
             self._roll_back()
             for write in writes + others:
-                write.reply.refused(*_rejection(place))
+                write.reply.rejected(*_rejection(proposal))
         else:
-            self._last_index = place.first + len(writes) - 1
+            self._last_index = proposal.first + len(writes) - 1
 
     def abort(self, error_code: ErrorCode, reason: str) -> None:
         """Roll back the batch in flight, because this node can no longer lead.
@@ -179,7 +182,7 @@ class WriteBatcher:
         batch, self.executing = self.executing, []
         for write in batch:
             write.cancelled = True
-            write.reply.refused(error_code, reason)
+            write.reply.rejected(error_code, reason)
         if batch or self._last_index > self._node.log.applied:
             self._roll_back()
         self._last_index = 0
@@ -196,11 +199,11 @@ class WriteBatcher:
 
 
 def _rejection(dropped: ProposalDropped) -> tuple[ErrorCode, str]:
-    """Translate the Raft core's reason for rejecting a proposal for a client."""
+    """Convert the reason for a dropped proposal to an error code and message for the client."""
     match dropped.reason:
         case DropReason.NOT_LEADER | DropReason.NO_LEADER:
             return ErrorCode.NOT_LEADER, not_leader(dropped.leader)
         case DropReason.TRANSFERRING:
-            return ErrorCode.NOT_LEADER, "leadership is being handed over"
+            return ErrorCode.NOT_LEADER, "leadership is being transferred"
         case _:
             return ErrorCode.OVERLOADED, dropped.reason.value

@@ -2,8 +2,8 @@
 
 The write has been executed and still holds the write lock, so no other command enters the log until
 its series of entries ends (`engine/chunks.py` describes the format). A chunk is proposed only when
-the earlier ones are nearly all applied. That limits the memory of the log, and the amount of data
-that can be ahead of a heartbeat on its way to a follower.
+the earlier ones are nearly all applied. This limits the log's memory use, and the amount of data
+that a heartbeat can be queued behind.
 
 A series ends in one of three ways:
 
@@ -30,8 +30,10 @@ if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
 
 MAX_CHUNKS_IN_FLIGHT: Final = 2
-"""Maximum number of chunks that are proposed but not yet applied on the leader. A follower
-has to receive them before it can respond to the next heartbeat."""
+"""Maximum number of chunks that are proposed but not yet applied on the leader.
+
+A follower must receive all of them before it can respond to the next heartbeat.
+"""
 
 
 class _Series(Struct):
@@ -54,7 +56,7 @@ class ChunkProposer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a series has begun and not ended. No other write may execute until it ends."""
+        """Whether a series of chunks is in progress. No other write may execute until it ends."""
         return self._series is not None
 
     def start(
@@ -63,18 +65,18 @@ class ChunkProposer:
         """Begin to propose the chunks of a write.
 
         Args:
-            command: The final entry, and the chunks. They are closed when the series ends.
+            command: The final entry and its chunks. The chunks are closed when the series ends.
             is_wanted: Returns False once the write has been rolled back.
             finish: Proposes the final entry or rolls the write back. Called after the last chunk.
         """
-        assert self._series is None, "the chunks of two writes can't be mixed"
-        assert command.chunks is not None, "the write has chunks"
+        assert self._series is None, "cannot interleave the chunks of two writes"
+        assert command.chunks is not None, "the write must have chunks"
         term, clock_ms = self._replica.leads_term, header_of(command.payload).clock_ms
         self._series = _Series(command.chunks, is_wanted, finish, term, clock_ms)
         self.advance()
 
     def advance(self) -> None:
-        """Propose as much as possible now. A rejected proposal is repeated by the next call."""
+        """Propose as many chunks as allowed. The next call retries a dropped proposal."""
         series, node = self._series, self._node
         if series is None:
             return
@@ -86,7 +88,7 @@ class ChunkProposer:
                 return
             body = series.statements.chunk(series.proposed)
             try:
-                node.gather(0)
+                node.batch_for(0)
                 node.propose([_command(CommandKind.CHUNK, body, series)])
             except ProposalDropped:
                 return
@@ -97,7 +99,7 @@ class ChunkProposer:
             self._replica.propose([], [_command(CommandKind.DISCARD_CHUNKS, b"", series)])
 
     def end(self) -> None:
-        """End the series, if there is one, because an entry follows its chunks."""
+        """End the current series, if any, and release its chunks."""
         series, self._series = self._series, None
         if series is not None:
             self._replica.io.on_database(series.statements.close, short=False)

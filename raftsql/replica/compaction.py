@@ -1,8 +1,9 @@
-"""Shortens the log and writes the database to disk, in small parts while writes go on.
+"""Raft log compaction and SQLite checkpoints, performed incrementally while writes continue.
 
-The database itself is the snapshot: a checkpoint makes it durable up to an entry, and the log
-before that entry is dropped, except for a tail that spares slow followers a snapshot. The WAL is
-synced as it grows, because one large sync would delay those of the journal (decision 0220).
+The database itself serves as the Raft snapshot. A checkpoint makes it durable up to some entry, and
+the log up to that entry can then be discarded. A tail of recent entries is kept so that slow
+followers don't need a snapshot. The WAL is synced as it grows, because one large fsync would delay
+the journal's fsyncs (decision 0220).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import msgspec
 
 from raftsql.engine import system_tables
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import MachineStopped, stop_for
+from raftsql.engine.errors import StateMachineStopped, fatal_error_for
 from raftsql.engine.restore import sibling_path
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import NodeId, Position
@@ -32,50 +33,52 @@ from raftsql.storage.journal import Journal
 
 log = logging.getLogger("raftsql.replica")
 
-SHIPPED_TIMES = 4
-"""A log that is so many times as long as it should be is shortened even if a node that was sent a
-snapshot will need another one, or the archive a new copy."""
+HARD_LIMIT_FACTOR = 4
+"""Multiple of the log's size limit above which compaction ignores lagging consumers.
+
+Below this size, compaction keeps the entries that the archive or a snapshot's recipient needs.
+"""
 
 
-class LogBounds(msgspec.Struct, frozen=True):
-    """How long the log may be."""
+class LogLimits(msgspec.Struct, frozen=True):
+    """The limits that trigger log compaction."""
 
-    entries_max: int = 200_000
-    """It is shortened when it holds more entries than this."""
+    max_entries: int = 200_000
+    """Maximum number of applied entries in the log."""
     tail_entries: int = 20_000
-    """Entries that stay for followers that were away for a short time."""
-    bytes_max: int = 512 << 20
-    """It is also shortened when it takes more than this, and a quarter of this may stay."""
+    """Number of entries to keep after compaction, for followers that are slightly behind."""
+    max_bytes: int = 512 << 20
+    """Maximum size of the journal in bytes. Compaction keeps up to a quarter of this size."""
 
 
 class LogCompaction:
-    """Drops the entries that the database holds durably, when the log is beyond its bounds."""
+    """Discards the entries that are durable in the database when the log exceeds its limits."""
 
     def __init__(
         self, node: Node, journal: Journal, executor: SerialExecutor, checkpoints: Checkpoints
     ) -> None:
-        """`executor` is the one that writes the journal."""
+        """`executor` must be the executor that writes the journal."""
         self._node = node
         self._journal = journal
         self._executor = executor
         self._checkpoints = checkpoints
         self._compacting = False
         self.stopped = False
-        self.bounds = LogBounds()
-        self.shipped: dict[NodeId, int] = {}
-        """The last entry of the snapshot that each node is sent: it needs the log from there."""
+        self.limits = LogLimits()
+        self.sent_snapshots: dict[NodeId, int] = {}
+        """The last index of the snapshot sent to each peer, which needs the entries after it."""
         self.archived: int | None = None
-        """The last entry in the archive, on a leader that has one."""
+        """The last archived index, or None if this node is not archiving."""
         self.compactions = 0
 
     def check(self) -> None:
-        """Shorten the log if it is too long."""
+        """Compact the log if it exceeds a limit."""
         entries = self._node.log.applied - self._node.log.base.index
-        if entries > self.bounds.entries_max or self._journal.size > self.bounds.bytes_max:
+        if entries > self.limits.max_entries or self._journal.size > self.limits.max_bytes:
             self.compact()
 
     def compact(self) -> asyncio.Future[Position | None] | None:
-        """Shorten the log now, unless that is under way."""
+        """Start a compaction, unless a compaction or a snapshot installation is in progress."""
         if self._compacting or self._node.installing is not None:
             return None
         self._compacting = True
@@ -90,46 +93,49 @@ class LogCompaction:
         compacted = done.result()
         if compacted is None:
             return
-        raft_log, journal, bounds = self._node.log, self._journal, self.bounds
+        raft_log, journal, limits = self._node.log, self._journal, self.limits
         durable = min(compacted.index, raft_log.applied, raft_log.stored)
-        heavy = journal.first_within(bounds.bytes_max // 4) - 1
-        upto = min(durable, max(durable - bounds.tail_entries, heavy))
-        if journal.size <= SHIPPED_TIMES * bounds.bytes_max:
-            upto = min(upto, self._needed(durable - bounds.tail_entries))
+        size_cutoff = journal.first_within(limits.max_bytes // 4) - 1
+        upto = min(durable, max(durable - limits.tail_entries, size_cutoff))
+        if journal.size <= HARD_LIMIT_FACTOR * limits.max_bytes:
+            upto = min(upto, self._needed(durable - limits.tail_entries))
         if upto > raft_log.base.index:
             position = raft_log.position(upto)
             self._node.compact(upto)
-            self._executor.submit(lambda: journal.compact(position), self._shortened, short=False)
+            self._executor.submit(lambda: journal.compact(position), self._compacted, short=False)
 
     def _needed(self, tail: int) -> int:
-        """Return the entry from which the archive goes on, and nodes that were sent a snapshot:
-        without it they would need another one, and so on for as long as clients write."""
+        """Return the highest index that can be compacted without affecting lagging consumers.
+
+        The archive and each recipient of a snapshot need the entries after their position. Without
+        those entries, they would need one new copy after another for as long as clients write.
+        """
         peers = self._node.status().peers
-        for peer, index in list(self.shipped.items()):
+        for peer, index in list(self.sent_snapshots.items()):
             if peer not in peers or peers[peer].match >= max(index, tail):
-                del self.shipped[peer]
-        needed = min(self.shipped.values(), default=self._node.log.last.index)
+                del self.sent_snapshots[peer]
+        needed = min(self.sent_snapshots.values(), default=self._node.log.last.index)
         return needed if self.archived is None else min(needed, self.archived)
 
-    def _shortened(self, _: None) -> None:
+    def _compacted(self, _: None) -> None:
         self.compactions += 1
-        log.info("dropped the log up to entry %d", self._node.log.base.index)
+        log.info("compacted the log up to entry %d", self._node.log.base.index)
 
 
 T = TypeVar("T")
 
 SYNC_BYTES = 1 << 20
-"""The WAL is synced when it has grown by so much."""
+"""WAL growth in bytes after which the WAL is synced."""
 
-WAL_BYTES_MAX = 4 << 20
-"""It is checkpointed, and starts over, when it holds so much."""
+MAX_WAL_BYTES = 4 << 20
+"""WAL size in bytes above which the WAL is checkpointed and restarted."""
 
 HELD_SECONDS = 1.0
-"""The pause before the next try, when a read snapshot kept the WAL from starting over."""
+"""Delay before the next attempt to restart the WAL, after a read snapshot prevented it."""
 
 
 class Checkpoints:
-    """Syncs and checkpoints the WAL, in a thread of its own."""
+    """Syncs and checkpoints the WAL in a background thread."""
 
     def __init__(
         self, stores: Stores, database: SerialExecutor, fail: Callable[[BaseException], None]
@@ -140,40 +146,45 @@ class Checkpoints:
         self._loop = asyncio.get_running_loop()
         self._thread = JobThread("checkpoint")
         self._compactor: Compactor | None = Compactor(stores.database, Disk())
-        """None while the database is being replaced. Its connection holds the shared file lock
-        even when a repair has closed all others (see `database_file`)."""
+        """The checkpointing connection, or None while the database is being replaced.
+
+        This connection keeps the shared file lock even when a repair has closed all other
+        connections (see `database_file`).
+        """
         self._lock = threading.Lock()
-        """Held by the thread that uses or closes the compactor."""
+        """Protects `_compactor` while a thread uses or closes it."""
         self._busy = False
         self._awaits_apply = False
-        """Whether the WAL could not start over, because the leader's transaction was open."""
+        """Whether the leader's open transaction prevented the last WAL restart."""
         self._synced = 0
-        """How much of the WAL was synced."""
+        """The size of the WAL in bytes at the last sync."""
         self._held_until = 0.0
-        """When the WAL may next start over, after a read snapshot prevented it."""
+        """The earliest time for the next attempt to restart the WAL."""
 
     def stop(self) -> None:
         self._thread.shutdown(wait=True)
         self.close_database()
 
     def close_database(self) -> None:
-        """Close the database file, and begin no checkpoint until `database_opened`."""
+        """Close the database file, and suspend checkpoints until `database_opened`."""
         with self._lock:
             if self._compactor is not None:
                 self._compactor.close()
                 self._compactor = None
 
     def database_opened(self) -> None:
-        """Allow checkpoints again, of the database that is there now."""
+        """Resume checkpoints with the new database file."""
         with self._lock:
             self._compactor = Compactor(self._stores.database, Disk())
             self._busy = False
 
     def make_durable(self) -> asyncio.Future[Position | None]:
-        """Make the applied entries survive a power cut, and return the last one; None if the
-        database is being replaced. A disk that fails stops the node."""
+        """Make the applied entries durable in the database. A disk error stops the node.
+
+        The result is the last durable position, or None if the database is being replaced.
+        """
         future = self._in_thread(Compactor.compact)
-        return asyncio.shield(future)  # A cancelled caller must not hide that a disk failed.
+        return asyncio.shield(future)  # Cancelling the caller must not hide a disk error.
 
     def _in_thread(self, work: Callable[[Compactor], T]) -> asyncio.Future[T | None]:
         future = self._loop.run_in_executor(self._thread, self._with_compactor, work)
@@ -194,7 +205,7 @@ class Checkpoints:
             return
         size = self._stores.machine.wal_bytes
         self._synced = min(self._synced, size)
-        is_due = size > WAL_BYTES_MAX or self._has_rolled_back_pages()
+        is_due = size > MAX_WAL_BYTES or self._has_rolled_back_pages()
         if is_due and self._loop.time() >= self._held_until:
             self._busy = True
             self._in_thread(Compactor.compact).add_done_callback(self._checkpointed)
@@ -203,10 +214,10 @@ class Checkpoints:
             self._in_thread(Compactor.sync).add_done_callback(self._idle)
 
     def _has_rolled_back_pages(self) -> bool:
-        """Return whether a large write has left the WAL's file large, although it didn't commit."""
+        """Return whether the WAL file is oversized, as it is after a large write is rolled back."""
         if self._stores.machine.in_transaction or not self._database.is_idle:
             return False
-        return wal_file_bytes(self._stores.database) > WAL_FILE_BYTES_MAX
+        return wal_file_bytes(self._stores.database) > MAX_WAL_FILE_BYTES
 
     def _idle(self, _: object) -> None:
         self._busy = False
@@ -215,20 +226,20 @@ class Checkpoints:
         if done.cancelled() or done.exception() is not None or done.result() is None:
             self._busy = False
             return
-        # A checkpoint during writes never gets to the WAL's end; between two applies it
-        # does, and only then can the WAL start over (decision 0038).
-        self._database.submit(self._start_over, self._idle, short=False)
+        # A checkpoint that runs concurrently with writes never reaches the end of the WAL. Finish
+        # it between two applies, so that the WAL can restart (decision 0038).
+        self._database.submit(self._restart_wal, self._idle, short=False)
 
     def apply_submitted(self) -> None:
-        """Let the WAL start over directly after an apply, when no transaction is open."""
+        """Retry a deferred WAL restart right after an apply, when no transaction is open."""
         if self._awaits_apply:
             self._awaits_apply = False
-            self._database.submit(self._start_over, short=False)
+            self._database.submit(self._restart_wal, short=False)
 
-    def _start_over(self) -> None:
+    def _restart_wal(self) -> None:
         self._held_until = self._loop.time() + HELD_SECONDS
         if not self._lock.acquire(blocking=False):
-            return  # Another checkpoint is under way, and writes need not wait for it.
+            return  # Don't make writes wait for the checkpoint that is in progress.
         try:
             machine = self._stores.machine
             if machine.is_stopped:
@@ -236,79 +247,85 @@ class Checkpoints:
             self._awaits_apply = machine.in_transaction
             if self._compactor is None or machine.in_transaction:
                 return
-            if self._compactor.start_over():
+            if self._compactor.restart_wal():
                 machine.wal_bytes = self._synced = 0
                 self._held_until = 0.0
         finally:
             self._lock.release()
 
 
-# How much of the log the database no longer needs. With synchronous=NORMAL a power cut may undo the
-# newest transactions, and the log restores them, so the log may be dropped only up to what is
-# certainly on disk:
-# 1. read the applied position P, in a read transaction that ends at once;
-# 2. make a passive checkpoint: SQLite syncs the WAL, copies pages into the database file, and syncs
-#    that file if it copied all of them;
-# 3. if it did not, because of an open read snapshot, sync the WAL here.
-# P was committed before that sync, and SQLite overwrites the WAL only after all of it is in the
-# synced database file. Other kinds of checkpoint take the writer's lock and would make apply fail
-# with "busy". A passive one never finishes while writes go on, so `start_over` copies the small
-# rest between two transactions, and the next one writes from the beginning of the WAL.
+# With synchronous=NORMAL, a power failure may undo the latest SQLite transactions, which are then
+# replayed from the Raft log. The log may therefore be compacted only up to a position that is known
+# to be durable in the database. `Compactor.compact` finds such a position:
+#
+# 1. Read the applied position P in a short read transaction.
+# 2. Run a passive checkpoint. SQLite syncs the WAL, copies its pages into the database file, and
+#    syncs that file if it copied all of them.
+# 3. If a read snapshot kept SQLite from copying all pages, sync the WAL explicitly.
+#
+# P was committed before that sync, and SQLite overwrites the WAL only after all of it is durable in
+# the database file. Other checkpoint modes take SQLite's write lock, which would make a concurrent
+# apply fail with SQLITE_BUSY. A passive checkpoint never finishes while writes continue, so
+# `restart_wal` copies the few remaining pages between two transactions.
 
-WAL_FILE_BYTES_MAX: Final = 16 << 20
-"""A WAL that had to be longer is cut when it starts over."""
+MAX_WAL_FILE_BYTES: Final = 16 << 20
+"""WAL file size in bytes above which the file is truncated when the WAL restarts."""
 
 
 class Compactor:
-    """Checkpoints one database from a connection of its own."""
+    """Checkpoints a database through a dedicated connection."""
 
     def __init__(self, path: Path, disk: Disk, *, vfs: str = "") -> None:
         self._path = path
         self._wal = sibling_path(path, "-wal")
         self._disk = disk
         self._connection = open_connection(path, ConnectionKind.SERVICE, vfs=vfs)
-        self._folder_synced = False
+        self._directory_synced = False
 
     @contextmanager
-    def _stopping(self) -> Iterator[None]:
-        """Let any error stop the node: the kernel forgets pages that it could not write, and the
-        next sync would succeed."""
+    def _errors_are_fatal(self) -> Iterator[None]:
+        """Convert any error to a fatal error.
+
+        A failed fsync can't be retried. The kernel drops the dirty pages, so a retry would succeed.
+        """
         try:
             yield
         except apsw.Error as error:
-            raise stop_for(self._path, error) from error
+            raise fatal_error_for(self._path, error) from error
         except OSError as error:
-            raise MachineStopped(f"{self._path} can't be made durable: {error}") from error
+            raise StateMachineStopped(f"cannot sync {self._path}: {error}") from error
 
     def compact(self) -> Position:
-        """Make what is applied durable, and return its position: the database does not need the log
-        up to there any more. It may take as long as writing what changed does."""
-        with self._stopping():
+        """Make the applied entries durable, and return the position of the last one.
+
+        The time that this takes depends on the number of changed pages.
+        """
+        with self._errors_are_fatal():
             durable, _ = system_tables.position(self._connection)
             pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
             if copied < pages:
                 self._disk.sync_file(self._wal)
-            if not self._folder_synced:
-                # SQLite syncs the folder for a new WAL, but not for a new database.
-                self._disk.sync_folder(self._path.parent)
-                self._folder_synced = True
+            if not self._directory_synced:
+                # SQLite syncs the directory for a new WAL, but not for a new database file.
+                self._disk.sync_directory(self._path.parent)
+                self._directory_synced = True
             return durable
 
     def sync(self) -> None:
-        """Sync the WAL ahead of `compact`, which then has less to wait for."""
-        with self._stopping():
+        """Sync the WAL, so that a later `compact` has less to write."""
+        with self._errors_are_fatal():
             self._disk.sync_file(self._wal)
 
-    def start_over(self) -> bool:
-        """Copy what is left in the WAL, which is then written over from its beginning; false if a
-        read snapshot or an open transaction is in the way.
+    def restart_wal(self) -> bool:
+        """Checkpoint the rest of the WAL, so that the next write starts at its beginning.
 
-        Call it right after `compact`, where no transaction of the writer can begin meanwhile: in
-        the thread that applies. It costs two syncs, and pages written since `compact`.
+        Return False if a read snapshot or an open transaction prevents that. Call this right after
+        `compact`, in the writer thread, so that no write transaction can start concurrently. It
+        costs two fsyncs, plus copying the pages written since `compact`.
         """
-        is_huge = self._wal.stat().st_size > WAL_FILE_BYTES_MAX
+        is_huge = self._wal.stat().st_size > MAX_WAL_FILE_BYTES
         mode = apsw.SQLITE_CHECKPOINT_TRUNCATE if is_huge else apsw.SQLITE_CHECKPOINT_RESTART
-        with self._stopping():
+        with self._errors_are_fatal():
             try:
                 self._connection.wal_checkpoint(mode=mode)
             except apsw.BusyError:

@@ -8,10 +8,10 @@ the checksum VFS, that leaves correct pages with wrong checksums.
 While the node runs, its shared file lock prevents that checkpoint. POSIX drops the lock when the
 process closes *any* descriptor of the file, so the node must open the file only through SQLite.
 
-For the time when the node is down, the WAL has a second name, a hard link. If another program has
-deleted the WAL, the node restores it from the link. To SQLite that looks like a crash at the end of
-a checkpoint: it reads those pages from the WAL, and the next checkpoint writes them again, with
-valid checksums.
+To protect the WAL while the node is down, the node keeps a hard link to it. If another program has
+deleted the WAL, the node restores it from the link. To SQLite, this looks like a crash at the end
+of a checkpoint. It reads those pages from the WAL, and the next checkpoint rewrites them with valid
+checksums.
 
 **The write lock.** If another program holds the write lock, the node waits for it, outside the
 event loop.
@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Final
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.errors import DatabaseLocked, MachineStopped
+from raftsql.engine.errors import DatabaseLocked, StateMachineStopped
 from raftsql.engine.restore import WAL_LINK, sibling_path
 from raftsql.engine.snapshot import Disk
 
@@ -46,13 +46,13 @@ def open_machine(path: Path) -> StateMachine:
     machine = StateMachine.open(path)
     if not _is_same_file(wal, link):
         machine.close()
-        raise MachineStopped(f"another program deleted {wal} during startup: start the node again")
+        raise StateMachineStopped(f"another program deleted {wal} during startup: restart the node")
     machine.wait_for_lock = _wait_for_lock
     return machine
 
 
 def _link_wal(path: Path, wal: Path, link: Path) -> None:
-    """Make `wal` and `link` names of one file, and restore the WAL if it was deleted."""
+    """Make `wal` and `link` refer to the same file, restoring the WAL if it was deleted."""
     if _is_empty(path):  # SQLite would delete a WAL that has no database.
         wal.unlink(missing_ok=True)
         link.unlink(missing_ok=True)
@@ -69,7 +69,7 @@ def _link_wal(path: Path, wal: Path, link: Path) -> None:
             wal.touch(mode=0o600)
         link.unlink(missing_ok=True)
         link.hardlink_to(wal)
-    Disk().sync_folder(path.parent)
+    Disk().sync_directory(path.parent)
 
 
 def _is_empty(path: Path) -> bool:
@@ -81,8 +81,11 @@ def _is_same_file(first: Path, second: Path) -> bool:
 
 
 def _wait_for_lock(tries: int) -> bool:
-    """Pause before the next attempt to get the write lock. In the event loop, which must not
-    block, raise DatabaseLocked instead, so that the executor moves the job to its thread."""
+    """Sleep before the next attempt to get SQLite's write lock.
+
+    The event loop must not block, so raise `DatabaseLocked` there instead. The executor then moves
+    the job to its thread.
+    """
     if _in_event_loop():
         raise DatabaseLocked
     if tries == LOCK_WARNING_TRIES:

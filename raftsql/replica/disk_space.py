@@ -3,8 +3,8 @@
 A node whose disk is full has to stop. So each node keeps a reserve of free space, which only
 statements that free space may use. Two checks protect it:
 
-- Before a write starts: every node reports to the leader whether its reserve is intact. While too
-  few voters have theirs, the leader accepts only DELETE and DROP.
+- Before a write starts: every node reports to the leader whether its reserve is intact. If too few
+  voters have an intact reserve, the leader accepts only DELETE and DROP.
 - While a write executes on the leader: `DiskSpace.watch` samples the free space, and fails the
   write when it reaches the reserve. Sampling the file system covers everything that SQLite writes
   there, including temporary files. The WAL counts twice, because a checkpoint will copy it.
@@ -31,35 +31,35 @@ from raftsql.sql.commands import Batch, Failed, Statement
 log = logging.getLogger("raftsql.replica")
 
 SAMPLE_SECONDS: Final = 0.01
-"""Minimum time between two measurements during a write. Shorter writes cause none."""
+"""Minimum interval between free space measurements during a write."""
 
 SMALL_WRITE_BYTES: Final = 1 << 20
-"""A running write is not stopped until it has used this much space."""
+"""Disk space in bytes that a running write may always use, even if the reserve is gone."""
 
 LAST_RESERVE_DIVISOR: Final = 16
-"""Even a statement that frees space must leave a sixteenth of the reserve for the Raft log."""
+"""Divisor for the part of the reserve that is kept for the Raft log, even from DELETE and DROP."""
 
 
 class DiskSpace:
-    """The free space of this node's disk, and the decision whether a write may use it."""
+    """Measures this node's free disk space, and decides whether a write may use it."""
 
     def __init__(self, database: Path, node: Node, live_bytes: Callable[[], int]) -> None:
         """`live_bytes` returns the size of the database without its free pages."""
         self._database = database
         self._node = node
         self._live_bytes = live_bytes
-        self.free_bytes_min = 0
-        """The setting for the reserve."""
+        self.min_free_bytes = 0
+        """The configured size of the reserve."""
         self.reserve_bytes = 0
         self.free_bytes = 0
         self._available_bytes = 0
         """The space that will be free after a checkpoint, in the worst case."""
         self.cluster_is_low = False
-        """Whether this node is the leader, and no majority of voters has its reserve free."""
+        """Whether this node is the leader and no majority of voters has an intact reserve."""
 
     def _measure(self) -> None:
         disk = shutil.disk_usage(self._database.parent)
-        self.reserve_bytes = min(self.free_bytes_min, disk.total // 5)
+        self.reserve_bytes = min(self.min_free_bytes, disk.total // 5)
         self.free_bytes = disk.free
         self._available_bytes = disk.free - wal_file_bytes(self._database)
 
@@ -69,8 +69,8 @@ class DiskSpace:
         is_low = self.free_bytes < self.reserve_bytes
         if is_low and not self._node.low_on_disk:
             log.warning(
-                "the disk of %s is almost full: %d MiB are free. If most nodes have less than"
-                " free_bytes_min, writes are rejected. Free some disk space",
+                "the disk of %s is almost full: %d MiB are free. Writes are rejected when most"
+                " nodes have less than min_free_bytes. Free some disk space",
                 self._database.parent, self.free_bytes >> 20,
             )  # fmt: skip
         self._node.low_on_disk = is_low
@@ -79,8 +79,8 @@ class DiskSpace:
     def rejection(
         self, statements: Sequence[Statement | Batch], *, is_maintenance: bool
     ) -> Failed | None:
-        """Return the error for a write that must not start, or None."""
-        if is_maintenance and all(leading_word(each.sql) == "VACUUM" for each in statements):
+        """Return an error if there is too little disk space to start these statements."""
+        if is_maintenance and all(leading_word(item.sql) == "VACUUM" for item in statements):
             needed = 2 * self._live_bytes()
             if needed < self.free_bytes:
                 return None
@@ -92,11 +92,11 @@ class DiskSpace:
             return None
         return disk_full(
             f"too many nodes have less than their reserve of {self.reserve_bytes >> 20} MiB free",
-            "Free disk space or lower free_bytes_min. DELETE and DROP are still allowed",
+            "Free disk space or lower min_free_bytes. DELETE and DROP are still allowed",
         )
 
     def watch(self) -> DiskCheck:
-        """Return the check for a write or transaction that starts to execute now."""
+        """Return a disk space check for a write or transaction that starts executing now."""
         next_sample = time.monotonic() + SAMPLE_SECONDS
         most_available = self._available_bytes
 
@@ -113,7 +113,7 @@ class DiskSpace:
                 return None
             return disk_full(
                 f"the statement would leave less than {floor >> 20} MiB free on the leader",
-                "Process fewer rows at a time, free disk space, or lower free_bytes_min",
+                "Process fewer rows at a time, free disk space, or lower min_free_bytes",
             )
 
         return check
@@ -121,7 +121,7 @@ class DiskSpace:
 
 def frees_space(statements: Sequence[Statement | Batch]) -> bool:
     """Return whether these statements are meant to free space, and so may use the reserve."""
-    return all(leading_word(each.sql) in ("DELETE", "DROP") for each in statements)
+    return all(leading_word(statement.sql) in ("DELETE", "DROP") for statement in statements)
 
 
 def wal_file_bytes(database: Path) -> int:

@@ -1,8 +1,8 @@
-"""Runs jobs one after another: short ones in the event loop, long ones in a thread.
+"""Runs jobs in order: short jobs in the event loop, and long jobs in a thread.
 
-A thread costs about 60 µs per job, more than a short job takes; a long job in the event loop would
-delay heartbeats. So each job says whether it is short. The order is kept, and no callback runs
-before the call that was given it has returned.
+Passing a job to a thread costs about 60 µs, which is more than a short job takes. A long job in the
+event loop would delay heartbeats. The caller therefore declares whether each job is short. A
+completion callback never runs before `submit` has returned.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ Job = tuple[Callable[[], Any], Callable[[Any], None]]
 
 
 class JobThread(ThreadPoolExecutor):
-    """A thread for the blocking work of a service, which does its jobs in order."""
+    """A single thread that runs blocking jobs in order."""
 
     def __init__(self, name: str) -> None:
         super().__init__(1, thread_name_prefix=name)
 
     async def run(self, job: Callable[..., T], *arguments: Any) -> T:
-        """Return the result of a job. The job goes on if its caller is cancelled meanwhile."""
+        """Run a job and return its result. Cancelling the caller doesn't stop the job."""
         return await asyncio.get_running_loop().run_in_executor(self, job, *arguments)
 
 
 class SerialExecutor:
-    """Runs jobs in order. The first error goes to `failed`, and no job runs after it."""
+    """Runs jobs in order. The first error is passed to `failed`, and no further jobs run."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class SerialExecutor:
         failed: Callable[[BaseException], None],
         after_result: Callable[[], None] = lambda: None,
     ) -> None:
-        """`after_result` is called after each callback that got a result of the thread."""
+        """`after_result` is called in the event loop after each completion callback."""
         self._loop = asyncio.get_running_loop()
         self._name = name
         self._failed = failed
@@ -64,24 +64,30 @@ class SerialExecutor:
     def submit(
         self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None, *, short: bool
     ) -> T | None:
-        """Return the result of a short job, if no other job is ahead of it. Else return None, and
-        pass the result to `done` later. An error of `done` is reported as one of the job. After
-        an error or `cancel`, the job is dropped and `done` is never called."""
+        """Run a job, either immediately or in the thread.
+
+        If the job is short and no other job is pending, return its result. Otherwise return None,
+        and pass the result to `done` later. An exception in `done` counts as a failure of the job.
+        After a failure or `cancel`, the job is dropped and `done` is never called.
+        """
         if self._cancelled:
             return None
         if short and not self._queued:
             try:
                 return job()
             except DatabaseLocked:
-                pass  # The job has done nothing yet, and waits for the lock in the thread.
+                pass  # The job has had no effect yet. Retry it in the thread, where it can block.
             except BaseException as error:
-                job = partial(_raise, error)  # The thread reports it, as it does every error.
+                job = partial(_raise, error)  # Report all errors the same way, via the thread.
         self._queued += 1
         self._jobs.put((job, done))
         return None
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Return the result of a job in the thread. It never comes after an error or `cancel`."""
+        """Run a job in the thread and return its result.
+
+        After a failure or `cancel`, this coroutine never returns.
+        """
         future: asyncio.Future[T] = self._loop.create_future()
 
         def done(result: T) -> None:
@@ -117,12 +123,12 @@ class SerialExecutor:
             self._failed(error)
 
     def cancel(self) -> None:
-        """Drop all jobs and their results, present and future, until `restart`."""
+        """Drop all pending and future jobs and their results, until `restart`."""
         self._cancelled = True
 
     async def restart(self) -> None:
-        """Wait for the job that ran at `cancel`, and then take jobs again."""
-        assert self._cancelled, "only a cancelled executor is restarted"
+        """Wait for the job that was running at `cancel`, and then accept jobs again."""
+        assert self._cancelled, "only a cancelled executor can be restarted"
         await self.close()
         self._start()
 

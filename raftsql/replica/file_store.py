@@ -1,8 +1,9 @@
-"""Files that will replace a database, named by the digest of their content.
+"""Content-addressed storage for files that will replace the database: restores and snapshots.
 
-A node can receive a file before the log entry that names it, from any other node, and check it. An
-incomplete file is called `.part`; it gets its name once it is complete, verified and durable. At
-the entry the file itself becomes the database, without another copy.
+Each file is named by its digest. A node can therefore fetch a file from any other node and verify
+it, even before it has the log entry that refers to the file. An incomplete file has the suffix
+`.part`, and is renamed once it is complete, verified and durable. When the entry is applied, the
+file is moved into place as the database, without another copy.
 """
 
 from __future__ import annotations
@@ -26,113 +27,122 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftsql.replica")
 
 SPARE_BYTES: Final = 128 << 20
-"""The space that a disk must have beyond a restore's own files: the log goes on meanwhile."""
+"""Disk space in bytes that must remain free after receiving a file, so that the log can grow."""
 
-FILES_MAX: Final = 2
-"""Complete files kept at a time: one that an entry names which is not applied here yet, and the
-next one. The oldest goes first."""
+MAX_FILES: Final = 2
+"""Maximum number of complete files to keep: one for an unapplied entry, and the next one."""
 
 UNUSED_SECONDS: Final = 4 * 3600.0
-"""A file that no request has named for so long belongs to a restore that failed: a leader waits a
-quarter of this time for the nodes that fetch it, and names it at once then."""
+"""Time after which an unused restore file is deleted, because its restore must have failed.
+
+A leader waits at most a quarter of this time for the other nodes to fetch the file.
+"""
 
 SYNC_BYTES: Final = 16 << 20
-"""An incoming file is synced, and the free space checked, after so many bytes: one long sync would
-hold up those of the journal."""
+"""Bytes received between two syncs of an incoming file. One large fsync would delay the journal."""
 
 SNAPSHOT_UNUSED_SECONDS: Final = 60.0
-"""A snapshot that no node has read or written for so long: its fetch has ended or failed. Another
-one can always be made."""
+"""Time after which an unused snapshot is deleted. A new snapshot can be created at any time."""
 
 FREE_BYTES: Final = 32 << 20
-"""The bytes of a large file that are freed at a time."""
+"""Bytes to truncate in each step when deleting a large file."""
 
 _UNNAMED: Final = ("incoming", "laid-out", "copy")
-"""Unfinished files that can't be resumed after a restart."""
+"""Names of partial files whose digest is unknown, and which therefore can't be resumed."""
 
 
 class NoSpace(OSError):
-    """The disk can't hold a file; the text says how much space is missing."""
+    """There is not enough disk space for a file. The message says how much is needed."""
 
 
 class StoppedEarly(OSError):
-    """The node stops; the work goes on after its start."""
+    """An operation was interrupted because the node is shutting down."""
 
 
 class FileStore:
-    """The folder of these files. One thread at a time per file; the folder's methods are quick."""
+    """A directory of files named by digest. Only one thread at a time may work on each file."""
 
-    def __init__(self, folder: Path, disk: Disk, *, unused_seconds: float = UNUSED_SECONDS) -> None:
-        self._folder = folder
+    def __init__(
+        self, directory: Path, disk: Disk, *, unused_seconds: float = UNUSED_SECONDS
+    ) -> None:
+        self._directory = directory
         self._disk = disk
         self._unused_seconds = unused_seconds
         self.stopped = False
-        """The node stops: long work on files ends with StoppedEarly."""
+        """Whether the node is shutting down, in which case long operations raise `StoppedEarly`."""
         self._checked: dict[Path, int] = {}
-        """The modification time of each file whose digest this process has checked."""
+        """The modification time of each file at the time when this process verified its digest."""
         self._verifying = threading.Lock()
-        """Lets one thread at a time verify a file. A second one could still have the file open
-        when it becomes the database, and closing it would drop SQLite's locks."""
+        """Allows only one thread at a time to verify a file.
+
+        A second thread could still have the file open when it becomes the database. Closing that
+        descriptor would release SQLite's POSIX locks.
+        """
         self._used_at: dict[str, float] = {}
-        """The time of each file's last use, by its digest."""
+        """The time when each file was last used, by digest."""
 
     def named(self, restore: Restore) -> Path:
-        """Return the path that the complete file has."""
-        return self._folder / f"{restore.digest.hex()}.db"
+        """Return the path for the complete file, whether or not it exists."""
+        return self._directory / f"{restore.digest.hex()}.db"
 
     def held(self, restore: Restore) -> Path | None:
-        """Return the path of the complete file, if it is here."""
+        """Return the path of the complete file, or None if the store doesn't have it."""
         path = self.named(restore)
         return path if path.exists() and _size(path) == restore.size_bytes else None
 
     def used(self, digest: str) -> None:
-        """Keep a file for a while."""
+        """Mark a file as recently used, which postpones its deletion."""
         self._used_at[digest] = time.monotonic()
 
     def verified(self, restore: Restore) -> Path | None:
-        """Return the path of the complete file, if it is here and undamaged. Its digest is checked
-        when this process has not seen it come, or the file was touched."""
+        """Return the path of the complete file, or None if it is missing or corrupted.
+
+        The digest is recomputed unless this process has verified the file since it last changed.
+        """
         self.used(restore.digest.hex())
         with self._verifying:
             path = self.held(restore)
             if path is None or self._checked.get(path) == path.stat().st_mtime_ns:
                 return path
             if self.digest_of(path).digest() != restore.digest:
-                log.error("%s is damaged and has to be fetched again", path)
+                log.error("%s is corrupted and will be fetched again", path)
                 path.unlink()
                 return None
             self._checked[path] = path.stat().st_mtime_ns
             return path
 
     def digest_of(self, path: Path) -> _Hash:
-        """Digest a file, for as long as the node runs."""
+        """Compute a file's digest. Raise `StoppedEarly` if the node shuts down meanwhile."""
         digest = new_digest()
         with path.open("rb") as file:
-            while piece := file.read(READ_BYTES):
+            while chunk := file.read(READ_BYTES):
                 if self.stopped:
-                    raise StoppedEarly("the node stops")
-                digest.update(piece)
+                    raise StoppedEarly("the node is shutting down")
+                digest.update(chunk)
         return digest
 
     def begin(self, name: str, *, durable: bool = True) -> PartialFile:
-        """Begin an incoming file. One that is not `durable` will be rewritten: until then it needs
-        no sync, but more space."""
+        """Start receiving a file whose digest is not known yet.
+
+        Pass `durable=False` for a file that will be rewritten. Such a file is not synced, but it
+        needs extra space for the rewritten copy.
+        """
         path = self.place(name)
         return PartialFile(self, path, 0, durable=durable)
 
     def place(self, name: str) -> Path:
-        """Return a free path for a file whose digest is not known yet."""
-        self._folder.mkdir(exist_ok=True)
-        self._disk.sync_folder(self._folder.parent)
-        path = self._folder / f"{name}.part"
+        """Return the path for a new partial file, deleting any previous file at that path."""
+        self._directory.mkdir(exist_ok=True)
+        self._disk.sync_directory(self._directory.parent)
+        path = self._directory / f"{name}.part"
         path.unlink(missing_ok=True)
         return path
 
     def resume(self, restore: Restore) -> PartialFile:
-        """Begin to receive a file, or go on where an earlier try ended. Raises NoSpace."""
-        path = self._folder / f"{restore.digest.hex()}.part"
-        # Only one named file is received at a time: those of others will not be gone on with.
-        for part in self._folder.glob("*.part"):
+        """Start receiving a file, or resume an interrupted transfer. May raise `NoSpace`."""
+        path = self._directory / f"{restore.digest.hex()}.part"
+        # Only one resumable transfer runs at a time, so other partial files are obsolete.
+        for part in self._directory.glob("*.part"):
             if part != path and part.stem not in _UNNAMED:
                 part.unlink(missing_ok=True)
         if not path.exists() or _size(path) > restore.size_bytes:
@@ -142,55 +152,61 @@ class FileStore:
         return PartialFile(self, path, received_bytes)
 
     def clean(self) -> None:
-        """Remove the unfinished files of an earlier process that can't be resumed."""
+        """Delete the partial files from an earlier process that can't be resumed."""
         for left in [f"{name}.part" for name in _UNNAMED] + ["*.gone"]:
-            for path in self._folder.glob(left):
+            for path in self._directory.glob(left):
                 path.unlink(missing_ok=True)
 
     def remove_unused(self) -> None:
-        """Remove the files that have not been used for long. Those of restores only on a node that
-        does not lead, and has applied all of its log: an entry there may need them."""
+        """Delete the files that have not been used recently.
+
+        For restore files, call this only on a follower that has applied its whole log, because an
+        unapplied entry may refer to one of them.
+        """
         now = time.monotonic()
-        for path in [*self._folder.glob("*.db"), *self._folder.glob("*.part")]:
+        for path in [*self._directory.glob("*.db"), *self._directory.glob("*.part")]:
             used_at = self._used_at.setdefault(path.stem, now)
             if path.stem not in _UNNAMED and now - used_at > self._unused_seconds:
-                log.info("%s is removed: it is of no use any more", path)
+                log.info("deleting unused file %s", path)
                 free(path)
 
     def need(self, size_bytes: int) -> None:
-        """Raise NoSpace unless the disk can take so many bytes more."""
-        free = shutil.disk_usage(self._folder.parent).free
+        """Raise `NoSpace` unless the disk has room for `size_bytes` plus `SPARE_BYTES`."""
+        free = shutil.disk_usage(self._directory.parent).free
         if free < size_bytes + SPARE_BYTES:
             raise NoSpace(
-                f"the node's disk has {free >> 20} MiB free, and "
+                f"the node's disk has {free >> 20} MiB free, but "
                 f"{(size_bytes + SPARE_BYTES) >> 20} MiB are needed"
             )
 
     def incremental_sync(self, path: Path) -> IncrementalSync:
-        """Return an object that syncs a file while it grows. SQLite may be writing it, if no other
-        thread has it open: it does not need the locks that a sync drops then."""
+        """Return an `IncrementalSync` for a file that is being written.
+
+        Syncing releases this process's POSIX locks on the file. SQLite may still be the writer, as
+        long as no other connection has the file open.
+        """
         return IncrementalSync(self._disk, path)
 
     def adopt(self, path: Path) -> Restore:
-        """Sync a file that was made here, and name it by its digest."""
-        found = Restore(self.digest_of(path).digest(), _size(path))
+        """Sync a locally created file, and add it to the store under its digest."""
+        actual = Restore(self.digest_of(path).digest(), _size(path))
         self._disk.sync_file(path)
-        self.settle(path, found)
-        return found
+        self.settle(path, actual)
+        return actual
 
     def settle(self, path: Path, restore: Restore) -> None:
-        """Give a durable file its name, and remove the oldest ones."""
+        """Rename a durable file to its digest, and delete the oldest files above the limit."""
         complete = self.named(restore)
         self.used(complete.stem)
         self._disk.rename(path, complete)
-        self._disk.sync_folder(self._folder)
+        self._disk.sync_directory(self._directory)
         self._checked[complete] = complete.stat().st_mtime_ns
-        held = sorted(self._folder.glob("*.db"), key=lambda p: p.stat().st_mtime_ns)
-        for old in held[:-FILES_MAX]:
+        held = sorted(self._directory.glob("*.db"), key=lambda p: p.stat().st_mtime_ns)
+        for old in held[:-MAX_FILES]:
             old.unlink(missing_ok=True)
 
     def take(self, restore: Restore, target: Path) -> None:
-        """Move a complete file out of the store. Raises OSError if it is gone."""
+        """Move a complete file out of the store. Raise `OSError` if the file is missing."""
         self._disk.rename(self.named(restore), target)
 
     def drop(self, restore: Restore) -> None:
@@ -198,27 +214,28 @@ class FileStore:
 
 
 class IncrementalSync:
-    """Syncs a growing file in small parts, while more is written to it. One long sync at the end
-    would hold up those of the journal, and short ones the writer, if it waited for each. So it
-    waits for the one before: at most two parts are not synced."""
+    """Syncs a growing file incrementally in a background thread.
+
+    One large fsync at the end would delay the journal, and waiting for each small fsync would slow
+    down the writer. Each call therefore waits only for the previous fsync.
+    """
 
     def __init__(self, disk: Disk, path: Path) -> None:
         self._disk = disk
         self._path = path
         self._thread = JobThread("sync")
-        self._under_way: Future[None] | None = None
+        self._in_flight: Future[None] | None = None
 
     def sync(self) -> None:
-        """Begin to sync the file. An OSError may be that of the sync before."""
-        if self._under_way is not None:
-            self._under_way.result()
-        self._under_way = self._thread.submit(self._disk.sync_file, self._path)
+        """Start a sync. Raise `OSError` if the previous sync failed."""
+        if self._in_flight is not None:
+            self._in_flight.result()
+        self._in_flight = self._thread.submit(self._disk.sync_file, self._path)
 
     def finish(self) -> None:
-        """Wait for the last sync, whose OSError the kernel reports only once. Later writes are not
-        synced."""
-        if self._under_way is not None:
-            self._under_way.result()
+        """Wait for the last sync, and raise its error if it failed. Later writes are not synced."""
+        if self._in_flight is not None:
+            self._in_flight.result()
         self.close()
 
     def close(self) -> None:
@@ -227,7 +244,7 @@ class IncrementalSync:
 
 
 class PartialFile:
-    """An incoming file. Unless it is finished or abandoned, a named one can be resumed."""
+    """A file that is being received. A paused transfer can be resumed if its digest is known."""
 
     def __init__(
         self, file_store: FileStore, path: Path, received_bytes: int, *, durable: bool = True
@@ -255,32 +272,32 @@ class PartialFile:
 
     @property
     def _extra_bytes(self) -> int:
-        """The space that the rewritten file will need next to this one."""
+        """The additional disk space needed to rewrite this file, in bytes."""
         return 0 if self._durable else self.received_bytes
 
     def end(self) -> Restore:
-        """Close the file, and return its digest and size. It has no name yet."""
+        """Close the file and return its digest and size, without renaming it."""
         self._file.close()
         self._syncer.finish()
         self._file_store.need(self._extra_bytes)
         return Restore(self._digest.digest(), self.received_bytes)
 
     def finish(self, wanted: Restore | None = None) -> Restore:
-        """Sync the file and give it its name. Raises OSError if it is not the wanted one."""
-        found = self.end()
-        if wanted is not None and found != wanted:
+        """Sync the file and add it to the store. Raise `OSError` if it doesn't match `wanted`."""
+        actual = self.end()
+        if wanted is not None and actual != wanted:
             self.path.unlink()
-            raise OSError("the file that came is not the one that was named: its digest differs")
+            raise OSError("the received file does not match the expected digest")
         try:
             self._file_store._disk.sync_file(self.path)
         except OSError:
-            self.path.unlink()  # The next sync would succeed, and prove nothing.
+            self.path.unlink()  # A retry would report success although the data is lost.
             raise
-        self._file_store.settle(self.path, found)
-        return found
+        self._file_store.settle(self.path, actual)
+        return actual
 
     def pause(self) -> None:
-        """Keep the received bytes for another try, unless the disk has lost some of them."""
+        """Close the file so that the transfer can be resumed. Delete it if a sync has failed."""
         self._file.close()
         try:
             self._syncer.finish()
@@ -294,19 +311,19 @@ class PartialFile:
 
 
 def free(path: Path) -> None:
-    """Remove a file that no thread reads, a piece at a time.
+    """Delete a large file by truncating it in steps. No thread may be reading the file.
 
-    To free a gigabyte at once holds up every sync on the disk: 64 ms where pieces take 5.
+    Freeing a gigabyte at once stalls every fsync on the disk for about 64 ms, instead of 5 ms.
     """
-    doomed = path.with_name(f"{path.name}.gone")
+    renamed = path.with_name(f"{path.name}.gone")
     with suppress(FileNotFoundError):
-        path.rename(doomed)  # No other thread can make it a database now.
-    if not doomed.exists():
+        path.rename(renamed)  # From now on, no other thread can install it as the database.
+    if not renamed.exists():
         return
-    with doomed.open("r+b") as file:
-        for size in range(_size(doomed) - FREE_BYTES, 0, -FREE_BYTES):
+    with renamed.open("r+b") as file:
+        for size in range(_size(renamed) - FREE_BYTES, 0, -FREE_BYTES):
             file.truncate(size)
-    doomed.unlink()
+    renamed.unlink()
 
 
 def _size(path: Path) -> int:

@@ -5,9 +5,9 @@ threads, gRPC and open SQLite connections. So the first read that needs a worker
 as a program. It imports what a worker needs, never opens the database, and forks on request.
 
 The fork server never runs SQL, so it always notices when its socket closes. It then kills its
-workers and exits. That is how workers end with their node, even if the node was killed and they
-are stuck in SQLite. (The fork server of `multiprocessing` leaves its children running, and imports
-the parent's main module.)
+workers and exits. Workers therefore never outlive their node, even if the node is killed while they
+are stuck in SQLite. The fork server in `multiprocessing` is unsuitable, because it leaves its
+children running and imports the parent's main module.
 """
 
 from __future__ import annotations
@@ -35,8 +35,10 @@ EXIT_SECONDS: Final = 5.0
 """Maximum time to wait for the fork server's exit before killing it."""
 
 _COMMAND: Final = struct.Struct(">QQQ")
-"""A worker's number, its memory limit and the disk's reserve. A command that carries a socket
-starts the worker, and a command without one kills it."""
+"""The format of a command: worker number, memory limit in bytes, and disk reserve in bytes.
+
+A command with an attached socket starts the worker. A command without a socket kills it.
+"""
 
 
 class _Process(NamedTuple):
@@ -45,7 +47,7 @@ class _Process(NamedTuple):
 
 
 class ForkServer:
-    """The node's handle on its fork server. Any thread may use it."""
+    """A thread-safe handle to the node's fork server."""
 
     def __init__(self, database: Path) -> None:
         self._database = database.absolute()
@@ -115,7 +117,7 @@ class ForkServer:
         return _Process(popen, ours)
 
     def _stop(self) -> None:
-        """Get rid of a fork server that has died or takes no commands, and of its workers."""
+        """Kill a fork server that has failed or is unresponsive, along with its workers."""
         process, self._process = self._process, None
         if process is not None:
             process.commands.close()

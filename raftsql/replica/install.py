@@ -1,9 +1,11 @@
-"""Checksums, copies and replacements of the whole database: VERIFY, RESTORE and snapshots.
+"""Operations on the whole database file: VERIFY entries, RESTORE entries and snapshots.
 
-VERIFY takes a read snapshot at its index, and a checksum is made of it. RESTORE names a file by its
-digest; a node without that file fetches it from another one and applies nothing until then, while
-reads go on. A crash leaves the old database, and the entry is applied again, or the new one, which
-contains its position in the log (decision 0092).
+A VERIFY entry opens a read snapshot at its index, and computes a checksum in the background.
+
+A RESTORE entry identifies a database file by its digest. A node that lacks the file fetches it from
+another node. Until then it applies no further entries, but it continues to serve reads. The file
+is replaced atomically. After a crash, the node has either the old database, and applies the entry
+again, or the new database, which records its own log position (decision 0092).
 """
 
 from __future__ import annotations
@@ -31,43 +33,42 @@ from raftsql.replica.database_file import open_machine
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.file_store import SNAPSHOT_UNUSED_SECONDS, FileStore, StoppedEarly, free
 from raftsql.replica.stores import Stores, open_readers
-from raftsql.sql.commands import GENTLY, Restore, decode_restore, encode
+from raftsql.sql.commands import THROTTLED, Restore, decode_restore, encode
 from raftsql.storage.datadir import DataDir
 
 log = logging.getLogger("raftsql.replica")
 
 COMMIT_PAUSE_SECONDS: Final = 0.05
-"""The pause between two checks whether a snapshot's last entry is known to be committed."""
+"""Interval between checks of whether a snapshot's last entry is known to be committed."""
 
 FETCH_PAUSE_SECONDS: Final = 1.0
-"""The pause between two rounds of asking all nodes for a file."""
+"""Delay before asking all nodes for a missing file again."""
 
 CLEAN_SECONDS: Final = 15.0
-"""How often a node looks for files that are of no use any more."""
+"""Interval between searches for unused files."""
 
 COPY_PAUSE: Final = 1.0
-"""The pause of a copy after a step, as a multiple of that step's time. The journal's syncs queue
-behind other writes of the disk, and no client waits for the copy."""
+"""Ratio of sleep time to work time for a background copy, so that it doesn't delay the journal."""
 
 _TAKEN: Final = "-restoring-"
-"""The suffix, before its digest, of a file that is about to become the database."""
+"""The file name infix, before the digest, of a file that is about to become the database."""
 
-Answered = Callable[[Entry, bytes | None], None]
+RestoreCallback = Callable[[Entry, bytes | None], None]
 
 
 class FileMissing(Exception):
-    """No node could give the file now; the text says why."""
+    """No node can provide the file at the moment. The message gives the reason."""
 
 
 class FetchedSnapshot(NamedTuple):
-    """Another node's snapshot, in a file next to the database."""
+    """A snapshot received from another node, stored in a file next to the database."""
 
     path: Path
     last: Position
 
 
 class DatabaseInstaller:
-    """Applies VERIFY and RESTORE entries, and copies and replaces the database's file."""
+    """Applies VERIFY and RESTORE entries, and copies and replaces the database file."""
 
     def __init__(
         self,
@@ -79,8 +80,10 @@ class DatabaseInstaller:
         fetch: Callable[[Restore, int], Awaitable[FetchedSnapshot | None]],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """`fetch` downloads the file of the restore at an index into `file_store`, or returns a
-        later snapshot. It raises FileMissing if no node has either."""
+        """`fetch` downloads the file for the restore at a given index into `file_store`.
+
+        It may return a later snapshot instead, and raises `FileMissing` if no node has either.
+        """
         self._fetch_file = fetch
         self._stores = stores
         self._node = node
@@ -91,125 +94,129 @@ class DatabaseInstaller:
         self.checksums = Checksums(self.jobs)
         self.disk = Disk()
         self.file_store = FileStore(self._stores.datadir.restores, self.disk)
-        """The files of restores."""
+        """The store for restore files."""
         self.snapshots = FileStore(
             self._stores.datadir.snapshots, self.disk, unused_seconds=SNAPSHOT_UNUSED_SECONDS
         )
-        """Copies of the database for other nodes, and those of other nodes on their way here."""
+        """The store for outgoing and incoming snapshots."""
         self.received: FetchedSnapshot | None = None
-        """The last snapshot that a leader has sent."""
-        self.waits_for = ""
-        """The thing that this node needs before it applies more, for its status."""
+        """The latest snapshot received from a leader."""
+        self.waiting_for = ""
+        """A description of the file or entry that blocks applying, for the node's status."""
         self._cleaned_at = 0.0
         self._task: asyncio.Task[None] | None = None
-        # Remove the unfinished files of an earlier process, but not one that was about to become
-        # the database: there may be no other.
+        # Delete the partial files of an earlier process. Keep any file that was about to become the
+        # database, because it may be the only copy.
         self.file_store.clean()
         self.snapshots.clean()
         for leftover in ("-substitute", "-received"):
             free(sibling_path(self._stores.database, leftover))
 
     def _wait_for(self, what: str) -> None:
-        self.waits_for, self._node.awaits_file = what, bool(what)
+        self.waiting_for, self._node.awaits_file = what, bool(what)
 
     # VERIFY.
 
     def verify(self, entry: Entry) -> None:
-        """Begin the checksum of a VERIFY, before any later entry is applied."""
-        gently = entry.payload[HEADER_BYTES:] == GENTLY
-        self.checksums.begin(self._stores.database, entry.index, gently=gently)
+        """Start the checksum for a VERIFY entry. Call this before applying any later entry."""
+        throttled = entry.payload[HEADER_BYTES:] == THROTTLED
+        self.checksums.begin(self._stores.database, entry.index, throttled=throttled)
 
     # RESTORE.
 
-    def restore(self, entry: Entry, answered: Answered) -> None:
-        """Replace the database by the file that the entry names, then call `answered`."""
-        self._task = asyncio.ensure_future(self._restore(entry, answered))
+    def restore(self, entry: Entry, on_done: RestoreCallback) -> None:
+        """Start applying a RESTORE entry, and call `on_done` when the database is replaced."""
+        self._task = asyncio.ensure_future(self._restore(entry, on_done))
 
     def cancel_restore(self) -> None:
-        """Stop a restore for a repair, after which its entry is applied again."""
+        """Cancel the running restore before a repair. Its entry will be applied again."""
         if self._task is not None:
             self._task.cancel()
         self._wait_for("")
 
-    async def _restore(self, entry: Entry, answered: Answered) -> None:
+    async def _restore(self, entry: Entry, on_done: RestoreCallback) -> None:
         try:
-            answered(entry, await self._answer(entry))
+            on_done(entry, await self._run_restore(entry))
         except StoppedEarly:
             pass
         except Exception as error:
             self._fail(error)
 
-    async def _answer(self, entry: Entry) -> bytes | None:
-        """Do the restore and return its answer; None if a later snapshot came instead."""
-        wanted = wanted_by(entry)
+    async def _run_restore(self, entry: Entry) -> bytes | None:
+        """Perform the restore and return its result, or None if a later snapshot superseded it."""
+        wanted = restore_file_of(entry)
         known = (
             encode(MALFORMED)
             if wanted is None
-            else restore.recorded_answer(self._stores.database, entry)
+            else restore.recorded_result(self._stores.database, entry)
         )
         if wanted is None or known is not None:
             await self._database.run(lambda: self._stores.machine.skip(entry))
             return known
         while self._stores.machine.applied.index < entry.index:
             taken = _taken(self._stores.database, wanted)
-            # In a thread, as the file may have to be read.
+            # Verification may read the whole file, so it runs in a thread.
             if not taken.exists() and not await asyncio.to_thread(self.file_store.verified, wanted):
                 await self._fetch(entry, wanted)
                 continue
-            answer = await self._database.run(lambda: self._switch(entry, wanted))
-            if answer is not None:
+            result = await self._database.run(lambda: self._switch(entry, wanted))
+            if result is not None:
                 self._wait_for("")
                 log.info("restored a file of %d bytes at entry %d", wanted.size_bytes, entry.index)
-                return answer
+                return result
         self._wait_for("")
         return None
 
     async def _fetch(self, entry: Entry, wanted: Restore) -> None:
-        """Ask each node once."""
-        what = f"the file that entry {entry.index} restores"
-        self._wait_for(self.waits_for or what)
+        """Try once to fetch the restore file, or a later snapshot, from the other nodes."""
+        what = f"the restore file for entry {entry.index}"
+        self._wait_for(self.waiting_for or what)
         try:
             snapshot = await self._fetch_file(wanted, entry.index)
             if snapshot is not None:
-                await self._take_instead(snapshot)
+                await self._supersede_restore(snapshot)
         except FileMissing as missing:
-            why = f"{what}: {missing}"
-            if self.waits_for != why:
-                self._wait_for(why)
-                log.warning("this node waits for %s", why)
+            reason = f"{what}: {missing}"
+            if self.waiting_for != reason:
+                self._wait_for(reason)
+                log.warning("waiting for %s", reason)
             await asyncio.sleep(FETCH_PAUSE_SECONDS)
 
-    async def _take_instead(self, snapshot: FetchedSnapshot) -> None:
-        """Install another node's snapshot, as soon as its last entry is known to be committed."""
+    async def _supersede_restore(self, snapshot: FetchedSnapshot) -> None:
+        """Install another node's snapshot as soon as its last entry is known to be committed."""
         last = snapshot.last
-        self._wait_for(f"entry {last.index}, which another node's snapshot holds")
+        self._wait_for(f"the commit of entry {last.index}, the last entry of a fetched snapshot")
         while self._node.log.committed < last.index:
             if self._stores.machine.applied.index >= last.index:
                 break
             await asyncio.sleep(COMMIT_PAUSE_SECONDS)
-        await self._database.run(lambda: self._instead(snapshot))
+        await self._database.run(lambda: self._install_if_newer(snapshot))
 
-    def _instead(self, snapshot: FetchedSnapshot) -> None:
+    def _install_if_newer(self, snapshot: FetchedSnapshot) -> None:
         if self._stores.machine.applied.index < snapshot.last.index:
             self.replace_database(snapshot.path, snapshot.last)
-            log.info("a snapshot of entry %d takes the place of a restore", snapshot.last.index)
+            log.info(
+                "installed a snapshot up to entry %d instead of a restore", snapshot.last.index
+            )
         else:
             snapshot.path.unlink(missing_ok=True)
 
     def _switch(self, entry: Entry, wanted: Restore) -> bytes | None:
-        """Make the file the database, and return the answer; None if that is not possible now."""
+        """Install the restore file and return the result, or None if that is not possible now."""
         stores = self._stores
         if stores.machine.applied.index >= entry.index or not self._take(wanted):
             return None
         incoming = _taken(stores.database, wanted)
-        answer = restore.prepare(incoming, stores.database, entry)
+        result = restore.prepare(incoming, stores.database, entry)
         self.replace_database(incoming, Position(entry.index, entry.term))
-        self.file_store.drop(wanted)  # It may have come again, for an entry that was skipped.
-        return answer
+        self.file_store.drop(wanted)  # A second copy may have arrived for a skipped entry.
+        return result
 
     def _take(self, wanted: Restore) -> bool:
-        """Move the file next to the database, if it is here. Its new name identifies it after a
-        crash, since its digest no longer does once it is written to."""
+        """Move the restore file next to the database. Return False if the file is missing.
+
+        The file is about to be modified, so after a crash only its new name identifies it.
+        """
         taken = _taken(self._stores.database, wanted)
         if taken.exists():
             return True
@@ -217,19 +224,23 @@ class DatabaseInstaller:
         if held is None:
             return False
         self.disk.rename(held, taken)
-        self.disk.sync_folder(taken.parent)
-        self.disk.sync_folder(held.parent)
+        self.disk.sync_directory(taken.parent)
+        self.disk.sync_directory(held.parent)
         return True
 
-    # Snapshots, and the exchange of the database's file.
+    # Snapshots, and replacing the database file.
 
     def copy_database(
         self, target: Path, progress: Callable[[int], None] | None = None
     ) -> SnapshotMeta:
-        """Copy the whole database to `target`; call it in a thread. Raises JobCancelled when the
-        database is being replaced, and NoSpace when the log would have no space left.
+        """Copy the whole database to `target`. This blocks, so call it in a thread.
 
-        A copy that a client waits for has `progress`, which gets percentages, and makes no pauses.
+        If `progress` is given, it receives the completed percentage. Otherwise the copy is
+        throttled, because no client is waiting for it.
+
+        Raises:
+            JobCancelled: The database is being replaced.
+            NoSpace: The copy would leave too little disk space for the log.
         """
         target.unlink(missing_ok=True)
         self.file_store.need(self._stores.database.stat().st_size)
@@ -248,7 +259,7 @@ class DatabaseInstaller:
             return copy(self._stores.database, target, Disk(), between_steps)
 
     def live_bytes(self) -> int:
-        """Return the size that VACUUM would give the database, or 0 if it can't be read now."""
+        """Return the size that the database would have after VACUUM, or 0 if it is unreadable."""
         try:
             with self.jobs.run():
                 return live_bytes(self._stores.database)
@@ -256,30 +267,33 @@ class DatabaseInstaller:
             return 0
 
     def install_received(self, snapshot: SnapshotMeta) -> bool:
-        """Replace the database by the leader's snapshot; return False if its file is gone."""
+        """Replace the database with the leader's snapshot. Return False if its file is missing."""
         received = self.received
         if received is None or received.last != snapshot.last or not received.path.exists():
-            log.warning("the file of a received snapshot is gone: it is fetched again")
+            log.warning("the file of a received snapshot is missing and will be fetched again")
             return False
         self.replace_database(received.path, snapshot.last)
         return True
 
     def replace_database(self, incoming: Path, position: Position) -> None:
-        """Close the database everywhere, put `incoming`, which is at `position`, in its place, and
-        open that. If a repair has stopped the old database, keep its file for inspection."""
+        """Replace the database file with `incoming`, whose last applied entry is `position`.
+
+        All connections are closed and reopened. During a repair, the old file is kept for
+        inspection.
+        """
         stores = self._stores
         is_repair = stores.machine.is_stopped
         self._close_database()
         self.checksums.clear()
-        stores.datadir.note_install(position)
+        stores.datadir.write_install_marker(position)
         install(incoming, stores.database, self.disk, keep_old=is_repair)
-        # A crash may have left the file of a restore, and a later snapshot came instead.
+        # Delete any restore file that a crash left behind and that this database supersedes.
         for left in stores.database.parent.glob(f"{stores.database.name}{_TAKEN}*"):
             self.disk.remove(left)
         self._open_database()
 
     def reopen_database(self) -> None:
-        """Close and open the database, as a restart of the node would."""
+        """Close and reopen the database, as a restart of the node would."""
         self._close_database()
         self._open_database()
 
@@ -291,7 +305,7 @@ class DatabaseInstaller:
         self.jobs.open()
 
     def _close_database(self) -> None:
-        """Close every connection; running reads are cancelled, and their clients retry."""
+        """Close every connection. Running reads are cancelled, and their clients retry."""
         stores = self._stores
         self.jobs.close()
         self._checkpoints.close_database()
@@ -299,8 +313,11 @@ class DatabaseInstaller:
         stores.readers.close()
 
     def remove_unused_files(self, *, leads: bool) -> None:
-        """Remove snapshots whose fetch has ended, and files of restores that failed. A leader may
-        be about to propose one of those, and an entry that is not applied may name one."""
+        """Delete unused snapshots, and the files of failed restores.
+
+        Restore files are kept on the leader, which may be about to propose one, and on a node with
+        unapplied entries, which may refer to one.
+        """
         loop, raft_log = asyncio.get_running_loop(), self._node.log
         if loop.time() - self._cleaned_at < CLEAN_SECONDS:
             return
@@ -311,14 +328,14 @@ class DatabaseInstaller:
 
     def stop(self) -> None:
         self.file_store.stopped = self.snapshots.stopped = True
-        self.jobs.cancel()  # The process ends no sooner than their threads.
+        self.jobs.cancel()  # The process can't exit until their threads have finished.
         if self._task is not None:
             self._task.cancel()
         self.checksums.stop()
 
 
 def missing(datadir: DataDir, wanted: Restore) -> Path | None:
-    """Return the path at which a stopped node needs the file of a restore; None if it has it."""
+    """Return the path at which a stopped node needs a restore file, or None if it has the file."""
     file_store = FileStore(datadir.restores, Disk())
     if _taken(datadir.database, wanted).exists() or file_store.held(wanted) is not None:
         return None
@@ -329,8 +346,8 @@ def _taken(database: Path, wanted: Restore) -> Path:
     return sibling_path(database, f"{_TAKEN}{wanted.digest.hex()}")
 
 
-def wanted_by(entry: Entry) -> Restore | None:
-    """Return the file that a RESTORE entry names; None if the entry is malformed."""
+def restore_file_of(entry: Entry) -> Restore | None:
+    """Return the digest and size of a RESTORE entry's file, or None if the entry is malformed."""
     try:
         return decode_restore(memoryview(entry.payload)[HEADER_BYTES:])
     except msgspec.MsgspecError:

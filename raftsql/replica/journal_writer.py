@@ -2,8 +2,8 @@
 
 Handing a save to a thread costs more than a small save takes, so small saves run in the event loop.
 A save runs in the thread if it is large, if the disk was recently slow, or if this node is a leader
-with followers: its entries should travel to them while its own disk is working. See decisions 0070
-and 0230.
+with followers. The leader's event loop must be free to replicate the entries while its disk writes.
+See decisions 0070 and 0230.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ SMALL_ENTRIES = 256
 """Maximum number of entries in a save that runs in the event loop."""
 
 SMALL_BYTES = 64 << 10
-"""Maximum total size of those entries."""
+"""Maximum payload size in bytes of a save that runs in the event loop."""
 
 SLOW_SAVE_SECONDS = 0.05
-"""A save that takes longer than this marks the disk as slow."""
+"""Duration of a save above which the disk is marked as slow."""
 
 SLOW_DISK_SECONDS = 60.0
-"""How long the disk remains marked as slow."""
+"""Time for which the disk remains marked as slow."""
 
 
 class JournalWriter:
@@ -43,7 +43,7 @@ class JournalWriter:
         self._slow_until = 0.0
 
     def save(self, save: Save, saved: Callable[[Save], None], *, leads: bool) -> bool:
-        """Make a save durable. Return True if that is done, or else call `saved` later."""
+        """Write a save. Return True if it is already durable, or else call `saved` when it is."""
         if leads and save.entries:
             self._metrics.proposed(save.entries[-1].index)
         replicates = leads and len(self._node.membership.members) > 1
@@ -54,7 +54,7 @@ class JournalWriter:
         began = time.perf_counter()
         if save.reset is not None:
             self._journal.reset(save.reset, save.state)
-            self._datadir.forget_install(save.reset)
+            self._datadir.remove_install_marker(save.reset)
         if save.state is not None or save.entries:
             self._journal.save(save.state, save.entries)
         seconds = time.perf_counter() - began

@@ -1,9 +1,9 @@
 """Runs a `Replica` in an asyncio event loop: `ReplicaLoop` implements `ReplicaIO`.
 
-Every input, such as a client's request, a peer's message or a finished job, wakes the loop. One
-callback later, the replica handles all inputs that have arrived in a single *turn*.
+Every input, such as a client's request, a peer's message or a finished job, schedules a *turn*. A
+turn is one event loop callback in which the replica handles all inputs that have arrived so far.
 
-The loop schedules turns and timers, and stops the node. It delegates the I/O to these parts:
+`ReplicaLoop` schedules turns and timers, and stops the node. It delegates I/O to these components:
 
 * `JournalWriter` makes entries durable, and `LogCompaction` discards old ones.
 * `Applier` applies entries, and `Checkpoints` limits the size of the WAL.
@@ -31,7 +31,7 @@ from raftsql.raft.messages import (
     Entry,
     Envelope,
     Heartbeat,
-    HeartbeatReply,
+    HeartbeatResponse,
     Message,
     NodeId,
     SnapshotMeta,
@@ -61,21 +61,21 @@ from raftsql.sql.commands import Restore
 log = logging.getLogger("raftsql.replica")
 
 CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Linux stops CLOCK_MONOTONIC while the machine is suspended, but a lease ends meanwhile."""
+"""The clock for Raft. CLOCK_MONOTONIC stops during system suspend, which would extend a lease."""
 
 _clock_ns: Final = partial(time.clock_gettime_ns, CLOCK)
 
-URGENT: Final = (Heartbeat, HeartbeatReply)
-"""Messages that reads wait for: they are handled at once, since nothing else comes with them."""
+URGENT: Final = (Heartbeat, HeartbeatResponse)
+"""Message types that are handled without batching, because reads are waiting for them."""
 
 SWITCH_SECONDS = 0.0005
-"""How long a Python thread may keep the others waiting; the default of 5 ms ruins latency."""
+"""Python's thread switch interval. The default of 5 ms adds too much latency."""
 
 SWEEP_SECONDS = 0.1
-"""How often the deadlines of requests and the size of the WAL are checked."""
+"""Interval between checks of request deadlines and the WAL size."""
 
 MAINTENANCE_SECONDS = 1.0
-"""How often the length of the log and the free space of the disk are checked."""
+"""Interval between checks of the log size and the free disk space."""
 
 
 def wall_ms() -> int:
@@ -83,7 +83,7 @@ def wall_ms() -> int:
 
 
 def now_ms() -> int:
-    """Return the monotonic time that the core lives by."""
+    """Return the Raft core's monotonic time in milliseconds."""
     return _clock_ns() // 1_000_000
 
 
@@ -103,7 +103,7 @@ class ReplicaLoop:
         node = self.node = open_node(config, stores, now=now_ms(), random_below=seeds.randrange)
         self._journal = SerialExecutor("journal", self.fail, self.wake_if_due)
         self._journal_writer = JournalWriter(stores, node, self._journal, self.node_metrics)
-        # A result may have begun a transaction upon what was applied, whatever the core has to do.
+        # Always wake after a database job: its callback may create work that Raft doesn't know of.
         database = self.database = SerialExecutor("database", self._database_failed, self.wake)
         self.read_executor = ReadExecutor(
             stores,
@@ -115,7 +115,7 @@ class ReplicaLoop:
             fail=self.fail,
         )
 
-        # The parts of `ReplicaIO` that need no code here: each would cost every request a call.
+        # These `ReplicaIO` methods are bound directly, because wrappers would slow every request.
         self.on_database = database.submit
         self.query = self.read_executor.run
         self.now_ms = now_ms
@@ -145,18 +145,18 @@ class ReplicaLoop:
         self.maintenance = Periodic(MAINTENANCE_SECONDS, self._maintain)
 
         self.failure: BaseException | None = None
-        """The error that has stopped the replica, which then takes no more turns."""
+        """The fatal error that stopped the replica, if any."""
         self.writer_is_stuck = False
         """Whether a statement can't be interrupted. Raft continues until the process restarts."""
         self.stopped = asyncio.Event()
         """Set when the process has to exit or restart."""
         self._memberships = Membership(), Membership()
-        """The memberships in force and committed that the transport knows of."""
+        """The current and committed memberships that were last reported to the transport."""
         self._awake = False
         self._after_turn: list[Callable[[], None]] | None = None
         self._tick_timer: asyncio.TimerHandle | None = None
         self._tick_at = 0
-        """When the timer for the core's next tick is due."""
+        """The time at which the tick timer fires."""
 
     def start(self) -> None:
         sys.setswitchinterval(SWITCH_SECONDS)
@@ -168,7 +168,7 @@ class ReplicaLoop:
     # Turns.
 
     def receive(self, source: NodeId, messages: Sequence[Message]) -> bool:
-        """Handle messages of a peer; return False if the cluster has removed it."""
+        """Handle messages from a peer. Return False if the peer was removed from the cluster."""
         if self.failure is not None:
             return True
         if source in self.node.committed_membership.removed:
@@ -188,24 +188,24 @@ class ReplicaLoop:
         return True
 
     def wake(self) -> None:
-        """Schedule a turn, for the last input and those that arrive with it."""
+        """Schedule a turn, unless one is already scheduled."""
         if not self._awake:
             self._awake = True
             self.loop.call_soon(self._turn)
 
     def wake_if_due(self) -> None:
-        """Schedule a turn if the last input has left work, or moved the next tick forward."""
+        """Schedule a turn if there is pending work, or if the next tick is due earlier."""
         node, replica = self.node, self.replica
         if (
             node.has_ready
             or node.tick_at < self._tick_at
-            or replica.writes.gathered
+            or replica.writes.queued
             or replica.reads.has_new
         ):
             self.wake()
 
     def after_turn(self, call: Callable[[], None]) -> None:
-        """Call a function at the end of the running turn, or else soon."""
+        """Call a function at the end of the current turn, or soon if no turn is running."""
         if self._after_turn is None:
             self.loop.call_soon(call)
         else:
@@ -224,8 +224,8 @@ class ReplicaLoop:
             for call in calls:
                 try:
                     call()
-                except Exception:  # The others are called all the same.
-                    log.exception("a call at the end of a turn failed")
+                except Exception:  # One failure must not skip the remaining callbacks.
+                    log.exception("an end-of-turn callback failed")
 
     def _advance(self) -> None:
         node, now = self.node, _clock_ns() // 1_000_000
@@ -241,13 +241,13 @@ class ReplicaLoop:
         except Exception as error:
             self.fail(error)
             return
-        in_force, committed = self._memberships
-        if in_force is not node.membership or committed is not node.committed_membership:
+        current, committed = self._memberships
+        if current is not node.membership or committed is not node.committed_membership:
             self._memberships = node.membership, node.committed_membership
             self.transport.membership_changed()
         if self.watches.waiting:
             self.watches.applied()
-        # A timer that is early only costs a turn; most ticks are put off before they are due.
+        # Don't reschedule for a later deadline. An early timer only costs one extra turn.
         if self._tick_timer is None or node.tick_at < self._tick_at:
             if self._tick_timer is not None:
                 self._tick_timer.cancel()
@@ -310,14 +310,14 @@ class ReplicaLoop:
 
     def _maintain(self) -> None:
         self.disk_space.refresh()
-        # The leader too: when it leads no more, its data is as old as the last answer.
+        # The leader refreshes too, so that it knows the age of its data after losing leadership.
         self.replica.reads.refresh_commit_index()
         self._session_expiry.check(now_ms())
         self.installer.remove_unused_files(leads=self.replica.leads)
         self.log_compaction.check()
         self.wake()
 
-    # The end.
+    # Shutdown.
 
     def _database_failed(self, error: BaseException) -> None:
         if self.failure is not None or not self.repair_runner.handle_error(error):
@@ -325,8 +325,8 @@ class ReplicaLoop:
 
     def _request_restart(self) -> None:
         log.critical(
-            "a statement is still running after it was interrupted: this node hands over"
-            " leadership and restarts. The statement was not applied"
+            "a statement is still running after it was interrupted: transferring leadership and"
+            " restarting. The statement was not applied"
         )
         self.writer_is_stuck = True
         self.sweep.cancel()
@@ -335,16 +335,16 @@ class ReplicaLoop:
         self.stopped.set()
 
     def fail(self, error: BaseException) -> None:
-        """Stop a node that can't be right: it gives no answer that isn't certain."""
+        """Stop the node after a fatal error, so that it can't return incorrect results."""
         if isinstance(error, Interrupted):
-            return  # The job was interrupted, since the node is stopping anyway.
+            return  # The job was interrupted because the node is already shutting down.
         if self.failure is None:
             self.failure = error
-            log.critical("this node stops: %s", error, exc_info=error)
-            self._refuse_requests()
+            log.critical("stopping after a fatal error: %s", error, exc_info=error)
+            self._reject_requests()
             self.stopped.set()
 
-    def _refuse_requests(self) -> None:
+    def _reject_requests(self) -> None:
         self.sweep.cancel()
         self.maintenance.cancel()
         self.replica.stop()
@@ -358,7 +358,7 @@ class ReplicaLoop:
         for part in (self.checkpoints, self.installer, self.repair_runner):
             part.stop()
         if self.failure is None:
-            self._refuse_requests()
+            self._reject_requests()
         self.stores.machine.interrupt()
         await self._journal.close()
         if not self.writer_is_stuck:

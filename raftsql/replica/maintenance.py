@@ -11,7 +11,7 @@ from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql.commands import CommandKind, encode
 
 EXPIRY_INTERVAL_MS: Final = 60_000
-"""Interval at which the leader expires sessions. Each time costs a log entry."""
+"""Interval at which the leader expires sessions. Each expiry appends a log entry."""
 
 
 class Periodic:
@@ -35,13 +35,16 @@ class Periodic:
 
 
 class SessionExpiry:
-    """Logs how much time has passed on the leader's monotonic clock, so that all replicas expire
-    the same sessions regardless of their wall clocks."""
+    """Periodically proposes a command that expires idle client sessions.
+
+    The command contains the time elapsed on the leader's monotonic clock, so all replicas expire
+    the same sessions regardless of their wall clocks.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._proposed_ms: int | None = None
-        """When this node last proposed an expiry, or None if it hasn't since it became leader."""
+        """The time of the last proposed expiry, or None if there was none since becoming leader."""
 
     def check(self, now_ms: int) -> None:
         if not self._replica.leads:

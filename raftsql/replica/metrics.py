@@ -1,8 +1,8 @@
-"""Histograms and counters of a node's work.
+"""Histograms and counters for a node's Raft and storage activity.
 
-Only what is over by the time of asking is counted here: durations and numbers of events. The
-buckets of a histogram double from one microsecond on, so the bucket is the bit length of the
-duration.
+This module records durations and event counts. Gauges are read from the node when they are
+requested. Histogram buckets are powers of two in microseconds, so the bucket for a duration is its
+bit length.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleChange, RoleName
 
 BUCKETS: Final = 28
-"""The last one holds everything from a minute on."""
+"""Number of histogram buckets. The last bucket counts all durations above about a minute."""
 
 
 class Histogram:
-    """A histogram: bucket n holds what took less than 2**n microseconds, and not less than half."""
+    """A histogram of durations. Bucket n counts those from 2**(n-1) to below 2**n microseconds."""
 
     __slots__ = ("counts", "total_us")
 
@@ -37,33 +37,32 @@ class Histogram:
     def count(self) -> int:
         return sum(self.counts)
 
-    def cumulated(self) -> Iterator[tuple[float, int]]:
-        """Yield each bound in seconds, and the number of durations below it. The last bucket has no
-        bound."""
-        so_far = 0
+    def cumulative(self) -> Iterator[tuple[float, int]]:
+        """Yield the upper bound in seconds and the cumulative count of each bucket but the last."""
+        total = 0
         for bits, count in enumerate(self.counts[:-1]):
-            so_far += count
-            yield (1 << bits) / 1e6, so_far
+            total += count
+            yield (1 << bits) / 1e6, total
 
 
 class NodeMetrics:
-    """A node's durations and events, from its start on."""
+    """The durations and event counts of a node since it started."""
 
     def __init__(self) -> None:
         self.sync = Histogram()
         self.save = Histogram()
         self.commit = Histogram()
-        """On the leader: from a batch's way to the disk until a majority has it."""
+        """The time from the leader starting to save a batch until the batch is committed."""
         self.apply = Histogram()
         self.elections = 0
         self.leader_changes = 0
-        """Times that this node learnt of another leader, or of the same one in a new term."""
+        """Number of times this node has observed a new leader, or a leader in a new term."""
         self.snapshots_installed = 0
         self.snapshots_taken = 0
-        self.snapshots_shipped = 0
+        self.snapshots_sent = 0
         self.snapshots_failed = 0
         self.uncommitted: deque[tuple[int, float]] = deque()
-        """The last entry of each batch that no majority has yet, and when it was proposed."""
+        """The last index and the proposal time of each uncommitted batch."""
         self._leads = (NO_NODE, 0)
 
     def role_changed(self, change: RoleChange) -> None:
@@ -76,11 +75,11 @@ class NodeMetrics:
             self.leader_changes += 1
 
     def proposed(self, last: int) -> None:
-        """Record that the leader saves a batch up to this entry."""
+        """Record that the leader has started to save a batch that ends at index `last`."""
         self.uncommitted.append((last, time.perf_counter()))
 
     def committed(self, index: int) -> None:
-        """Record that a majority has stored all entries up to this one."""
+        """Record the commit latency of every batch that ends at or before `index`."""
         uncommitted, now = self.uncommitted, time.perf_counter()
         while uncommitted and uncommitted[0][0] <= index:
             self.commit.add(now - uncommitted.popleft()[1])

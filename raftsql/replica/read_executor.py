@@ -19,7 +19,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from raftsql.engine.reader import Page, ReadBroken, ReadBusy, ServerCursor
+from raftsql.engine.reader import FatalReadError, Page, ReadBusy, ServerCursor
 from raftsql.raft.node import Node
 from raftsql.replica.requests import Read, RequestStage, out_of_time
 from raftsql.replica.stores import Stores
@@ -28,18 +28,21 @@ from raftsql.replica.worker_process import WorkerProcess
 from raftsql.sql.commands import Consistency, ErrorCode, Failed, encode
 
 MAX_BATCH: Final = 64
-"""Maximum number of reads in a batch. Its responses leave before the next batch runs, so clients
-can send their next requests meanwhile (decision 0230)."""
+"""Maximum number of reads in a batch.
+
+A batch's responses are sent before the next batch runs, so that those clients can prepare their
+next requests in the meantime (decision 0230).
+"""
 
 TURN_SECONDS: Final = 0.01
-"""Maximum time for inline reads before the event loop gets to do other work."""
+"""Maximum time spent on inline reads before yielding to the event loop."""
 
 MAX_EARLY_BYTES: Final = 16 << 10
-"""Maximum size of a result that is kept until the read index is known."""
+"""Maximum size of a speculative result that is kept until the read index is known."""
 
 
 class ReadExecutor:
-    """Runs reads whose index is applied."""
+    """Runs reads whose read index has been applied."""
 
     def __init__(
         self,
@@ -52,8 +55,13 @@ class ReadExecutor:
         wake: Callable[[], None],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """`age_ms` returns how old this node's data may be; `wake` is called after late replies.
-        `reserve_bytes` returns the disk space that temporary files must leave free."""
+        """Create the executor and its worker pool.
+
+        Args:
+            age_ms: Returns the maximum age of this node's data.
+            reserve_bytes: Returns the disk space that temporary files must leave free.
+            wake: Called after responses are produced outside a turn of the replica.
+        """
         self._stores = stores
         self._node = node
         self._age_ms = age_ms
@@ -68,13 +76,13 @@ class ReadExecutor:
             fail=fail,
         )
         self._seconds_left = TURN_SECONDS
-        """The time that inline reads may still take before the next turn."""
+        """The time budget that remains for inline reads in this turn."""
         self._backlog: deque[deque[Read]] = deque()
-        """The reads that wait for a turn, in groups as they arrived. The groups take turns."""
+        """Groups of reads that wait for a later turn. The groups are served round-robin."""
         self._next_turn: asyncio.Handle | None = None
 
     def run(self, reads: list[Read]) -> None:
-        """Run reads now, or in the next turns if they are too many."""
+        """Run as many reads as the time budget allows, and queue the rest for later turns."""
         done = self._run_batch(reads[:MAX_BATCH]) if self._seconds_left > 0 else 0
         if done < len(reads):
             self._backlog.append(deque(reads[done:]))
@@ -100,11 +108,11 @@ class ReadExecutor:
         inline = [
             read
             for read in reads
-            if not (read.cancelled or read.snapshot or read.hold or read.early_answer())
+            if not (read.cancelled or read.snapshot or read.hold or read.early_result())
         ]
         try:
             results = self._read_inline(inline) if inline else []
-        except (ReadBusy, ReadBroken) as error:
+        except (ReadBusy, FatalReadError) as error:
             self._reject(reads, error)
             return len(reads)
         if len(results) < len(inline):
@@ -115,8 +123,8 @@ class ReadExecutor:
             if read.observer is not None:
                 read.observer.reached(RequestStage.RUNS)
             if read.cancelled:
-                read.reply.refused(*out_of_time("the read could run", cancelled=True))
-            elif result := tried.get(read) or read.early_answer():
+                read.reply.rejected(*out_of_time("the read could run", cancelled=True))
+            elif result := tried.get(read) or read.early_result():
                 completed.append((read, result))
             else:
                 self.pool.submit(read)
@@ -131,36 +139,39 @@ class ReadExecutor:
         return results
 
     def read_early(self, read: Read) -> None:
-        """Run a cheap read while its read index is being confirmed."""
+        """Run a cheap read speculatively while its read index is being confirmed."""
         if self._seconds_left <= 0:
             return
         applied = self._node.log.applied
-        with suppress(ReadBusy, ReadBroken):  # The regular run reports these.
+        with suppress(ReadBusy, FatalReadError):  # The regular run reports these.
             (result,) = self._read_inline([read])
             if isinstance(result, Failed) or (result and len(result.rows) <= MAX_EARLY_BYTES):
                 read.early = applied, result
         self._schedule_turn()
 
     def next_page(self, cursor: ServerCursor, read: Read) -> None:
-        """Continue a result. `read` has the reply, the page size and the deadline."""
+        """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
         self.pool.fetch(cursor, read)
 
     def expire(self) -> None:
-        """Stop the reads that are late or cancelled. Call this periodically."""
+        """Stop the reads that have timed out or were cancelled. Call this periodically."""
         self.pool.expire()
 
-    def _reject(self, reads: list[Read], error: ReadBusy | ReadBroken) -> None:
+    def _reject(self, reads: list[Read], error: ReadBusy | FatalReadError) -> None:
         error_code, message = ErrorCode.OVERLOADED, str(error)
-        if isinstance(error, ReadBroken):
+        if isinstance(error, FatalReadError):
             self._fail(error.reason(self._stores.database))
-            error_code, message = ErrorCode.SHUTTING_DOWN, "the node stops"
+            error_code, message = ErrorCode.SHUTTING_DOWN, "the node is shutting down"
         for read in reads:
-            read.reply.refused(error_code, message)
+            read.reply.rejected(error_code, message)
 
     def _respond(self, completed: list[tuple[Read, Page | Failed]]) -> None:
-        """Send results with the index of the newest state that they can have seen, which is the
-        client's next token. A stale read also learns how old its data may be."""
-        # The core may not know yet that the database was just replaced.
+        """Send results to their clients.
+
+        Each page includes the highest index that the read could have seen, which becomes the
+        client's bookmark. A stale read also receives the maximum age of its data.
+        """
+        # The Raft core may not know yet that the database was just replaced.
         index = max(self._node.applying_index, self._stores.machine.applied.index)
         needs_age = len(completed) > 1 or completed[0][0].consistency is Consistency.STALE
         age_ms = self._age_ms() if needs_age else None
@@ -171,8 +182,8 @@ class ReadExecutor:
                 read.reply.page(result, index, -1 if age_ms is None else age_ms)
 
     def stop(self) -> None:
-        """Reject all unfinished reads and kill the workers, because the node stops."""
+        """Reject all unfinished reads and kill the workers, for shutdown."""
         self.pool.stop()
         while self._backlog:
             for read in self._backlog.popleft():
-                read.reply.refused(ErrorCode.SHUTTING_DOWN, "the node stops")
+                read.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")

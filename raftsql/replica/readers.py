@@ -1,7 +1,7 @@
-"""Everything that reads one database file for clients: two connections and the worker processes.
+"""The read connections and worker processes of one database file.
 
 They are closed together, because nothing may have the file open while a snapshot or a restore
-replaces it. That happens in the writer's thread, so a lock protects the connections.
+replaces it. The writer thread closes them, so a lock protects the connections.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Protocol, TypeVar
 import apsw
 
 from raftsql.engine.inline_reader import InlineReader
-from raftsql.engine.reader import ROWS_MAX, ConnectionCounters, Page, ReadBusy, Reader
+from raftsql.engine.reader import MAX_PAGE_ROWS, ConnectionCounters, Page, ReadBusy, Reader
 from raftsql.replica.fork_server import ForkServer
 from raftsql.sql.access import Access
 from raftsql.sql.commands import Failed, Parameters
@@ -56,9 +56,9 @@ class Readers:
     def read_inline(
         self, queries: Iterable[ClientQuery], until: float
     ) -> list[Page | Failed | None]:
-        """Run queries on the newest state. The result of a query that is not cheap is None.
+        """Run queries on the latest state. The result is None for a query that is not cheap.
 
-        Once the clock passes `until`, the remaining queries are left out of the list.
+        Once the clock passes `until`, the remaining queries are skipped and have no result.
         """
         results: list[Page | Failed | None] = []
         with self._lock:
@@ -70,10 +70,12 @@ class Readers:
             try:
                 reader.begin()
                 for query in queries:
-                    counters, max_rows = query.counters, query.page_rows or ROWS_MAX
-                    rights = access.rights(counters.user)
+                    counters, max_rows = query.counters, query.page_rows or MAX_PAGE_ROWS
+                    permissions = access.permissions(counters.user)
                     results.append(
-                        reader.try_read(query.sql, query.parameters, counters, rights, max_rows)
+                        reader.try_read(
+                            query.sql, query.parameters, counters, permissions, max_rows
+                        )
                     )
                     # Some errors end the transaction, and the next query needs its snapshot.
                     if self._clock() > until or not reader.connection.in_transaction:
@@ -83,7 +85,7 @@ class Readers:
         return results
 
     def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
-        """Run a job of raftsql's own on the newest state. A client's definition may fail in it."""
+        """Run an internal job on the latest state, and return its result or its SQL error."""
         with self._lock:
             self._check_open()
             reader = self._internal = self._internal or Reader(self._path, vfs=self._vfs)

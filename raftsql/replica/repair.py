@@ -1,6 +1,6 @@
 """Decides how a node with a faulty database is repaired. This module does no I/O.
 
-A node whose database is wrong still has a healthy journal. It continues to vote and to store
+A node with a faulty database still has a healthy journal. It continues to vote and to store
 entries, but it applies nothing and serves no requests until the fault is resolved. `Repair` holds
 that state. Its driver repeatedly collects the voters' statuses, passes them to `next_action`, and
 carries out the result. The driver is `repair_runner.py` in production, and the simulator in tests.
@@ -18,12 +18,13 @@ In a divergence, a node that stopped at the entry votes with the checksum of its
 has applied the entry votes for the leader's data, because it got the leader's result.
 
 * If no majority agrees, the node keeps its data and waits for a missing voter or an operator.
-* If the majority has other data, the node fetches a snapshot from the majority.
-* If the node is part of the majority, the leader was corrupt. The leader's writes are committed,
+* If the majority has different data, the node fetches a snapshot from the majority.
+* If the node is part of the majority, the leader was corrupted. The leader's writes are committed,
   and may have been acknowledged, so the majority applies them to its own data without comparing
-  their results. If one of them fails there, the node waits for an operator instead of discarding
+  their results. If one of those writes fails, the node waits for an operator instead of discarding
   it. The majority stores its checksum in the database (`OutvotedLeader`) and votes with it from
-  then on. Otherwise, a voter that reaches the entry later would count it on the leader's side.
+  then on. Otherwise, a voter that reaches the entry later would count those nodes as agreeing with
+  the leader.
 
 See decision 0268.
 """
@@ -54,15 +55,15 @@ BACKOFF_MS: Final = 1_000
 MAX_BACKOFF_MS: Final = 60_000
 
 CONSECUTIVE_MS: Final = 600_000
-"""A repair is consecutive if it begins within this time after the previous one ended."""
+"""Time after the end of a repair within which another repair counts as consecutive."""
 
 ADVICE_AFTER: Final = 4
 """Number of consecutive repairs after which the status includes advice for an operator."""
 
 ADVICE: Final = (
-    "It has been repaired {count} times in a row. If the other nodes are healthy, replace this one"
-    " (docs/operations/runbooks/divergence.md). If all nodes report this, restore the newest backup into a new"
-    " cluster"
+    "This node has been repaired {count} times in a row. If the other nodes are healthy, replace it"
+    " (docs/operations/runbooks/divergence.md). If all nodes report this, restore the latest backup"
+    " into a new cluster"
 )
 
 NO_MAJORITY: Final = (
@@ -77,13 +78,15 @@ CONFLICT: Final = (
 
 
 class RepairStatus(NamedTuple):
-    """A node's position in a divergence at some entry."""
+    """A node's state with respect to a divergence at a given entry."""
 
     node: NodeId
     applied: int
     vote: bytes | None
-    """Identifies the node's data: nodes with equal votes agree. None if the node can't vote,
-    because it has not reached the entry or its data is known to be wrong."""
+    """An identifier of the node's data. Nodes with equal votes have equal data.
+
+    The vote is None if the node has not reached the entry, or its data is known to be wrong.
+    """
 
 
 # Faults.
@@ -92,7 +95,7 @@ class RepairStatus(NamedTuple):
 class ApplyFailed(Struct, frozen=True):
     reason: str
     index: int
-    """The last entry of the failed batch."""
+    """The index of the last entry in the failed batch."""
 
 
 class Outvoted(Struct, frozen=True):
@@ -106,9 +109,9 @@ class Divergence(Struct):
     term: int
     """The term of the entry, which identifies its leader."""
     checksum: bytes | None = None
-    """This node's vote, once it is known."""
+    """This node's vote: the checksum of its data, or None until that is computed."""
     has_source: bool = False
-    """Whether a majority has agreed on other data, which may replace this node's."""
+    """Whether a majority has agreed on different data, which may replace this node's data."""
 
 
 Fault: TypeAlias = ApplyFailed | Outvoted | Divergence
@@ -144,7 +147,7 @@ Action: TypeAlias = Wait | ComputeChecksum | Fetch | Reopen
 
 
 class Report(NamedTuple):
-    """Notifies a node that its data has differed from the majority's since entry `position`."""
+    """A notification to `node` that its data has differed from the majority's since `position`."""
 
     node: NodeId
     position: int
@@ -166,7 +169,7 @@ class Repair:
         self.count = 0
         """Number of repairs that have begun since the node started."""
         self.differed_at = 0
-        """The last entry at which any node is known to have differed from a majority."""
+        """The latest index at which any node is known to have differed from a majority."""
         self._waits_for = ""
         self._consecutive = 0
         self._not_before_ms = 0
@@ -177,23 +180,23 @@ class Repair:
 
     @property
     def reason(self) -> str:
-        """Why this node serves no requests, with advice. Empty if there is no fault."""
+        """The reason why this node serves no requests, with advice. Empty if there is no fault."""
         if self.fault is None:
             return ""
-        parts = [f"the node repairs its database: {self.fault.reason}"]
+        parts = [f"the node is repairing its database: {self.fault.reason}"]
         if self._waits_for:
-            parts.append(f"It waits: {self._waits_for}")
+            parts.append(f"The repair is blocked: {self._waits_for}")
         if self._consecutive >= ADVICE_AFTER:
             parts.append(ADVICE.format(count=self._consecutive))
         return ". ".join(parts)
 
     @property
     def awaits_majority(self) -> bool:
-        """Whether this node's data may be the only correct copy, so that nothing may replace it."""
+        """Whether this node's data may be the only correct copy, and so must not be replaced."""
         return isinstance(self.fault, Divergence) and not self.fault.has_source
 
     def status(self, index: int) -> RepairStatus:
-        """Return this node's position in a divergence at entry `index`."""
+        """Return this node's status with respect to a divergence at entry `index`."""
         machine, fault = self._replica.io.machine, self.fault
         vote = None
         if isinstance(fault, Divergence) and fault.index == index:
@@ -205,7 +208,7 @@ class Repair:
     # Detecting faults.
 
     def fault_of_error(self, error: BaseException) -> Fault | None:
-        """Return the fault behind an error of the state machine, or None if no repair can help."""
+        """Return the fault that caused a state machine error, or None if no repair can help."""
         node, machine = self._node, self._replica.io.machine
         # `raftsql recover` makes a waiting node the only voter, and its repair must still finish.
         former = decode(machine.membership).voters if machine.membership else ()
@@ -216,15 +219,17 @@ class Repair:
         if not isinstance(error, Diverged):
             return ApplyFailed(str(error), max(node.applying_index, applied))
         term = node.log.term(applied + 1)
-        assert term is not None, "the log has the entry that is being applied"
+        assert term is not None, "the entry being applied must be in the log"
         fault = Divergence(str(error), applied + 1, term)
         if fault.term == machine.outvoted.term:
             fault.checksum = machine.outvoted.checksum
         return fault
 
     def fault_of_report(self, index: int, majority: Sequence[NodeId]) -> Fault | None:
-        """Return the fault behind a report that nodes differed at entry `index`, or None if this
-        node is part of the majority or has been repaired since."""
+        """Return the fault implied by a report of a divergence at entry `index`.
+
+        Return None if this node is part of the majority, or has been repaired since that entry.
+        """
         self.differed_at = max(self.differed_at, index)
         members = [node for node in majority if node in self._node.membership.members]
         if self.fault is not None or self._replica.stopped or self._repaired_index >= index:
@@ -232,9 +237,9 @@ class Repair:
         if not members or self._node.id in members:
             return None
         names = ", ".join(f"node {node}" for node in members)
-        return Outvoted(f"at entry {index} its rows differ from a majority's ({names})", members)
+        return Outvoted(f"its data differs from the majority ({names}) at entry {index}", members)
 
-    # Resolving them.
+    # Resolving faults.
 
     def begin(self, fault: Fault, now_ms: int) -> None:
         """Stop applying entries and serving requests."""
@@ -248,7 +253,7 @@ class Repair:
         self._replica.suspend(self.reason, is_outvoted=isinstance(fault, Outvoted))
 
     def poll(self) -> tuple[int, list[NodeId]]:
-        """Return the entry and the nodes whose statuses `next_action` needs."""
+        """Return the index to ask about, and the nodes whose statuses `next_action` needs."""
         if not isinstance(self.fault, Divergence) or self.fault.checksum is None:
             return 0, []
         me = self._node.id
@@ -270,26 +275,26 @@ class Repair:
                 return Fetch(fault.majority, self._replica.io.machine.applied.index)
             case ApplyFailed() if self._consecutive > 1 and not self._waits_for:
                 others = [member for member in node.membership.members if member != node.id]
-                return Fetch(sorted(others, key=lambda each: each != node.leader), fault.index)
+                return Fetch(sorted(others, key=lambda other: other != node.leader), fault.index)
             case _:
                 return Reopen()
 
     def _resolve(self, fault: Divergence, statuses: Collection[RepairStatus]) -> Action:
         voters = self._node.membership.voters
         majority = majority_of(statuses, voters)
-        ahead = [each for each in statuses if each.applied >= fault.index]
+        ahead = [status for status in statuses if status.applied >= fault.index]
         fault.has_source = False
         if not majority:
             return self.wait_for(NO_MAJORITY.format(index=fault.index))
         if self._node.id in majority:
             self.differed_at = max(self.differed_at, fault.index)
             self._reports += [
-                Report(each.node, fault.index, majority)
-                for each in ahead
-                if each.vote is not None and each.node not in majority
+                Report(status.node, fault.index, majority)
+                for status in ahead
+                if status.vote is not None and status.node not in majority
             ]
             if fault.term != self._replica.io.machine.outvoted.term:
-                assert fault.checksum is not None, "this node has voted"
+                assert fault.checksum is not None, "this node must have voted"
                 log.error(
                     "the leader of term %d had corrupt data: its writes from entry %d on are"
                     " applied to the majority's data, and their results can differ from those that"
@@ -307,7 +312,7 @@ class Repair:
         """Record why the repair can't proceed, and return the delay before the next attempt."""
         if problem != self._waits_for:
             self._waits_for = problem
-            log.warning("the repair waits: %s", problem)
+            log.warning("the repair is blocked: %s", problem)
         return Wait(POLL_MS)
 
     def take_reports(self) -> list[Report]:
@@ -320,23 +325,21 @@ class Repair:
         self.fault.checksum = checksum
 
     def finish(self, now_ms: int, *, was_replaced: bool) -> None:
-        """Resume with the database, which is open again."""
+        """Resume applying entries and serving requests, after the database has been reopened."""
         node, machine = self._node, self._replica.io.machine
         self.fault, self._finished_ms = None, now_ms
         if was_replaced:
             self._repaired_index = machine.applied.index
         if node.term == machine.outvoted.term:
             node.step_down()  # The results of new writes must be compared again.
-        log.warning(
-            "this node continues after entry %d with a healthy database", machine.applied.index
-        )
+        log.warning("repair finished: continuing after entry %d", machine.applied.index)
         self._replica.resume()
 
 
 def majority_of(statuses: Collection[RepairStatus], voters: Collection[NodeId]) -> list[NodeId]:
     """Return the voters that agree and form a majority, or an empty list if there are none."""
     groups: dict[bytes, list[NodeId]] = defaultdict(list)
-    for each in statuses:
-        if each.vote is not None and each.node in voters:
-            groups[each.vote].append(each.node)
+    for status in statuses:
+        if status.vote is not None and status.node in voters:
+            groups[status.vote].append(status.node)
     return next((nodes for nodes in groups.values() if 2 * len(nodes) > len(voters)), [])

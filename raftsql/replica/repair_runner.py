@@ -1,4 +1,4 @@
-"""Carries out the actions of `Repair` with the node's files, threads and connections."""
+"""Performs the I/O for the actions that `Repair` chooses."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from raftsql.replica.transport import Transport
 log = logging.getLogger("raftsql.replica")
 
 COMMITTED_SECONDS: Final = 30.0
-"""Maximum time to wait until this node knows that a fetched snapshot's last entry is committed."""
+"""Maximum time to wait for this node to learn that a snapshot's last entry is committed."""
 
 
 class RepairRunner:
-    """Runs the repairs of one node, one at a time, each in a task."""
+    """Runs a node's repairs, one at a time, in a background task."""
 
     def __init__(
         self,
@@ -63,11 +63,11 @@ class RepairRunner:
         self._task: asyncio.Task[None] | None = None
 
     def handle_error(self, error: BaseException) -> bool:
-        """Begin a repair after an error of the state machine. Return False if none can help."""
+        """Start a repair after a state machine error. Return False if no repair can help."""
         return self._begin(self._repair.fault_of_error(error), error)
 
     def handle_report(self, index: int, majority: Sequence[NodeId]) -> bool:
-        """Begin a repair if this node is not part of the majority. Return whether one has begun."""
+        """Start a repair if this node is not part of the majority. Return whether one started."""
         return self._begin(self._repair.fault_of_report(index, majority))
 
     def stop(self) -> None:
@@ -125,7 +125,7 @@ class RepairRunner:
         return action
 
     async def _perform(self, action: Action) -> None:
-        """Carry out an action. Raises FileMissing if that is not possible at the moment."""
+        """Perform an action. Raise `FileMissing` if that is not possible at the moment."""
         match action:
             case Wait():
                 await asyncio.sleep(action.ms / 1000)
@@ -144,8 +144,8 @@ class RepairRunner:
         try:
             return (await checksums.of(index)).total
         except NoChecksum as error:
-            if checksums.damage is not None:
-                raise checksums.damage from error
+            if checksums.corruption is not None:
+                raise checksums.corruption from error
             raise FileMissing(f"cannot compute the database's checksum: {error}") from error
 
     def _reopen(self, outvoted: OutvotedLeader | None) -> None:
@@ -177,8 +177,10 @@ class RepairRunner:
             await asyncio.sleep(COMMIT_PAUSE_SECONDS)
 
     def _install(self, snapshot: FetchedSnapshot) -> bool:
-        """Make the snapshot the database, unless a snapshot from the leader was installed first.
-        Return False if the snapshot is too old."""
+        """Install the snapshot, unless a snapshot from the leader was installed first.
+
+        Return False if the snapshot is older than the database.
+        """
         machine = self._stores.machine
         is_recent = machine.applied.index <= snapshot.last.index
         if machine.is_stopped and is_recent:

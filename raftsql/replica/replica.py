@@ -1,8 +1,11 @@
-"""The replica: one node's consensus core, journal and database, joined by one short loop.
+"""The replica: the loop that connects a node's Raft core, journal and database.
 
-A write passes the loop twice: first it is executed, proposed, saved and sent; once Raft has
-committed it, it is applied and its client gets the result. The replica does no I/O: it asks its
-`ReplicaIO`, which is the `ReplicaLoop` in production and the simulator in tests.
+A write passes through the loop twice. In the first pass, the leader executes it, proposes it, saves
+it and sends it to the followers. In the second pass, after Raft has committed the entry, the write
+is applied and the client receives the result.
+
+The replica performs no I/O itself. It calls a `ReplicaIO`, which is `ReplicaLoop` in production and
+the simulator in tests.
 """
 
 from __future__ import annotations
@@ -34,61 +37,67 @@ T = TypeVar("T")
 
 REMOVED = "this node was removed from the cluster"
 
-APPLY_TOGETHER_MS = 10
-"""The time between two applies of a follower, if no client of its own waits for one."""
+FOLLOWER_APPLY_MS = 10
+"""Minimum interval between a follower's applies, unless a local request is waiting for one."""
 
-APPLY_TOGETHER_MAX = 64
-"""With so many committed entries, a follower applies at once."""
+FOLLOWER_APPLY_ENTRIES = 64
+"""Number of committed entries at which a follower applies them without further delay."""
 
 LONG_REPLAY_MS = 200
-"""When a follower's apply has taken this long, its clients' reads go to the leader instead."""
+"""Duration of a follower's apply after which its clients' reads are forwarded to the leader."""
 
 
 LEADERSHIP_LOST = RequestError(
     ErrorCode.OUTCOME_UNKNOWN, "the node lost leadership while the change was in flight"
 )
 
-STOPS = RequestError(ErrorCode.SHUTTING_DOWN, "the node stops")
+SHUTTING_DOWN_ERROR = RequestError(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
 
 
 class ReplicaIO(Protocol):
-    """The I/O of a replica. A result that is there at once is returned; any other is reported by a
-    call that comes later, never before the method has returned."""
+    """The I/O that a replica needs.
+
+    An operation that completes immediately returns its result. Otherwise it reports the result
+    through a callback, which never runs before the method has returned.
+    """
 
     def send(self, messages: Sequence[Envelope]) -> None:
-        """Send messages; they may be lost."""
+        """Send messages to peers, without any guarantee of delivery."""
 
     def save(self, save: Save) -> bool:
-        """Make it durable. Return True if it is already, else call `Replica.saved` later."""
+        """Write a save. Return True if it is already durable, or call `Replica.saved` later."""
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[bytes | None] | None:
-        """Apply entries. Return their answers, or None and call `Replica.applied` later."""
+        """Apply entries. Return their results, or return None and call `Replica.applied` later."""
 
     def install(self, snapshot: SnapshotMeta) -> None:
-        """Install a received snapshot; call `installed` or `install_failed` later."""
+        """Install a received snapshot, and call `installed` or `install_failed` later."""
 
     def send_snapshot(self, peer: NodeId) -> None: ...
 
     @property
     def machine(self) -> StateMachine:
-        """The writing side of the database, which only jobs of `on_database` use."""
+        """The state machine that owns the writer connection. Run its SQL through `on_database`."""
 
     def on_database(
         self, job: Callable[[], T], done: Callable[[T], None] = ..., *, short: bool
     ) -> T | None:
-        """Run a job in order with applies. Return its result, or None and call `done` later."""
+        """Run a database job. Return its result, or return None and call `done` later.
+
+        Jobs and applies run in the order in which they were submitted.
+        """
 
     def watch_disk(self) -> DiskCheck:
-        """Return the disk space check for a write or transaction that starts to execute now."""
+        """Return a disk space check for a write or transaction that starts executing now."""
 
     def query(self, reads: list[Read]) -> None:
-        """Run reads on the applied state, now or later, and reply to their clients."""
+        """Run reads on the applied state, now or later, and respond to their clients."""
 
     def read_early(self, read: Read) -> None:
-        """Run a short read soon, and keep its answer in `early`. It is given to `query` later."""
+        """Run a cheap read speculatively, and store its result in `read.early` for `query`."""
 
     def now_ms(self) -> int:
-        """Return the monotonic time that the core lives by."""
+        """Return the Raft core's monotonic time in milliseconds."""
 
     def clock_ms(self) -> int:
         """Return the wall-clock time for commands."""
@@ -100,11 +109,11 @@ class ReplicaIO(Protocol):
         """Report a new role, term or leader."""
 
     def fail(self, error: BaseException) -> None:
-        """Stop the node. A transaction calls it, since its own caller may be a client's stream."""
+        """Stop the node after a fatal error that must not propagate to a client's stream."""
 
 
 class Replica:
-    """One node of the cluster, as its clients and peers see it."""
+    """Executes client requests on one node, and carries out the work of its Raft core."""
 
     def __init__(self, node: Node, io: ReplicaIO) -> None:
         self.node = node
@@ -117,9 +126,9 @@ class Replica:
         self._saving = False
         self._applying = False
         self._applied_at = 0
-        """When entries were last handed to the database."""
+        """The time at which entries were last submitted to the database."""
         self.changes: list[tuple[int, int, Callable[[RequestError | None], None]]] = []
-        """Membership changes in the log: index, term and callback."""
+        """The index, term and callback of each pending membership change."""
         self._clock_ms = 0
         self.last_seen = 0
         """Index of the last applied entry whose changes a statement could see."""
@@ -130,19 +139,21 @@ class Replica:
         """The term in which `known_leader` leads."""
         self.stopped = False
         self.suspended = ""
-        """Why the database can't be used for now; empty when it can."""
+        """The reason why the database is temporarily unusable, or an empty string."""
         self._is_outvoted = False
-        """Whether it is suspended because a majority of voters has different data."""
+        """Whether the replica is suspended because a majority of voters has different data."""
 
     @property
     def is_confirmed_leader(self) -> bool:
-        """Whether this node leads, and has committed an entry of its term."""
+        """Whether this node is the leader and has committed an entry of its term."""
         return self.leads and self.node.committed_in_term
 
     @property
     def is_in_long_replay(self) -> bool:
-        """Whether this node follows a leader, and is applying entries that take long. A read that
-        must see the latest state would have to wait for them, whichever tables it reads."""
+        """Whether this node is a follower whose current apply is taking a long time.
+
+        A linearizable read on this node would have to wait for it, whichever tables it reads.
+        """
         if self.leads or not self._applying or self.suspended or self.known_leader == NO_NODE:
             return False
         return self.node.now - self._applied_at >= LONG_REPLAY_MS
@@ -152,31 +163,31 @@ class Replica:
     def write(self, write: Write) -> None:
         """Queue a write for the next batch, or reject it."""
         if self.stopped:
-            write.reply.refused(ErrorCode.SHUTTING_DOWN, "the node stops")
+            write.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
         elif self.suspended and self.leads:
-            write.reply.refused(ErrorCode.SHUTTING_DOWN, self.suspended)
+            write.reply.rejected(ErrorCode.SHUTTING_DOWN, self.suspended)
         elif not self.leads:
-            write.reply.refused(ErrorCode.NOT_LEADER, not_leader(self.known_leader))
+            write.reply.rejected(ErrorCode.NOT_LEADER, not_leader(self.known_leader))
         else:
-            self.writes.gather(write)
+            self.writes.enqueue(write)
 
     def read(self, read: Read) -> None:
         if self.stopped or self.suspended or self.node.removed:
-            reason = "the node stops" if self.stopped else self.suspended or REMOVED
-            read.reply.refused(ErrorCode.SHUTTING_DOWN, reason)
+            reason = "the node is shutting down" if self.stopped else self.suspended or REMOVED
+            read.reply.rejected(ErrorCode.SHUTTING_DOWN, reason)
         else:
             self.reads.take(read)
 
     def change(self, change: Change, done: Callable[[RequestError | None], None]) -> None:
-        """Propose a membership change; `done` gets None once it is committed, else the reason."""
+        """Propose a membership change. `done` receives None on success, or else the error."""
         if self.stopped:
-            done(STOPS)
+            done(SHUTTING_DOWN_ERROR)
             return
-        if self.batcher.executing:  # Its commands expect the next positions in the log.
+        if self.batcher.executing:  # The batch has already been assigned the next log indexes.
             self.batcher.after_batch(partial(self.change, change, done))
             return
         try:
-            place = self.node.change(change)
+            proposal = self.node.change(change)
         except ProposalDropped as dropped:
             code = (
                 ErrorCode.NOT_LEADER
@@ -188,33 +199,39 @@ class Replica:
         except InvalidMembershipChange as error:
             done(RequestError(ErrorCode.BAD_REQUEST, str(error)))
             return
-        self.changes.append((place.first, place.term, done))
+        self.changes.append((proposal.first, proposal.term, done))
 
     # The loop.
 
     def advance(self) -> None:
-        """Do all work that can be done now."""
+        """Do all work that is possible without waiting."""
         node, writes, reads = self.node, self.writes, self.reads
         while (
-            node.has_ready or writes.gathered or reads.has_new or self.chunks.is_busy
+            node.has_ready or writes.queued or reads.has_new or self.chunks.is_busy
         ) and self._round():
             pass
         if reads.lone is not None and (read := reads.take_lone()) is not None:
-            self.io.read_early(read)  # While the others answer.
+            self.io.read_early(read)  # Overlap the query with the ReadIndex round trip.
 
     def _round(self) -> bool:
         """Execute, send, save, apply and respond. Return whether there may be more work.
-        Messages leave first: the core holds back those that need a save, and the leader's appends
-        travel while its own disk works."""
-        if self.writes.gathered and self.scheduler.admits_batch() and self.batcher.can_start:
+
+        Messages are sent before the save, so that replication overlaps the leader's disk write.
+        This is safe because the Raft core holds back any message that depends on the save.
+        """
+        if self.writes.queued and self.scheduler.admits_batch() and self.batcher.can_start:
             self.batcher.start()
         self.chunks.advance()
         if self.reads.has_new:
             self.reads.begin()
-        puts_off = (
-            self.scheduler.puts_off() if self.scheduler.committing else self.batcher.awaits_commit
+        defers_apply = (
+            self.scheduler.defers_apply()
+            if self.scheduler.committing
+            else self.batcher.awaits_commit
         )
-        applies = not (self._applying or puts_off or (not self.leads and self._gathers_commits()))
+        applies = not (
+            self._applying or defers_apply or (not self.leads and self._defers_follower_apply())
+        )
         ready = self.node.ready(take_save=not self._saving, take_committed=applies)
         if ready.messages:
             self.io.send(ready.messages)
@@ -237,66 +254,71 @@ class Replica:
                 self.io.send_snapshot(peer)
         if entries := ready.committed:
             self._applying, self._applied_at = True, self.node.now
-            if (answers := self.io.apply(entries)) is not None:
-                self.applied(entries, answers)
+            if (results := self.io.apply(entries)) is not None:
+                self.applied(entries, results)
         if ready.reads:
             self.reads.granted(ready.reads)
-        if ready.reads_refused:
-            self.reads.refused(ready.reads_refused)
+        if ready.reads_rejected:
+            self.reads.rejected(ready.reads_rejected)
         if ready.role_change is not None:
             self._role_changed(ready.role_change)
         is_applied = bool(ready.committed) and not self._applying
-        # A read may wait for an apply that was put off, or a transaction have waited for the read.
-        has_read = bool(ready.reads or ready.reads_refused)
+        # A new read may need a deferred apply, and a finished read may unblock a transaction.
+        has_read = bool(ready.reads or ready.reads_rejected)
         return is_saved or is_applied or has_read or ready.role_change is not None
 
-    def _gathers_commits(self) -> bool:
-        """Return whether a follower puts off its next apply, and set the timer for it: several
-        entries in one transaction of SQLite cost little more than one."""
+    def _defers_follower_apply(self) -> bool:
+        """Return whether a follower should defer its next apply, and set a timer if so.
+
+        Applying several entries in one SQLite transaction costs little more than applying one.
+        """
         node = self.node
         count = min(node.log.committed, node.log.stored) - node.log.applied
-        if not 0 < count < APPLY_TOGETHER_MAX:
+        if not 0 < count < FOLLOWER_APPLY_ENTRIES:
             return False
         if self.reads or self.reads.follows_apply or self.writes:
-            return False  # A read or write of this node's clients waits for it.
-        due = self._applied_at + APPLY_TOGETHER_MS
+            return False  # A local read or write may be waiting for these entries.
+        due = self._applied_at + FOLLOWER_APPLY_MS
         if node.now < due:
             node.tick_at = min(node.tick_at, due)
         return node.now < due
 
     def propose(self, writes: list[Write], commands: list[bytes]) -> Proposed | ProposalDropped:
-        """Append the commands of these writes to the log, and return their position."""
+        """Propose the commands of these writes. Return their position, or the rejection."""
         try:
-            place = self.node.propose(commands)
+            proposal = self.node.propose(commands)
         except ProposalDropped as dropped:
             return dropped
-        self.writes.proposed(writes, place)
+        self.writes.proposed(writes, proposal)
         self.chunks.end()
-        return place
+        return proposal
 
     def next_clock(self) -> int:
-        """Return the clock for the next commands, which never goes back while this node leads."""
+        """Return the timestamp for new commands, which never decreases while this node leads."""
         self._clock_ms = max(self._clock_ms, self.io.clock_ms())
         return self._clock_ms
 
     def reset_clock(self) -> None:
-        """Let the clock of the next commands go back: it was wrong, or another node leads."""
+        """Allow the timestamp to decrease, after a clock correction or a leader change."""
         self._clock_ms = 0
 
-    # Callbacks of the I/O.
+    # I/O callbacks.
 
     def saved(self, save: Save) -> None:
-        """Send the messages that waited for this save, before anything is applied."""
+        """Record that a save is durable, and send the messages that were waiting for it."""
         self._saving = False
         released = self.node.saved(save.number)
         if released:
             self.io.send(released)
 
     def applied(
-        self, entries: Sequence[Entry], answers: Sequence[bytes | None], *, more: bool = False
+        self, entries: Sequence[Entry], results: Sequence[bytes | None], *, more: bool = False
     ) -> None:
-        """Answer the requests that waited for these entries; an answer is None where there is none.
-        With `more`, further entries of the same apply are still to come."""
+        """Record that entries were applied, and respond to the requests that were waiting for them.
+
+        `results` has one item per entry, which is None for an entry without a result. `more` means
+        that further entries of the same batch are still being applied.
+        """
         self._applying = more
         if not entries:
             return
@@ -305,7 +327,7 @@ class Replica:
             if entry.kind is EntryKind.COMMAND and changes_data(entry.payload):
                 self.last_seen = entry.index
                 break
-        self.writes.answer(entries, answers)
+        self.writes.respond(entries, results)
         if self.changes:
             terms = {entry.index: entry.term for entry in entries}
             for change in [change for change in self.changes if change[0] in terms]:
@@ -324,23 +346,25 @@ class Replica:
         self.reads.applied()
 
     def _role_changed(self, change: RoleChange) -> None:
-        led = self.leads
-        again = self.leads_term != change.term
+        was_leader = self.leads
+        is_new_term = self.leads_term != change.term
         self.known_leader, self.leads_term = change.leader, change.term
         self.leads = change.leader == self.node.id
-        if led and (again or not self.leads):
+        if was_leader and (is_new_term or not self.leads):
             self.reset_clock()
             self.scheduler.leadership_lost()
             self.batcher.abort(ErrorCode.NOT_LEADER, not_leader(change.leader))
             self.writes.leadership_lost(change.leader)
             self._fail_changes()
-        if self.node.removed:  # Their entries will not be applied here any more.
+        if self.node.removed:  # The entries that these reads wait for will never arrive.
             self.reads.stop(REMOVED)
         self.io.role_changed(change)
 
     def _fail_changes(self, behind: int = 0) -> None:
-        """Fail the changes that are not committed, or that a snapshot has replaced. A committed one
-        is answered when it is applied, even by a leader that has removed itself with it."""
+        """Fail the membership changes that are uncommitted, or in a snapshot ending at `behind`.
+
+        Any other change completes when it is applied, even if it removed this node as the leader.
+        """
         committed = self.node.log.committed
         for change in [c for c in self.changes if c[0] > committed or c[0] <= behind]:
             self.changes.remove(change)
@@ -348,7 +372,7 @@ class Replica:
 
     def expire(self) -> None:
         now = self.node.now
-        self.node.bound_memory()
+        self.node.limit_memory()
         self.writes.expire(now, committed=self.node.log.committed)
         self.reads.expire(now)
         if self.is_in_long_replay:
@@ -356,30 +380,32 @@ class Replica:
         self.scheduler.expire(now)
 
     def suspend(self, reason: str, *, is_outvoted: bool = False) -> None:
-        """Stop applying and answering, since the database can't be used. The node goes on voting,
-        saving and, until another node does, leading."""
+        """Stop applying entries and serving requests, because the database is unusable.
+
+        The node continues to vote and to store entries. A leader stays leader until it is replaced.
+        """
         self.suspended, self._applying = reason, True
         self._is_outvoted = is_outvoted
-        self.node.applies = False
+        self.node.can_apply = False
         self.scheduler.reset(reason)
         self.batcher.abort(ErrorCode.NOT_LEADER, not_leader(NO_NODE))
         self.writes.leadership_lost(NO_NODE)
         self.reads.stop(reason)
 
     def resume(self) -> None:
-        """Go on with a repaired database, which skips the entries that it holds."""
+        """Resume with a repaired database, which skips the entries that it already contains."""
         self.suspended, self._applying = "", False
         self._is_outvoted = False
-        self.node.applies = True
+        self.node.can_apply = True
         self.node.apply_again(after=self.io.machine.received.index)
 
     def stop(self) -> None:
-        """Refuse all requests, present and future: this node stops."""
+        """Reject all pending and future requests, for shutdown."""
         self.stopped = True
-        self.scheduler.reset("the node stops")
-        self.batcher.abort(ErrorCode.SHUTTING_DOWN, "the node stops")
+        self.scheduler.reset("the node is shutting down")
+        self.batcher.abort(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
         self.writes.stop()
         self.reads.stop()
         for _, _, done in self.changes:
-            done(STOPS)
+            done(SHUTTING_DOWN_ERROR)
         self.changes.clear()

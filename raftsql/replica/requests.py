@@ -1,4 +1,4 @@
-"""Clients' requests, and the queues in which writes wait for their entry and reads for an index.
+"""Client requests, and the queues in which writes wait to commit and reads wait for an index.
 
 Each request gets exactly one response: a result, a page of rows, or an `ErrorCode`. Every code
 except OUTCOME_UNKNOWN means that this attempt wrote nothing.
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class RequestError(Exception):
-    """A request has no result. The client receives this as an `ErrorResponse` or a gRPC status."""
+    """A request failed without a result. Clients receive an `ErrorResponse` or a gRPC status."""
 
     def __init__(self, error_code: ErrorCode, message: str) -> None:
         super().__init__(message)
@@ -56,24 +56,24 @@ class RequestError(Exception):
 class Reply(Protocol):
     """Receives the single response to a request, in the event loop."""
 
-    def result(self, answer: bytes, index: int) -> None:
-        """Take a packed Answer, and its index in the log (0: it has none)."""
+    def result(self, payload: bytes, index: int, /) -> None:
+        """Deliver an encoded `CommandResult` and its log index, which is 0 if it was not logged."""
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
-        """Take rows, the index of the state that they are of, and its age (-1: not known)."""
+        """Deliver rows, with the log index and age of the state they came from (-1 if unknown)."""
 
-    def refused(self, error_code: ErrorCode, message: str) -> None:
-        """Take the reason why the request was not carried out."""
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
+        """Deliver an error instead of a result."""
 
     def executing(self) -> None:
-        """Note that the request is taking long on the writer. Its response is still to come."""
+        """Notify the client that the request is still executing. The response follows later."""
 
 
 class CommandReply(Struct):
-    """The reply to a command of the node itself, as two callbacks."""
+    """A `Reply` made of two callbacks, for commands that the node issues itself."""
 
-    result: Callable[[bytes, int], None] = lambda answer, index: None
-    refused: Callable[[ErrorCode, str], None] = lambda error_code, message: None
+    result: Callable[[bytes, int], None] = lambda payload, index: None
+    rejected: Callable[[ErrorCode, str], None] = lambda error_code, message: None
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         raise AssertionError("a command has no rows")
@@ -88,21 +88,21 @@ class RequestStage(Enum):
     GRANTED = "granted"
     """The read index is known."""
     RUNS = "runs"
-    """A read, or a transaction's statement, has its turn."""
+    """A read or a transaction's statement has started to execute."""
 
 
 class RequestObserver(Protocol):
-    """Follows the stages of a request, for its trace."""
+    """Observes the stages of a request, for tracing."""
 
     def reached(self, stage: RequestStage, index: int = 0) -> None:
-        """Record a stage; `index` is the request's entry, or the one that it waits for."""
+        """Record a stage. `index` is a write's log index, or a read's read index."""
 
 
 class StatementLimits(Struct, frozen=True):
     """The limits under which the leader executes a client's request."""
 
     timeout_ms: int = 0
-    """Maximum execution time; 0: none."""
+    """Maximum execution time, or 0 for no limit."""
     may_use_disk_reserve: bool = False
     """Whether the request frees space or only reads, and so may run while space is low."""
 
@@ -122,19 +122,19 @@ class Write(Struct, eq=False):
     sequence: int = 0
     acknowledged: int = 0
     deadline_ms: int = 0
-    """When the client stops waiting, by the replica loop's clock; 0: never."""
+    """The time on the replica's clock at which the client stops waiting, or 0 for never."""
     work: Work = Work.EXECUTE
     """The type of the body of a WRITE."""
     counters: Counters = ZERO_COUNTERS
     limits: StatementLimits = NO_LIMITS
     cancelled: bool = False
     term: int = 0
-    """The term in which it was proposed."""
+    """The term in which the write was proposed."""
     observer: RequestObserver | None = None
 
 
 class Read(Struct, eq=False):
-    """A query that waits for its read index, or runs."""
+    """A client's query, with its consistency level and its progress."""
 
     sql: str
     parameters: Parameters
@@ -146,22 +146,22 @@ class Read(Struct, eq=False):
     page_rows: int = 0
     deadline_ms: int = 0
     statement_timeout_ms: int = 0
-    """Maximum execution time for each page of the result; 0: none."""
+    """Maximum execution time for each page of the result, or 0 for no limit."""
     index: int = 0
-    """The entry that must be applied before it may run."""
+    """The index that must be applied before the query may run."""
     snapshot: ReadSnapshot | None = None
-    """The snapshot that it reads, if its transaction has one."""
+    """The read snapshot of the query's transaction, if it has one."""
     cancelled: bool = False
     hold: Callable[[ReadSnapshot], ReadSnapshot] | None = None
-    """Called with the snapshot that it opens, if its transaction keeps that."""
+    """For a transaction's first read, a callback that takes ownership of the new snapshot."""
     observer: RequestObserver | None = None
     early: tuple[int, Page | Failed] | None = None
-    """The index that was applied when it ran before its own index was known, and its answer."""
+    """The applied index and the result of a speculative run before the read index was known."""
     is_forwardable: bool = False
     """Whether this node forwards a retry to the leader during a long replay."""
 
-    def early_answer(self) -> Page | Failed | None:
-        """Return the answer of the early run, if that is not too old."""
+    def early_result(self) -> Page | Failed | None:
+        """Return the speculative result if it is at least as recent as the read index."""
         return self.early[1] if self.early is not None and self.early[0] >= self.index else None
 
 
@@ -181,7 +181,7 @@ class _Executable(_Cancellable, Protocol):
 
 
 class StatementCheck:
-    """The `Check` for a client's request that starts to execute on the writer now."""
+    """A `Check` that stops a write that is cancelled, times out or uses too much disk space."""
 
     __slots__ = ("_check_disk", "_now_ms", "_started_ms", "request")
 
@@ -204,220 +204,230 @@ class StatementCheck:
 
 
 def not_leader(leader: NodeId) -> str:
-    return f"node {leader} leads" if leader else "no leader is known; an election may be under way"
+    if leader:
+        return f"node {leader} is the leader"
+    return "no leader is known; an election may be in progress"
 
 
-WRITER_FREE: Final = "the writer was free: database is locked"
-"""The wait of a write, with SQLite's words: programs look for them before another try."""
+WRITE_LOCK_AVAILABLE: Final = "the write lock was available: database is locked"
+"""The end of a lock timeout's message. Applications look for SQLite's wording before retrying."""
 
 
 def out_of_time(before: str, *, cancelled: bool) -> tuple[ErrorCode, str]:
     """Return the error for an abandoned request that has had no effect."""
     if cancelled:
-        return ErrorCode.CANCELLED, f"it was cancelled before {before}"
+        return ErrorCode.CANCELLED, f"the request was cancelled before {before}"
     return ErrorCode.TIMEOUT, f"the client's timeout expired before {before}"
 
 
-GATHERED_MAX = 20_000
-"""Writes that wait to be proposed; one more is refused as an overload."""
+MAX_QUEUED_WRITES = 20_000
+"""Maximum number of writes that wait to be executed. Further writes are rejected as overload."""
 
-GATHERED_BYTES_MAX = 64 << 20
-"""Their bytes, which bounds the memory that clients can take here."""
+MAX_QUEUED_WRITE_BYTES = 64 << 20
+"""Maximum total size of the writes that wait to be executed, in bytes."""
 
-_NEVER = "the node lost leadership before the write was replicated"
+_NOT_REPLICATED = "the node lost leadership before the write was replicated"
 
 
 class PendingWrites:
-    """The writes of this node's clients that are not answered yet."""
+    """The writes that have not received a response yet, both queued and proposed."""
 
     def __init__(self) -> None:
-        self.gathered: deque[Write] = deque()
-        self._gathered_bytes = 0
+        self.queued: deque[Write] = deque()
+        self._queued_bytes = 0
         self._by_index: dict[int, Write] = {}
         self.watched: list[tuple[int, RequestObserver]] = []
-        """Proposed writes with an observer, in the order of the log."""
+        """The index and observer of each traced write that is proposed but not committed."""
 
     def __len__(self) -> int:
-        return len(self.gathered) + len(self._by_index)
+        return len(self.queued) + len(self._by_index)
 
-    def gather(self, write: Write) -> None:
-        """Queue a write for the next batch, or refuse it when too many wait."""
+    def enqueue(self, write: Write) -> None:
+        """Queue a write for the next batch, or reject it if the queue is full."""
         size = len(write.body)
-        full = len(self.gathered) >= GATHERED_MAX
-        if full or (self._gathered_bytes + size > GATHERED_BYTES_MAX and self.gathered):
-            write.reply.refused(
-                ErrorCode.OVERLOADED, "too many writes wait already; try again later"
-            )
+        full = len(self.queued) >= MAX_QUEUED_WRITES
+        if full or (self._queued_bytes + size > MAX_QUEUED_WRITE_BYTES and self.queued):
+            write.reply.rejected(ErrorCode.OVERLOADED, "too many queued writes; try again later")
             return
-        self.gathered.append(write)
-        self._gathered_bytes += size
+        self.queued.append(write)
+        self._queued_bytes += size
 
-    def take(self, *, entries_max: int, bytes_max: int) -> list[Write]:
+    def take(self, *, max_entries: int, max_bytes: int) -> list[Write]:
         batch: list[Write] = []
         size = 0
-        while self.gathered and len(batch) < entries_max:
-            size += len(self.gathered[0].body)
-            if batch and size > bytes_max:
+        while self.queued and len(batch) < max_entries:
+            size += len(self.queued[0].body)
+            if batch and size > max_bytes:
                 break
-            batch.append(self.gathered.popleft())
-        if self.gathered:
-            self._gathered_bytes -= sum(len(write.body) for write in batch)
+            batch.append(self.queued.popleft())
+        if self.queued:
+            self._queued_bytes -= sum(len(write.body) for write in batch)
         else:
-            self._gathered_bytes = 0
+            self._queued_bytes = 0
         return batch
 
     def put_back(self, writes: Sequence[Write]) -> None:
         """Return the unexecuted rest of a batch to the front of the queue."""
-        self.gathered.extendleft(reversed(writes))
-        self._gathered_bytes += sum(len(write.body) for write in writes)
+        self.queued.extendleft(reversed(writes))
+        self._queued_bytes += sum(len(write.body) for write in writes)
 
-    def proposed(self, batch: Iterable[Write], place: Proposed) -> None:
-        """Record that the batch is in the log from this place on."""
-        for index, write in enumerate(batch, place.first):
-            write.term = place.term
+    def proposed(self, batch: Iterable[Write], proposal: Proposed) -> None:
+        """Record that the writes were appended to the log at consecutive indexes."""
+        for index, write in enumerate(batch, proposal.first):
+            write.term = proposal.term
             earlier = self._by_index.pop(index, None)
             if earlier is not None:
-                # Of a time when this node led before; its log was cut since, another's perhaps not.
-                self._unknown(earlier, "the node lost leadership while the write was under way")
+                # This write is from an earlier term. It was truncated here, but it may survive
+                # in another node's log.
+                self._unknown(earlier, "the node lost leadership while the write was in flight")
             self._by_index[index] = write
             if write.observer is not None:
                 write.observer.reached(RequestStage.PROPOSED, index)
                 self.watched.append((index, write.observer))
 
     def committed(self, upto: int) -> None:
-        """Report to the observers of writes that a majority has stored them."""
+        """Notify the observers of the writes up to index `upto` that they have committed."""
         for index, observer in self.watched:
             if index <= upto:
                 observer.reached(RequestStage.COMMITTED)
-        self.watched = [follows for follows in self.watched if follows[0] > upto]
+        self.watched = [item for item in self.watched if item[0] > upto]
 
-    def answer_committed(self, index: int, answer: bytes) -> None:
-        """Answer a committed write before it is applied here."""
+    def respond_committed(self, index: int, payload: bytes) -> None:
+        """Respond to a committed write before this node has applied it."""
         write = self._by_index.pop(index, None)
         if write is not None:
-            write.reply.result(answer, index)
+            write.reply.result(payload, index)
 
-    def answer(self, entries: Sequence[Entry], answers: Sequence[bytes | None]) -> None:
-        """Answer the writes of applied entries. An answer is None for an entry that is no command,
-        or that came with a snapshot."""
+    def respond(self, entries: Sequence[Entry], results: Sequence[bytes | None]) -> None:
+        """Respond to the writes in these applied entries.
+
+        A result is None if the entry is not a command, or if a snapshot already included it.
+        """
         waiting = self._by_index
         if not waiting:
             return
-        for entry, answer in zip(entries, answers, strict=True):
+        for entry, payload in zip(entries, results, strict=True):
             write = waiting.pop(entry.index, None)
             if write is None:
                 continue
             if write.term != entry.term:
-                write.reply.refused(ErrorCode.NOT_LEADER, _NEVER)
-            elif answer is None:
-                self._unknown(write, "a snapshot took the place of the log")
+                write.reply.rejected(ErrorCode.NOT_LEADER, _NOT_REPLICATED)
+            elif payload is None:
+                self._unknown(write, "a snapshot replaced the write's log entry")
             else:
-                write.reply.result(answer, entry.index)
+                write.reply.result(payload, entry.index)
         term = entries[-1].term
-        if waiting and next(iter(waiting.values())).term < term:  # The oldest is the first.
-            # No entry of an older term can follow this one in any log.
+        if waiting and next(iter(waiting.values())).term < term:  # The first write is the oldest.
+            # Terms never decrease along a log, so these writes can no longer commit.
             for index in [index for index, write in waiting.items() if write.term < term]:
-                waiting.pop(index).reply.refused(ErrorCode.NOT_LEADER, _NEVER)
+                waiting.pop(index).reply.rejected(ErrorCode.NOT_LEADER, _NOT_REPLICATED)
 
     def leadership_lost(self, leader: NodeId) -> None:
-        """Refuse the queued writes. A proposed one may still happen: a client with a session learns
-        so at once, since it can retry; any other waits for the outcome of its entry."""
-        self._refuse_gathered(ErrorCode.NOT_LEADER, not_leader(leader))
+        """Reject the queued writes after losing leadership.
+
+        A proposed write may still commit. If it has a session, its client is told immediately that
+        the outcome is unknown, because it can retry safely. Other writes wait for their outcome.
+        """
+        self._reject_queued(ErrorCode.NOT_LEADER, not_leader(leader))
         self.watched.clear()
         for index, write in list(self._by_index.items()):
             if write.session:
                 del self._by_index[index]
-                self._unknown(write, "the node lost leadership while the write was under way")
+                self._unknown(write, "the node lost leadership while the write was in flight")
 
     def skipped(self, upto: int) -> None:
-        """Report the writes up to here as unknown: a snapshot has replaced their entries."""
+        """Report an unknown outcome for the writes up to `upto`, which a snapshot has replaced."""
         for index in [index for index in self._by_index if index <= upto]:
-            self._unknown(self._by_index.pop(index), "a snapshot took the place of the log")
+            self._unknown(self._by_index.pop(index), "a snapshot replaced the write's log entry")
 
     def expire(self, now_ms: int, *, committed: int) -> None:
-        """Answer the writes whose deadline has passed; the log is committed up to `committed`."""
-        if any(is_abandoned(write, now_ms) for write in self.gathered):
-            kept = [w for w in self.gathered if not is_abandoned(w, now_ms)]
-            for write in self.gathered:
+        """Fail the writes that timed out or were cancelled. `committed` is the commit index."""
+        if any(is_abandoned(write, now_ms) for write in self.queued):
+            kept = [w for w in self.queued if not is_abandoned(w, now_ms)]
+            for write in self.queued:
                 if is_abandoned(write, now_ms):
-                    write.reply.refused(*out_of_time(WRITER_FREE, cancelled=write.cancelled))
-            self.gathered = deque(kept)
-            self._gathered_bytes = sum(len(write.body) for write in kept)
+                    write.reply.rejected(
+                        *out_of_time(WRITE_LOCK_AVAILABLE, cancelled=write.cancelled)
+                    )
+            self.queued = deque(kept)
+            self._queued_bytes = sum(len(write.body) for write in kept)
         late = [i for i, w in self._by_index.items() if is_abandoned(w, now_ms)]
         for index in late:
-            slow = "no majority has stored the write in time"
+            reason = "the write was not stored by a majority in time"
             if index <= committed:
-                slow = "the database was not done with it in time"
-            self._unknown(self._by_index.pop(index), slow)
+                reason = "the write was not applied in time"
+            self._unknown(self._by_index.pop(index), reason)
 
     def stop(self) -> None:
-        """Answer all writes, since the node stops."""
-        self._refuse_gathered(ErrorCode.SHUTTING_DOWN, "the node stops")
+        """Fail all pending writes, for shutdown."""
+        self._reject_queued(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
         for write in self._by_index.values():
-            self._unknown(write, "the node stops")
+            self._unknown(write, "the node is shutting down")
         self._by_index.clear()
 
-    def _refuse_gathered(self, error_code: ErrorCode, message: str) -> None:
-        for write in self.gathered:
-            write.reply.refused(error_code, message)
-        self.gathered.clear()
-        self._gathered_bytes = 0
+    def _reject_queued(self, error_code: ErrorCode, message: str) -> None:
+        for write in self.queued:
+            write.reply.rejected(error_code, message)
+        self.queued.clear()
+        self._queued_bytes = 0
 
     def _unknown(self, write: Write, message: str) -> None:
-        write.reply.refused(ErrorCode.OUTCOME_UNKNOWN, f"the outcome is not known: {message}")
+        write.reply.rejected(ErrorCode.OUTCOME_UNKNOWN, f"the outcome is unknown: {message}")
 
 
-WAITING_MAX = 50_000
-"""Reads that wait for an index; one more is refused as an overload."""
+MAX_WAITING_READS = 50_000
+"""Maximum number of reads that wait for an index. Further reads are rejected as overload."""
 
 Serve = Callable[[list[Read]], None]
 
 
 class PendingReads:
-    """The reads of this node's clients that do not run yet."""
+    """The reads that wait for a read index, or for that index to be applied."""
 
     def __init__(self, node: Node, serve: Serve, now_ms: Callable[[], int]) -> None:
-        """`serve` runs reads. `now_ms` reads the core's clock, since `node.now` may be old after a
-        pause of the process."""
+        """`serve` runs a list of reads, and `now_ms` returns the current time.
+
+        `node.now` can't be used instead, because it may be outdated after a process pause.
+        """
         self._node = node
         self._serve = serve
         self._now_ms = now_ms
-        self._gathered: dict[bool, list[Read]] = {False: [], True: []}
-        """By whether the leader's lease is enough."""
-        self._asked: dict[int, tuple[list[Read], int]] = {}
-        """The reads of each request to the core, and the time of that request."""
+        self._queued: dict[bool, list[Read]] = {False: [], True: []}
+        """New reads that need a read index, keyed by whether they accept a lease read."""
+        self._requests: dict[int, tuple[list[Read], int]] = {}
+        """The reads and the start time of each outstanding read index request, by request ID."""
         self.waiting: list[Read] = []
         """The reads that wait for their index to be applied."""
         self.ready: list[Read] = []
-        """The reads that can run at once."""
+        """The reads that can run immediately."""
         self.has_new = False
         """Whether there are reads for `begin`."""
         self.follows_apply = False
-        """Whether `applied` may have something to do."""
+        """Whether `applied` must be called after the next apply."""
         self._in_flight = 0
-        """Reads that the core was asked about."""
+        """The number of reads in outstanding read index requests."""
         self.lone: Read | None = None
-        """The read that the core was asked about last, if no other waited."""
+        """The only read that is waiting for a read index, if it is alone and may run early."""
         self._request = 0
         self.caught_up_at_ms: int | None = None
-        """This node held at that time, by its own clock, all that was committed in the cluster."""
+        """A local time such that every entry committed by then has been applied on this node."""
         self._caught_up_later: deque[tuple[int, int]] = deque()
-        """Read indexes that are not applied yet, and when each was asked for; both grow."""
+        """Unapplied read indexes with the times they were requested, in increasing order."""
 
     def __len__(self) -> int:
-        gathered = len(self._gathered[False]) + len(self._gathered[True])
-        return self._in_flight + len(self.waiting) + len(self.ready) + gathered
+        queued = len(self._queued[False]) + len(self._queued[True])
+        return self._in_flight + len(self.waiting) + len(self.ready) + queued
 
     def take(self, read: Read) -> None:
-        """Queue a new read by its consistency."""
-        gathered = len(self._gathered[False]) + len(self._gathered[True])
-        if self._in_flight + len(self.waiting) + gathered >= WAITING_MAX:
-            read.reply.refused(ErrorCode.OVERLOADED, "too many reads wait already; try again later")
+        """Queue a new read according to its consistency level."""
+        queued = len(self._queued[False]) + len(self._queued[True])
+        if self._in_flight + len(self.waiting) + queued >= MAX_WAITING_READS:
+            read.reply.rejected(ErrorCode.OVERLOADED, "too many queued reads; try again later")
             return
         self.has_new = True
         match read.consistency:
             case Consistency.LINEARIZABLE | Consistency.QUORUM:
-                self._gathered[read.consistency is Consistency.LINEARIZABLE].append(read)
+                self._queued[read.consistency is Consistency.LINEARIZABLE].append(read)
             case Consistency.SESSION:
                 read.index = read.token
                 self._put(read)
@@ -426,12 +436,12 @@ class PendingReads:
                 if age_ms is not None and age_ms <= read.max_staleness_ms:
                     self._put(read)
                 else:
-                    self._gathered[False].append(read)
+                    self._queued[False].append(read)
             case _:
                 assert_never(read.consistency)
 
     def age_ms(self) -> int | None:
-        """Return how long ago this node held all committed entries, at most; None if unknown."""
+        """Return an upper bound for the age of this node's data, or None if it is unknown."""
         if self.caught_up_at_ms is None:
             return None
         return max(0, self._now_ms() - self.caught_up_at_ms)
@@ -442,88 +452,93 @@ class PendingReads:
         else:
             self.waiting.append(read)
             self.follows_apply = True
-            self.refresh_commit_index()  # The answer brings a follower the commit index.
+            self.refresh_commit_index()  # The response advances a follower's commit index.
 
     def begin(self) -> None:
-        """Run the reads that can run, and ask the core once for all others. It is called at the end
-        of a client's message, or in the turn."""
+        """Run the reads that are ready, and request a read index for each group of the others.
+
+        This is called after each client message, and in each turn of the replica.
+        """
         self.has_new = False
         if self.ready:
             ready, self.ready = self.ready, []
             self._serve(ready)
-        for lease, reads in self._gathered.items():
+        for lease, reads in self._queued.items():
             if reads:
-                self._gathered[lease] = []
-                self._ask(reads, lease=lease)
+                self._queued[lease] = []
+                self._request_index(reads, lease=lease)
 
     def refresh_commit_index(self) -> None:
-        """Ask for the commit index, although no read needs the answer to run."""
-        if not self._asked:
-            self._ask([], lease=False)
+        """Request a read index without a read, to update the commit index and the data's age."""
+        if not self._requests:
+            self._request_index([], lease=False)
 
-    def _ask(self, reads: list[Read], *, lease: bool) -> None:
+    def _request_index(self, reads: list[Read], *, lease: bool) -> None:
         now_ms = self._now_ms()
         self._request += 1
         index = self._node.read(self._request, now_ms, lease=lease)
         if index is None:
             self._in_flight += len(reads)
-            self._asked[self._request] = reads, now_ms
+            self._requests[self._request] = reads, now_ms
             self.lone = reads[0] if reads and self._in_flight == 1 else None
         else:
             self._grant(reads, index, now_ms)
 
     def take_lone(self) -> Read | None:
-        """Return the read that waits alone for the core's answer, if it may run before: most likely
-        the answer is what is applied already."""
+        """Return a read to run speculatively while it waits for its read index, or None.
+
+        If the read is alone and all committed entries are applied, the read index will most likely
+        equal the applied index.
+        """
         read, self.lone = self.lone, None
         log = self._node.log
         if read is None or self._in_flight != 1 or log.applied != log.committed:
             return None
-        # The age of a stale read is counted to its answer, and a trace tells when it runs.
+        # Speculation would distort the reported age of a stale read, and the timings in a trace.
         is_bound = read.hold or read.snapshot or read.page_rows or read.observer
         return None if is_bound or read.consistency is Consistency.STALE else read
 
     def granted(self, grants: Iterable[ReadGranted]) -> None:
-        """Let reads run, or wait for their read index, which the core has found."""
+        """Handle granted read indexes. Each read runs as soon as its index is applied."""
         for grant in grants:
-            reads, asked_at = self._asked.pop(grant.request, ([], 0))
+            reads, requested_at = self._requests.pop(grant.request, ([], 0))
             self._in_flight -= len(reads)
-            self._grant(reads, grant.read_index, asked_at)
+            self._grant(reads, grant.read_index, requested_at)
 
-    def _grant(self, reads: list[Read], index: int, asked_at: int) -> None:
+    def _grant(self, reads: list[Read], index: int, requested_at: int) -> None:
         for read in reads:
             read.index = max(read.index, index)
             if read.observer is not None:
                 read.observer.reached(RequestStage.GRANTED, index)
-        # All that was committed when the question was asked is at or below `index`.
+        # `index` covers every entry that was committed when the request was made.
         if index <= self._node.log.applied:
-            self.caught_up_at_ms = max(self.caught_up_at_ms or asked_at, asked_at)
+            self.caught_up_at_ms = max(self.caught_up_at_ms or requested_at, requested_at)
         else:
             later = self._caught_up_later
             while later and later[-1][0] >= index:
-                later.pop()  # The newer answer says more.
-            later.append((index, asked_at))
+                later.pop()  # The new response supersedes this one.
+            later.append((index, requested_at))
             self.follows_apply = True
         self._wait(reads)
 
-    def refused(self, requests: Iterable[int]) -> None:
-        """Refuse the reads for which the core found no read index."""
+    def rejected(self, requests: Iterable[int]) -> None:
+        """Reject the reads for which Raft could not obtain a read index."""
         for request in requests:
-            reads, _ = self._asked.pop(request, ([], 0))
+            reads, _ = self._requests.pop(request, ([], 0))
             self._in_flight -= len(reads)
             for read in reads:
                 if read.consistency is Consistency.STALE:
                     self._too_stale(read)
                 else:
-                    read.reply.refused(ErrorCode.NOT_LEADER, "no leader could be asked")
+                    read.reply.rejected(ErrorCode.NOT_LEADER, "no leader is reachable")
 
     def _too_stale(self, read: Read) -> None:
         age = self.age_ms()
         known = "of unknown age" if age is None else f"up to {age} ms old"
-        read.reply.refused(
+        read.reply.rejected(
             ErrorCode.TOO_STALE,
-            f"the data here is {known}, more than {read.max_staleness_ms} ms; "
-            "no leader could be asked",
+            f"this node's data is {known}, which exceeds the maximum staleness of "
+            f"{read.max_staleness_ms} ms, and no leader is reachable",
         )
 
     def _wait(self, reads: list[Read]) -> None:
@@ -532,14 +547,14 @@ class PendingReads:
             if read.index <= applied:
                 now.append(read)
             else:
-                read.early = None  # It is too old, and may be large.
+                read.early = None  # The speculative result is outdated, so free its memory.
                 self.waiting.append(read)
                 self.follows_apply = True
         if now:
             self._serve(now)
 
     def applied(self) -> None:
-        """Run the reads whose index is applied now."""
+        """Run the reads whose index has been applied, and update the age of the data."""
         while self._caught_up_later and self._caught_up_later[0][0] <= self._node.log.applied:
             self.caught_up_at_ms = max(
                 self.caught_up_at_ms or 0, self._caught_up_later.popleft()[1]
@@ -550,7 +565,7 @@ class PendingReads:
             self._wait(waiting)
 
     def expire(self, now_ms: int) -> None:
-        for reads, _ in self._asked.values():
+        for reads, _ in self._requests.values():
             before = len(reads)
             self._drop_late(reads, now_ms)
             self._in_flight -= before - len(reads)
@@ -561,20 +576,20 @@ class PendingReads:
         rejected = [read for read in self.waiting if read.is_forwardable]
         self.waiting = [read for read in self.waiting if not read.is_forwardable]
         for read in rejected:
-            read.reply.refused(ErrorCode.OVERLOADED, "this node is replaying a long write")
+            read.reply.rejected(ErrorCode.OVERLOADED, "this node is replaying a long write")
 
     def _drop_late(self, reads: list[Read], now_ms: int) -> None:
         late = [read for read in reads if is_abandoned(read, now_ms)]
         if late:
             reads[:] = [read for read in reads if not is_abandoned(read, now_ms)]
         for read in late:
-            read.reply.refused(*out_of_time("the read could run", cancelled=read.cancelled))
+            read.reply.rejected(*out_of_time("the read could run", cancelled=read.cancelled))
 
-    def stop(self, reason: str = "the node stops") -> None:
-        """Refuse all reads: the node stops, or its database can't be used."""
-        groups = [*self._gathered.values(), self.waiting, self.ready]
-        for reads in [*groups, *(reads for reads, _ in self._asked.values())]:
+    def stop(self, reason: str = "the node is shutting down") -> None:
+        """Reject all pending reads, because of a shutdown or an unusable database."""
+        groups = [*self._queued.values(), self.waiting, self.ready]
+        for reads in [*groups, *(reads for reads, _ in self._requests.values())]:
             for read in reads:
-                read.reply.refused(ErrorCode.SHUTTING_DOWN, reason)
+                read.reply.rejected(ErrorCode.SHUTTING_DOWN, reason)
             reads.clear()
         self._in_flight = 0

@@ -27,104 +27,110 @@ if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
 
 UNCONTENDED_IDLE_MS = 60_000
-"""How long a transaction may be idle while it blocks no other writer, unless its idle transaction
-timeout is longer. Such a transaction still delays checkpoints or background commands."""
+"""Idle timeout for a transaction that blocks no other writer, unless its own timeout is longer.
 
-READING_MS_MAX = 3_600_000
-"""How long a transaction may read one snapshot in any case: SQLite's WAL grows meanwhile."""
+Such a transaction still delays checkpoints or background commands.
+"""
 
-PIPELINE_MAX = 32
-"""Commits that are not applied yet, upon which another transaction may begin. The next one has to
-wait for the quorum."""
+MAX_SNAPSHOT_AGE_MS = 3_600_000
+"""Maximum lifetime of a transaction's read snapshot. The WAL grows while a snapshot is open."""
 
-PUT_OFF_MS = 50
-"""When a committed entry was not applied for so long, no other transaction begins upon it: the open
-one ends, and all are committed at once."""
+MAX_PIPELINE_DEPTH = 32
+"""Maximum number of unapplied commits in the pipeline. Further transactions wait."""
 
-PUT_OFF_MS_MAX = 200
-"""After so long it is applied, whatever has begun upon it."""
+DRAIN_AFTER_MS = 50
+"""Time for which an apply can be deferred before new transactions must wait for it."""
 
-GATHER_MAX = 8
-"""So many COMMITs are saved and sent together, while as many transactions wait for the writer: they
-have work for it until the answer is there."""
+MAX_DEFER_MS = 200
+"""Maximum time for which an apply is deferred, even if a transaction must then be replayed."""
 
-GATHER_MS = 50
-"""The first of them waits no longer than that."""
+COMMIT_BATCH_SIZE = 8
+"""Number of COMMITs that are saved and sent as one batch.
 
-WAITING_MAX = 4_096
-"""Transactions that wait for the writer; one more is refused as an overload."""
+Batching happens only while at least this many transactions wait for the write lock, because they
+keep the writer connection busy during replication.
+"""
+
+COMMIT_BATCH_MS = 50
+"""Maximum time that a COMMIT waits for its batch to fill."""
+
+MAX_WAITING_TRANSACTIONS = 4_096
+"""Maximum number of transactions that wait for the write lock. Further ones are rejected."""
 
 BACKGROUND_COMMANDS = frozenset(
     {CommandKind.EXPIRE_SESSIONS, CommandKind.CLOSE_SESSION, CommandKind.WATCH, CommandKind.VERIFY}
 )
-"""Commands that write nothing for a client. They wait for an open transaction without counting as
-waiting writers, so they never cause it to be rolled back."""
+"""Commands that change no client data.
+
+They wait for an open transaction without counting as blocked writers, so they never cause it to be
+rolled back.
+"""
 
 
 class Hold(Struct):
-    """How long one transaction has had the writer, and has kept others waiting."""
+    """Statistics about one transaction's hold on the write lock."""
 
     number: int = 0
-    """Counts the transactions that this node has given the writer to."""
+    """A serial number that increases each time this node grants the write lock to a transaction."""
     since_ms: int = 0
     counted_ms: int = 0
     waited_ms: int = 0
-    silent_ms: int = 0
-    """How much of that its client has been silent for, up to now."""
+    idle_ms: int = 0
+    """The part of `waited_ms` that falls within the client's current idle period."""
 
     def count(self, now_ms: int, *, idle_ms: int, others_wait: bool) -> None:
-        """Count the time since the last call, if others wait now."""
+        """Add the time since the last call to the totals, if other writers are waiting."""
         passed_ms = now_ms - self.counted_ms if others_wait else 0
         self.counted_ms = now_ms
         self.waited_ms += passed_ms
-        self.silent_ms = min(self.silent_ms + passed_ms, idle_ms)
+        self.idle_ms = min(self.idle_ms + passed_ms, idle_ms)
 
 
 class ProposedCommit(Struct, eq=False):
     """A transaction whose command is in the log but not yet applied."""
 
     transaction: ClientTransaction
-    place: Proposed
+    proposal: Proposed
     result: bytes
     is_chunked: bool
-    """Applying its chunks may drop it from the pipeline, so nothing can execute on top of it."""
+    """Whether the command has chunks. If so, no other transaction may execute on top of it."""
 
 
 Holder = tuple[ClientTransaction, Hold]
-"""The transaction that has the writer, for operators."""
+"""The transaction that holds the write lock, with its statistics."""
 
 
 class TransactionScheduler:
-    """The queue for the writer, and the transaction that has it."""
+    """Grants the write lock to one transaction at a time, in order of arrival."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
         self.io = replica.io
-        self.gather_max = GATHER_MAX
+        self.commit_batch_size = COMMIT_BATCH_SIZE
         self.timed_out = 0
         self._hold = Hold()
-        """The hold of the open transaction, or else of the last one."""
+        """The statistics of the current or most recent holder of the write lock."""
         self.waiting: deque[ClientTransaction] = deque()
         self._open: ClientTransaction | None = None
         self.committing: deque[ProposedCommit] = deque()
-        """In the order of the log."""
-        self._put_off_at: int | None = None
-        """Since when a committed entry waits to be applied."""
-        self._answered = 0
-        """The index up to which commits were answered before they are applied."""
+        """The proposed commits that are not applied yet, in log order."""
+        self._deferred_at: int | None = None
+        """The time since which applying a committed entry has been deferred."""
+        self._responded_index = 0
+        """The last index whose client received a response before the entry was applied."""
         self._batch_is_next = False
         """Whether queued autocommit writes go before the next transaction."""
         self._closed = False
-        """Whether leadership is being handed over, so that no transaction may open."""
+        """Whether a leadership transfer is pending, so that new transactions are rejected."""
         self.transactions: dict[ClientTransaction, None] = {}
         """The transactions that have begun and not ended, in order."""
 
     @property
-    def kept_waiting(self) -> int:
-        """The number of transactions and single writes that wait for the write lock."""
-        gathered = self.replica.writes.gathered
-        singles = sum(write.kind not in BACKGROUND_COMMANDS for write in gathered)
-        return len(self.waiting) + singles
+    def blocked_writers(self) -> int:
+        """The number of transactions and autocommit writes that wait for the write lock."""
+        queued = self.replica.writes.queued
+        autocommit_writes = sum(write.kind not in BACKGROUND_COMMANDS for write in queued)
+        return len(self.waiting) + autocommit_writes
 
     @property
     def holder(self) -> Holder | None:
@@ -133,24 +139,24 @@ class TransactionScheduler:
     @property
     def last_seen(self) -> int:
         """Index of the last entry whose changes the next transaction would see."""
-        return self.committing[-1].place.first if self.committing else self.replica.last_seen
+        return self.committing[-1].proposal.first if self.committing else self.replica.last_seen
 
     @property
     def is_busy(self) -> bool:
-        """Whether a client has seen something in a transaction that has not ended."""
+        """Whether any open transaction has returned a result to its client."""
         return any(transaction.seen for transaction in self.transactions)
 
     def close(self) -> None:
-        """Begin no more transactions, so that leadership can be handed over between two of them.
+        """Stop starting transactions, so that leadership can be transferred without aborting one.
 
-        Those that their clients have seen something in may go on, to their end.
+        A transaction that has already returned a result to its client may finish.
         """
         self._closed = True
         for transaction in [waiting for waiting in self.waiting if not waiting.seen]:
-            _evict(transaction, "leadership is being handed over")
+            _evict(transaction, "leadership is being transferred")
 
     def reopen(self) -> None:
-        """Begin transactions again: the transfer of leadership is over."""
+        """Allow new transactions again after a leadership transfer has ended."""
         self._closed = False
         self._try_open()
 
@@ -162,14 +168,16 @@ class TransactionScheduler:
         client: str = "",
         counters: Counters = ZERO_COUNTERS,
     ) -> ClientTransaction:
-        """Return a new transaction, which takes the writer with its first write. Operators see it
-        under the name `client`."""
+        """Return a new transaction, which takes the write lock at its first write.
+
+        `client` is the name under which the transaction appears in the node's status.
+        """
         transaction = ClientTransaction(
             self, settings, immediate=immediate, client=client, counters=counters
         )
         self.transactions[transaction] = None
         if self.replica.stopped:
-            transaction.end(ErrorCode.SHUTTING_DOWN, "the node stops")
+            transaction.end(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
         elif self.replica.suspended:
             transaction.end(ErrorCode.SHUTTING_DOWN, self.replica.suspended)
         return transaction
@@ -179,35 +187,39 @@ class TransactionScheduler:
         if self._open is not None or (self.waiting and not self._batch_is_next):
             return False
         if self.committing:
-            self.replica.node.gather(0)  # The batch waits until they are applied.
+            self.replica.node.batch_for(0)  # The batch waits for these commits, so send them now.
         return True
 
     def batch_finished(self) -> None:
-        """Let the next transaction have its turn."""
+        """Offer the write lock to the next transaction, after a batch of autocommit writes."""
         self._batch_is_next = False
         self._try_open()
 
     def wait(self, transaction: ClientTransaction) -> None:
-        """Queue a transaction for the writer, or end it if that can't be."""
+        """Queue a transaction for the write lock, or abort it if it can't be queued."""
         if self._closed and not transaction.seen:
-            _evict(transaction, "leadership is being handed over")
-        elif len(self.waiting) >= WAITING_MAX:
-            reason = "too many transactions wait for the writer; try again later"
+            _evict(transaction, "leadership is being transferred")
+        elif len(self.waiting) >= MAX_WAITING_TRANSACTIONS:
+            reason = "too many transactions are waiting for the write lock; try again later"
             transaction.end(ErrorCode.OVERLOADED, reason)
         else:
             self.waiting.append(transaction)
             self._try_open()
 
     def _try_open(self) -> None:
-        """Give the writer to the next in the queue, once every proposed entry is applied, or is a
-        commit upon which it may begin."""
+        """Grant the write lock to the first waiting transaction, if possible.
+
+        Every proposed entry must either be applied, or be a commit in the pipeline.
+        """
         replica = self.replica
         if self._open is not None or not self.waiting or not replica.leads:
             return
-        if replica.batcher.executing or (self._batch_is_next and replica.writes.gathered):
+        if replica.batcher.executing or (self._batch_is_next and replica.writes.queued):
             return
         if not self._may_open(self.waiting[0]):
-            replica.node.gather(0)  # The next one waits for what has gathered.
+            replica.node.batch_for(
+                0
+            )  # The transaction waits for the batched commits, so send them.
             return
         transaction = self.waiting.popleft()
         self._open = transaction
@@ -225,73 +237,80 @@ class TransactionScheduler:
         if not self.committing:
             return log.applied == log.last.index
         newest = self.committing[-1]
-        if self._put_off_at is not None and self.replica.node.now - self._put_off_at >= PUT_OFF_MS:
+        if (
+            self._deferred_at is not None
+            and self.replica.node.now - self._deferred_at >= DRAIN_AFTER_MS
+        ):
             return False
         return (
-            len(self.committing) < PIPELINE_MAX
+            len(self.committing) < MAX_PIPELINE_DEPTH
             and newest.transaction.settings == transaction.settings
-            and newest.place.first == log.last.index
+            and newest.proposal.first == log.last.index
             and not newest.is_chunked
             and self.io.machine.pipeline.is_cheap  # A read may force a replay.
         )
 
-    # The end of a transaction.
+    # Ending transactions.
 
     def propose(self, transaction: ClientTransaction, write: Write, command: Executed) -> None:
         """Propose a transaction's command, and release the write lock."""
-        assert transaction is self._open, "only the transaction with the write lock commits"
+        assert transaction is self._open, "only the holder of the write lock can commit"
         log = self.replica.node.log
-        gathers = log.last.index + 1 - log.stored < self.gather_max <= len(self.waiting)
-        self.replica.node.gather(GATHER_MS if gathers else 0)
-        place = self.replica.propose([write], [command.payload])
-        if isinstance(place, ProposalDropped):
-            transaction.end(ErrorCode.TRANSACTION_GONE, f"it was rolled back: {place}")
-            write.reply.refused(ErrorCode.TRANSACTION_GONE, f"it was rolled back: {place}")
+        should_batch = log.last.index + 1 - log.stored < self.commit_batch_size <= len(self.waiting)
+        self.replica.node.batch_for(COMMIT_BATCH_MS if should_batch else 0)
+        proposal = self.replica.propose([write], [command.payload])
+        if isinstance(proposal, ProposalDropped):
+            reason = f"the transaction was rolled back: {proposal}"
+            transaction.end(ErrorCode.TRANSACTION_ABORTED, reason)
+            write.reply.rejected(ErrorCode.TRANSACTION_ABORTED, reason)
             return
         transaction.proposed()
         self._open, self._batch_is_next = None, True
         if not self.committing:
-            self._put_off_at = None
+            self._deferred_at = None
         is_chunked = command.chunks is not None
-        self.committing.append(ProposedCommit(transaction, place, command.result, is_chunked))
+        self.committing.append(ProposedCommit(transaction, proposal, command.result, is_chunked))
         self._try_open()
 
-    def puts_off(self) -> bool:
-        """Return whether committed entries are applied later: transactions have begun upon them,
-        and would have to be undone and done again. Their clients are answered now."""
+    def defers_apply(self) -> bool:
+        """Return whether to defer applying committed entries. If so, respond to their clients now.
+
+        Later transactions have executed on top of these entries. Applying the entries now would
+        require rolling those transactions back and replaying them.
+        """
         replica = self.replica
         log = replica.node.log
         committed = min(log.committed, log.stored)
         if committed <= log.applied:
-            self._put_off_at = None
+            self._deferred_at = None
             return False
         has_paused = self._open is None or self._open.state is State.DRAINING
-        if has_paused and self.committing[-1].place.first <= committed:
-            return False  # All of them are committed together.
-        if self._put_off_at is None:
-            self._put_off_at = replica.node.now
+        if has_paused and self.committing[-1].proposal.first <= committed:
+            return False  # The whole pipeline is committed, so one SQLite COMMIT applies it.
+        if self._deferred_at is None:
+            self._deferred_at = replica.node.now
         if replica.reads.waiting or replica.changes:
             return False
-        if replica.node.now - self._put_off_at >= PUT_OFF_MS_MAX:
+        if replica.node.now - self._deferred_at >= MAX_DEFER_MS:
             return False
-        if committed > self._answered:
-            self._answer_committed(committed)
+        if committed > self._responded_index:
+            self._respond_committed(committed)
         return True
 
-    def _answer_committed(self, committed: int) -> None:
-        """Respond to the clients of committed transactions before those are applied."""
+    def _respond_committed(self, committed: int) -> None:
+        """Respond to the clients of committed transactions that are not applied yet."""
         log = self.replica.node.log
         for commit in self.committing:
-            index, term = commit.place.first, commit.place.term
-            if index <= self._answered:
+            index, term = commit.proposal.first, commit.proposal.term
+            if index <= self._responded_index:
                 continue
             if index > committed or log.term(index) != term:
                 return
-            self.replica.writes.answer_committed(index, commit.result)
-            self._answered = index
+            self.replica.writes.respond_committed(index, commit.result)
+            self._responded_index = index
 
     def ended(self, transaction: ClientTransaction) -> None:
-        """Forget a transaction that has ended, and pass its write lock on."""
+        """Remove a transaction that has ended, and pass the write lock on if it held it."""
         self.transactions.pop(transaction, None)
         if transaction is self._open:
             self._open, self._batch_is_next = None, True
@@ -300,10 +319,10 @@ class TransactionScheduler:
             self.waiting.remove(transaction)
 
     def applied(self) -> None:
-        """End the transactions that are applied now; the next one may get the write lock."""
+        """Remove the transactions that have been applied, and try to grant the write lock."""
         applied = self.replica.node.log.applied
-        self._put_off_at = None
-        while self.committing and self.committing[0].place.first <= applied:
+        self._deferred_at = None
+        while self.committing and self.committing[0].proposal.first <= applied:
             self.transactions.pop(self.committing.popleft().transaction, None)
         if self._open is not None and not self.committing:
             self._open.drained()
@@ -315,37 +334,41 @@ class TransactionScheduler:
         self.reset("the node lost leadership")
 
     def abort_open_transaction(self, reason: str, number: int = 0) -> Holder | None:
-        """Roll back the transaction that has the writer, unless it is another than `number`; return
-        it."""
+        """Roll back and return the transaction that holds the write lock.
+
+        If `number` is not 0, do nothing unless it matches the holder's serial number.
+        """
         holder = self.holder
         if holder is None or number not in (0, self._hold.number):
             return None
-        holder[0].end(ErrorCode.TRANSACTION_GONE, f"the transaction was rolled back: {reason}")
+        holder[0].end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
         return holder
 
     def expire(self, now_ms: int) -> None:
-        """Roll back a transaction that has the writer for too long, and those whose clients have
-        stopped waiting."""
+        """Roll back the transactions that have timed out or whose clients have stopped waiting."""
         if self._open is not None:
             self._end_if_too_long(self._open, now_ms)
         for waiting in list(self.waiting):
             waiting.expire(now_ms)
         for reading in [
-            each for each in self.transactions if each.state is State.READING and each.seen
+            transaction
+            for transaction in self.transactions
+            if transaction.state is State.READING and transaction.seen
         ]:
             limit_ms = max(reading.timeouts.idle_ms, UNCONTENDED_IDLE_MS)
-            if reading.reads_idly(now_ms, limit_ms):
+            if reading.is_idle_reader(now_ms, limit_ms):
                 _time_out(reading, "idle_transaction_timeout", limit_ms, "the client was idle")
-            elif now_ms - reading.began_ms > READING_MS_MAX:
+            elif now_ms - reading.began_ms > MAX_SNAPSHOT_AGE_MS:
                 reading.end(
                     ErrorCode.TRANSACTION_TIMEOUT,
-                    f"it has read the same snapshot for {READING_MS_MAX // 60_000} minutes",
+                    f"the transaction has held its read snapshot for more than"
+                    f" {MAX_SNAPSHOT_AGE_MS // 60_000} minutes",
                 )
         self._try_open()
 
     def _end_if_too_long(self, transaction: ClientTransaction, now_ms: int) -> None:
         hold, idle_ms = self._hold, transaction.idle_ms(now_ms)
-        hold.count(now_ms, idle_ms=idle_ms, others_wait=self.kept_waiting > 0)
+        hold.count(now_ms, idle_ms=idle_ms, others_wait=self.blocked_writers > 0)
         if transaction.is_committing:
             return
         timeouts = transaction.timeouts
@@ -353,7 +376,7 @@ class TransactionScheduler:
             self.timed_out += 1
             problem = "the transaction kept other writers waiting"
             _time_out(transaction, "transaction_timeout", timeouts.transaction_ms, problem)
-        elif hold.silent_ms > timeouts.idle_ms:
+        elif hold.idle_ms > timeouts.idle_ms:
             self.timed_out += 1
             problem = "the client was idle while other writers waited"
             _time_out(transaction, "idle_transaction_timeout", timeouts.idle_ms, problem)
@@ -372,11 +395,11 @@ class TransactionScheduler:
 
 
 def _evict(transaction: ClientTransaction, reason: str) -> None:
-    """End a transaction. If its client has seen no result, the driver retries on another node."""
+    """Abort a transaction. If its client has seen no result, the driver retries on another node."""
     if transaction.state in (State.WAITING, State.OPENING) and not transaction.seen:
         transaction.end(ErrorCode.NOT_LEADER, reason)
     else:
-        transaction.end(ErrorCode.TRANSACTION_GONE, f"it was rolled back: {reason}")
+        transaction.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
 
 
 def _time_out(transaction: ClientTransaction, name: str, timeout_ms: int, problem: str) -> None:

@@ -1,9 +1,10 @@
-"""Opens journal and database at the start of a node, and checks that they agree.
+"""Opens the journal and the database at startup, and checks that they are consistent.
 
-A journal ahead of its database is normal. A database ahead of its journal is so only if a crash
-came between the installation of a snapshot and the new journal, and a note in the data directory
-says so. In every other case durable data was lost, with it votes or acknowledged entries, and the
-node must not start. The journal is created first, so a database never exists without one.
+The journal is normally ahead of the database. The database may be ahead only if the node crashed
+after installing a snapshot but before resetting the journal, which an install marker in the data
+directory records. Any other mismatch means that durable data was lost, possibly including votes or
+acknowledged entries, so the node must not start. The journal is created first, so a database
+without a journal is also an error.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from raftsql.storage.journal import Journal
 
 
 class DatabaseBehind(StorageError):
-    """The database has lost entries that the journal has dropped; the node must be replaced."""
+    """The database lacks entries that the journal has compacted. The node must be replaced."""
 
 
 class Stores(msgspec.Struct):
-    """A node's files, opened and in agreement."""
+    """A node's open data directory, journal and database connections."""
 
     datadir: DataDir
     journal: Journal
@@ -54,13 +55,13 @@ class Stores(msgspec.Struct):
 def open_stores(datadir: DataDir, files: Files) -> Stores:
     keep_utc()
     finish_install(datadir.database, Disk())
-    installed = datadir.noted_install()
+    installed = datadir.read_install_marker()
     must_exist = files.exists(datadir.database)
     journal = Journal.open(datadir.journal, files, must_exist=must_exist)
     machine = open_machine(datadir.database)
     settle(journal, machine, installed=installed)
     if installed is not None:
-        datadir.forget_install(installed)
+        datadir.remove_install_marker(installed)
     return Stores(datadir, journal, machine, open_readers(datadir.database, machine))
 
 
@@ -70,61 +71,65 @@ def open_readers(database: Path, machine: StateMachine) -> Readers:
 
 
 def keep_utc() -> None:
-    """Put the process into UTC: SQL's `localtime` is its zone, which has to be every node's."""
+    """Set the process time zone to UTC, so that SQL's `localtime` is the same on every node."""
     os.environ["TZ"] = "UTC"
     time.tzset()
 
 
 def settle(journal: Journal, machine: StateMachine, *, installed: Position | None = None) -> None:
-    """Make the journal hold the applied position, or begin there if a snapshot brought it."""
+    """Check that the journal contains the applied position, or reset the journal to it.
+
+    The reset is allowed only if the position equals `installed`, the one in the install marker.
+    """
     applied = machine.applied
     if applied.index < journal.base.index:
         raise DatabaseBehind(
-            f"the database ends at entry {applied.index}, but the journal begins after "
-            f"{journal.base.index}: the database lost what was durable. {REPLACE_THE_NODE}"
+            f"the database ends at entry {applied.index}, but the journal starts after entry "
+            f"{journal.base.index}: the database has lost durable data. {REPLACE_THE_NODE}"
         )
     if applied.index <= journal.last.index and journal.term(applied.index) == applied.term:
         return
     if applied != installed:
         raise JournalLost(
-            f"the database holds entry {applied.index} of term {applied.term}, but the journal "
-            f"ends at {journal.last.index} of term {journal.last.term}, or holds another one there"
+            f"the database has applied entry {applied.index} (term {applied.term}), which is not in"
+            f" the journal. The journal ends at entry {journal.last.index} (term"
+            f" {journal.last.term})"
         )
     state = journal.state
-    # The term of what was installed is known to this node, whose vote in it can't be in doubt: a
-    # vote leaves when it is durable.
+    # If the snapshot's term is newer than the saved term, this node can't have voted in it,
+    # because a vote is sent only after it is durable.
     journal.reset(
         applied, state if state.term >= applied.term else HardState(applied.term, NO_NODE)
     )
 
 
-def found_cluster(stores: Stores, membership: Membership) -> None:
+def bootstrap_cluster(stores: Stores, membership: Membership) -> None:
     """Write the first entry of a new cluster's log."""
-    assert stores.journal.last.index == 0, "a cluster is founded on an empty log"
+    assert stores.journal.last.index == 0, "cannot bootstrap a cluster with a nonempty log"
     stores.journal.save(HardState(term=1, vote=0), [first_membership_entry(membership)])
 
 
-def found_branch(folder: Path, backup: Path, files: Files) -> None:
-    """Make `folder` the data directory of a new cluster of one node, and a backup its database."""
-    me = Identity(secrets.randbits(63) | 1, 1, secrets.token_hex(16))
-    datadir = DataDir.create(folder, files, me)
+def bootstrap_branch(directory: Path, backup: Path, files: Files) -> None:
+    """Create the data directory of a new single-node cluster, with `backup` as its database."""
+    identity = Identity(secrets.randbits(63) | 1, 1, secrets.token_hex(16))
+    datadir = DataDir.create(directory, files, identity)
     try:
-        # The rows stand for the first entry, so that a node that joins is sent a snapshot.
-        begun = Position(1, 1)
-        membership = Membership({me.node: Member(BRANCH_ADDRESS, me.unique)})
-        begin(backup, begun, membership.encode())
+        # Treat the backup as a snapshot at index 1, so that joining nodes receive a copy of it.
+        position = Position(1, 1)
+        membership = Membership({identity.node: Member(BRANCH_ADDRESS, identity.unique)})
+        begin(backup, position, membership.encode())
         journal = Journal.open(datadir.journal, files)
-        journal.reset(begun, HardState(begun.term, NO_NODE))
+        journal.reset(position, HardState(position.term, NO_NODE))
         journal.close()
-        incoming = folder / "branch.db"
-        shutil.move(backup, incoming)  # The folder may be on another disk, as a volume is.
+        incoming = directory / "branch.db"
+        shutil.move(backup, incoming)  # The directory may be on a different file system.
         install(incoming, datadir.database, Disk())
     finally:
         datadir.close()
 
 
 BRANCH_ADDRESS: Final = "127.0.0.1:4001"
-"""A placeholder until the node is started, and reports its own."""
+"""A placeholder address, which the node replaces with its own when it starts."""
 
 
 def open_node(

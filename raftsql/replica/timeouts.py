@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from raftsql.sql.commands import Timeouts
 
 DEFAULT_TIMEOUTS: Final = Timeouts(statement_ms=45_000, transaction_ms=45_000, idle_ms=5_000)
-"""They are shorter than the driver's default `timeout`, so that a waiting writer gets its turn."""
+"""The default timeouts, which expire before a waiting client's default `timeout` does."""
 
 MAX_TIMEOUT_MS: Final = 3_600_000
 """The default of the setting `max_timeout_ms`."""
@@ -30,7 +30,10 @@ class TimeoutPolicy(NamedTuple):
     max_ms: int = MAX_TIMEOUT_MS
 
     def resolve(self, requested: Timeouts, *, may_raise: bool) -> Timeouts:
-        """Return the timeouts that apply to a connection that has requested its own."""
+        """Return a connection's effective timeouts, given the ones that it has requested.
+
+        A timeout can exceed its default only if `may_raise` is set.
+        """
 
         def allowed(requested_ms: int, default_ms: int) -> int:
             max_ms = max(default_ms, self.max_ms) if may_raise else default_ms

@@ -1,8 +1,8 @@
 """One client's interactive transaction, from its first statement to its end.
 
-Until its first write, the transaction reads from a snapshot and holds no lock. Then it waits for
-the write lock, and continues only if the results of its reads still hold. From there on its
-requests execute on the leader's database, one at a time and in order.
+Until its first write, the transaction reads from a snapshot and holds no lock. It then waits for
+the write lock, and continues only if the results of its reads are unchanged. From then on, its
+requests execute on the leader's writer connection, one at a time and in order.
 
     READING -> WAITING -> OPENING -> IDLE -> COMMITTING -> FINISHED
                                      ^  |
@@ -23,17 +23,17 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import Struct
 
-from raftsql.engine.answers import Answer
 from raftsql.engine.cost import MAX_CHEAP_BYTES
 from raftsql.engine.interrupt import ABANDONED, Check, DiskCheck
 from raftsql.engine.pipeline import Executed
+from raftsql.engine.read_set import RecordedRead
 from raftsql.engine.reader import Page
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
 from raftsql.replica.requests import (
     NO_LIMITS,
-    WRITER_FREE,
+    WRITE_LOCK_AVAILABLE,
     Read,
     Reply,
     RequestObserver,
@@ -64,50 +64,57 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_COMPARE_MS = 1_000
-"""Maximum time for repeating a transaction's reads before its first write. A read that does not
-finish in time counts as a conflict."""
+"""Maximum time for repeating a transaction's reads before its first write.
 
-ENTRIES_MAX = 1_000
+A read that does not finish in time counts as a conflict.
+"""
 
-ENTRIES_BYTES_MAX = 1 << 20
-"""The entries of other clients that are searched for the tables they write to. When there are more,
-all reads of the transaction run again."""
+MAX_INSPECTED_ENTRIES = 1_000
+"""Maximum number of newer entries to inspect for writes to the tables that a transaction has read.
 
-SHOWN_MAX = 200
-"""Characters of a statement that an error shows."""
+If there are more entries, all of the transaction's reads are repeated instead.
+"""
+
+MAX_INSPECTED_BYTES = 1 << 20
+"""Maximum total size of the entries to inspect, in bytes. See `MAX_INSPECTED_ENTRIES`."""
+
+MAX_QUOTED_CHARACTERS = 200
+"""Maximum number of characters of a statement to quote in an error message."""
 
 NOTHING_DONE = encode(Done(0, 0))
 
 
 class State(Enum):
     READING = "reading"
-    """It has not written anything, and reads from a snapshot."""
+    """The transaction has not written anything, and reads from a snapshot."""
     WAITING = "waiting"
-    """It waits for the write lock."""
+    """The transaction is waiting for the write lock."""
     OPENING = "opening"
-    """It has the write lock, and the writer checks that the results of its reads still hold."""
+    """The transaction has the write lock, and its earlier reads are being validated."""
     IDLE = "idle"
-    """It has the write lock, and waits for its client's next request."""
+    """The transaction has the write lock, and is waiting for the client's next request."""
     DRAINING = "draining"
-    """Its next request may be slow, and waits until the transactions beneath it are applied.
-    Otherwise reads that must see those transactions would wait for the request."""
+    """The next request may be slow, so it waits until the earlier transactions are applied.
+
+    Otherwise, reads that must see those transactions would have to wait for the slow request.
+    """
     EXECUTING = "executing"
-    """The writer executes a request."""
+    """A request is executing on the writer connection."""
     COMMITTING = "committing"
-    """The writer checks deferred constraints and creates the command."""
+    """Deferred constraints are being checked, and the command is being encoded."""
     SENDING_CHUNKS = "sending chunks"
-    """It is too large for one log entry, and its chunks are being proposed."""
+    """The transaction is too large for one log entry, and its chunks are being proposed."""
     FINISHED = "finished"
-    """Its COMMIT was accepted. If it had the write lock, the log decides the outcome."""
+    """The COMMIT was accepted. If the transaction had the write lock, Raft decides the outcome."""
     ABORTED = "aborted"
-    """It was rolled back."""
+    """The transaction was rolled back."""
 
 
 class TransactionRequest(Struct, eq=False):
     """The statements of one frame in a transaction."""
 
     statements: list[Statement] | list[Batch]
-    """Empty for a client that only wants the writer."""
+    """The statements to execute. An empty list only acquires the write lock."""
     size: int
     """The size of the request in bytes."""
     reply: Reply
@@ -118,7 +125,7 @@ class TransactionRequest(Struct, eq=False):
 
 
 class ClientTransaction:
-    """A transaction as the replica sees it; the client's stream holds it by number."""
+    """The server-side state of a client's interactive transaction."""
 
     def __init__(
         self,
@@ -137,34 +144,34 @@ class ClientTransaction:
         self.client = client
         self.counters = counters
         self.timeouts = DEFAULT_TIMEOUTS
-        """The timeouts of its connection, as of its last statement."""
+        """The connection's timeouts, as of the latest statement."""
         self._check_disk: DiskCheck | None = None
-        """Watches the disk space that all of its writes use together."""
+        """The disk space check, which is shared by all writes in the transaction."""
         self.statement = ""
-        """The text of the last statement that ran on the writer."""
+        """The SQL of the last statement that ran on the writer connection."""
         self.state = State.READING
         self.seen = False
-        """Whether its client has seen a result, so that it can't begin again unnoticed."""
+        """Whether the client has received a result, which rules out a transparent retry."""
         self._open: OpenTransaction | None = None
         self._snapshot: ReadSnapshot | None = None
-        """The snapshot that it reads until its first write."""
+        """The read snapshot, which is used until the first write."""
         self._snapshot_reads = 0
         """The number of reads from the snapshot that are in flight."""
         self._requests: deque[TransactionRequest] = deque()
         """The requests without a response. In state EXECUTING, the first one is running."""
         self._commit: Write | None = None
-        """The COMMIT, which follows those requests."""
+        """The client's COMMIT, which runs after the queued requests."""
         self.began_ms = self._touched_ms = self._node.now
-        self._ended_by = ErrorCode.TRANSACTION_GONE, "the transaction is over"
+        self._ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
 
     @property
     def is_over(self) -> bool:
-        """Whether its COMMIT was accepted."""
+        """Whether the transaction's COMMIT was accepted."""
         return self.state is State.FINISHED
 
     @property
-    def holds_nothing(self) -> bool:
-        """Whether its client can lose nothing with it any more."""
+    def has_ended(self) -> bool:
+        """Whether the transaction has ended, by an accepted COMMIT or by a rollback."""
         return self.state in (State.FINISHED, State.ABORTED)
 
     @property
@@ -173,18 +180,21 @@ class ClientTransaction:
 
     @property
     def reads_snapshot(self) -> bool:
-        """Whether the next read uses the snapshot. After a queued write it must not: it has to see
-        that write, even if the client has not waited for the result."""
+        """Whether the next read can use the snapshot.
+
+        A read that follows a queued write can't, because it must see that write even if the client
+        has not waited for the write's result.
+        """
         return not self.immediate and self.state is State.READING and not self._requests
 
     # The client's requests.
 
     def execute(self, request: TransactionRequest, read: Read | None = None) -> None:
-        """Run a request. A `read` runs instead of it while the transaction reads its snapshot."""
-        if self.holds_nothing:
-            request.reply.refused(*self._ended_by)
+        """Queue a request, or run `read` instead if it is given and can use the snapshot."""
+        if self.has_ended:
+            request.reply.rejected(*self._ended_by)
         elif self._commit is not None:
-            request.reply.refused(ErrorCode.BAD_REQUEST, "the transaction is being committed")
+            request.reply.rejected(ErrorCode.BAD_REQUEST, "the transaction is being committed")
         elif read is not None and self.reads_snapshot:
             self._read_snapshot(read)
         else:
@@ -192,12 +202,12 @@ class ClientTransaction:
             self._advance()
 
     def commit(self, write: Write) -> None:
-        """Commit after the queued requests; `write` carries the session and the reply."""
+        """Commit after the queued requests. `write` provides the session and the reply."""
         if self.state is State.ABORTED:
-            write.reply.refused(*self._ended_by)
+            write.reply.rejected(*self._ended_by)
         elif self.state is State.FINISHED or self._commit is not None:
-            write.reply.refused(
-                ErrorCode.OUTCOME_UNKNOWN, "the transaction is being committed already"
+            write.reply.rejected(
+                ErrorCode.OUTCOME_UNKNOWN, "the transaction is already being committed"
             )
         else:
             write.settings, self._commit = self.settings, write
@@ -206,11 +216,11 @@ class ClientTransaction:
     def rollback(self) -> None:
         """Roll back at the client's request. Unfinished results of earlier reads stay readable."""
         self._finish_reading()
-        self.end(ErrorCode.TRANSACTION_GONE, "the transaction was rolled back")
+        self.end(ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back")
 
     def end(self, error_code: ErrorCode, reason: str) -> None:
         """Roll back unless COMMIT was accepted, and reject all requests with this reason."""
-        if self.holds_nothing:
+        if self.has_ended:
             return
         self.state, self._ended_by = State.ABORTED, (error_code, reason)
         if self._snapshot is not None:
@@ -218,15 +228,15 @@ class ClientTransaction:
             self._snapshot = None
         while self._requests:
             request = self._requests.popleft()
-            request.cancelled = True  # This interrupts it if it is running.
-            request.reply.refused(error_code, reason)
+            request.cancelled = True  # This interrupts the request if it is running.
+            request.reply.rejected(error_code, reason)
         if self._commit is not None:
-            self._commit.reply.refused(error_code, reason)
+            self._commit.reply.rejected(error_code, reason)
             self._commit = None
         self._release()
 
     def _release(self) -> None:
-        """Roll back on the writer, after the job that may be running, and release the lock."""
+        """Queue a rollback on the writer connection, and release the write lock."""
         if (holder := self._scheduler.holder) is not None and holder[0] is self:
             self._io.on_database(self._roll_back, short=self._io.machine.pipeline.is_cheap)
         self._scheduler.ended(self)
@@ -251,10 +261,10 @@ class ClientTransaction:
     def _submit(
         self, state: State, job: Callable[[], T], done: Callable[[T], None], *, is_cheap: bool
     ) -> None:
-        """Enter `state`, run a job on the writer, and pass its result to `done`."""
+        """Enter `state`, run a job on the writer connection, and pass its result to `done`."""
 
         def finish(result: T) -> None:
-            if self.state is state:  # Otherwise it was aborted in the meantime.
+            if self.state is state:  # Otherwise the transaction was aborted in the meantime.
                 self.state = State.IDLE
                 self.touch()
                 done(result)
@@ -290,7 +300,7 @@ class ClientTransaction:
         self._snapshot = snapshot
         return snapshot
 
-    def snapshot_read_answered(self) -> None:
+    def snapshot_read_finished(self) -> None:
         """Count a read from the snapshot as finished, so that a queued write can continue."""
         self._snapshot_reads -= 1
         self.seen = True
@@ -298,7 +308,7 @@ class ClientTransaction:
         self._advance()
 
     def _finish_reading(self) -> None:
-        """Read nothing more from its snapshot but the rest of half-read results."""
+        """Release the snapshot once its partly read results are finished."""
         if self._snapshot is not None:
             self._snapshot.finish()
             self._snapshot = None
@@ -306,7 +316,7 @@ class ClientTransaction:
     # Taking the write lock.
 
     def lock_granted(self) -> None:
-        """Begin the transaction on the writer. The scheduler calls this."""
+        """Begin the transaction on the writer connection. The scheduler calls this."""
         snapshot = self._snapshot
         if snapshot is None or snapshot.position.index >= self._scheduler.last_seen:
             self._submit(State.OPENING, self._begin, self._opened, is_cheap=True)
@@ -322,32 +332,36 @@ class ClientTransaction:
 
     def _begin_after_reads(
         self, snapshot: ReadSnapshot, entries: Sequence[Entry] | None, clock_ms: int
-    ) -> OpenTransaction | Answer:
-        """Begin, and return the first read result that the newer `entries` may have changed."""
+    ) -> OpenTransaction | RecordedRead:
+        """Begin the transaction and return it, or return the first read that may have changed."""
         open_, now_ms = self._begin(), self._io.now_ms
         deadline_ms = now_ms() + MAX_COMPARE_MS
-        changed = open_.changed_answer(
-            snapshot.answers, entries, clock_ms=clock_ms, seed=self._io.seed(),
+        changed = open_.find_changed_read(
+            snapshot.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(),
             check=lambda: ABANDONED if now_ms() > deadline_ms else None,
         )  # fmt: skip
         return changed or open_
 
-    def _opened(self, outcome: OpenTransaction | Answer) -> None:
+    def _opened(self, outcome: OpenTransaction | RecordedRead) -> None:
         if isinstance(outcome, OpenTransaction):
             self._finish_reading()
             return
-        sql = outcome.sql if len(outcome.sql) <= SHOWN_MAX else f"{outcome.sql[:SHOWN_MAX]}..."
+        sql = (
+            outcome.sql
+            if len(outcome.sql) <= MAX_QUOTED_CHARACTERS
+            else f"{outcome.sql[:MAX_QUOTED_CHARACTERS]}..."
+        )
         self.end(ErrorCode.SERIALIZATION, f"{_CHANGED}: {sql}\n{_REMEDY}")
 
     # Executing requests.
 
     def _start(self, request: TransactionRequest) -> None:
-        assert self._open is not None, "the transaction has the write lock"
-        if not request.statements:  # Its client only wanted the write lock.
+        assert self._open is not None, "the transaction must hold the write lock"
+        if not request.statements:  # The client only asked for the write lock.
             self._executed(Done(0, 0))
         elif not (is_cheap := self._is_cheap(request)) and self._scheduler.committing:
             self.state = State.DRAINING
-            self._node.gather(0)
+            self._node.batch_for(0)
         else:
             self.statement = request.statements[-1].sql
             if request.observer is not None:
@@ -356,7 +370,7 @@ class ClientTransaction:
             self._submit(State.EXECUTING, job, self._executed, is_cheap=is_cheap)
 
     def drained(self) -> None:
-        """Continue, because the transactions beneath this one are applied."""
+        """Continue after the earlier transactions in the pipeline have been applied."""
         if self.state is State.DRAINING:
             self.state = State.IDLE
             self._advance()
@@ -385,20 +399,20 @@ class ClientTransaction:
         request = self._requests.popleft()
         self.seen = True
         if result is ABANDONED:
-            self._abandon(request, "the statement had finished")
+            self._abandon(request, "the statement finished")
         else:
-            # It has seen everything that is committed, so its client must not read older rows.
+            # The statement saw every committed entry, so the client's bookmark must cover them.
             request.reply.result(encode(result), self._node.log.committed)
 
     def _abandon(self, request: TransactionRequest, before: str) -> None:
         error_code, reason = out_of_time(before, cancelled=request.cancelled)
-        request.reply.refused(error_code, reason)
-        self.end(ErrorCode.TRANSACTION_GONE, f"it was rolled back: {reason}")
+        request.reply.rejected(error_code, reason)
+        self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
 
     # Committing.
 
     def _start_commit(self, write: Write) -> None:
-        assert self._open is not None, "the transaction has the write lock"
+        assert self._open is not None, "the transaction must hold the write lock"
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
         job = partial(self._open.commit, write, clock_ms=self._replica.next_clock())
@@ -436,31 +450,34 @@ class ClientTransaction:
         self._touched_ms = self._node.now
 
     def idle_ms(self, now_ms: int) -> int:
-        """Return how long its client has been idle while holding the write lock."""
+        """Return how long the client has been idle while holding the write lock."""
         return now_ms - self._touched_ms if self.state is State.IDLE else 0
 
-    def reads_idly(self, now_ms: int, bound_ms: int) -> bool:
-        """Return whether it holds a snapshot and its client has been idle for longer than
-        `bound_ms`. An unfinished result does not count as idle, because it has its own timeout."""
+    def is_idle_reader(self, now_ms: int, timeout_ms: int) -> bool:
+        """Return whether the client of a reading transaction has been idle beyond `timeout_ms`.
+
+        Time with a partly read result doesn't count as idle, because cursors have their own
+        timeout.
+        """
         if self._snapshot is not None and self._snapshot.running:
             self._touched_ms = now_ms
-        return not self._snapshot_reads and now_ms - self._touched_ms > bound_ms
+        return not self._snapshot_reads and now_ms - self._touched_ms > timeout_ms
 
     def expire(self, now_ms: int) -> None:
         """Roll back if the client has abandoned a request that waits for the write lock."""
-        request = next((each for each in self._requests if is_abandoned(each, now_ms)), None)
+        request = next((queued for queued in self._requests if is_abandoned(queued, now_ms)), None)
         if request is not None:
             self._requests.remove(request)
-            self._abandon(request, WRITER_FREE)
+            self._abandon(request, WRITE_LOCK_AVAILABLE)
 
 
 def _since(log: Log, index: int) -> Sequence[Entry] | None:
-    """Return the entries after an index; None when they are too many, or compacted."""
+    """Return the entries after `index`, or None if there are too many or some were compacted."""
     count = log.last.index - index
-    if index < log.base.index or count > ENTRIES_MAX:
+    if index < log.base.index or count > MAX_INSPECTED_ENTRIES:
         return None
     entries = log.slice(
-        index + 1, log.last.index, bytes_max=ENTRIES_BYTES_MAX, entries_max=ENTRIES_MAX
+        index + 1, log.last.index, max_bytes=MAX_INSPECTED_BYTES, max_entries=MAX_INSPECTED_ENTRIES
     )
     return entries if len(entries) == count else None
 
@@ -468,30 +485,31 @@ def _since(log: Log, index: int) -> Sequence[Entry] | None:
 class _SnapshotReply(Struct):
     """The reply to a read from a transaction's snapshot, which notifies the transaction too."""
 
+    """A `Reply` for a read from a transaction's snapshot, which also notifies the transaction."""
     transaction: ClientTransaction
     reply: Reply
 
-    def result(self, answer: bytes, index: int) -> None:
-        self.reply.result(answer, index)
-        self.transaction.snapshot_read_answered()
+    def result(self, payload: bytes, index: int) -> None:
+        self.reply.result(payload, index)
+        self.transaction.snapshot_read_finished()
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         self.reply.page(page, index, age_ms)
-        self.transaction.snapshot_read_answered()
+        self.transaction.snapshot_read_finished()
 
     def executing(self) -> None:
         pass
 
-    def refused(self, error_code: ErrorCode, message: str) -> None:
-        self.reply.refused(error_code, message)
-        self.transaction.snapshot_read_answered()
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
+        self.reply.rejected(error_code, message)
+        self.transaction.snapshot_read_finished()
 
 
 _CHANGED = "another client may have changed the result of this read"
 
 _REMEDY = (
-    "Nothing of the transaction was written. Run all of it again: run_transaction() of a connection"
-    " does so, and for SQLAlchemy the one of raftsql_driver.sqlalchemy"
+    "The transaction was rolled back. Retry it from the beginning, for example with"
+    " Connection.run_transaction() or raftsql.sqlalchemy.run_transaction()"
 )
 
 
@@ -520,15 +538,15 @@ def _execute_script(
     return _sum(results[1:-1])
 
 
-def _sum(answers: list[Done]) -> Done:
+def _sum(results: list[Done]) -> Done:
     changes = latest = added = 0
-    for done in answers:
+    for done in results:
         if done.changes >= 0:
             changes += done.changes
             latest, more = done.counted or (done.changes, done.changes)
             added += more
     counted = None if latest == added == changes else (latest, added)
-    return Done(changes, answers[-1].last_insert_rowid, counted=counted)
+    return Done(changes, results[-1].last_insert_rowid, counted=counted)
 
 
 _SAVEPOINT = Statement("SAVEPOINT raftsql_request")

@@ -1,5 +1,7 @@
-"""The interfaces through which a replica reaches other nodes. `server/peers.py` and
-`net/file_transfer.py` implement them."""
+"""The interfaces through which a replica communicates with other nodes.
+
+`server/peers.py` and `net/file_transfer.py` implement them.
+"""
 
 from __future__ import annotations
 
@@ -17,27 +19,29 @@ class PeerFiles(Protocol):
     """Transfers and comparisons of whole databases."""
 
     def send_snapshot(self, peer: NodeId) -> None:
-        """Offer a snapshot to a peer that needs entries which the log no longer has."""
+        """Offer a snapshot to a peer that needs compacted entries."""
 
     async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
-        """Fetch the file of the restore at `index`, or return a later snapshot instead. Raises
-        FileMissing."""
+        """Fetch the file for the restore at `index`, or return a later snapshot instead.
+
+        Raise `FileMissing` if no node has either.
+        """
 
     async def snapshot(self, node: NodeId, index: int) -> FetchedSnapshot:
-        """Fetch a snapshot that includes entry `index` from a node. Raises FileMissing."""
+        """Fetch a snapshot that includes entry `index` from a node, or raise `FileMissing`."""
 
     async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
-        """Return a node's position in a divergence at `index`, or None if it doesn't respond."""
+        """Return a node's status for a divergence at `index`, or None if it doesn't respond."""
 
-    def report_later(self, node: NodeId, index: int, sound: Sequence[NodeId]) -> None:
-        """Notify a node that nodes differed at `index`, and which of them form the majority."""
+    def report_later(self, node: NodeId, index: int, majority: Sequence[NodeId], /) -> None:
+        """Notify a node of a divergence at `index`, and of the nodes that form the majority."""
 
 
 class Transport(Protocol):
     """The connections to the other nodes. A replica uses them only after it has been started."""
 
     versions: dict[NodeId, str]
-    """The release of each other node, as of its last handshake."""
+    """The raftsql version of each peer, as of its last handshake."""
 
     @property
     def files(self) -> PeerFiles: ...

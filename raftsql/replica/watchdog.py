@@ -4,8 +4,8 @@ SQLite checks for interrupts only between the steps of a statement, and one step
 other write can run in the meantime, and Python can't kill a thread. If a statement continues for a
 grace period after it was interrupted, the watchdog therefore fails it, and the node restarts.
 
-The watchdog also notifies the client of a statement that takes long. If the node then dies, the
-driver knows that the statement may be the cause, and doesn't retry it. See decision 0280.
+The watchdog also notifies the client when its statement runs for a long time. If the node then
+dies, the driver knows that the statement may be the cause, and doesn't retry it (decision 0280).
 
 The replay of a committed entry has no `StatementCheck`, so it is never watched.
 """
@@ -30,8 +30,11 @@ _NOT_INTERRUPTIBLE: Final = "SQLite could not interrupt the statement, so the le
 
 
 class Watchdog:
-    """Measures time by counting calls of `check`, so that a pause of the whole process doesn't
-    count against a statement."""
+    """Detects a statement that keeps running after it was interrupted.
+
+    Time is measured by counting calls to `check`, so a pause of the whole process doesn't count
+    against the statement.
+    """
 
     def __init__(self, interval_ms: int) -> None:
         """`interval_ms` is the time between two calls of `check`."""
@@ -43,8 +46,8 @@ class Watchdog:
     def check(self, interrupter: Interrupter) -> bool:
         """Return True if the running statement is stuck.
 
-        Its client has then been told that it was not applied. The caller must make sure that this
-        node never proposes it.
+        In that case, its client has been told that the statement was not applied, so the caller
+        must ensure that this node never proposes it.
         """
         statement, error = interrupter.check, interrupter.error
         if not isinstance(statement, StatementCheck):
@@ -67,13 +70,15 @@ class Watchdog:
 
 
 def _fail(statement: StatementCheck, error: Failed) -> None:
-    """Send a final error, which the driver doesn't retry, and discard any later response. The
-    statement has been interrupted, so it is rolled back even if it finishes."""
+    """Send a final error that the driver won't retry, and discard any later response.
+
+    The statement has been interrupted, so it is rolled back even if it finishes.
+    """
     request = statement.request
     reply, request.reply = request.reply, CommandReply()
     if error is ABANDONED:
-        error_code, reason = out_of_time("the statement had finished", cancelled=request.cancelled)
-        reply.refused(error_code, f"{reason}, so it was rolled back")
+        error_code, reason = out_of_time("the statement finished", cancelled=request.cancelled)
+        reply.rejected(error_code, f"{reason}, so it was rolled back")
     else:
         message = f"{error.message}. {_NOT_INTERRUPTIBLE}"
         reply.result(encode(replace(error, message=message, ended=True)), 0)

@@ -1,10 +1,12 @@
-"""Clients that wait for changes.
+"""Serves change feeds by long polling.
 
-A client asks for the changes after a position, and asks again when it has handled the answer. So a
-node keeps nothing for a client but its position: a slow one costs no memory, and learns that it is
-too late when its changes are gone. Any node that has applied an entry can answer.
+A client requests the changes after a position, and polls again after it has processed the response.
+The node buffers nothing for a client, so a slow client costs no memory. If the client falls so far
+behind that its changes have expired, it receives an error. Any node that has applied an entry can
+serve its changes.
 
-Together the clients may take a share of the event loop. Under load they get more changes at once.
+All watchers together may use only a fixed share of the event loop's time. Under load, they receive
+larger batches less often.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import msgspec
 
 from raftsql.engine import system_tables
 from raftsql.engine.changes import (
-    WATCHED_MS,
+    RETENTION_MS,
     ChangeFilter,
     Watched,
     changes_lost,
@@ -28,33 +30,33 @@ from raftsql.engine.changes import (
     parse_position,
     permission_error,
 )
-from raftsql.engine.reader import ReadBroken, ReadBusy, ReadCancelled
+from raftsql.engine.reader import FatalReadError, ReadBusy, ReadCancelled
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Reply, Write
 from raftsql.replica.stores import Stores
 from raftsql.sql.commands import CommandKind, ErrorCode, Failed, encode
 
 SHARE: Final = 0.2
-"""The share of the event loop for all clients that watch."""
+"""Maximum fraction of the event loop's time that is spent serving watchers."""
 
 TURN_SECONDS: Final = 0.02
-"""After serving clients for this long, the others wait until the event loop has done other work."""
+"""Maximum time spent serving watchers before yielding to the event loop."""
 
-WAIT_MS_MAX: Final = 60_000
-"""After so long without changes, a client gets an empty answer."""
+MAX_POLL_MS: Final = 60_000
+"""Maximum duration of a poll. If nothing changes, the client then receives an empty response."""
 
-WAITING_MAX: Final = 10_000
-"""Clients that may wait at one node."""
+MAX_WAITING_POLLS: Final = 10_000
+"""Maximum number of concurrent polls on one node."""
 
-NONE: Final = encode([])
+NO_CHANGES: Final = encode([])
 
-Answers = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
-"""The answers of one turn, by position, wanted tables and user."""
+ResultCache = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
+"""A cache of the results of one turn, keyed by index, filter, user and `Poll.is_new`."""
 
 
 class PollReply(Reply, Protocol):
     def changes(self, position: str, commits: bytes) -> None:
-        """Send packed changes, and the position after them."""
+        """Send encoded changes, and the position that follows them."""
 
 
 class Poll(msgspec.Struct, eq=False):
@@ -62,20 +64,20 @@ class Poll(msgspec.Struct, eq=False):
 
     reply: PollReply
     since: str | None
-    """None: from now on, which is answered at once with the position."""
+    """The position to start after. None requests the current position, without waiting."""
     wanted: ChangeFilter
     user: int
     deadline_ms: int
     history: str = ""
     index: int = 0
-    """The entry up to which its client has all changes."""
+    """The index up to which the client has received all changes."""
     is_new: bool = True
-    """Whether its tables are still to be found up."""
+    """Whether the poll has not been served yet, so that its filter still needs validation."""
     cancelled: bool = False
 
 
 class Watches:
-    """The waiting clients of one node."""
+    """The pending polls of one node."""
 
     def __init__(
         self, stores: Stores, replica: Replica, fail: Callable[[BaseException], None]
@@ -86,7 +88,7 @@ class Watches:
         self._loop = asyncio.get_running_loop()
         self.waiting: list[Poll] = []
         self._served = 0
-        """The newest change at the time when they were last served."""
+        """The index of the latest change at the time when the polls were last served."""
         self._paused_until = 0.0
         self._is_due = False
 
@@ -95,10 +97,13 @@ class Watches:
         return self._stores.machine.watched
 
     def needs_leader(self, since: str | None) -> bool:
-        """Return whether the log has to say that a client watches, or only the leader knows whether
-        a position exists."""
+        """Return whether a poll must go to the leader.
+
+        Only the leader can start or extend the recording of changes, or decide that a position
+        beyond the end of this node's log is invalid.
+        """
         watched, machine = self._watched, self._stores.machine
-        if since is None or watched.until_ms - machine.clock_ms < WATCHED_MS // 2:
+        if since is None or watched.until_ms - machine.clock_ms < RETENTION_MS // 2:
             return True
         return self._is_ahead(since)
 
@@ -108,26 +113,26 @@ class Watches:
         return found is not None and found[1] > self._replica.node.log.last.index
 
     def take(self, poll: Poll) -> None:
-        """Answer a client as soon as there are changes for it."""
-        if len(self.waiting) >= WAITING_MAX:
-            poll.reply.refused(ErrorCode.OVERLOADED, "too many clients watch at this node")
+        """Accept a poll, and respond to it as soon as there are matching changes."""
+        if len(self.waiting) >= MAX_WAITING_POLLS:
+            poll.reply.rejected(ErrorCode.OVERLOADED, "too many clients are watching on this node")
             return
         if self._replica.leads and self.needs_leader(poll.since):
-            # Only a commit proves that this node still leads, and may reject a position as ahead.
+            # Before rejecting a position as ahead of the log, confirm leadership with a commit.
             if poll.since is not None and self._watched.until_ms and not self._is_ahead(poll.since):
-                # Recording is only extended, so the client need not wait for the write lock.
+                # This only extends the recording, so the client need not wait for the write lock.
                 reply = CommandReply()
                 self._wait(poll)
             else:
-                reply = CommandReply(partial(self._begun, poll), partial(_refuse, poll))
+                reply = CommandReply(partial(self._begun, poll), partial(_reject, poll))
             self._replica.write(Write(CommandKind.WATCH, encode(None), reply))
         elif poll.since is None or not self._watched.until_ms:
-            poll.reply.refused(ErrorCode.NOT_LEADER, "cannot begin a watch: no leader is known")
+            poll.reply.rejected(ErrorCode.NOT_LEADER, "cannot begin a watch: no leader is known")
         else:
             self._wait(poll)
 
     def _begun(self, poll: Poll, _: bytes, index: int) -> None:
-        """Go on once the log says, at this index, that a client watches."""
+        """Continue a poll after its WATCH command was applied at `index`."""
         if poll.since is None:
             poll.history, poll.index = self._watched.history, index
         self._wait(poll)
@@ -135,7 +140,7 @@ class Watches:
     def _wait(self, poll: Poll) -> None:
         if poll.since is not None:
             found = parse_position(poll.since)
-            assert found is not None, "the position was checked when it came"
+            assert found is not None, "the position must have been validated"
             poll.history, poll.index = found
         self.waiting.append(poll)
         self._serve_soon()
@@ -146,20 +151,20 @@ class Watches:
             self._serve_soon()
 
     def expire(self, now_ms: int) -> None:
-        """Answer clients whose time is up: their position has moved on without wanted changes."""
+        """Drop cancelled polls, and send expired polls an empty response with their position."""
         if not self.waiting:
             return
         due = [poll for poll in self.waiting if poll.cancelled or poll.deadline_ms <= now_ms]
         for poll in due:
             self.waiting.remove(poll)
             if not poll.cancelled:
-                poll.reply.changes(f"{poll.history}-{poll.index}", NONE)
+                poll.reply.changes(f"{poll.history}-{poll.index}", NO_CHANGES)
 
     def stop(self) -> None:
-        """Send all clients to other nodes: this one stops."""
+        """Reject all polls for shutdown, so that their clients move to other nodes."""
         waiting, self.waiting = self.waiting, []
         for poll in waiting:
-            poll.reply.refused(ErrorCode.SHUTTING_DOWN, "the node stops")
+            poll.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
 
     def _serve_soon(self) -> None:
         if not self._is_due:
@@ -167,24 +172,24 @@ class Watches:
             self._loop.call_at(max(self._paused_until, self._loop.time()), self._serve)
 
     def _serve(self) -> None:
-        """Answer all clients for which there are changes."""
+        """Respond to the polls that have matching changes, within the time limit of one turn."""
         began = self._loop.time()
         self._is_due = False
         self._served = self._stores.machine.newest_change
         waiting, self.waiting = self.waiting, []
-        same: Answers = {}
+        cache: ResultCache = {}
         remaining: list[Poll] = []
         for count, poll in enumerate(waiting):
-            if same and self._loop.time() - began > TURN_SECONDS:
+            if cache and self._loop.time() - began > TURN_SECONDS:
                 remaining = waiting[count:]
                 break
             try:
-                if not (poll.cancelled or self._answer(poll, same)):
+                if not (poll.cancelled or self._respond(poll, cache)):
                     self.waiting.append(poll)
             except (ReadBusy, ReadCancelled):
-                poll.reply.refused(ErrorCode.OVERLOADED, "the database is temporarily unavailable")
-            except ReadBroken as error:
-                poll.reply.refused(ErrorCode.SHUTTING_DOWN, "the node stops")
+                poll.reply.rejected(ErrorCode.OVERLOADED, "the database is temporarily unavailable")
+            except FatalReadError as error:
+                poll.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
                 self._fail(error.reason(self._stores.database))
         now = self._loop.time()
         self._paused_until = now + (now - began) * (1 / SHARE - 1)
@@ -192,35 +197,37 @@ class Watches:
             self.waiting[:0] = remaining
             self._serve_soon()
 
-    def _answer(self, poll: Poll, same: Answers) -> bool:
-        """Answer a client if there are changes for it; return whether it was. Equal requests share
-        the work."""
-        failed = self._ended(poll)
+    def _respond(self, poll: Poll, cache: ResultCache) -> bool:
+        """Respond to a poll if it has changes or an error, and return whether it did.
+
+        Identical polls share one query through `cache`.
+        """
+        failed = self._position_error(poll)
         if failed is None and not poll.is_new and poll.index >= self._served:
             return False
         key = poll.index, poll.wanted, poll.user, poll.is_new
-        if failed is None and key not in same:
+        if failed is None and key not in cache:
             found = self._stores.readers.run_internal(partial(self._find, poll))
-            same[key] = (0, found) if isinstance(found, Failed) else found
-        upto, answer = (0, failed) if failed is not None else same[key]
-        if isinstance(answer, Failed):
-            poll.reply.result(encode(answer), 0)
+            cache[key] = (0, found) if isinstance(found, Failed) else found
+        upto, result = (0, failed) if failed is not None else cache[key]
+        if isinstance(result, Failed):
+            poll.reply.result(encode(result), 0)
             return True
         poll.index, poll.is_new = upto, False
-        if answer != NONE or poll.since is None:
-            poll.reply.changes(f"{poll.history}-{upto}", answer)
+        if result != NO_CHANGES or poll.since is None:
+            poll.reply.changes(f"{poll.history}-{upto}", result)
             return True
         if upto < self._served:
-            self._serve_soon()  # There is more to look through.
+            self._serve_soon()  # There are more changes to scan.
         return False
 
     def _find(self, poll: Poll, connection: apsw.Connection) -> tuple[int, bytes | Failed]:
-        """Return the next changes for a client, and the entry up to which they are all."""
+        """Return the last index scanned, and the encoded changes up to that index or an error."""
         access = system_tables.access(connection)  # From the same snapshot as the changes.
         failed = permission_error(access, poll.user, poll.index, poll.wanted)
         if failed is not None:
             return 0, failed
-        found = changes_since(connection, poll.index, poll.wanted, access.rights(poll.user))
+        found = changes_since(connection, poll.index, poll.wanted, access.permissions(poll.user))
         if isinstance(found, Failed):
             return 0, found
         if not found.commits and poll.is_new:
@@ -234,26 +241,26 @@ class Watches:
             ]
         )
 
-    def _ended(self, poll: Poll) -> Failed | None:
-        """Return why a client's position can't be continued from."""
+    def _position_error(self, poll: Poll) -> Failed | None:
+        """Return an error if the feed can't continue from the poll's position."""
         watched = self._watched
         if not poll.history:
-            return changes_lost("the changes since the beginning are not kept")
+            return changes_lost("changes from the beginning of the database are not retained")
         if poll.history == watched.ended:
             return changes_lost(
-                f"after position {poll.since} the database was restored or recovered"
+                f"the database was restored or recovered after position {poll.since}"
             )
         if poll.history != watched.history:
             return changes_lost(
-                f"position {poll.since} is of another cluster, or of before a restore"
+                f"position {poll.since} is from another cluster, or from before a restore"
             )
         if self._replica.leads and poll.index > self._replica.node.log.last.index:
             return changes_lost(
-                f"position {poll.since} is ahead of the log, which has lost its end"
+                f"position {poll.since} is ahead of the log, so the cluster has lost recent writes"
             )
         return None
 
 
-def _refuse(poll: Poll, error_code: ErrorCode, message: str) -> None:
+def _reject(poll: Poll, error_code: ErrorCode, message: str) -> None:
     if not poll.cancelled:
-        poll.reply.refused(error_code, message)
+        poll.reply.rejected(error_code, message)

@@ -24,10 +24,10 @@ from typing import Final, Protocol, assert_never
 import apsw
 
 from raftsql.engine import read_worker
-from raftsql.engine.answers import Answer, Answers
-from raftsql.engine.errors import MachineStopped
+from raftsql.engine.errors import StateMachineStopped
+from raftsql.engine.read_set import ReadSet, RecordedRead
 from raftsql.engine.read_worker import Corrupted, Request, Response, Rows, Unavailable
-from raftsql.engine.reader import ROWS_MAX, Page, ReadBusy, ServerCursor
+from raftsql.engine.reader import MAX_PAGE_ROWS, Page, ReadBusy, ServerCursor
 from raftsql.raft.messages import ORIGIN
 from raftsql.replica.requests import Read, is_abandoned, out_of_time
 from raftsql.replica.timeouts import statement_timeout_message
@@ -44,14 +44,16 @@ MAX_WAITING: Final = 20_000
 """Maximum number of reads of one user that wait for a worker."""
 
 MAX_HELD: Final = 64
-"""Maximum number of snapshots that stay open between requests. Each occupies a worker, and keeps
-the WAL from starting over."""
+"""Maximum number of snapshots that stay open between requests.
+
+Each one occupies a worker and prevents the WAL from restarting.
+"""
 
 MAX_CURSORS: Final = 8
 """Maximum number of partly read results in one transaction."""
 
 SMALL_SNAPSHOT_BYTES: Final = 8 << 20
-"""Open snapshots that keep more memory than this share one worker's memory limit between them."""
+"""Memory use above which an open snapshot counts toward a limit that all large snapshots share."""
 
 GRACE_MS: Final = 1_000
 """Time between interrupting a worker and killing it."""
@@ -77,7 +79,7 @@ class _State(Enum):
 
 
 class ReadSnapshot:
-    """One state of the database, for a transaction that has not written yet or for one result."""
+    """A consistent view of the database, for one result or a transaction that has not written."""
 
     def __init__(self, pool: WorkerPool, user: int, *, is_transaction: bool) -> None:
         self._pool = pool
@@ -89,13 +91,13 @@ class ReadSnapshot:
         """The log position of a transaction's snapshot, known after its first response."""
         self.running: set[ServerCursor] = set()
         """The cursors of partly read results."""
-        self.answers = Answers(self.running)
-        """The results that a transaction has seen. They are checked before it may write."""
+        self.read_set = ReadSet(self.running)
+        """The results that the transaction has seen, which are validated before its first write."""
         self.worker: Worker | None = None
         self.memory_bytes = 0
-        """The memory that the worker kept after its last response."""
+        """The worker's memory use after its last response."""
         self.jobs: deque[_Job] = deque()
-        """The unfinished reads. The first one is running, or waits for its turn."""
+        """The unfinished reads. The first one is running or waiting to be scheduled."""
         self.closed_cursors: list[int] = []
         """Cursors that the worker will be told to close once it is idle."""
 
@@ -103,7 +105,7 @@ class ReadSnapshot:
         """Close the snapshot as soon as its reads and cursors are done."""
         if self.state is _State.OPEN:
             self.state = _State.FINISHING
-            self._pool.tidy(self)
+            self._pool.release_unused(self)
 
     def close(self) -> None:
         """Close the snapshot now, and reject its unfinished reads."""
@@ -114,7 +116,7 @@ class ReadSnapshot:
         if cursor in self.running:
             self.running.remove(cursor)
             self.closed_cursors.append(cursor.number)
-            self._pool.tidy(self)
+            self._pool.release_unused(self)
 
 
 @dataclass(eq=False)
@@ -124,7 +126,7 @@ class WorkerCursor(ServerCursor):
     snapshot: ReadSnapshot
     number: int
     statement_timeout_ms: int
-    answer: Answer | None = None
+    recorded: RecordedRead | None = None
     """The transaction's record of the result."""
 
     def close(self) -> None:
@@ -141,7 +143,7 @@ class _Job:
     """None for the first page."""
     started_ms: int = field(default=0, init=False)
     kill_at_ms: int | None = field(default=None, init=False)
-    """Set when the job is abandoned while it runs. Its client has had a response then."""
+    """The time at which to kill the worker, set after the job was abandoned and its client told."""
 
 
 class WorkerPool:
@@ -156,7 +158,7 @@ class WorkerPool:
         respond: Callable[[Read, Page | Failed], None],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """`start_worker` may raise ReadBusy. `fail` stops the node."""
+        """`start_worker` may raise `ReadBusy`. `fail` stops the node after a fatal error."""
         self._start_worker = start_worker
         self._access = access
         self._now_ms = now_ms
@@ -170,7 +172,7 @@ class WorkerPool:
         self._held: dict[ReadSnapshot, None] = {}
         """The snapshots that stay open between requests, oldest first."""
         self._idle: dict[Worker, int] = {}
-        """The unused workers, and since when they have been unused."""
+        """The idle workers, each with the time at which it became idle."""
         self.kills = 0
         """Number of workers that ignored an interrupt, ran out of memory or crashed."""
 
@@ -193,18 +195,18 @@ class WorkerPool:
         if read.hold is not None:
             opened = ReadSnapshot(self, user, is_transaction=True)
             if not self._hold(opened):
-                read.reply.refused(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
+                read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
                 return
             read.snapshot, read.hold = read.hold(opened), None
         self._enqueue(_Job(read, read.snapshot or ReadSnapshot(self, user, is_transaction=False)))
 
     def fetch(self, cursor: ServerCursor, read: Read) -> None:
-        """Get the next page of a result. `read` has the reply, the page size and the deadline."""
+        """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
         assert isinstance(cursor, WorkerCursor), "only workers keep cursors"
         if cursor in cursor.snapshot.running or cursor.snapshot.state is _State.CLOSED:
             self._enqueue(_Job(read, cursor.snapshot, cursor))
         else:
-            read.reply.refused(ErrorCode.CURSOR_GONE, "the result was closed")
+            read.reply.rejected(ErrorCode.CURSOR_CLOSED, "the result was closed")
 
     def _enqueue(self, job: _Job) -> None:
         snapshot = job.snapshot
@@ -212,7 +214,9 @@ class WorkerPool:
             _reject_as_closed(job)
         elif len(self._waiting.get(snapshot.user, ())) + len(snapshot.jobs) >= MAX_WAITING:
             self._reject(
-                job, ErrorCode.OVERLOADED, "too many reads wait for a worker; try again later"
+                job,
+                ErrorCode.OVERLOADED,
+                "too many reads are waiting for a worker; try again later",
             )
         else:
             snapshot.jobs.append(job)
@@ -224,20 +228,20 @@ class WorkerPool:
         """Reject a job. Its client can't ask for the same page again, so close the cursor."""
         if job.cursor is not None:
             job.cursor.close()
-        job.read.reply.refused(error_code, message)
+        job.read.reply.rejected(error_code, message)
 
     # Scheduling.
 
     def dispatch(self) -> None:
-        """Start waiting jobs, first those of the user who has the fewest running.
+        """Start waiting jobs, giving priority to the user with the fewest running jobs.
 
-        A user may run as many reads as remain free for the others. Without users there are no
-        others.
+        If authentication is enabled, a user can start a job only while that user has fewer running
+        jobs than there are free slots. This keeps capacity available for other users.
         """
         while self._waiting and (free := self.max_running - len(self._running)) > 0:
             running = Counter(job.snapshot.user for job in self._running.values())
             user = min(self._waiting, key=running.__getitem__)
-            if running[user] >= free and self._access().on:
+            if running[user] >= free and self._access().is_enabled:
                 return
             queue = self._waiting.pop(user)
             job, _ = queue.popitem(last=False)
@@ -248,11 +252,11 @@ class WorkerPool:
             except ReadBusy as error:
                 self._remove(job)
                 self._reject(job, ErrorCode.OVERLOADED, str(error))
-                self.tidy(job.snapshot)
+                self.release_unused(job.snapshot)
 
     def _start(self, job: _Job) -> None:
         read, snapshot = job.read, job.snapshot
-        max_rows = read.page_rows or ROWS_MAX
+        max_rows = read.page_rows or MAX_PAGE_ROWS
         request: Request
         if job.cursor is not None:
             request = read_worker.Fetch(job.cursor.number, max_rows)
@@ -262,9 +266,14 @@ class WorkerPool:
                 " finish or close one"
             )
         else:
-            rights = self._access().rights(read.counters.user)
+            permissions = self._access().permissions(read.counters.user)
             request = read_worker.Query(
-                read.sql, read.parameters, read.counters, rights, max_rows, snapshot.is_transaction
+                read.sql,
+                read.parameters,
+                read.counters,
+                permissions,
+                max_rows,
+                snapshot.is_transaction,
             )
         if snapshot.worker is None:
             snapshot.worker = self._idle.popitem()[0] if self._idle else self._start_worker()
@@ -272,7 +281,7 @@ class WorkerPool:
         snapshot.worker.send(request)
 
     def _remove(self, job: _Job) -> None:
-        """Remove the first job of a snapshot, and let the next one wait for its turn."""
+        """Remove the first job of a snapshot, and queue the snapshot's next job."""
         snapshot = job.snapshot
         snapshot.jobs.popleft()
         if snapshot.jobs:
@@ -288,7 +297,7 @@ class WorkerPool:
         if not queue:
             del self._waiting[job.snapshot.user]
 
-    # Reports of workers.
+    # Worker events.
 
     def responded(self, worker: Worker, response: Response) -> None:
         """Handle a worker's response to its running job."""
@@ -304,21 +313,21 @@ class WorkerPool:
             self._lose_worker(snapshot, "an earlier query ran out of memory or disk space")
         match outcome:
             case Corrupted(message):
-                self._fail(MachineStopped(message))
+                self._fail(StateMachineStopped(message))
                 if job.kill_at_ms is None:
-                    self._reject(job, ErrorCode.SHUTTING_DOWN, "the node stops")
+                    self._reject(job, ErrorCode.SHUTTING_DOWN, "the node is shutting down")
             case _ if job.kill_at_ms is not None:
                 if isinstance(outcome, Rows) and outcome.cursor and job.cursor is None:
                     snapshot.closed_cursors.append(outcome.cursor)
             case Unavailable(message):
                 self._reject(
-                    job, ErrorCode.CURSOR_GONE if job.cursor else ErrorCode.OVERLOADED, message
+                    job, ErrorCode.CURSOR_CLOSED if job.cursor else ErrorCode.OVERLOADED, message
                 )
             case Rows() | Failed():
                 self._deliver(job, outcome)
             case _:
                 assert_never(outcome)
-        self.tidy(snapshot)
+        self.release_unused(snapshot)
         if snapshot.memory_bytes > SMALL_SNAPSHOT_BYTES:
             self._limit_held_memory()
         self.dispatch()
@@ -335,16 +344,16 @@ class WorkerPool:
                 snapshot.running.add(cursor)
                 if snapshot not in self._held and not self._hold(snapshot):
                     cursor.close()
-                    read.reply.refused(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
+                    read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
                     return
             page = Page(outcome.columns, outcome.rows, outcome.length, cursor)
         if job.cursor is not None:
-            if job.cursor.answer is not None:
-                job.cursor.answer.add_page(page)
+            if job.cursor.recorded is not None:
+                job.cursor.recorded.add_page(page)
         elif snapshot.is_transaction:
-            answer = snapshot.answers.add(read.sql, read.parameters, page)
+            recorded = snapshot.read_set.add(read.sql, read.parameters, page)
             if cursor is not None:
-                cursor.answer = answer
+                cursor.recorded = recorded
         self._respond(read, page)
 
     def _out_of_memory(self) -> Failed:
@@ -353,11 +362,11 @@ class WorkerPool:
             apsw.SQLITE_NOMEM,
             f"out of memory: the query exceeds the limit of {self.max_memory_bytes >> 20} MiB for"
             " a read, of which SQLite may use half. Process less data at a time, or raise"
-            " read_memory_bytes_max",
+            " max_read_memory_bytes",
         )
 
     def exited(self, worker: Worker, *, crashed: bool) -> None:
-        """Handle a worker's exit. Unless it has `crashed`, the database was closed under it."""
+        """Handle a worker's exit, which is due either to a crash or to closing the database."""
         if self._idle.pop(worker, None) is not None:
             worker.kill()
             return
@@ -375,7 +384,7 @@ class WorkerPool:
             if crashed:  # This is a result, so that no client retries the query on another node.
                 self._respond(job.read, _CRASHED)
             elif job.cursor is None and not snapshot.is_transaction:
-                job.read.reply.refused(ErrorCode.OVERLOADED, "the database is being replaced")
+                job.read.reply.rejected(ErrorCode.OVERLOADED, "the database is being replaced")
             else:
                 _reject_as_closed(job)
         self.dispatch()
@@ -383,7 +392,7 @@ class WorkerPool:
     # Deadlines.
 
     def expire(self) -> None:
-        """Stop the reads that are late or cancelled, and the workers that have long been idle."""
+        """Stop the reads that timed out or were cancelled, and the workers that are long idle."""
         now_ms = self._now_ms()
         for worker, job in list(self._running.items()):
             if self._running.get(worker) is not job:
@@ -414,19 +423,19 @@ class WorkerPool:
                 self._withdraw(job)
                 self._remove(job)
         for job in late:
-            waited_for = "a worker was free (read_workers_max)"
+            waited_for = "a worker was available (see max_read_workers)"
             self._reject(job, *out_of_time(waited_for, cancelled=job.read.cancelled))
-            self.tidy(job.snapshot)
+            self.release_unused(job.snapshot)
 
     # Snapshots.
 
     def _hold(self, snapshot: ReadSnapshot) -> bool:
         """Keep a snapshot open between requests, and return whether there was room for it.
 
-        To make room, the user who holds the most loses the oldest snapshot, preferably an idle one.
+        To make room, close the oldest snapshot of the user who has the most, preferring idle ones.
         """
         if len(self._held) >= MAX_HELD:
-            held = Counter(each.user for each in self._held)
+            held = Counter(held_snapshot.user for held_snapshot in self._held)
             user, most = held.most_common(1)[0]
             if most <= held[snapshot.user] + 1:
                 return False
@@ -436,20 +445,24 @@ class WorkerPool:
         return True
 
     def _limit_held_memory(self) -> None:
-        """While large snapshots keep too much memory, close one of the user who keeps the most."""
+        """Close the heaviest user's large snapshots until the rest fit the memory limit."""
         while True:
-            large = [each for each in self._held if each.memory_bytes > SMALL_SNAPSHOT_BYTES]
+            large = [
+                held_snapshot
+                for held_snapshot in self._held
+                if held_snapshot.memory_bytes > SMALL_SNAPSHOT_BYTES
+            ]
             by_user: Counter[int] = Counter()
             for snapshot in large:
                 by_user[snapshot.user] += snapshot.memory_bytes
             if by_user.total() <= self.max_memory_bytes:
                 return
             ((user, _),) = by_user.most_common(1)
-            oldest = next(each for each in large if each.user == user)
-            self._lose_worker(oldest, "open results exceed read_memory_bytes_max together")
+            oldest = next(held_snapshot for held_snapshot in large if held_snapshot.user == user)
+            self._lose_worker(oldest, "the open results together exceed max_read_memory_bytes")
 
-    def tidy(self, snapshot: ReadSnapshot) -> None:
-        """Release what a snapshot no longer needs, unless its worker is busy."""
+    def release_unused(self, snapshot: ReadSnapshot) -> None:
+        """Release a snapshot's closed cursors, and close it if it is done, unless it is busy."""
         worker = snapshot.worker
         if worker in self._running:
             return
@@ -492,11 +505,11 @@ class WorkerPool:
         self.close_snapshot(snapshot, reason)
 
     def stop(self) -> None:
-        """Reject all reads and kill all workers, because the node stops."""
+        """Reject all reads and kill all workers, for shutdown."""
         waiting = [job for queue in self._waiting.values() for job in queue]
         busy = [job.snapshot for job in (*waiting, *self._running.values())]
         for snapshot in [*busy, *self._held]:
-            self.close_snapshot(snapshot, "the node stops", ErrorCode.SHUTTING_DOWN)
+            self.close_snapshot(snapshot, "the node is shutting down", ErrorCode.SHUTTING_DOWN)
         while self._idle:
             self._idle.popitem()[0].kill()
 
@@ -509,16 +522,16 @@ _CRASHED: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_ABORT,
     "the worker process that ran the query has crashed or was killed. The system may be out of"
-    " memory: see read_memory_bytes_max and read_workers_max",
+    " memory: see max_read_memory_bytes and max_read_workers",
 )
 
 
 def _reason_to_stop(job: _Job, now_ms: int) -> tuple[ErrorCode, str] | None:
     """Return the error with which a running job must be stopped, or None."""
     if job.read.cancelled:
-        return ErrorCode.CANCELLED, "it was cancelled while the query ran"
+        return ErrorCode.CANCELLED, "the query was cancelled while it was running"
     if is_abandoned(job.read, now_ms):
-        return ErrorCode.TIMEOUT, "the client's timeout expired before the query had finished"
+        return ErrorCode.TIMEOUT, "the client's timeout expired before the query finished"
     timeout_ms = (job.cursor or job.read).statement_timeout_ms
     if 0 < timeout_ms < now_ms - job.started_ms:
         return ErrorCode.TIMEOUT, statement_timeout_message(timeout_ms)
@@ -527,6 +540,6 @@ def _reason_to_stop(job: _Job, now_ms: int) -> tuple[ErrorCode, str] | None:
 
 def _reject_as_closed(job: _Job, error_code: ErrorCode | None = None) -> None:
     error_code = error_code or (
-        ErrorCode.TRANSACTION_GONE if job.cursor is None else ErrorCode.CURSOR_GONE
+        ErrorCode.TRANSACTION_ABORTED if job.cursor is None else ErrorCode.CURSOR_CLOSED
     )
-    job.read.reply.refused(error_code, f"the read snapshot is closed: {job.snapshot.close_reason}")
+    job.read.reply.rejected(error_code, f"the read snapshot is closed: {job.snapshot.close_reason}")

@@ -1,5 +1,5 @@
-"""The disk: the Raft journal, and the data directory that holds it.
+"""Durable storage: the Raft journal and the node's data directory.
 
-Writes are durable when the call returns, and everything that is read is checked.
-The operating system is reached through one seam, `files.Files`.
+Writes are durable when the call returns, and all reads are verified with checksums. All file system
+access goes through `files.Files`, which tests replace to simulate crashes and disk faults.
 """

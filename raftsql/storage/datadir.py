@@ -1,18 +1,18 @@
-"""The data directory: its identity, its lock, and its layout.
+"""The data directory: its layout, identity file and lock.
 
-A node's id is bound to its directory for ever (a node that lost its disk must come back under a
-new id), so the first thing written is an identity file, and a directory without one is never
-adopted. It is made under another name and renamed when it is whole and durable.
+A node ID belongs to one data directory permanently. A node that loses its disk has forgotten its
+votes and acknowledgments, so it must rejoin with a new ID. The identity file is therefore written
+first, atomically, and a directory without that file is never opened.
 
-    beginning       the node's future identity, until it has founded or joined a cluster
-    identity        cluster, node, a random identity, the format's version
-    address         the node's last address
-    lease           the node's last `lease_ms`, which the next process still has to honor
-    lock            held by the process that uses the directory; contains its id
+    beginning       the node's provisional identity, until it has bootstrapped or joined a cluster
+    identity        the cluster ID, node ID, a random unique ID and the format version
+    address         the node's last advertised address
+    lease           the node's last `lease_ms`, which the next process must still honor
+    lock            the lock file, which contains the PID of the process that holds it
     journal/        the Raft journal
-    restores/       files that a restore may make the database
-    snapshots/      copies of the database for other nodes, and theirs on the way here
-    installing      the position of a snapshot, while it replaces the database
+    restores/       database files uploaded for a restore
+    snapshots/      snapshots being sent to or received from other nodes
+    installing      the position of the snapshot that is being installed
     database.db     the SQLite database, with its WAL files and a hard link to the WAL
     replaced-N.db   databases that a repair has replaced, kept for inspection
 """
@@ -28,19 +28,19 @@ from msgspec.structs import asdict
 
 from raftsql.raft.messages import NodeId, Position
 from raftsql.storage.errors import REPLACE_THE_NODE, DataDirError
-from raftsql.storage.files import File, Files, NoteDamaged, read_note, write_note
+from raftsql.storage.files import CorruptMetadata, File, Files, read_metadata, write_metadata
 
 FORMAT = 1
-"""The version of the directory's layout and of the files in it."""
+"""The version of the directory layout and its file formats."""
 
-_PID_BYTES_MAX = 32
+_MAX_PID_BYTES = 32
 
-_IGNORED = ("lock", "identity.new", "beginning", "beginning.new", "lost+found")
-"""Names in a directory that still counts as empty: leftovers of a start, and of mkfs."""
+_IGNORED = ("lock", "identity.new", "bootstrap", "bootstrap.new", "lost+found")
+"""Files that an empty directory may contain: leftovers from an interrupted start or from mkfs."""
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """The owner of a data directory; `unique` is drawn at random when the directory is made."""
+    """The node that owns a data directory. `unique` is a random ID chosen at creation."""
 
     cluster: int
     node: NodeId
@@ -49,142 +49,140 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class DataDir:
-    """A data directory that this process has locked. Made by `create` or `open`."""
+    """A data directory that this process has locked. Use `create` or `open` to get an instance."""
 
-    def __init__(self, folder: Path, files: Files, identity: Identity, lock: File) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, files: Files, identity: Identity, lock: File) -> None:
+        self.directory = directory
         self.identity = identity
-        self.journal = folder / "journal"
-        self.restores = folder / "restores"
-        self.snapshots = folder / "snapshots"
-        self.database = folder / "database.db"
-        self._address = folder / "address"
-        self._lease = folder / "lease"
-        self._installing = folder / "installing"
+        self.journal = directory / "journal"
+        self.restores = directory / "restores"
+        self.snapshots = directory / "snapshots"
+        self.database = directory / "database.db"
+        self._address = directory / "address"
+        self._lease = directory / "lease"
+        self._installing = directory / "installing"
         self._files = files
         self._lock = lock
 
     @classmethod
-    def create(cls, folder: Path, files: Files, identity: Identity) -> DataDir:
-        """Make `folder` the data directory of a new node; it must not exist or be empty."""
-        check_folder(folder)
-        files.make_folder(folder)
-        with _locked(folder, files) as lock:
-            check_free(folder, files)
-            write_note(files, _identity_path(folder), asdict(identity))
-            return cls(folder, files, identity, lock)
+    def create(cls, directory: Path, files: Files, identity: Identity) -> DataDir:
+        """Create the data directory of a new node. `directory` must be empty or not exist."""
+        check_directory(directory)
+        files.make_directory(directory)
+        with _locked(directory, files) as lock:
+            check_free(directory, files)
+            write_metadata(files, _identity_path(directory), asdict(identity))
+            return cls(directory, files, identity, lock)
 
     @classmethod
-    def open(cls, folder: Path, files: Files, *, node: NodeId | None = None) -> DataDir:
-        """Open an existing data directory; with `node`, it must be that node's."""
-        check_folder(folder)
-        if not is_data_dir(folder, files):
+    def open(cls, directory: Path, files: Files, *, node: NodeId | None = None) -> DataDir:
+        """Open an existing data directory. If `node` is given, the directory must belong to it."""
+        check_directory(directory)
+        if not is_data_dir(directory, files):
             raise DataDirError(
-                f"{folder} is not a raftsql data directory: there is no file"
-                f" {_identity_path(folder)}. Name another folder with --data-dir; if this one was a"
-                " node's and lost that file, remove the node and let it join again, with an empty"
-                " folder"
+                f"{directory} is not a raftsql data directory: {_identity_path(directory)} does not"
+                " exist. Use --data-dir to choose a different directory. If a node lost this file,"
+                " remove the node from the cluster and rejoin with an empty data directory"
             )
-        with _locked(folder, files) as lock:
-            identity = _read_identity(folder, files)
+        with _locked(directory, files) as lock:
+            identity = _read_identity(directory, files)
             if node is not None and identity.node != node:
                 raise DataDirError(
-                    f"{folder} belongs to node {identity.node}, not to node {node}: a node's id"
-                    " stays with its data directory. Leave out --node-id, or name another folder"
-                    " with --data-dir"
+                    f"{directory} belongs to node {identity.node}, not to node {node}. Omit"
+                    " --node-id, or use --data-dir to choose a different directory"
                 )
-            return cls(folder, files, identity, lock)
+            return cls(directory, files, identity, lock)
 
-    def note_install(self, position: Position) -> None:
-        """Note, durably, that the database is about to be replaced by one at this position.
+    def write_install_marker(self, position: Position) -> None:
+        """Durably record that a snapshot at `position` is about to replace the database.
 
-        The journal is reset later. In between, the note lets a start distinguish a database that is
-        rightly ahead of the journal from a journal that was lost.
+        The journal is reset only after the database is replaced. If the node crashes in between,
+        this marker shows that the database is ahead because of a snapshot, not a lost journal.
         """
-        write_note(self._files, self._installing, asdict(position))
+        write_metadata(self._files, self._installing, asdict(position))
 
-    def noted_install(self) -> Position | None:
-        """Return the position that `note_install` wrote, if the note is still there."""
+    def read_install_marker(self) -> Position | None:
+        """Return the position in the install marker, or None if there is no marker."""
         if not self._files.exists(self._installing):
             return None
         try:
-            return Position(**read_note(self._files, self._installing))
-        except NoteDamaged as error:
+            return Position(**read_metadata(self._files, self._installing))
+        except CorruptMetadata as error:
             raise DataDirError(
-                f"{error}. Delete that file and start again: if the journal and the database then"
-                " don't agree, the node says so and stops"
+                f"{error}. Delete the file and restart the node. If the journal and the database"
+                " are inconsistent, the node will report that and stop"
             ) from error
 
-    def forget_install(self, position: Position) -> None:
-        """Remove the note once the journal is at its position; a note of a later one stays."""
-        if self.noted_install() == position:
+    def remove_install_marker(self, position: Position) -> None:
+        """Remove the install marker if it is for `position`, and not for a later snapshot."""
+        if self.read_install_marker() == position:
             self._files.unlink(self._installing)
 
-    def noted_address(self) -> str:
+    def read_address(self) -> str:
         """Return the node's last address, or an empty string."""
         path = self._address
         try:
-            return str(read_note(self._files, path)["at"]) if self._files.exists(path) else ""
-        except NoteDamaged:
+            return str(read_metadata(self._files, path)["at"]) if self._files.exists(path) else ""
+        except CorruptMetadata:
             return ""
 
-    def note_address(self, address: str) -> None:
-        write_note(self._files, self._address, {"at": address})
+    def write_address(self, address: str) -> None:
+        write_metadata(self._files, self._address, {"at": address})
 
-    def noted_lease_ms(self) -> int:
-        """Return the duration that `note_lease_ms` wrote, or 0 if the node has never run."""
+    def read_lease_ms(self) -> int:
+        """Return the lease duration that the node last used, or 0 if the node has never run."""
         if not self._files.exists(self._lease):
             return 0
         try:
-            return int(read_note(self._files, self._lease)["ms"])
-        except NoteDamaged as error:
-            raise DataDirError(f"{error}. Delete that file and start the node again") from error
+            return int(read_metadata(self._files, self._lease)["ms"])
+        except CorruptMetadata as error:
+            raise DataDirError(f"{error}. Delete the file and restart the node") from error
 
-    def note_lease_ms(self, lease_ms: int) -> None:
-        """Record, durably, for how long this node withholds its vote after hearing a leader."""
-        write_note(self._files, self._lease, {"ms": lease_ms})
+    def write_lease_ms(self, lease_ms: int) -> None:
+        """Durably record how long this node ignores vote requests after a leader's message."""
+        write_metadata(self._files, self._lease, {"ms": lease_ms})
 
     def close(self) -> None:
-        """Let another process use the directory."""
+        """Release the lock on the directory."""
         self._lock.close()
 
 
-def check_folder(folder: Path) -> None:
-    """Raise DataDirError where something else than a folder has this name."""
-    if folder.exists() and not folder.is_dir():
-        raise DataDirError(f"{folder} is a file, not a folder: name another with --data-dir")
+def check_directory(directory: Path) -> None:
+    """Raise `DataDirError` if the path exists but is not a directory."""
+    if directory.exists() and not directory.is_dir():
+        raise DataDirError(f"{directory} is not a directory: use --data-dir to choose another path")
 
 
-def is_data_dir(folder: Path, files: Files) -> bool:
-    """Return whether `folder` was made a data directory, completely."""
-    return files.exists(_identity_path(folder))
+def is_data_dir(directory: Path, files: Files) -> bool:
+    """Return whether `directory` is a fully initialized data directory."""
+    return files.exists(_identity_path(directory))
 
 
-def check_free(folder: Path, files: Files) -> None:
-    """Raise DataDirError if `folder` holds anything that a new data directory must not."""
-    others = [name for name in files.names(folder) if name not in _IGNORED]
+def check_free(directory: Path, files: Files) -> None:
+    """Raise `DataDirError` unless `directory` is empty, apart from ignored leftovers."""
+    others = [name for name in files.names(directory) if name not in _IGNORED]
     if others:
         raise DataDirError(
-            f"{folder} can't become a data directory: it is not empty (it holds"
-            f" {', '.join(others[:3])}). Name another folder with --data-dir"
+            f"cannot create a data directory in {directory}: it is not empty (it contains"
+            f" {', '.join(others[:3])}). Use --data-dir to choose a different directory"
         )
 
 
-def _identity_path(folder: Path) -> Path:
-    return folder / "identity"
+def _identity_path(directory: Path) -> Path:
+    return directory / "identity"
 
 
 @contextmanager
-def _locked(folder: Path, files: Files) -> Iterator[File]:
-    """Lock the directory for as long as the file is open; an error in the block closes it."""
-    path = folder / "lock"
+def _locked(directory: Path, files: Files) -> Iterator[File]:
+    """Lock the directory and yield the lock file. The lock is kept unless the block raises."""
+    path = directory / "lock"
     lock = files.lock(path)
     if lock is None:
-        text = files.open(path).read(0, _PID_BYTES_MAX).strip()
+        text = files.open(path).read(0, _MAX_PID_BYTES).strip()
         owner = f" (process {text.decode()})" if text.isdigit() else ""
         raise DataDirError(
-            f"{folder} is used by another process{owner}. Stop that one first, or give this node"
-            " another --data-dir"
+            f"{directory} is in use by another process{owner}. Stop that process, or use --data-dir"
+            " to choose a different directory"
         )
     try:
         yield lock
@@ -193,16 +191,16 @@ def _locked(folder: Path, files: Files) -> Iterator[File]:
         raise
 
 
-def _read_identity(folder: Path, files: Files) -> Identity:
+def _read_identity(directory: Path, files: Files) -> Identity:
     try:
-        found = read_note(files, _identity_path(folder))
-    except NoteDamaged as error:
+        values = read_metadata(files, _identity_path(directory))
+    except CorruptMetadata as error:
         raise DataDirError(
             f"{error}, so the node that owns this directory is unknown. {REPLACE_THE_NODE}"
         ) from error
-    if found["format"] > FORMAT:
+    if values["format"] > FORMAT:
         raise DataDirError(
-            f"{folder} has format {found['format']}, and this release of raftsql reads up to"
-            f" {FORMAT}: start it with the newer release"
+            f"{directory} has format version {values['format']}, but this release of raftsql"
+            f" supports only versions up to {FORMAT}: upgrade raftsql"
         )
-    return msgspec.convert(found, Identity)
+    return msgspec.convert(values, Identity)

@@ -1,11 +1,11 @@
-"""Errors of the disk, each with the next step of the operator or the caller.
+"""Storage errors, and how to recover from each.
 
 StorageError
-|-- JournalLost          what was acknowledged is gone: replace the node, never start it
-|-- CorruptJournal       acknowledged data is damaged: replace the node, never start it
-|-- JournalPoisoned      a write or fsync failed: stop the process, restart it when the disk is well
-|-- EntriesCompacted     these entries are gone: send a snapshot instead
-`-- DataDirError         the folder is another's, or none of ours: name another one
+|-- JournalLost          acknowledged data is missing: replace the node
+|-- CorruptJournal       acknowledged data is corrupted: replace the node
+|-- JournalPoisoned      a write or fsync failed: fix the disk and restart the node
+|-- EntriesCompacted     the entries were compacted: send a snapshot instead
+`-- DataDirError         the directory is unusable or belongs to another node: choose another
 """
 
 from __future__ import annotations
@@ -14,34 +14,34 @@ from pathlib import Path
 
 
 class StorageError(Exception):
-    """Any failure of this package."""
+    """Base class for storage errors."""
 
 
 REPLACE_THE_NODE = (
     "Remove this node from the cluster (`raftsql remove`), empty its data directory, and start it"
-    " with --join: it joins under a new id and is sent what the others hold. Where it was the only"
-    " node, start a new cluster in an empty data directory and `raftsql restore` the newest backup"
+    " with --join. It will get a new ID and copy the data from the other nodes. If it was the only"
+    " node, start a new cluster in an empty data directory and `raftsql restore` the latest backup"
 )
 """The instructions for a node that has lost acknowledged data."""
 
 
 class JournalLost(StorageError):
-    """The journal is gone, or an older one: votes and acknowledged entries are forgotten."""
+    """The journal is missing or outdated, so the node has lost votes or acknowledged entries."""
 
-    def __init__(self, found: str) -> None:
+    def __init__(self, problem: str) -> None:
         super().__init__(
-            f"{found}. What this node voted and acknowledged is forgotten, and it could contradict"
-            f" itself. {REPLACE_THE_NODE}"
+            f"{problem}. This node has lost its votes and acknowledged entries, so it cannot safely"
+            f" restart. {REPLACE_THE_NODE}"
         )
 
 
 class CorruptJournal(StorageError):
-    """Acknowledged data can't be read back as it was written."""
+    """Acknowledged data in the journal is corrupted."""
 
     def __init__(self, file: Path, offset: int, reason: str) -> None:
         super().__init__(
-            f"the journal is damaged: {file}, offset {offset}: {reason}. Acknowledged data is lost"
-            f" on this disk. {REPLACE_THE_NODE}"
+            f"the journal is corrupted: {file}, offset {offset}: {reason}. This node has lost"
+            f" acknowledged data. {REPLACE_THE_NODE}"
         )
         self.file = file
         self.offset = offset
@@ -49,12 +49,12 @@ class CorruptJournal(StorageError):
 
 
 class JournalPoisoned(StorageError):
-    """A write failed, so what the disk holds is unknown until the journal is opened again."""
+    """An I/O operation failed. The journal's contents are unknown until it is reopened."""
 
 
 class EntriesCompacted(StorageError):
-    """The asked entries lie at or before the journal's base."""
+    """The requested entries are at or before the journal's base."""
 
 
 class DataDirError(StorageError):
-    """The data directory can't be used as it is."""
+    """The data directory is invalid, locked, or belongs to another node."""

@@ -1,15 +1,15 @@
-"""The file calls of this package, and small checksummed files.
+"""The file system interface of the storage package, and small checksummed metadata files.
 
-The tests and the simulator put a file system in memory in the place of `Files`, which can lose
-unsynced writes and fail at any call. The package relies on these promises, and no others:
+Tests and the simulator replace `Files` with an in-memory file system that can lose unsynced writes
+and fail at any call. The package assumes only these guarantees:
 
-- what was written before `File.sync` returned survives a crash; what was not may be there, gone
-  or there in part, in any order;
-- a file's name survives a crash once `sync_folder` returned;
-- `rename` replaces the target in one step.
+- Data written before `File.sync` returns survives a crash. Any part of unsynced data may be lost,
+  regardless of the order of the writes.
+- A directory entry survives a crash once `sync_directory` has returned.
+- `rename` replaces its target atomically.
 
-A note is a small file of named values that is replaced as a whole: one readable line of JSON, and a
-line with its CRC-32C. The old note is valid until the new one is durable.
+A metadata file has one line of JSON and one line with its CRC-32C. It is replaced atomically, so
+the old contents stay valid until the new contents are durable.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from crc32c import crc32c
 
 
 class File:
-    """An open file, read and written at offsets. One writer at a time; readers at any time.
+    """An open file with positional I/O. It supports one writer and concurrent readers.
 
-    It is closed with its last reference at the latest.
+    The file is closed automatically when the last reference to it is dropped.
     """
 
     __slots__ = ("_descriptor",)
@@ -37,28 +37,28 @@ class File:
         self._descriptor = descriptor
 
     def read(self, offset: int, size: int) -> bytes:
-        """Return the bytes at `offset`: fewer than `size` only where the file ends."""
+        """Read `size` bytes at `offset`. The result is shorter only at the end of the file."""
         data = os.pread(self._descriptor, size, offset)
         if len(data) == size or not data:
             return data
         return data + self.read(offset + len(data), size - len(data))
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write all of `data`, or raise OSError with any part of it written."""
+        """Write all of `data` at `offset`. After an `OSError`, part of it may have been written."""
         written = os.pwrite(self._descriptor, data, offset)
         while written < len(data):
-            # Huge or interrupted writes come short; when the disk is full the rest says so.
+            # Large or interrupted writes can be short. If the disk is full, the retry raises.
             written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
 
     def preallocate(self, size: int) -> None:
-        """Grow the file to `size` with zeros whose disk space is reserved."""
+        """Extend the file to `size` bytes with zeros, and reserve the disk space."""
         os.posix_fallocate(self._descriptor, 0, size)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)
 
     def sync(self) -> None:
-        """Make everything written durable. After an OSError nothing is known about it."""
+        """Make all writes durable. After an `OSError`, the state of those writes is unknown."""
         os.fdatasync(self._descriptor)
 
     def size(self) -> int:
@@ -74,10 +74,10 @@ class File:
 
 
 class Files:
-    """The calls on names and folders."""
+    """Operations on paths and directories."""
 
     def create(self, path: Path) -> File:
-        """Open a new, empty file; one that exists is emptied."""
+        """Create and open an empty file, truncating any existing file."""
         return File(os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
 
     def open(self, path: Path) -> File:
@@ -86,20 +86,18 @@ class Files:
     def exists(self, path: Path) -> bool:
         return path.exists()
 
-    def names(self, folder: Path) -> list[str]:
-        return sorted(os.listdir(folder))
+    def names(self, directory: Path) -> list[str]:
+        return sorted(os.listdir(directory))
 
-    def make_folder(self, path: Path) -> None:
-        """Create a folder, and those above it, unless it is there."""
+    def make_directory(self, path: Path) -> None:
+        """Durably create a directory and its parents, unless the directory exists."""
         if path.exists():  # Checked first, because another thread may create the directory.
             if path.is_dir():
                 return
-            raise NotADirectoryError(
-                errno.ENOTDIR, "it is a file, and has to be a folder", str(path)
-            )
-        self.make_folder(path.parent)
+            raise NotADirectoryError(errno.ENOTDIR, "not a directory", str(path))
+        self.make_directory(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
-        self.sync_folder(path.parent)
+        self.sync_directory(path.parent)
 
     def rename(self, source: Path, target: Path) -> None:
         os.rename(source, target)
@@ -107,8 +105,8 @@ class Files:
     def unlink(self, path: Path) -> None:
         os.unlink(path)
 
-    def sync_folder(self, path: Path) -> None:
-        """Make the names in a folder durable."""
+    def sync_directory(self, path: Path) -> None:
+        """Make the entries of a directory durable."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)
@@ -116,9 +114,9 @@ class Files:
             os.close(descriptor)
 
     def lock(self, path: Path) -> File | None:
-        """Lock a file against other processes and write this one's id into it; None if taken.
+        """Lock a file exclusively and write the PID to it. Return None if it is already locked.
 
-        The kernel releases the lock when the file is closed, or the process ends in any way.
+        The kernel releases the lock when the file is closed or the process exits.
         """
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         file = File(descriptor)
@@ -128,36 +126,36 @@ class Files:
             file.close()
             return None
         file.truncate(0)
-        file.write(0, f"{os.getpid()}\n".encode())  # For the message to a refused process.
+        file.write(0, f"{os.getpid()}\n".encode())  # Other processes show this in their error.
         return file
 
 
-# Notes.
+# Metadata files.
 
-NOTE_BYTES_MAX = 16 << 20
-"""No note is longer; the longest holds a cluster's membership."""
-
-
-class NoteDamaged(ValueError):
-    """The note is not as it was written."""
+MAX_METADATA_BYTES = 16 << 20
+"""Maximum size of a metadata file in bytes. The largest one contains the cluster membership."""
 
 
-def write_note(files: Files, path: Path, values: Mapping[str, Any]) -> None:
-    """Replace the note at `path` atomically and durably."""
+class CorruptMetadata(ValueError):
+    """A metadata file failed its checksum."""
+
+
+def write_metadata(files: Files, path: Path, values: Mapping[str, Any]) -> None:
+    """Atomically and durably replace the metadata file at `path`."""
     body = json.dumps(values).encode()
-    fresh = path.with_name(path.name + ".new")
-    file = files.create(fresh)
+    temporary = path.with_name(path.name + ".new")
+    file = files.create(temporary)
     file.write(0, b"%s\n%08x\n" % (body, crc32c(body)))
     file.sync()
-    files.rename(fresh, path)
-    files.sync_folder(path.parent)
+    files.rename(temporary, path)
+    files.sync_directory(path.parent)
 
 
-def read_note(files: Files, path: Path) -> dict[str, Any]:
-    """Return the values of the note at `path`. Raises NoteDamaged."""
-    body, _, crc = files.open(path).read(0, NOTE_BYTES_MAX).partition(b"\n")
+def read_metadata(files: Files, path: Path) -> dict[str, Any]:
+    """Return the values in the metadata file at `path`, or raise `CorruptMetadata`."""
+    body, _, crc = files.open(path).read(0, MAX_METADATA_BYTES).partition(b"\n")
     if crc != b"%08x\n" % crc32c(body):
-        raise NoteDamaged(f"{path} is damaged: its checksum is another")
+        raise CorruptMetadata(f"{path} is corrupted: checksum mismatch")
     values = json.loads(body)
-    assert isinstance(values, dict), "a note holds named values"
+    assert isinstance(values, dict), "a metadata file must contain a JSON object"
     return values

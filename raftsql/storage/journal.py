@@ -1,16 +1,19 @@
-"""The Raft journal: term, vote and entries on disk, durable when `save` returns.
+"""The Raft journal: a write-ahead log that stores the term, the vote and the log entries.
 
-A `save` is one batch, one write and one sync (see `segment`). Files are segments of a fixed size,
-reserved when they are made; a batch that does not fit opens the next one. Nothing is ever
-overwritten in place while the journal runs: a conflicting suffix is truncated by the batch whose
-entries stand in its place, and a prefix is forgotten by a batch that moves the base, after which
-segments that hold only forgotten entries are removed.
+Each `save` appends one batch with one write and one fsync (see `segment.py` for the format). The
+journal consists of preallocated segment files of a fixed size. A batch that doesn't fit starts a
+new segment.
 
-A failed write or sync poisons the journal: what the disk holds is then unknown, a second sync may
-say "done" about pages the kernel has dropped, and so nothing is ever tried again. The process has
-to stop; opening the journal again finds out what is there.
+The journal is append-only. To truncate a conflicting suffix, it appends a batch with the entries
+that replace the suffix. To compact a prefix, it appends a batch that advances the base, and then
+deletes the segments that contain only compacted entries.
 
-One thread saves. Others may read at the same time, but only entries below those being saved.
+A failed write or fsync poisons the journal, and is never retried. The kernel may have dropped the
+dirty pages, in which case a second fsync would wrongly report success. The process must exit.
+Recovery determines what reached the disk when the journal is next opened.
+
+Only one thread may write. Other threads may concurrently read entries that precede the ones being
+saved.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from raftsql.storage.errors import CorruptJournal, EntriesCompacted, JournalLost
 from raftsql.storage.files import File, Files
 from raftsql.storage.recovery import Scan, recover
 from raftsql.storage.segment import (
-    BODY_BYTES_MAX,
+    MAX_BODY_BYTES,
     PREAMBLE_BYTES,
     ZEROS,
     Batch,
@@ -43,63 +46,64 @@ from raftsql.storage.segment import (
 )
 
 SEGMENT_BYTES = 16 << 20
-"""A segment's size: small enough to read at a start, large enough that new ones are rare."""
+"""Default segment size in bytes. Larger segments are created less often but slow down recovery."""
 
 
 class Journal:
-    """The log of one node. Made by `open`; ended by `close`."""
+    """A node's durable Raft log and hard state. Use `open` to get an instance."""
 
-    def __init__(self, folder: Path, files: Files, segment_bytes: int) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, files: Files, segment_bytes: int) -> None:
+        self._directory = directory
         self._files = files
         self._segment_bytes = segment_bytes
         self._segments: list[Segment] = []
         self._capacity = 0  # The size of the last segment's file.
         self._failure: BaseException | None = None
         self.clock: Callable[[], float] = float
-        """Times the syncs. The journal knows no clock of its own."""
+        """The clock used to time fsync calls, in seconds. The default always returns 0."""
         self.sync_seconds = 0.0
-        """The duration of the last sync."""
+        """The duration of the last fsync."""
         self.state = HardState(0, NO_NODE)
-        # base.index <= last.index; entries base.index + 1 to last.index can be read.
+        # The readable entries are those from base.index + 1 to last.index.
         self.base = ORIGIN
         self.last = ORIGIN
 
     @classmethod
     def open(
         cls,
-        folder: Path,
+        directory: Path,
         files: Files,
         *,
         segment_bytes: int = SEGMENT_BYTES,
         must_exist: bool = False,
     ) -> Journal:
-        """Open the journal in `folder`, making it if there is none; CorruptJournal if damaged.
+        """Open and recover the journal in `directory`, or create a new journal.
 
-        With `must_exist`, a missing journal raises JournalLost.
+        Raise `CorruptJournal` if the journal is corrupted. If `must_exist` is set and there is no
+        journal, raise `JournalLost`.
         """
-        journal = cls(folder, files, segment_bytes)
+        journal = cls(directory, files, segment_bytes)
         try:
-            files.make_folder(folder)
-            found = recover(files, folder)
-            if found.active is None and must_exist:
-                raise JournalLost(f"{folder} holds no journal, though this node has had one")
-            if found.active is not None:
-                journal._resume(found.segments, found.active)
-            journal._remove(found.leftovers)
-            files.sync_folder(folder)
+            files.make_directory(directory)
+            recovered = recover(files, directory)
+            if recovered.active is None and must_exist:
+                raise JournalLost(f"the journal in {directory} is missing")
+            if recovered.active is not None:
+                journal._resume(recovered.segments, recovered.active)
+            journal._remove(recovered.leftovers)
+            files.sync_directory(directory)
         except BaseException as error:
             journal._poison(error)
             raise
-        if found.active is None:
+        if recovered.active is None:
             journal._append(prev=ORIGIN, base=ORIGIN, state=journal.state, entries=())
         journal._remove_compacted()
         return journal
 
     def save(self, state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Make `state` (None: as it was) and `entries` durable, in one step.
+        """Atomically and durably store `entries` and, unless it is None, `state`.
 
-        The first entry follows the last one, or replaces it and all after its own index.
+        The entries replace any stored entries at or after the first entry's index.
         """
         if state is None:
             state = self.state
@@ -113,67 +117,72 @@ class Journal:
         assert self.base.index <= before <= self.last.index, (
             f"entry {before + 1} does not follow {self.base.index}..{self.last.index}"
         )
-        assert entries[-1].term <= state.term, "a term is durable no later than its entries"
+        assert entries[-1].term <= state.term, "entry term must not exceed the saved term"
         is_next = before == self.last.index
         prev = self.last if is_next else Position(before, self.term(before))
         self._append(prev=prev, base=self.base, state=state, entries=entries)
 
     def compact(self, upto: Position) -> None:
-        """Forget the entries up to and including `upto`, for good; no-op where already done."""
+        """Discard the entries up to and including `upto`, unless they are already compacted."""
         if upto.index <= self.base.index:
             return
-        assert upto.index <= self.last.index, "only entries of the log can be compacted"
-        assert self.term(upto.index) == upto.term, f"the log has another entry at {upto.index}"
+        assert upto.index <= self.last.index, "cannot compact beyond the end of the log"
+        assert self.term(upto.index) == upto.term, f"term mismatch at index {upto.index}"
         self._append(prev=self.last, base=upto, state=self.state, entries=())
         self._remove_compacted()
 
     @property
     def size(self) -> int:
-        """The bytes that the records take."""
+        """The number of bytes written to all segments."""
         return sum(segment.end for segment in self._segments)
 
-    def first_within(self, bytes_max: int) -> int:
-        """Return the first index of the newest segments that fit `bytes_max`, one at least."""
+    def first_within(self, max_bytes: int) -> int:
+        """Return the first index in the newest segments that fit in `max_bytes`.
+
+        The last segment is always included, even if it exceeds the limit.
+        """
         size, first = 0, self.last.index + 1
         for segment in reversed(self._segments):
             size += segment.end
-            if size > bytes_max and segment is not self._segments[-1]:
+            if size > max_bytes and segment is not self._segments[-1]:
                 break
             if segment.first is not None:
                 first = segment.first
         return max(first, self.base.index + 1)
 
     def reset(self, base: Position, state: HardState | None = None) -> None:
-        """Begin again after `base`, with no entries: a snapshot stands for all before."""
-        assert base.index >= self.base.index, "a base never goes back"
+        """Discard all entries and continue after `base`, the position of an installed snapshot."""
+        assert base.index >= self.base.index, "base must not decrease"
         state = state or self.state
         self._check_state(state)
         self._append(prev=base, base=base, state=state, entries=())
         self._remove_compacted()
 
-    def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return entries from `first` to `last`: at least one, then as many as fit `bytes_max`."""
+    def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
+        """Return entries from `first` to `last` up to `max_bytes`, but at least one entry."""
         self._check()
-        extents = self._extents()  # Before the check: another thread may be compacting.
+        extents = self._extents()  # Before checking the base, as another thread may be compacting.
         if first <= self.base.index:
-            raise EntriesCompacted(f"entry {first} is gone, the log starts after {self.base.index}")
+            raise EntriesCompacted(
+                f"entry {first} was compacted: the log starts after {self.base.index}"
+            )
         assert first <= last <= self.last.index, f"{first}..{last} is not in the log"
         entries: list[Entry] = []
         for segment, start, end in extents:
             if end < first or start > last:
                 continue
-            taken = self._read_segment(segment, first, min(end, last), bytes_max)
-            if entries and len(taken[0].payload) > bytes_max:
+            chunk = self._read_segment(segment, first, min(end, last), max_bytes)
+            if entries and len(chunk[0].payload) > max_bytes:
                 break
-            entries += taken
-            bytes_max -= sum([len(entry.payload) for entry in taken])
-            first += len(taken)
-            if first <= min(end, last) or bytes_max <= 0:
+            entries += chunk
+            max_bytes -= sum([len(entry.payload) for entry in chunk])
+            first += len(chunk)
+            if first <= min(end, last) or max_bytes <= 0:
                 break
         return entries
 
     def term(self, index: int) -> int:
-        """Return the term of an entry of the log, or of the base."""
+        """Return the term of the entry at `index`, which may be the base."""
         assert self.base.index <= index <= self.last.index, f"{index} is not in the log"
         if index == self.last.index:
             return self.last.term
@@ -182,7 +191,7 @@ class Journal:
         return next(run.term for run in reversed(self.runs()) if run.index <= index)
 
     def runs(self) -> list[Position]:
-        """Return the first position of each run of entries of one term."""
+        """Return the position of the first entry of each term in the log."""
         runs: list[Position] = []
         start = self.base.index + 1
         for run in [run for segment in self._segments for run in segment.runs]:
@@ -194,7 +203,11 @@ class Journal:
         return runs if self.last.index >= start else []
 
     def close(self) -> None:
-        """End with a mark, so that damage to the last batch can't pass for a torn write."""
+        """Close the journal.
+
+        An empty final batch ensures that recovery can't mistake corruption of the last real batch
+        for a torn write.
+        """
         try:
             if self._failure is None:
                 self._append(prev=self.last, base=self.base, state=self.state, entries=())
@@ -205,28 +218,28 @@ class Journal:
 
     def _check_state(self, state: HardState) -> None:
         old = self.state
-        assert state.term >= old.term, "a term never goes back"
+        assert state.term >= old.term, "term must not decrease"
         assert state.term > old.term or old.vote in (NO_NODE, state.vote), (
-            f"the vote for {old.vote} in term {old.term} can't be changed"
+            f"cannot change the vote for node {old.vote} in term {old.term}"
         )
 
     def _check(self) -> None:
         if self._failure is not None:
-            raise JournalPoisoned(f"the journal can't be used: {self._failure}") from self._failure
+            raise JournalPoisoned(f"the journal is unusable: {self._failure}") from self._failure
 
     def _poison(self, error: BaseException) -> None:
-        """Refuse all further use after a failure: even an interrupt leaves unknown bytes."""
+        """Reject all further operations. Even an interrupt leaves the file in an unknown state."""
         self._failure = error
         if isinstance(error, OSError):
-            raise JournalPoisoned(f"the journal's disk failed: {error}") from error
+            raise JournalPoisoned(f"journal I/O failed: {error}") from error
 
     def _append(
         self, *, prev: Position, base: Position, state: HardState, entries: Sequence[Entry]
     ) -> None:
-        """Write a batch and sync it; only then is anything in memory changed."""
+        """Write and sync a batch, and only then update the in-memory state."""
         self._check()
         body = encode_body(entries, prev.index + 1)
-        assert len(body) < BODY_BYTES_MAX, "a batch is too large for the journal"
+        assert len(body) < MAX_BODY_BYTES, "batch is too large for the journal"
         batch = Batch(
             number=self._segments[-1].last_batch + 1 if self._segments else 1,
             state=state,
@@ -264,51 +277,51 @@ class Journal:
         self.sync_seconds = self.clock() - began
 
     def _begin_segment(self, batch: Batch, body: bytes) -> None:
-        """Make the next segment with `batch` as its first; durable, name and all, on return."""
+        """Durably create the next segment file, with `batch` as its first batch."""
         number = self._segments[-1].number + 1 if self._segments else 1
-        path = self._folder / segment_name(number)
+        path = self._directory / segment_name(number)
         batch.offset = PREAMBLE_BYTES
         self._capacity = max(self._segment_bytes, batch.end)
         file = self._files.create(path)
         file.preallocate(self._capacity)
         self._store(file, 0, encode_preamble(number) + encode_header(batch, number) + body)
-        self._files.sync_folder(self._folder)
+        self._files.sync_directory(self._directory)
         if self._segments:
-            # The old file is not closed: a reader that has it still closes it by letting go.
+            # A reader may still be using the old file, which closes with its last reference.
             self._segments[-1].file = None
             self._write_index(self._segments[-1])
         self._segments = [*self._segments, Segment(path, number, file)]
 
     def _extents(self) -> list[tuple[Segment, int, int]]:
-        """Return each segment that holds entries of the log, with its first and last index."""
+        """Return each segment that contains log entries, with its first and last index."""
         starts = [(segment, segment.first) for segment in self._segments]
         held = [(segment, first) for segment, first in starts if first is not None]
         ends = [first - 1 for _, first in held[1:]] + [self.last.index]
         return [(segment, first, end) for (segment, first), end in zip(held, ends, strict=False)]
 
-    def _read_segment(self, segment: Segment, first: int, last: int, bytes_max: int) -> list[Entry]:
+    def _read_segment(self, segment: Segment, first: int, last: int, max_bytes: int) -> list[Entry]:
         try:
             file = segment.file or self._files.open(segment.path)
-            return read_records(file, segment, first=first, last=last, bytes_max=bytes_max)
+            return read_records(file, segment, first=first, last=last, max_bytes=max_bytes)
         except FileNotFoundError as error:
             if first <= self.base.index:
-                raise EntriesCompacted(f"entry {first} was just compacted") from error
-            raise CorruptJournal(segment.path, 0, "the file is gone") from error
+                raise EntriesCompacted(f"entry {first} was compacted during the read") from error
+            raise CorruptJournal(segment.path, 0, "the file is missing") from error
         except OSError as error:
             self._failure = error
             raise JournalPoisoned(f"reading the journal failed: {error}") from error
 
     def _resume(self, segments: list[Segment], active: Scan) -> None:
-        """Go on at the end of what was found, once that is durable beyond doubt.
+        """Make the recovered data durable, and continue writing after it.
 
-        What recovery read may have come from the kernel's memory while the disk lacks it, for
-        instance after a failed sync. Only the last batch can be in doubt, and what is after it:
-        both are written once more, the rest of the file as zeros.
+        After a failed fsync, recovery may have read data from the page cache that never reached the
+        disk. Only the last batch and the bytes after it can be affected. Rewrite that batch, and
+        overwrite the rest of the file with zeros.
         """
         segment = active.segment
         start = active.last_batch_offset
         if start == PREAMBLE_BYTES:
-            start = 0  # The preamble came with the first batch, and is as doubtful.
+            start = 0  # The preamble was written with the first batch, so rewrite it too.
         self._capacity = active.size
         segment.file = self._files.open(segment.path)
         segment.file.write(start, active.data[start : segment.end])
@@ -319,17 +332,20 @@ class Journal:
         self.state, self.base, self.last = segment.state, segment.base, segment.last
 
     def _write_index(self, segment: Segment) -> None:
-        """Spare the next start a scan. Unsynced, for a damaged or missing index is not used."""
+        """Write a full segment's index file, which saves recovery from scanning the segment.
+
+        The file is not synced, because recovery ignores a missing or corrupted index.
+        """
         self._files.create(index_path(segment.path)).write(0, encode_index(segment))
 
     def _remove_compacted(self) -> None:
-        """Remove segments, oldest first, as long as those left hold all entries after the base."""
+        """Delete the oldest segments that contain no entries after the base."""
         keep = 0
-        for place in range(1, len(self._segments)):
-            later = [s.first for s in self._segments[place:] if s.first is not None]
+        for position in range(1, len(self._segments)):
+            later = [s.first for s in self._segments[position:] if s.first is not None]
             if self.last != self.base and (not later or later[0] > self.base.index + 1):
                 break
-            keep = place
+            keep = position
         if keep:
             paths = [segment.path for segment in self._segments[:keep]]
             self._segments = self._segments[keep:]

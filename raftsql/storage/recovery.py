@@ -1,13 +1,17 @@
-"""The decision at start: which batches count, which tail is cut, and which bytes are damaged.
+"""Journal recovery: find the valid batches, and distinguish a torn write from corruption.
 
-A batch is written only after the one before it is durable. So at most one
-batch was not acknowledged: the last one. From this follows the whole of recovery:
+A crash during a write can leave an incomplete batch, which is safe to discard because it was never
+acknowledged. Discarding a corrupted batch that was acknowledged could lose committed data. Recovery
+must tell the two cases apart.
 
-- all bytes before a later valid batch were acknowledged; damage there is an error;
-- the last batch, if it is not whole, is cut when it looks as a torn write looks (a sector of
-  zeros, or an end that never came), and is an error when it does not.
+A batch is written only after the previous batch is durable, so only the last batch can be
+unacknowledged. This gives two rules:
 
-The reasoning and its limits: docs/decisions/0010-torn-or-damaged.md
+- An invalid batch that is followed by a valid batch is corruption.
+- An invalid last batch is discarded only if it looks like a torn write, which means that it has a
+  sector of zeros or its end is missing. Anything else is corruption.
+
+See docs/decisions/0010-torn-or-damaged.md for the reasoning and its limits.
 """
 
 from __future__ import annotations
@@ -39,65 +43,65 @@ from raftsql.storage.segment import (
 )
 
 SECTOR_BYTES = 512
-"""The unit that a disk writes whole or not at all; larger units are multiples of it."""
+"""The smallest unit that a disk writes atomically, in bytes."""
 
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 
 
 class Scan(msgspec.Struct):
-    """A segment that was read through, up to its last valid batch."""
+    """The result of scanning a segment up to its last valid batch."""
 
     segment: Segment
     size: int
     data: bytes
-    """The file's content without the zeros at its end."""
+    """The file's contents, without most of the trailing zeros."""
     last_batch_offset: int
 
 
 class Recovered(msgspec.Struct):
-    """The segments of the log in order, the last one with its bytes, and files to remove."""
+    """The recovered segments in order, the scan of the last segment, and the files to delete."""
 
     segments: list[Segment]
     active: Scan | None
     leftovers: list[Path]
 
 
-def recover(files: Files, folder: Path) -> Recovered:
-    """Find what the journal in `folder` holds, changing nothing."""
+def recover(files: Files, directory: Path) -> Recovered:
+    """Read and validate the journal in `directory`, without modifying it."""
     numbers = sorted(
-        number for name in files.names(folder) if (number := segment_number(name)) is not None
+        number for name in files.names(directory) if (number := segment_number(name)) is not None
     )
-    # Old segments are removed in order, but a crash may bring back any of them whose removal was
-    # not yet durable. That none is missing is seen later: the log must start at its base.
+    # Old segments are deleted in order, but a crash can undo any deletion that wasn't durable.
+    # Segments before a gap are such leftovers. `_check_continuity` detects real losses.
     gaps = [at for at in range(1, len(numbers)) if numbers[at - 1] + 1 != numbers[at]]
     first = gaps[-1] if gaps else 0
-    leftovers = [folder / segment_name(number) for number in numbers[:first]]
+    leftovers = [directory / segment_name(number) for number in numbers[:first]]
     numbers = numbers[first:]
     if not numbers:
         return Recovered([], None, leftovers)
-    active = scan(files, folder / segment_name(numbers[-1]), numbers[-1])
+    active = scan(files, directory / segment_name(numbers[-1]), numbers[-1])
     before = [
-        _full_segment(files, folder / segment_name(number), number) for number in numbers[:-1]
+        _full_segment(files, directory / segment_name(number), number) for number in numbers[:-1]
     ]
     if active.last_batch_offset == 0:
-        # A new segment whose first batch never became whole; the one before goes on.
+        # The first batch of a new segment is incomplete, so continue with the previous segment.
         if leftovers and not before:
             raise CorruptJournal(
                 active.segment.path, 0,
-                f"it holds no valid batch and does not follow {leftovers[-1].name}. If it was put"
-                " there by mistake, take it away and start again",
+                f"the file has no valid batch and does not follow {leftovers[-1].name}. If it was"
+                " put there by mistake, remove it and restart the node",
             )  # fmt: skip
         _check_tail(active, before[-1].last_batch + 1 if before else 1)
         if not before and active.segment.number != 1:
-            raise CorruptJournal(active.segment.path, 0, "the only segment holds no valid batch")
+            raise CorruptJournal(active.segment.path, 0, "the only segment has no valid batch")
         leftovers.append(active.segment.path)
         if not before:
             return Recovered([], None, leftovers)
         last = before.pop()
         active = scan(files, last.path, last.number)
     if files.exists(index_path(active.segment.path)):
-        # The index was written when the next segment held a durable batch.
-        raise CorruptJournal(active.segment.path, 0, "the segment that followed it is lost")
+        # An index file is written only after the next segment has a durable batch.
+        raise CorruptJournal(active.segment.path, 0, "the next segment is missing")
     _check_tail(active, active.segment.last_batch + 1)
     segments = [*before, active.segment]
     _check_continuity(segments)
@@ -105,9 +109,9 @@ def recover(files: Files, folder: Path) -> Recovered:
 
 
 def scan(files: Files, path: Path, number: int) -> Scan:
-    """Read a whole segment, taking in batches until one is not valid or not the next."""
+    """Read a segment's batches, stopping at the first that is invalid or out of sequence."""
     file = files.open(path)
-    size, data = file.size(), _written(file)
+    size, data = file.size(), _read_without_padding(file)
     segment, offset, last = Segment(path, number), PREAMBLE_BYTES, 0
     while (batch := decode_header(data, number, offset)) is not None:
         if last and batch.number != segment.last_batch + 1:
@@ -117,13 +121,15 @@ def scan(files: Files, path: Path, number: int) -> Scan:
         segment.admit(batch, *_locate_records(batch, data))
         last, offset = offset, aligned(batch.end)
     if last and data[:PREAMBLE_BYTES] != encode_preamble(number):
-        raise CorruptJournal(path, 0, "the preamble is damaged or of another format version")
+        raise CorruptJournal(path, 0, "the preamble is corrupted or has an unknown format version")
     return Scan(segment, size, data, last)
 
 
-def _written(file: File) -> bytes:
-    """Return the content without the zeros at its end. They are read piece by piece: memory for all
-    of them would take most of the time."""
+def _read_without_padding(file: File) -> bytes:
+    """Return the file's contents without trailing chunks of zeros.
+
+    The zeros are read in chunks, because allocating memory for all of them would be slow.
+    """
     end = file.size()
     while end > 0:
         start = (end - 1) // len(ZEROS) * len(ZEROS)
@@ -134,26 +140,26 @@ def _written(file: File) -> bytes:
 
 
 def _full_segment(files: Files, path: Path, number: int) -> Segment:
-    """Load a segment that is not the last: from its index if that is valid, else by reading it."""
+    """Load a full segment from its index file if that is valid, or else by scanning it."""
     index = index_path(path)
     if files.exists(index):
         file = files.open(index)
         segment = decode_index(file.read(0, file.size()), path, number)
         if segment is not None:
-            file = files.open(path)  # It has to be there, and as long as the index says.
+            file = files.open(path)  # The segment must exist and be as long as the index records.
             if file.size() < segment.end:
-                raise CorruptJournal(path, file.size(), f"ends before {segment.end}")
+                raise CorruptJournal(path, file.size(), f"the file ends before {segment.end}")
             if file.read(0, PREAMBLE_BYTES) != encode_preamble(number):
-                raise CorruptJournal(path, 0, "the preamble is damaged")
+                raise CorruptJournal(path, 0, "the preamble is corrupted")
             return segment
     scanned = scan(files, path, number)
     if scanned.last_batch_offset == 0:
-        raise CorruptJournal(path, PREAMBLE_BYTES, "no valid batch in a segment that was full")
+        raise CorruptJournal(path, PREAMBLE_BYTES, "a full segment has no valid batch")
     return scanned.segment
 
 
 def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position]]:
-    """Return the offsets of the records of a valid batch, and the runs of its terms."""
+    """Return the record offsets of a valid batch, and the first position of each of its terms."""
     offsets: list[int] = []
     runs: list[Position] = []
     offset = batch.body_offset
@@ -167,24 +173,26 @@ def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position
 
 
 def _check_tail(scanned: Scan, expected: int) -> None:
-    """Raise unless what follows the valid batches of the last segment is what a crash may leave."""
+    """Raise `CorruptJournal` unless a crash explains the bytes after the last valid batch."""
     segment, data = scanned.segment, scanned.data
     offset = aligned(segment.end)
     rest = data[offset:]
     if not rest.strip(b"\0"):
         return
     if _has_later_batch(scanned, offset, expected):
-        raise CorruptJournal(segment.path, offset, f"batch {expected} is damaged, later ones exist")
+        raise CorruptJournal(
+            segment.path, offset, f"batch {expected} is corrupted, and later batches exist"
+        )
     batch = decode_header(data, segment.number, offset)
     if batch is None:
-        # The header's sector never came, or only its beginning did.
+        # In a torn write, the header is either all zeros or cut short.
         header = rest[: HEADER.size]
         torn = header == bytes(len(header)) or len(rest.rstrip(b"\0")) < HEADER.size
     else:
         torn = batch.number == expected and _body_is_torn(data, batch)
     if not torn:
         raise CorruptJournal(
-            segment.path, offset, f"batch {expected} is damaged, and not as a torn write is"
+            segment.path, offset, f"batch {expected} is corrupted, and is not a torn write"
         )
 
 
@@ -201,7 +209,7 @@ def _has_later_batch(scanned: Scan, offset: int, expected: int) -> bool:
 
 
 def _body_is_torn(data: bytes, batch: Batch) -> bool:
-    """Return whether a sector of the batch never came, or the write stopped before its end."""
+    """Return whether the batch has a sector of zeros, or its end was never written."""
     if len(data) < batch.end or data[batch.end - 1] == 0:
         return True
     start = batch.offset
@@ -214,18 +222,18 @@ def _body_is_torn(data: bytes, batch: Batch) -> bool:
 
 
 def _check_continuity(segments: list[Segment]) -> None:
-    """Raise unless the segments make one log, without a hole between its base and its end."""
+    """Raise `CorruptJournal` unless the segments form a log with no gaps after its base."""
     for count, (earlier, later) in enumerate(pairwise(segments), 1):
         if later.first_batch != earlier.last_batch + 1:
             raise CorruptJournal(
-                earlier.path, aligned(earlier.end), f"batch {earlier.last_batch + 1} is damaged"
+                earlier.path, aligned(earlier.end), f"batch {earlier.last_batch + 1} is corrupted"
             )
-        assert later.cut is not None, "a recovered segment holds a batch"
+        assert later.cut is not None, "a recovered segment must contain a batch"
         for segment in segments[:count]:
             segment.truncate(later.cut)
     base, last = segments[-1].base, segments[-1].last
     firsts = [segment.first for segment in segments if segment.first is not None]
     if last.index > base.index and (not firsts or firsts[0] > base.index + 1):
         raise CorruptJournal(
-            segments[0].path, 0, f"entries after {base.index} are in no file: a segment is missing"
+            segments[0].path, 0, f"the segment with the entries after {base.index} is missing"
         )

@@ -1,8 +1,8 @@
-"""One file of the journal: its batches on disk, its index in memory, and reading entries back.
+"""Journal segments: the file format, the in-memory index, and reading entries.
 
-A segment starts with a preamble (name of the format, version, the segment's number), then batches
-follow, then zeros to the end of the file. A batch is what one `save` writes, in one piece, and the
-unit that recovery keeps or cuts:
+A segment file has a preamble (format name, version and segment number), a sequence of batches, and
+zeros up to the end of the file. Each `Journal.save` writes one batch. Recovery keeps or discards a
+batch as a whole. A batch has this layout:
 
     header, 96 bytes, at an offset that is a multiple of 128:
         magic | header crc | batch number | body bytes | body crc | entry count | 0
@@ -11,14 +11,14 @@ unit that recovery keeps or cuts:
         a record for each entry:  length | crc | term | index | kind | payload
         END, four bytes that are not zero
 
-Every batch holds the journal's whole state: term and vote, the base, and `prev`, the position after
-which its entries stand. So a term is durable no later than its entries, a conflicting suffix is
-truncated and a prefix forgotten by the batch that says so, and any number of old segments can be
-dropped without copying anything.
+Every header contains the journal's complete state: the term, the vote, the base, and `prev`, the
+position that the batch's entries follow. As a result, a term is durable no later than its entries,
+a single batch can truncate or compact the log atomically, and old segments can be deleted without
+copying anything.
 
-The header's checksum starts from the segment's number and the header's offset, so bytes that were
-written for another place are never taken for a batch. A header lies within one sector: a torn
-write leaves all of it or nothing but zeros (docs/decisions/0010-torn-or-damaged.md).
+The header checksum is seeded with the segment number and the header's offset, so a misdirected
+write is never mistaken for a batch. A header never crosses a sector boundary, so a torn write
+leaves either the whole header or only zeros (docs/decisions/0010-torn-or-damaged.md).
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ from raftsql.storage.files import File
 # Batches.
 
 MAGIC = 0xF1A5B10C
-"""Starts a header. Greater than any record's length, which stands at the same place."""
+"""The first four bytes of a batch header. The value is larger than any valid record length."""
 
 END = 0xFFFFFFFF
-"""Ends a body: no zero byte, so that a write that stopped early is seen to have done so."""
+"""The last four bytes of a batch body. None is zero, so an incomplete write is detectable."""
 
 ALIGNMENT = 128
-"""Headers start at multiples of this, and so never cross from one 512-byte sector to the next."""
+"""Header alignment in bytes, which keeps each header within one 512-byte sector."""
 
-BODY_BYTES_MAX = 1 << 30
-"""A body is shorter: its length has 32 bits, and no record's may look like MAGIC or END."""
+MAX_BODY_BYTES = 1 << 30
+"""Size limit of a batch body in bytes, which keeps record lengths below `MAGIC` and `END`."""
 
 HEADER = struct.Struct("<IIQIIIIQQQQQQQQ")
 RECORD = struct.Struct("<IIQQB")
@@ -60,18 +60,18 @@ _LEAD = struct.Struct("<II")
 _CHECKED = struct.Struct("<QQB")
 _CHECKED_BYTES = _CHECKED.size
 UNCHECKED_BYTES = _LEAD.size
-"""A record's length and checksum; the checksum covers what follows them."""
+"""The size of a record's length and checksum fields, which the checksum doesn't cover."""
 
 ZEROS = bytes(1 << 18)
-"""A piece of what a segment holds after its last batch."""
+"""A chunk of zeros, used to detect and write the padding after a segment's last batch."""
 
-_PLACE = struct.Struct("<QQ")
+_LOCATION = struct.Struct("<QQ")
 KINDS = tuple(EntryKind)
-"""The kinds by their numbers; looking one up here costs a tenth of `EntryKind(number)`."""
+"""Entry kinds by number. A lookup here is ten times faster than `EntryKind(number)`."""
 
 
 class Batch(Struct):
-    """A header, as read or written."""
+    """A batch header, with its offset in the segment."""
 
     number: int
     state: HardState
@@ -90,12 +90,12 @@ class Batch(Struct):
 
     @property
     def end(self) -> int:
-        """Just after the last byte written."""
+        """The offset just past the batch's last byte."""
         return self.offset + HEADER.size + self.body_bytes
 
     @property
     def last(self) -> Position:
-        """The last position of the log, once this batch is part of it."""
+        """The last position in the log after this batch is appended."""
         if self.count == 0:
             return self.prev
         return Position(self.prev.index + self.count, self.last_term)
@@ -107,23 +107,23 @@ def aligned(offset: int) -> int:
 
 
 def encode_body(entries: Sequence[Entry], first_index: int) -> bytes:
-    """Return the records of `entries`, whose first must be `first_index`, and the end mark."""
-    pieces: list[bytes] = []
-    checked_pack, lead_pack, append = _CHECKED.pack, _LEAD.pack, pieces.append
+    """Encode `entries`, which must start at `first_index`, followed by the end marker."""
+    parts: list[bytes] = []
+    checked_pack, lead_pack, append = _CHECKED.pack, _LEAD.pack, parts.append
     index = first_index
     for entry in entries:
-        assert entry.index == index, f"entry {entry.index} saved in the place of {index}"
-        # One copy and one call are cheaper than a second call.
+        assert entry.index == index, f"expected entry {index}, got {entry.index}"
+        # Copying the payload is cheaper than a second call to crc32c.
         checked = checked_pack(entry.term, index, entry.kind) + entry.payload
         append(lead_pack(len(checked) - _CHECKED_BYTES, crc32c(checked)))
         append(checked)
         index += 1
     append(END_MARK)
-    return b"".join(pieces)
+    return b"".join(parts)
 
 
 def encode_header(batch: Batch, segment: int) -> bytes:
-    """Return the header's bytes, with a checksum that covers its segment and offset."""
+    """Encode a header, with a checksum that also covers its segment number and offset."""
     data = HEADER.pack(
         MAGIC,
         0,
@@ -145,7 +145,7 @@ def encode_header(batch: Batch, segment: int) -> bytes:
 
 
 def decode_header(data: bytes, segment: int, offset: int) -> Batch | None:
-    """Return the header at `offset` of a segment's content, or None if no valid one is there."""
+    """Decode the header at `offset` in a segment's contents. Return None if it is invalid."""
     raw = data[offset : offset + HEADER.size]
     if len(raw) < HEADER.size:
         return None
@@ -161,7 +161,7 @@ def decode_header(data: bytes, segment: int, offset: int) -> Batch | None:
 
 
 def body_is_valid(batch: Batch, data: bytes) -> bool:
-    """Return whether the batch's body in `data`, which begins with its header, is as written."""
+    """Return whether the batch's body is intact. `data` starts at the batch's header."""
     body = data[HEADER.size : HEADER.size + batch.body_bytes]
     return (
         len(body) == batch.body_bytes and body.endswith(END_MARK) and crc32c(body) == batch.body_crc
@@ -169,16 +169,16 @@ def body_is_valid(batch: Batch, data: bytes) -> bool:
 
 
 def _header_crc(raw: bytes, segment: int, offset: int) -> int:
-    return crc32c(raw[_LEAD.size :], crc32c(_PLACE.pack(segment, offset)))
+    return crc32c(raw[_LEAD.size :], crc32c(_LOCATION.pack(segment, offset)))
 
 
 # Segments.
 
 VERSION = 1
-"""The version of the format of segments."""
+"""The version of the segment file format."""
 
 PREAMBLE_BYTES = ALIGNMENT
-"""Aligns the first batch like the others."""
+"""The size of the preamble in bytes, chosen so that the first batch is aligned."""
 _PREAMBLE = struct.Struct("<16sIQ")
 _PREAMBLE_NAME = b"raftsql journal\n"
 
@@ -188,12 +188,12 @@ _decode_index: Callable[[bytes], Any] = msgspec.msgpack.Decoder(_Index).decode
 
 
 def segment_name(number: int) -> str:
-    """Return the file name of segment `number`; names sort as the numbers do."""
+    """Return the file name of segment `number`. The names sort in numeric order."""
     return f"{number:016d}.segment"
 
 
 def segment_number(name: str) -> int | None:
-    """Return the number in a segment's file name, or None for another file."""
+    """Return the number in a segment's file name, or None if the name is not a segment's."""
     stem, dot, suffix = name.partition(".")
     return int(stem) if dot and suffix == "segment" and stem.isdigit() else None
 
@@ -209,32 +209,34 @@ def encode_preamble(number: int) -> bytes:
 
 
 class Segment(Struct, eq=False):
-    """One segment as memory holds it, without its records."""
+    """The in-memory index of one segment file."""
 
     path: Path
     number: int
     file: File | None = None
-    """Open while this is the last segment; full ones are opened when they are read."""
+    """The open file of the active segment. Full segments are opened for each read."""
     first_batch: int = 0
     last_batch: int = 0
     end: int = PREAMBLE_BYTES
-    """The end of the last batch; PREAMBLE_BYTES while there is none."""
+    """The end offset of the last batch, or `PREAMBLE_BYTES` if the segment is empty."""
     cut: int | None = None
-    """The lowest `prev` of its batches: entries above it in earlier segments are replaced."""
+    """The lowest `prev` index of any batch. Later entries in earlier segments are superseded."""
     state: HardState = HardState(0, NO_NODE)
     base: Position = ORIGIN
     last: Position = ORIGIN
-    """The journal's state after the last batch."""
+    """The last position in the log after this segment's last batch."""
     records: tuple[int, array[int]] = field(default_factory=lambda: (0, array("Q")))
-    """The index of its first entry, and the offset of each record from there on: 8 MB for a million
-    entries. They grow at the end and are replaced when they shrink, so a reader in another thread
-    always sees a pair that fits."""
+    """The index of the segment's first entry, and the file offset of each record.
+
+    The offsets take 8 MB per million entries. Appends extend the array in place, but truncation
+    replaces the whole tuple, so a reader in another thread always sees a consistent pair.
+    """
     runs: list[Position] = []
-    """The first of each run of equal term among this segment's own entries."""
+    """The position of the first entry of each term in this segment."""
 
     @property
     def first(self) -> int | None:
-        """The lowest index in this segment that was not replaced later; None if there is none."""
+        """The index of the segment's first entry that is still valid, or None."""
         start, offsets = self.records
         return start if offsets else None
 
@@ -244,7 +246,7 @@ class Segment(Struct, eq=False):
         self.runs = [run for run in self.runs if run.index <= last_index]
 
     def admit(self, batch: Batch, offsets: Iterable[int], runs: Sequence[Position]) -> None:
-        """Add a durable batch, with the offsets of its records and the runs of its terms."""
+        """Add a durable batch, given its record offsets and the first position of each term."""
         if self.cut is None:
             self.first_batch, self.cut = batch.number, batch.prev.index
         self.cut = min(self.cut, batch.prev.index)
@@ -258,18 +260,18 @@ class Segment(Struct, eq=False):
         start, known = self.records
         if start + len(known) == batch.prev.index + 1:
             known.extend(offsets)
-        elif batch.count:  # Its first entries, or the first after a snapshot has taken the log on.
+        elif batch.count:  # These are the segment's first entries, or the first after a snapshot.
             self.records = batch.prev.index + 1, array("Q", offsets)
 
 
 def offsets_of(entries: Sequence[Entry], offset: int) -> Iterable[int]:
-    """Return the offset of each record, of which the first is at `offset`."""
+    """Return the offset of each entry's record, given the offset of the first."""
     sizes = [RECORD.size + len(entry.payload) for entry in entries]
     return accumulate(sizes[:-1], initial=offset) if entries else ()
 
 
 def runs_of(entries: Sequence[Entry]) -> list[Position]:
-    """Return the first position of each run of equal term."""
+    """Return the position of the first entry of each term in `entries`."""
     if not entries:
         return []
     runs = [Position(entries[0].index, entries[0].term)]
@@ -277,16 +279,16 @@ def runs_of(entries: Sequence[Entry]) -> list[Position]:
         return runs
     for entry in entries:
         if entry.term != runs[-1].term:
-            assert entry.term > runs[-1].term, "terms never go back in a log"
+            assert entry.term > runs[-1].term, "entry terms must not decrease"
             runs.append(Position(entry.index, entry.term))
     return runs
 
 
 def encode_index(segment: Segment) -> bytes:
-    """Return the segment's memory as bytes, to spare the next start a scan of the file."""
+    """Encode the segment's in-memory index as the contents of an index file."""
     assert segment.cut is not None, "an empty segment has no index"
     start, offsets = segment.records
-    found: _Index = (
+    fields: _Index = (
         segment.number,
         segment.first_batch,
         segment.last_batch,
@@ -299,33 +301,33 @@ def encode_index(segment: Segment) -> bytes:
         offsets.tobytes(),
         segment.runs,
     )
-    body = msgspec.msgpack.encode(found)
+    body = msgspec.msgpack.encode(fields)
     return _INDEX_NAME + crc32c(body).to_bytes(4) + body
 
 
 def decode_index(data: bytes, path: Path, number: int) -> Segment | None:
-    """Return the segment that an index describes, or None if the index is damaged."""
+    """Decode an index file. Return None if it is corrupted or belongs to another segment."""
     body = data[len(_INDEX_NAME) + 4 :]
     if data != _INDEX_NAME + crc32c(body).to_bytes(4) + body:
         return None
-    found = _decode_index(body)
-    if found[0] != number:
+    fields = _decode_index(body)
+    if fields[0] != number:
         return None
-    segment = Segment(path, number, None, *found[1:8])
-    segment.records = found[8], array("Q", found[9])
-    segment.runs = found[10]
+    segment = Segment(path, number, None, *fields[1:8])
+    segment.records = fields[8], array("Q", fields[9])
+    segment.runs = fields[10]
     return segment
 
 
 def read_records(
-    file: File, segment: Segment, *, first: int, last: int, bytes_max: int
+    file: File, segment: Segment, *, first: int, last: int, max_bytes: int
 ) -> list[Entry]:
-    """Return the segment's entries `first` to `last`: one at least, then up to `bytes_max`."""
+    """Return entries from `first` to `last` up to `max_bytes`, but at least one entry."""
     start, offsets = segment.records
     assert start <= first, f"entry {first} is not in {segment.path}"
     begin = offsets[first - start]
-    # The records that begin within `bytes_max` are read at once: no others can be wanted.
-    within = bisect_right(offsets, begin + bytes_max, first - start)
+    # Fetch all records that start within `max_bytes` with a single read.
+    within = bisect_right(offsets, begin + max_bytes, first - start)
     last = min(last, start + within - 1)
     end = offsets[last + 1 - start] if last + 1 - start < len(offsets) else segment.end
     data = file.read(begin, end - begin).ljust(end - begin, b"\0")
@@ -334,14 +336,14 @@ def read_records(
     for index in range(first, last + 1):
         offset = offsets[index - start]
         at = offset - begin
-        length, crc, term, found, kind = RECORD.unpack_from(data, at)
+        length, crc, term, stored_index, kind = RECORD.unpack_from(data, at)
         stop = at + RECORD.size + length
         size += length
-        is_whole = found == index and stop <= len(data)
-        if is_whole and entries and size > bytes_max:
+        is_whole = stored_index == index and stop <= len(data)
+        if is_whole and entries and size > max_bytes:
             break
         if not is_whole or crc32c(data[at + UNCHECKED_BYTES : stop]) != crc:
-            reason = f"the record of entry {index} is damaged"
+            reason = f"the record of entry {index} is corrupted"
             raise CorruptJournal(segment.path, offset, reason)
         entries.append(Entry(term, index, KINDS[kind], data[at + RECORD.size : stop]))
     return entries

@@ -1,4 +1,4 @@
-"""What one node of a script has on disk, and what it has only handed over to be written."""
+"""An in-memory disk that separates durable state from pending writes."""
 
 from __future__ import annotations
 
@@ -11,16 +11,15 @@ from raftsql.raft.ready import Save
 
 
 class Disk:
-    """Term, vote and log as they would be found after a crash, and the writes under way."""
+    """The term, vote and log that would survive a crash, and the writes in flight."""
 
     def __init__(self, state: HardState, entries: Sequence[Entry], base: Position = ORIGIN) -> None:
-        """Start with all of this durable."""
         self.state = state
         self.base = base
         self.entries = list(entries)
         self.writing: deque[Save] = deque()
         self.writes = 0
-        """How many writes became durable, in all."""
+        """The total number of completed writes."""
 
     @property
     def last(self) -> int:
@@ -28,61 +27,61 @@ class Disk:
         return self.base.index + len(self.entries)
 
     def write(self, save: Save) -> None:
-        """Take a write; it is durable after `sync`."""
+        """Queue a write, which becomes durable on `sync`."""
         self.writing.append(save)
 
     def sync(self) -> int:
-        """Make the oldest write durable: its number."""
+        """Make the oldest pending write durable, and return its number."""
         save = self.writing.popleft()
         self.writes += 1
         if save.reset is not None:
             self.base, self.entries = save.reset, []
         if save.entries:
             first = save.entries[0].index
-            assert self.base.index < first <= self.last + 1, "a write leaves a gap in the journal"
+            assert self.base.index < first <= self.last + 1, "write leaves a gap in the journal"
             del self.entries[first - self.base.index - 1 :]
             self.entries.extend(save.entries)
         if save.state is not None:
-            assert save.state.term >= self.state.term, "a term on disk never goes back"
+            assert save.state.term >= self.state.term, "stored term must not decrease"
             self.state = save.state
         newest = self.entries[-1].term if self.entries else self.base.term
-        assert newest <= self.state.term, "a term is durable no later than its entries"
+        assert newest <= self.state.term, "entry term must not exceed the stored term"
         return save.number
 
     def crash(self) -> None:
-        """Lose what was not durable."""
+        """Discard the pending writes."""
         self.writing.clear()
 
-    def read(self, first: int, last: int, bytes_max: int) -> Sequence[Entry]:
-        """Durable entries from `first` on, at least one."""
+    def read(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
+        """Return durable entries from `first` on, up to `max_bytes` but at least one."""
         assert self.base.index < first <= last <= self.last, f"no entries {first}..{last} on disk"
-        found = self.entries[first - self.base.index - 1 : last - self.base.index]
+        entries = self.entries[first - self.base.index - 1 : last - self.base.index]
         size = 0
-        for count, entry in enumerate(found):
+        for count, entry in enumerate(entries):
             size += len(entry.payload)
-            if size > bytes_max and count > 0:
-                return found[:count]
-        return found
+            if size > max_bytes and count > 0:
+                return entries[:count]
+        return entries
 
     def compact(self, upto: int) -> None:
-        """Drop durable entries up to and with `upto`."""
+        """Discard the durable entries up to and including `upto`."""
         if upto > self.base.index:
             entry = self.entries[upto - self.base.index - 1]
             del self.entries[: upto - self.base.index]
             self.base = Position(upto, entry.term)
 
     def holds(self, position: Position) -> bool:
-        """Whether the durable log has this entry, or starts right after it."""
+        """Return whether `position` is the base or an entry of the durable log."""
         if position == self.base:
             return True
-        place = position.index - self.base.index - 1
-        return 0 <= place < len(self.entries) and self.entries[place].term == position.term
+        offset = position.index - self.base.index - 1
+        return 0 <= offset < len(self.entries) and self.entries[offset].term == position.term
 
     def log(self, applied: Position) -> Log:
-        """The log that a node starts with, whose state machine stands at `applied`.
+        """Return the log for a node that starts with its state machine at `applied`.
 
-        Where the journal does not hold that position (a snapshot was installed, and the crash
-        came before the journal knew), the journal starts anew after it.
+        If the journal doesn't contain that position, the node crashed between installing a snapshot
+        and resetting the journal. The journal is then reset to that position.
         """
         if not self.holds(applied):
             self.base, self.entries = applied, []

@@ -1,7 +1,8 @@
-"""A cluster in one thread, in which nothing happens that a script or a test did not ask for.
+"""A deterministic, single-threaded Raft cluster for scripts and tests.
 
-Messages wait on the wire, clocks stand still, and every node's disk writes at once unless it is
-held. After every step the invariants of Raft are checked for all nodes together.
+Messages stay in flight until they are delivered, and clocks move only when they are advanced. Disk
+writes complete immediately unless the disk is paused. Raft's invariants are checked across all
+nodes after every step.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleName
 from tests.raft.disk import Disk
 from tests.raft.invariants import Invariants
-from tests.raft.machine import Machine
+from tests.raft.network import Network, Pattern
 from tests.raft.replica import Replica
-from tests.raft.wire import Pattern, Wire
+from tests.raft.state_machine import Machine
 
 CLUSTER = 7
-ROUNDS_MAX = 2000
-"""More deliveries than this in one go mean that the nodes will never come to rest."""
+MAX_ROUNDS = 2000
+"""Maximum number of delivery rounds or ticks before a helper gives up."""
 
 
 def voters(*nodes: NodeId, learners: Iterable[NodeId] = (), **priority: int) -> Membership:
-    """A membership of these nodes; `n2=5` gives node 2 the priority 5."""
+    """Return a membership with these voters. A keyword such as `n2=5` sets a node's priority."""
     members = {
         node: Member(f"n{node}:1", f"d{node}", node in nodes, False, priority.get(f"n{node}", 0))
         for node in sorted({*nodes, *learners})
@@ -42,36 +43,36 @@ def voters(*nodes: NodeId, learners: Iterable[NodeId] = (), **priority: int) -> 
     return Membership(members)
 
 
-def entries(terms: Sequence[int], founding: Membership) -> list[Entry]:
-    """A log with an entry of each of these terms; the first one founds the cluster."""
-    made = [
+def entries(terms: Sequence[int], initial_membership: Membership) -> list[Entry]:
+    """Return a log with one entry for each term. The first entry is the initial membership."""
+    log_entries = [
         Entry(term, index, EntryKind.COMMAND, f"{index}@{term}".encode())
         for index, term in enumerate(terms, 1)
     ]
-    if made:
-        made[0] = Entry(terms[0], 1, EntryKind.MEMBERSHIP, founding.encode())
-    return made
+    if log_entries:
+        log_entries[0] = Entry(terms[0], 1, EntryKind.MEMBERSHIP, initial_membership.encode())
+    return log_entries
 
 
 class Cluster:
-    """Nodes, the wire between them, and one clock for each."""
+    """A set of nodes, each with its own clock, and the network between them."""
 
     def __init__(self, *nodes: NodeId, log: Sequence[int] = (1,), **settings: int) -> None:
-        """Start these nodes as founding members, all with this log."""
+        """Bootstrap a cluster of these nodes. `log` has the term of each initial entry."""
         self.replicas: dict[NodeId, Replica] = {}
-        self.wire = Wire()
+        self.network = Network()
         self.events: list[str] = []
         self.settings = {"commit_notice_ms": 2, **settings}
-        self.founding = voters(*nodes)
-        self.images: dict[Position, Machine] = {}
-        self.chances: dict[NodeId, int] = {}
+        self.initial_membership = voters(*nodes)
+        self.snapshots: dict[Position, Machine] = {}
+        self.random_values: dict[NodeId, int] = {}
         self.now = 0
         self.invariants = Invariants()
         for node in nodes:
             self.start(node, log=log)
 
     def __getitem__(self, node: NodeId) -> Node:
-        """The running node of this number."""
+        """Return the running node with this ID."""
         return self.replicas[node].running
 
     def start(
@@ -84,84 +85,84 @@ class Cluster:
         base: int = 0,
         applied: int | None = None,
     ) -> Replica:
-        """A node whose log holds entries of these terms, of which those after `base` are left."""
-        made = entries(log, self.founding)
+        """Start a node whose log has entries of these terms, compacted up to `base`."""
+        log_entries = entries(log, self.initial_membership)
         state = HardState(max(log, default=0) if term is None else term, vote)
-        machine = Machine(made[: base if applied is None else applied])
-        at = Position(base, made[base - 1].term if base else 0)
+        machine = Machine(log_entries[: base if applied is None else applied])
+        base_position = Position(base, log_entries[base - 1].term if base else 0)
         self.replicas[node] = Replica(
             Config(node=node, cluster=CLUSTER, **self.settings),
-            Disk(state, made[base:], at),
+            Disk(state, log_entries[base:], base_position),
             machine,
             now=self.now,
-            chance=lambda below: self.chances.get(node, 50 * node) % below,
+            random_below=lambda below: self.random_values.get(node, 50 * node) % below,
             send=self._send,
-            images=self.images,
-            say=self.events.append,
+            snapshots=self.snapshots,
+            log_event=self.events.append,
         )
         return self.replicas[node]
 
     def _send(self, envelopes: list[Envelope]) -> None:
         for envelope in envelopes:
             self.invariants.sent(envelope)
-        self.wire.send(envelopes)
+        self.network.send(envelopes)
 
-    def do(self, node: NodeId, act: Callable[[Node], object]) -> None:
-        """Give one node an input, and check the whole cluster."""
+    def do(self, node: NodeId, action: Callable[[Node], object]) -> None:
+        """Pass an input to one node, and check the invariants of the whole cluster."""
         replica = self.replicas[node]
         before = replica.node.log.committed if replica.node else 0
-        replica.do(act)
+        replica.do(action)
         if replica.node and replica.node.log.committed > before:
             self.events.append(f"n{node} commits {replica.node.log.committed}")
         self.invariants.check(self.replicas)
 
     @property
     def live(self) -> list[Replica]:
-        """The nodes that run, by number."""
+        """The running nodes, in order of ID."""
         return [replica for _, replica in sorted(self.replicas.items()) if replica.node]
 
     # Messages.
 
     def message(self, source: NodeId, target: NodeId, message: Message, cluster: int = 7) -> None:
-        """A message made by hand arrives."""
+        """Deliver a handwritten message immediately."""
         envelope = Envelope(cluster, source, target, message)
         self.do(target, lambda node: node.step(envelope, self.replicas[target].now))
 
     def deliver(self, pattern: Pattern = Pattern(), count: int | None = None) -> list[Envelope]:  # noqa: B008
-        """What is under way and matches arrives, in order: not what is sent in answer."""
-        taken = self.wire.take(pattern, count)
+        """Deliver the matching messages in order. Any responses stay in flight."""
+        taken = self.network.take(pattern, count)
         for envelope in taken:
             if envelope.target in self.replicas:
                 replica = self.replicas[envelope.target]
                 self.do(envelope.target, lambda node, e=envelope, r=replica: node.step(e, r.now))  # type: ignore[misc]
         return taken
 
-    def settle(self) -> None:
-        """Deliver until nothing is under way any more."""
-        for _ in range(ROUNDS_MAX):
-            if not self.wire.flying:
+    def stabilize(self) -> None:
+        """Deliver messages until none are in flight."""
+        for _ in range(MAX_ROUNDS):
+            if not self.network.in_flight:
                 return
             self.deliver()
-        raise AssertionError("the nodes never come to rest")
+        raise AssertionError("the cluster did not stabilize")
 
     # Time.
 
     def tick(self, node: NodeId, ms: int) -> None:
-        """One node's clock goes on, and the node looks at it."""
+        """Advance one node's clock, and tick that node."""
         replica = self.replicas[node]
         replica.now += ms
-        self.do(node, lambda it: it.tick(replica.now))
+        self.do(node, lambda raft: raft.tick(replica.now))
 
-    def advance(self, ms: int, *, settle: bool = False, asleep: Iterable[NodeId] = ()) -> None:
-        """All clocks go on. Each node is woken when it asked to be, and not otherwise.
+    def advance(self, ms: int, *, stabilize: bool = False, paused: Iterable[NodeId] = ()) -> None:
+        """Advance all clocks, ticking each node exactly when it asked to be ticked.
 
-        With `settle` messages arrive at once, without it they stay on the wire.
+        Nodes in `paused` are not ticked. If `stabilize` is set, messages are delivered immediately.
         """
         end = self.now + ms
         while True:
-            if settle:
-                self.settle()
-            awake = [replica for replica in self.live if replica.id not in asleep]
+            if stabilize:
+                self.stabilize()
+            awake = [replica for replica in self.live if replica.id not in paused]
             due = min((max(r.running.tick_at - r.now, 1) for r in awake), default=ms + 1)
             step = min(due, end - self.now)
             if step <= 0:
@@ -171,25 +172,25 @@ class Cluster:
                 replica.now += step
             for replica in awake:
                 if replica.node and replica.now >= replica.node.tick_at:
-                    self.do(replica.id, lambda it, r=replica: it.tick(r.now))  # type: ignore[misc]
+                    self.do(replica.id, lambda raft, r=replica: raft.tick(r.now))  # type: ignore[misc]
 
     def campaign(self, node: NodeId) -> None:
-        """Time passes until this node campaigns; the others do not look at their clocks."""
-        for _ in range(ROUNDS_MAX):
+        """Advance time until this node campaigns, without ticking the other nodes."""
+        for _ in range(MAX_ROUNDS):
             if self[node].role.__class__.__name__ != "Follower":
                 return
             self.now += 25
             for replica in self.replicas.values():
                 replica.now += 25
-            self.do(node, lambda it: it.tick(self.replicas[node].now))
-        raise AssertionError(f"node {node} never campaigns")
+            self.do(node, lambda raft: raft.tick(self.replicas[node].now))
+        raise AssertionError(f"node {node} did not campaign")
 
     def elect(self, node: NodeId) -> None:
-        """Make this node the leader, and let everybody know, also what is committed by that."""
+        """Elect this node, and wait until all nodes know that its first entry is committed."""
         self.campaign(node)
-        self.settle()
+        self.stabilize()
         assert self.leader == node, f"node {node} was not elected"
-        self.advance(self[node].config.commit_notice_ms, settle=True)
+        self.advance(self[node].config.commit_notice_ms, stabilize=True)
 
     @property
     def leader(self) -> NodeId:
@@ -197,61 +198,61 @@ class Cluster:
         leading = [r.status for r in self.live if r.status.role is RoleName.LEADER]
         return max(leading, key=lambda status: status.term).node if leading else 0
 
-    # Calls.
+    # Client requests and snapshots.
 
     def propose(self, node: NodeId, *texts: str) -> None:
-        """Commands for the log."""
-        self.do(node, lambda it: it.propose([text.encode() for text in texts]))
+        """Propose one command for each text."""
+        self.do(node, lambda raft: raft.propose([text.encode() for text in texts]))
 
     def read(self, node: NodeId, request: int, *, lease: bool = False) -> None:
-        """A client's read."""
+        """Request a read index on a node."""
         self.invariants.asked(node, request)
-        self.do(node, lambda it: self.replicas[node].read(it, request, lease=lease))
+        self.do(node, lambda raft: self.replicas[node].read(raft, request, lease=lease))
 
     def compact(self, node: NodeId, upto: int) -> None:
-        """Drop the log up to there, in memory and on disk."""
-        self.do(node, lambda it: it.compact(upto))
+        """Compact a node's log up to index `upto`, in memory and on disk."""
+        self.do(node, lambda raft: raft.compact(upto))
         self.replicas[node].disk.compact(upto)
 
-    def ship(self, source: NodeId, target: NodeId) -> None:
-        """A copy of one node's state machine has arrived whole at another node."""
+    def send_snapshot(self, source: NodeId, target: NodeId) -> None:
+        """Send a snapshot of the leader's state machine to another node."""
         replica = self.replicas[source]
-        assert replica.status.role is RoleName.LEADER, "only a leader ships, in its own term"
+        assert replica.status.role is RoleName.LEADER, "only a leader can send a snapshot"
         snapshot = replica.machine.snapshot()
-        self.images[snapshot.last] = replica.machine.copy()
+        self.snapshots[snapshot.last] = replica.machine.copy()
         install = InstallSnapshot(replica.running.term, snapshot)
-        self.wire.send([Envelope(CLUSTER, source, target, install)])
+        self.network.send([Envelope(CLUSTER, source, target, install)])
 
     # Disks and crashes.
 
-    def hold_disk(self, node: NodeId) -> None:
-        """Writes are taken, and do not become durable."""
-        self.replicas[node].disk_held = True
+    def pause_disk(self, node: NodeId) -> None:
+        """Keep a node's writes pending instead of completing them."""
+        self.replicas[node].disk_paused = True
 
-    def free_disk(self, node: NodeId) -> None:
-        """Writes become durable again, also those that wait."""
+    def resume_disk(self, node: NodeId) -> None:
+        """Complete a node's pending writes, and complete later writes immediately."""
         replica = self.replicas[node]
-        replica.disk_held = False
+        replica.disk_paused = False
         self.do(node, replica.sync_all)
 
     def sync(self, node: NodeId) -> None:
-        """One write becomes durable."""
+        """Complete a node's oldest pending write."""
         replica = self.replicas[node]
-        assert replica.disk.writing, f"node {node} writes nothing"
+        assert replica.disk.writing, f"node {node} has no pending write"
         self.do(node, replica.sync)
 
     def crash(self, node: NodeId) -> None:
-        """The process ends, and what was not durable is lost."""
+        """Crash a node, which loses its pending writes."""
         self.replicas[node].crash()
 
     def restart(self, node: NodeId, *, applied: int | None = None) -> None:
-        """The process starts from what is durable; `applied` lets the state machine lag."""
+        """Restart a node from its durable state. `applied` rolls its state machine back first."""
         replica = self.replicas[node]
-        assert replica.node is None, f"node {node} runs"
+        assert replica.node is None, f"node {node} is already running"
         if applied is not None:
-            assert applied >= replica.disk.base.index, "what was compacted is durably applied"
+            assert applied >= replica.disk.base.index, "cannot roll back compacted entries"
             replica.machine.forget_after(applied)
-        replica.disk_held = replica.applying_held = replica.installing_held = False
+        replica.disk_paused = replica.apply_paused = replica.install_paused = False
         replica.now = max(replica.now, self.now)
         replica.start()
         self.invariants.restarted(replica)

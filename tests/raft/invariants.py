@@ -1,14 +1,14 @@
-"""What must be true of all nodes together at every moment, whatever a script does (Raft 5, fig. 3).
+"""Checks Raft's safety properties across all nodes after every step (Raft paper, figure 3).
 
-Only what a real run could also produce is judged: a script may start nodes with any logs, so the
-past of a log that a script made up is taken as given.
+A script may start nodes with arbitrary logs. Those initial logs are trusted, and only what happens
+afterward is checked.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftsql.raft.messages import Envelope, NodeId, VoteReply
+from raftsql.raft.messages import Envelope, NodeId, VoteResponse
 from raftsql.raft.ready import RoleName
 
 if TYPE_CHECKING:
@@ -16,63 +16,63 @@ if TYPE_CHECKING:
 
 
 class Invariants:
-    """Remembers what was seen, and compares every later picture with it."""
+    """Records what the nodes have done, and checks each new state against that history."""
 
     def __init__(self) -> None:
-        """Nothing was seen yet."""
         self.leaders: dict[int, NodeId] = {}
         self.committed: dict[int, int] = {}
         self.seen: dict[NodeId, tuple[int, int]] = {}
         self.votes: dict[tuple[NodeId, int], NodeId] = {}
         self.reads: dict[tuple[NodeId, int], int] = {}
-        """What was committed anywhere when a read was asked for."""
+        """For each read, the highest index that was committed on any node when the read began."""
 
     def restarted(self, replica: Replica) -> None:
-        """A node that restarts knows what is durable, which may be less than it once knew."""
+        """Forget a restarted node's term and commit index, which may not have been durable."""
         self.seen.pop(replica.id, None)
 
     def sent(self, envelope: Envelope) -> None:
-        """A node gives its vote once a term, whatever happened to it in between."""
+        """Check that a node votes at most once per term, even across restarts."""
         message = envelope.message
-        if isinstance(message, VoteReply) and message.granted and not message.pre:
-            given = self.votes.setdefault((envelope.source, message.term), envelope.target)
-            assert given == envelope.target, (
-                f"node {envelope.source} votes for {given} and {envelope.target} in {message.term}"
+        if isinstance(message, VoteResponse) and message.granted and not message.pre:
+            candidate = self.votes.setdefault((envelope.source, message.term), envelope.target)
+            assert candidate == envelope.target, (
+                f"node {envelope.source} voted for {candidate} and {envelope.target}"
+                f" in term {message.term}"
             )
 
     def asked(self, node: NodeId, request: int) -> None:
-        """A client asks to read, and must see all that is committed by now, wherever."""
+        """Record the start of a read, which must see every entry committed so far."""
         self.reads[node, request] = max(self.committed, default=0)
 
     def check(self, replicas: dict[NodeId, Replica]) -> None:
-        """Compare every running node with all that was seen."""
+        """Check every running node against the recorded history."""
         for replica in replicas.values():
             if replica.node is not None:
-                self._check_alone(replica)
+                self._check_local_state(replica)
                 self._check_leader(replica)
                 self._check_committed(replica)
                 self._check_reads(replica)
 
-    def _check_alone(self, replica: Replica) -> None:
+    def _check_local_state(self, replica: Replica) -> None:
         node, log = replica.running, replica.running.log
         assert log.base.index <= log.applied <= log.committed <= log.last.index, (
-            f"pointers out of order on node {node.id}"
+            f"log indexes out of order on node {node.id}"
         )
-        assert log.applied <= log.stored <= log.last.index, f"stored out of order on {node.id}"
-        assert log.last.term <= node.term, "no entry is of a later term than the node's"
+        assert log.applied <= log.stored <= log.last.index, f"invalid stored index on {node.id}"
+        assert log.last.term <= node.term, "entry term exceeds the node's term"
         assert log.stored <= log.base.index or replica.disk.holds(log.position(log.stored)), (
-            f"what node {node.id} calls stored is not durable"
+            f"the stored entries of node {node.id} are not durable"
         )
         term, committed = self.seen.get(node.id, (0, 0))
-        assert node.term >= term, "terms never go back"
-        assert log.committed >= committed, "the commit index never goes back"
+        assert node.term >= term, "term decreased"
+        assert log.committed >= committed, "commit index decreased"
         self.seen[node.id] = (node.term, log.committed)
 
     def _check_leader(self, replica: Replica) -> None:
         node = replica.running
         if node.status().role is RoleName.LEADER:
             first = self.leaders.setdefault(node.term, node.id)
-            assert first == node.id, f"one leader a term: {first} and {node.id} lead {node.term}"
+            assert first == node.id, f"two leaders in term {node.term}: {first} and {node.id}"
 
     def _check_committed(self, replica: Replica) -> None:
         log = replica.running.log
@@ -80,9 +80,11 @@ class Invariants:
             term = log.term(index)
             assert term is not None
             known = self.committed.setdefault(index, term)
-            assert known == term, f"entry {index} was committed as {known} and as {term}"
+            assert known == term, f"entry {index} was committed in terms {known} and {term}"
 
     def _check_reads(self, replica: Replica) -> None:
         for request, index in replica.granted.items():
-            must = self.reads.get((replica.id, request), 0)
-            assert index >= must, f"read {request} sees {index}, but {must} was committed before it"
+            required = self.reads.get((replica.id, request), 0)
+            assert index >= required, (
+                f"stale read {request}: index {index}, but {required} was committed"
+            )

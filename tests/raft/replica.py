@@ -1,4 +1,4 @@
-"""One node of a script, with its disk, its state machine, and a caller that does as Ready says."""
+"""A test node: the Raft core with a disk, a state machine, and a loop that processes each Ready."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from raftsql.raft.messages import Entry, Envelope, NodeId, Position, SnapshotMet
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Ready, Status
 from tests.raft.disk import Disk
-from tests.raft.machine import Machine
+from tests.raft.state_machine import Machine
 
-NO_WORK = Ready([], reads=[], reads_refused=[], snapshots_needed=[])
+NO_WORK = Ready([], reads=[], reads_rejected=[], snapshots_needed=[])
 
 
 class Replica:
-    """A node and its surroundings. Disk, applying and installing can each be held up."""
+    """Drives one Raft node. Disk writes, applies and snapshot installs can each be paused."""
 
     def __init__(
         self,
@@ -24,153 +24,150 @@ class Replica:
         machine: Machine,
         *,
         now: int,
-        chance: Callable[[int], int],
+        random_below: Callable[[int], int],
         send: Callable[[list[Envelope]], None],
-        images: dict[Position, Machine],
-        say: Callable[[str], None],
+        snapshots: dict[Position, Machine],
+        log_event: Callable[[str], None],
     ) -> None:
-        """Start the node from what is durable."""
         self.config = config
         self.disk = disk
         self.machine = machine
         self.now = now
-        self.chance = chance
-        self.images = images
-        """Snapshots that exist somewhere in the cluster."""
+        self.random_below = random_below
+        self.snapshots = snapshots
+        """The contents of all snapshots in the cluster, by position."""
         self._send = send
-        self._say = say
-        self.disk_held = self.applying_held = self.installing_held = False
+        self._log_event = log_event
+        self.disk_paused = self.apply_paused = self.install_paused = False
         self.stopped = ""
-        """Why the node stopped by itself."""
+        """The message of the failed assertion that stopped the node, if any."""
         self.node: Node | None = None
         self.start()
 
     @property
     def id(self) -> NodeId:
-        """The node's number."""
         return self.config.node
 
     @property
     def running(self) -> Node:
-        """The node, which must be running."""
-        assert self.node is not None, f"node {self.id} does not run"
+        """The Raft node, which must be running."""
+        assert self.node is not None, f"node {self.id} is not running"
         return self.node
 
     @property
     def status(self) -> Status:
-        """The node's own picture of itself."""
         return self.running.status()
 
     def start(self) -> None:
-        """Start, or start again, from what is durable."""
+        """Start or restart the node from its durable state."""
         self.stopped = ""
         self.to_apply: list[list[Entry]] = []
         self.to_install: SnapshotMeta | None = None
-        self.wanted: list[NodeId] = []
+        self.snapshots_needed: list[NodeId] = []
         self.granted: dict[int, int] = {}
-        self.refused: list[int] = []
+        self.rejected: list[int] = []
         log = self.disk.log(self.machine.position)
         self.node = Node(
             self.config, state=self.disk.state, log=log,
-            membership=self.machine.membership, now=self.now, random_below=self.chance,
+            membership=self.machine.membership, now=self.now, random_below=self.random_below,
         )  # fmt: skip
-        self._said_role = self.node.ready().role_change  # Nobody need be told of the start.
+        self.node.ready()  # Don't log the initial role.
 
     def crash(self) -> None:
-        """Stop at once, and lose what is not durable."""
+        """Stop the node, and discard its pending writes."""
         self.node = None
         self.disk.crash()
 
-    def do(self, act: Callable[[Node], object]) -> None:
-        """Give the node an input, and do all that it then asks for.
+    def do(self, action: Callable[[Node], object]) -> None:
+        """Pass an input to the node, and process all resulting work.
 
-        A broken assertion stops the node, as it would stop the program.
+        A failed assertion stops the node, as it would in production.
         """
         if self.node is None:
             return
         try:
-            act(self.node)
+            action(self.node)
             self._pump(self.node)
-        except AssertionError as broken:
-            self.stopped = str(broken)
-            self._say(f"n{self.id} stops: {broken}")
+        except AssertionError as error:
+            self.stopped = str(error)
+            self._log_event(f"n{self.id} stops: {error}")
             self.crash()
 
     def _pump(self, node: Node) -> None:
         while node.has_ready:
-            self._follow(node, node.ready())
+            self._process(node, node.ready())
         node.has_ready = True
         left = node.ready()
-        assert left == NO_WORK, f"node {node.id} has work and does not say so: {left}"
+        assert left == NO_WORK, f"node {node.id} has work, but has_ready was not set: {left}"
 
-    def _follow(self, node: Node, ready: Ready) -> None:
+    def _process(self, node: Node, ready: Ready) -> None:
         if ready.role_change:
-            self._tell_role(ready)
+            self._log_role_change(ready)
         self._send(ready.messages)
         if ready.save:
             self.disk.write(ready.save)
-            if not self.disk_held:
+            if not self.disk_paused:
                 self.sync_all(node)
         if ready.install:
             self.to_install = ready.install
-            self._say(f"n{self.id} wants to install {show(ready.install.last)}")
-            if not self.installing_held:
+            self._log_event(f"n{self.id} starts installing snapshot {show(ready.install.last)}")
+            if not self.install_paused:
                 self.install(node)
         if ready.committed:
             self.to_apply.append(list(ready.committed))
-            if not self.applying_held:
+            if not self.apply_paused:
                 self.apply_all(node)
         for granted in ready.reads:
             self._grant(granted.request, granted.read_index)
-        for request in ready.reads_refused:
-            self.refused.append(request)
-            self._say(f"n{self.id} read {request} refused")
+        for request in ready.reads_rejected:
+            self.rejected.append(request)
+            self._log_event(f"n{self.id} read {request} rejected")
         for peer in ready.snapshots_needed:
-            self.wanted.append(peer)
-            self._say(f"n{self.id} wants a snapshot shipped to {peer}")
+            self.snapshots_needed.append(peer)
+            self._log_event(f"n{self.id} must send a snapshot to {peer}")
 
     def read(self, node: Node, request: int, *, lease: bool) -> None:
-        """A client's read, which a lease may grant at once."""
+        """Request a read index, which a valid lease grants immediately."""
         index = node.read(request, self.now, lease=lease)
         if index is not None:
             self._grant(request, index)
 
     def _grant(self, request: int, index: int) -> None:
         self.granted[request] = index
-        self._say(f"n{self.id} read {request} granted from {index} on")
+        self._log_event(f"n{self.id} read {request} granted at index {index}")
 
-    def _tell_role(self, ready: Ready) -> None:
+    def _log_role_change(self, ready: Ready) -> None:
         assert ready.role_change is not None
         role, term, leader = ready.role_change
         of = f" of {leader}" if leader not in (0, self.id) else ""
-        self._say(f"n{self.id} {role}@{term}{of}")
+        self._log_event(f"n{self.id} {role}@{term}{of}")
 
     def sync(self, node: Node) -> None:
-        """One write becomes durable."""
+        """Complete the oldest pending write."""
         self._send(node.saved(self.disk.sync()))
 
     def sync_all(self, node: Node) -> None:
-        """All writes become durable."""
+        """Complete all pending writes."""
         while self.disk.writing:
             self.sync(node)
 
     def apply_all(self, node: Node) -> None:
-        """Apply what is committed."""
+        """Apply all committed entries."""
         while self.to_apply:
             entries = self.to_apply.pop(0)
             self.machine.apply(entries)
             node.applied(entries[-1].index)
-        node.bound_memory()
+        node.limit_memory()
 
     def install(self, node: Node) -> None:
-        """Put the state machine on the received snapshot."""
+        """Replace the state machine with the received snapshot."""
         snapshot, self.to_install = self.to_install, None
         assert snapshot is not None, f"node {self.id} has no snapshot to install"
         self.to_apply.clear()
-        self.machine = self.images[snapshot.last].copy()
+        self.machine = self.snapshots[snapshot.last].copy()
         node.installed(snapshot)
 
 
 def show(position: Position) -> str:
-    """A place in the log as people read it."""
+    """Format a position as index@term."""
     return f"{position.index}@{position.term}"

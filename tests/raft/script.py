@@ -1,23 +1,22 @@
-"""Scripts: commands with their approved output below them.
+"""Runs golden scripts: files of commands, each followed by its expected output.
 
-A line that starts with `> ` is a command, `#` starts a comment, and what follows a command up to
-the next command, comment or empty line is its output. `performed` runs the commands and writes the
-same text with the output that they give now.
+A line that starts with `> ` is a command, and a line that starts with `#` is a comment. The other
+lines after a command are its output. See docs/internals/raft-scenarios.md.
 """
 
 from __future__ import annotations
 
-from tests.raft.verbs import Verbs
+from tests.raft.commands import Commands
 
 
-def performed(text: str) -> str:
-    """The script with the output of a run made now."""
-    verbs = Verbs()
+def run_script(text: str) -> str:
+    """Run a script, and return its text with the actual output of each command."""
+    commands = Commands()
     lines: list[str] = []
     for line in text.splitlines():
         if line.startswith("> "):
             lines.append(line)
-            lines += verbs.run(line[2:])
+            lines += commands.run(line[2:])
         elif not line or line.startswith("#"):
             lines.append(line)
     return "\n".join(lines) + "\n"

@@ -1,4 +1,4 @@
-"""Candidates, beyond what the scripts show: whom they ask, and when they stop asking."""
+"""Tests of the candidate role that complement the scripts."""
 
 from __future__ import annotations
 
@@ -9,32 +9,32 @@ from raftsql.raft.messages import (
     ORIGIN,
     AppendAccepted,
     AppendRejected,
-    HeartbeatReply,
-    ReadIndexReply,
+    HeartbeatResponse,
     ReadIndexRequest,
+    ReadIndexResponse,
     TimeoutNow,
-    VoteReply,
+    VoteResponse,
 )
 from raftsql.raft.ready import RoleName
-from tests.raft.acting import answers
 from tests.raft.harness import Cluster, voters
-from tests.raft.wire import Pattern
+from tests.raft.helpers import responses
+from tests.raft.network import Pattern
 
 
 def candidate(*nodes: int) -> Cluster:
-    """A cluster whose first node asks whether it would be elected; nothing has arrived yet."""
+    """Return a cluster whose first node has sent pre-vote requests that are still in flight."""
     cluster = Cluster(*nodes)
     cluster.campaign(nodes[0])
     return cluster
 
 
-def test_only_voters_are_asked() -> None:
+def test_requests_votes_from_voters_only() -> None:
     cluster = Cluster()
-    cluster.founding = voters(1, 2, learners=[3])
+    cluster.initial_membership = voters(1, 2, learners=[3])
     for node in (1, 2, 3):
         cluster.start(node)
     cluster.campaign(1)
-    assert [envelope.target for envelope in cluster.wire.flying] == [2]
+    assert [envelope.target for envelope in cluster.network.in_flight] == [2]
 
 
 @pytest.mark.parametrize(
@@ -48,62 +48,63 @@ def test_only_voters_are_asked() -> None:
         ((True, False, False, False), RoleName.FOLLOWER),
     ],
 )
-def test_an_election_ends_when_it_is_decided(
-    others: tuple[bool | None, ...], role: RoleName
-) -> None:
+def test_election_ends_once_decided(others: tuple[bool | None, ...], role: RoleName) -> None:
     cluster = candidate(1, 2, 3, 4, 5)
     for voter in (2, 3):
-        answers(cluster, voter, 1, VoteReply(2, True, pre=True))
+        responses(cluster, voter, 1, VoteResponse(2, True, pre=True))
     assert cluster[1].term == 2
     for voter, vote in enumerate(others, 2):
         if vote is not None:
-            answers(cluster, voter, 1, VoteReply(2, vote, pre=False))
+            responses(cluster, voter, 1, VoteResponse(2, vote, pre=False))
     won = sum(vote is True for vote in others) >= 2
     assert cluster[1].status().role is (RoleName.LEADER if won else role)
 
 
-def test_a_vote_that_comes_twice_counts_once() -> None:
+def test_duplicate_vote_counts_once() -> None:
     cluster = candidate(1, 2, 3, 4, 5)
     for _ in range(3):
-        answers(cluster, 2, 1, VoteReply(2, True, pre=True))
+        responses(cluster, 2, 1, VoteResponse(2, True, pre=True))
     assert cluster[1].term == 1
 
 
-def test_a_candidate_ignores_answers_to_what_it_was_before() -> None:
+def test_ignores_responses_meant_for_earlier_role() -> None:
     cluster = candidate(1, 2, 3)
     for message in (
-        AppendAccepted(1, match=1, probe=1),
-        AppendRejected(1, 1, ORIGIN, probe=1),
-        HeartbeatReply(1, probe=1),
-        ReadIndexReply(1, 3, index=9),
+        AppendAccepted(1, match=1, read_sequence=1),
+        AppendRejected(1, 1, ORIGIN, read_sequence=1),
+        HeartbeatResponse(1, read_sequence=1),
+        ReadIndexResponse(1, 3, index=9),
         TimeoutNow(1),
     ):
-        assert answers(cluster, 2, 1, message) == []
+        assert responses(cluster, 2, 1, message) == []
     assert isinstance(cluster[1].role, Candidate)
 
 
-def test_a_candidate_vouches_for_no_reads() -> None:
+def test_rejects_reads() -> None:
     cluster = candidate(1, 2, 3)
-    assert answers(cluster, 2, 1, ReadIndexRequest(1, 5, lease=False)) == [
-        ReadIndexReply(1, 5, index=0)
+    assert responses(cluster, 2, 1, ReadIndexRequest(1, 5, lease=False)) == [
+        ReadIndexResponse(1, 5, index=0)
     ]
     cluster.read(1, 9)
-    assert cluster.replicas[1].refused == [9]
+    assert cluster.replicas[1].rejected == [9]
 
 
-def test_a_candidate_that_overslept_reads_its_mail_before_it_asks_again() -> None:
+def test_waits_for_messages_after_process_pause() -> None:
     cluster = candidate(1, 2, 3)
-    cluster.wire.take(Pattern())
+    cluster.network.take(Pattern())
     cluster.tick(1, 5000)
-    assert cluster.wire.flying == []
+    assert cluster.network.in_flight == []
     cluster.advance(150)
-    assert [envelope.target for envelope in cluster.wire.flying if envelope.source == 1] == [2, 3]
+    assert [envelope.target for envelope in cluster.network.in_flight if envelope.source == 1] == [
+        2,
+        3,
+    ]
 
 
-def test_a_candidate_gives_its_vote_to_another_while_it_only_asks_for_promises() -> None:
+def test_pre_candidate_can_vote_for_another_node() -> None:
     cluster = candidate(1, 2, 3)
     cluster.campaign(2)
-    cluster.wire.take(Pattern(sources=frozenset({1})))
-    cluster.settle()
+    cluster.network.take(Pattern(sources=frozenset({1})))
+    cluster.stabilize()
     assert cluster.leader == 2
     assert cluster[1].vote == 2

@@ -1,4 +1,4 @@
-"""Settings that would make a promise untrue are refused."""
+"""Tests of configuration validation."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from raftsql.raft.config import Config
 
 
 @pytest.mark.parametrize(
-    ("settings", "why"),
+    ("settings", "keyword"),
     [
-        ({"node": 0}, "a node id is positive"),
-        ({"heartbeat_ms": 0}, "heartbeats must take some time"),
-        ({"heartbeat_ms": 150}, "two heartbeats must fit into a lease"),
-        ({"drift_ms": 300}, "the drift margin would eat the whole lease"),
-        ({"drift_ms": -1}, "the drift margin would eat the whole lease"),
-        ({"lease_ms": 800}, "no campaign may start within a lease"),
+        ({"node": 0}, "node ID"),
+        ({"heartbeat_interval_ms": 0}, "must be positive"),
+        ({"heartbeat_interval_ms": 150}, "twice"),
+        ({"max_drift_ms": 300}, "max_drift_ms"),
+        ({"max_drift_ms": -1}, "max_drift_ms"),
+        ({"lease_ms": 800}, "election_timeout_ms"),
     ],
 )
-def test_a_setting_that_breaks_a_promise_is_refused(settings: dict[str, int], why: str) -> None:
-    with pytest.raises(AssertionError, match=why):
+def test_rejects_unsafe_settings(settings: dict[str, int], keyword: str) -> None:
+    with pytest.raises(AssertionError, match=keyword):
         Config(**{"node": 1, "cluster": 1, **settings})
 
 
-def test_the_defaults_are_sound() -> None:
+def test_default_lease_outlasts_two_heartbeats() -> None:
     config = Config(node=1, cluster=1)
-    assert config.lease_ms - config.drift_ms > 2 * config.heartbeat_ms, "a lease can be renewed"
+    assert config.lease_ms - config.max_drift_ms > 2 * config.heartbeat_interval_ms

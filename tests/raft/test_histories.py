@@ -1,7 +1,7 @@
-"""Any history of a small cluster: whatever happens in any order, nothing that Raft promises breaks.
+"""A property-based test that runs random sequences of events and faults on a small cluster.
 
-The harness checks its invariants after every step; here are those that compare logs. At the end
-everything heals, and the cluster must agree and go on.
+The harness checks its own invariants after every step, and this module adds those that compare
+logs. At the end, all faults are healed, and the cluster must converge and commit a new entry.
 """
 
 from __future__ import annotations
@@ -26,110 +26,110 @@ from tests.raft.harness import Cluster
 from tests.raft.replica import Replica
 
 NODES = st.integers(1, 3)
-FRESH = st.integers(4, 5)
-PLACES = st.integers(0, 1 << 20)
+NEW_NODES = st.integers(4, 5)
+POSITIONS = st.integers(0, 1 << 20)
 
 
 class Histories(RuleBasedStateMachine):
-    """Three founding nodes, and two more that may join."""
+    """A cluster of three initial nodes, and two more that may join."""
 
     def __init__(self) -> None:
         super().__init__()
         self.cluster = Cluster(
-            1, 2, 3, append_entries_max=2, inflight_messages_max=2, tail_entries_max=3,
-            tail_bytes_max=20, ship_ms_max=2000, apply_entries_max=2,
+            1, 2, 3, max_append_entries=2, max_inflight_messages=2, max_tail_entries=3,
+            max_tail_bytes=20, snapshot_timeout_ms=2000, max_apply_entries=2,
         )  # fmt: skip
         self.requests = 0
 
     def replica(self, node: int) -> Replica | None:
-        it = self.cluster.replicas.get(node)
-        return it if it and it.node else None
+        member = self.cluster.replicas.get(node)
+        return member if member and member.node else None
 
     # Messages.
 
-    @precondition(lambda self: self.cluster.wire.flying)
-    @rule(place=PLACES)
-    def one_message_arrives(self, place: int) -> None:
-        flying = self.cluster.wire.flying
-        flying.insert(0, flying.pop(place % len(flying)))
+    @precondition(lambda self: self.cluster.network.in_flight)
+    @rule(position=POSITIONS)
+    def deliver_one(self, position: int) -> None:
+        in_flight = self.cluster.network.in_flight
+        in_flight.insert(0, in_flight.pop(position % len(in_flight)))
         self.cluster.deliver(count=1)
 
     @rule(count=st.integers(1, 12))
-    def messages_arrive(self, count: int) -> None:
+    def deliver_some(self, count: int) -> None:
         self.cluster.deliver(count=count)
 
     @rule()
-    def everything_arrives(self) -> None:
-        self.cluster.settle()
+    def deliver_all(self) -> None:
+        self.cluster.stabilize()
 
-    @precondition(lambda self: self.cluster.wire.flying)
-    @rule(place=PLACES)
-    def a_message_is_lost(self, place: int) -> None:
-        flying = self.cluster.wire.flying
-        flying.pop(place % len(flying))
+    @precondition(lambda self: self.cluster.network.in_flight)
+    @rule(position=POSITIONS)
+    def drop_message(self, position: int) -> None:
+        in_flight = self.cluster.network.in_flight
+        in_flight.pop(position % len(in_flight))
 
-    @precondition(lambda self: self.cluster.wire.flying)
-    @rule(place=PLACES)
-    def a_message_is_repeated(self, place: int) -> None:
-        flying = self.cluster.wire.flying
-        flying.append(flying[place % len(flying)])
+    @precondition(lambda self: self.cluster.network.in_flight)
+    @rule(position=POSITIONS)
+    def duplicate_message(self, position: int) -> None:
+        in_flight = self.cluster.network.in_flight
+        in_flight.append(in_flight[position % len(in_flight)])
 
     @rule(source=NODES, other=NODES)
-    def a_way_is_cut(self, source: int, other: int) -> None:
-        self.cluster.wire.cut(source, other)
+    def add_partition(self, source: int, other: int) -> None:
+        self.cluster.network.partition(source, other)
 
     @rule()
-    def all_ways_are_open(self) -> None:
-        self.cluster.wire.heal()
+    def heal_partitions(self) -> None:
+        self.cluster.network.heal()
 
     # Time.
 
-    @rule(ms=st.integers(1, 400), asleep=st.sets(NODES, max_size=1))
-    def time_passes(self, ms: int, asleep: set[int]) -> None:
-        self.cluster.advance(ms, asleep=asleep)
+    @rule(ms=st.integers(1, 400), paused=st.sets(NODES, max_size=1))
+    def advance_time(self, ms: int, paused: set[int]) -> None:
+        self.cluster.advance(ms, paused=paused)
 
     @rule(node=NODES)
-    def a_node_campaigns(self, node: int) -> None:
-        it = self.replica(node)
-        if it and it.running.promotable and it.status.role is RoleName.FOLLOWER:
+    def campaign(self, node: int) -> None:
+        member = self.replica(node)
+        if member and member.running.promotable and member.status.role is RoleName.FOLLOWER:
             self.cluster.campaign(node)
 
     @rule(node=NODES, dead=NODES)
-    def a_node_hears_that_another_process_ended(self, node: int, dead: int) -> None:
+    def report_exit(self, node: int, dead: int) -> None:
         if node in self.cluster.replicas and not self.replica(dead):
             now = self.cluster.replicas[node].now
-            self.cluster.do(node, lambda it: it.report_process_exit(dead, now))
+            self.cluster.do(node, lambda raft: raft.report_process_exit(dead, now))
 
     # Disks and crashes.
 
     @rule(node=NODES)
-    def a_disk_is_slow(self, node: int) -> None:
-        self.cluster.hold_disk(node)
+    def pause_disk(self, node: int) -> None:
+        self.cluster.pause_disk(node)
 
     @rule(node=NODES)
-    def one_write_is_done(self, node: int) -> None:
+    def sync_one_write(self, node: int) -> None:
         if self.replica(node) and self.cluster.replicas[node].disk.writing:
             self.cluster.sync(node)
 
     @rule(node=NODES)
-    def a_disk_catches_up(self, node: int) -> None:
-        self.cluster.free_disk(node)
+    def resume_disk(self, node: int) -> None:
+        self.cluster.resume_disk(node)
 
     @rule(node=NODES)
-    def a_node_crashes(self, node: int) -> None:
+    def crash(self, node: int) -> None:
         self.cluster.crash(node)
 
     @rule(node=NODES, lag=st.integers(0, 3))
-    def a_node_restarts(self, node: int, lag: int) -> None:
+    def restart(self, node: int, lag: int) -> None:
         replica = self.cluster.replicas[node]
         if replica.node is None:
             applied = max(replica.machine.position.index - lag, replica.disk.base.index)
             self.cluster.restart(node, applied=applied)
 
-    # Calls.
+    # Requests.
 
     @rule(node=NODES, count=st.integers(1, 4))
-    def somebody_writes(self, node: int, count: int) -> None:
+    def propose(self, node: int, count: int) -> None:
         if self.replica(node):
             try:
                 self.cluster.propose(node, *"abcd"[:count])
@@ -137,100 +137,107 @@ class Histories(RuleBasedStateMachine):
                 return
 
     @rule(node=NODES, lease=st.booleans())
-    def somebody_reads(self, node: int, lease: bool) -> None:
+    def read(self, node: int, lease: bool) -> None:
         if self.replica(node):
             self.requests += 1
             self.cluster.read(node, self.requests, lease=lease)
 
     @rule(node=NODES, other=NODES)
-    def leadership_is_to_move(self, node: int, other: int) -> None:
-        self.attempt(node, lambda it: it.transfer_leadership(other))
+    def transfer_leadership(self, node: int, other: int) -> None:
+        self.attempt(node, lambda raft: raft.transfer_leadership(other))
 
     @rule(node=NODES, other=NODES)
-    def a_peer_was_unreachable(self, node: int, other: int) -> None:
-        self.attempt(node, lambda it: it.report_unreachable(other))
+    def report_unreachable(self, node: int, other: int) -> None:
+        self.attempt(node, lambda raft: raft.report_unreachable(other))
 
-    @rule(node=NODES, fresh=FRESH, manual=st.booleans())
-    def a_member_is_added(self, node: int, fresh: int, manual: bool) -> None:
-        self.change(node, AddMember(fresh, f"n{fresh}:1", f"d{fresh}", promote=not manual))
-        if fresh not in self.cluster.replicas:
-            self.cluster.start(fresh, log=())
+    @rule(node=NODES, new_node=NEW_NODES, manual=st.booleans())
+    def add_member(self, node: int, new_node: int, manual: bool) -> None:
+        self.change(node, AddMember(new_node, f"n{new_node}:1", f"d{new_node}", promote=not manual))
+        if new_node not in self.cluster.replicas:
+            self.cluster.start(new_node, log=())
 
     @rule(
         node=NODES,
         kind=st.sampled_from([PromoteMember, DemoteMember, RemoveMember]),
         other=st.integers(1, 5),
     )
-    def a_member_changes(self, node: int, kind: type[PromoteMember], other: int) -> None:
+    def change_member(self, node: int, kind: type[PromoteMember], other: int) -> None:
         self.change(node, kind(other))
 
     def change(self, node: int, change: Change) -> None:
-        self.attempt(node, lambda it: it.change(change))
+        self.attempt(node, lambda raft: raft.change(change))
 
-    def attempt(self, node: int, act: object) -> None:
+    def attempt(self, node: int, action: object) -> None:
         if self.replica(node):
             try:
-                self.cluster.do(node, act)  # type: ignore[arg-type]
+                self.cluster.do(node, action)  # type: ignore[arg-type]
             except (ProposalDropped, InvalidMembershipChange):
                 return
 
     # Snapshots.
 
     @rule(node=NODES, kept=st.integers(0, 3))
-    def a_log_is_compacted(self, node: int, kept: int) -> None:
-        it = self.replica(node)
-        if it:
-            self.cluster.compact(node, max(it.running.log.applied - kept, 0))
+    def compact(self, node: int, kept: int) -> None:
+        member = self.replica(node)
+        if member:
+            self.cluster.compact(node, max(member.running.log.applied - kept, 0))
 
-    @rule(node=NODES, how=st.sampled_from(["whole", "fails", "unheard"]))
-    def wanted_snapshots_are_shipped(self, node: int, how: str) -> None:
-        it = self.replica(node)
-        while it and it.wanted:
-            self.ship(it, it.wanted.pop(), how)
+    @rule(node=NODES, outcome=st.sampled_from(["delivered", "failed", "lost"]))
+    def send_needed_snapshots(self, node: int, outcome: str) -> None:
+        member = self.replica(node)
+        while member and member.snapshots_needed:
+            self.send_snapshot(member, member.snapshots_needed.pop(), outcome)
 
-    def ship(self, source: Replica, peer: int, how: str) -> None:
+    def send_snapshot(self, source: Replica, peer: int, outcome: str) -> None:
         if source.status.role is not RoleName.LEADER:
-            return  # Another one leads by now, and will see for itself what the peer lacks.
-        if how == "whole":
-            self.cluster.ship(source.id, peer)
+            return  # A new leader will decide for itself whether the peer needs a snapshot.
+        if outcome == "delivered":
+            self.cluster.send_snapshot(source.id, peer)
             self.cluster.do(source.id, lambda node: node.report_snapshot(peer))
-        elif how == "fails":
+        elif outcome == "failed":
             self.cluster.do(source.id, lambda node: node.report_snapshot(peer))
 
     @rule(node=NODES, other=NODES)
-    def a_snapshot_nobody_wanted_arrives(self, node: int, other: int) -> None:
-        it = self.replica(node)
-        if it and it.status.role is RoleName.LEADER and node != other and it.machine.entries:
-            self.cluster.ship(node, other)
+    def send_unneeded_snapshot(self, node: int, other: int) -> None:
+        member = self.replica(node)
+        if (
+            member
+            and member.status.role is RoleName.LEADER
+            and node != other
+            and member.machine.entries
+        ):
+            self.cluster.send_snapshot(node, other)
 
-    # What must be true.
+    # Invariants.
 
     @invariant()
-    def no_node_stopped_by_itself(self) -> None:
-        assert [it.stopped for it in self.cluster.replicas.values() if it.stopped] == []
+    def no_assertion_failed(self) -> None:
+        assert [member.stopped for member in self.cluster.replicas.values() if member.stopped] == []
 
     @invariant()
     def logs_match(self) -> None:
-        """If two logs hold an entry of the same place and term, they agree before it too."""
+        """Log Matching: logs that share an entry's index and term are identical up to it."""
         for one, other in combinations(self.cluster.live, 2):
             left, right = one.running.log, other.running.log
             first = max(left.base.index, right.base.index)
             last = min(left.last.index, right.last.index)
             same = [left.term(i) == right.term(i) for i in range(first, last + 1)]
-            assert same == sorted(same, reverse=True), "logs agree again after they differ"
+            assert same == sorted(same, reverse=True), "logs match again after diverging"
 
     @invariant()
     def states_are_prefixes_of_each_other(self) -> None:
-        machines = sorted((it.machine.entries for it in self.cluster.replicas.values()), key=len)
+        machines = sorted(
+            (member.machine.entries for member in self.cluster.replicas.values()), key=len
+        )
         for shorter, longer in pairwise(machines):
             assert longer[: len(shorter)] == shorter
 
     @invariant()
-    def the_newest_leader_has_all_that_is_committed(self) -> None:
-        leading = [it for it in self.cluster.live if it.status.role is RoleName.LEADER]
-        newest = max(leading, key=lambda it: it.status.term, default=None)
+    def leader_has_all_committed_entries(self) -> None:
+        leading = [member for member in self.cluster.live if member.status.role is RoleName.LEADER]
+        newest = max(leading, key=lambda raft: raft.status.term, default=None)
         if newest is None or newest.status.term < max(
-            it.disk.state.term for it in self.cluster.replicas.values()
+            member.disk.state.term for member in self.cluster.replicas.values()
         ):
             return
         log = newest.running.log
@@ -238,34 +245,34 @@ class Histories(RuleBasedStateMachine):
             assert index < log.base.index or log.term(index) == term
 
     def teardown(self) -> None:
-        """Everything heals: one leader, a new commit, and all states equal."""
+        """Heal all faults, and check that the cluster elects one leader, commits and converges."""
         cluster = self.cluster
-        cluster.wire.heal()
+        cluster.network.heal()
         for node, replica in cluster.replicas.items():
             if replica.node is None:
                 assert not replica.stopped
                 cluster.restart(node)
-            cluster.free_disk(node)
-        self.go_on_until_agreed()
+            cluster.resume_disk(node)
+        self.run_until_converged()
         leader = cluster.replicas[self.only_leader()]
-        cluster.propose(leader.id, "the last word")
-        self.go_on_until_agreed()
-        assert b"the last word" in [entry.payload for entry in leader.machine.entries]
-        self.no_node_stopped_by_itself()
+        cluster.propose(leader.id, "final")
+        self.run_until_converged()
+        assert b"final" in [entry.payload for entry in leader.machine.entries]
+        self.no_assertion_failed()
 
-    def go_on_until_agreed(self) -> None:
-        """Time passes, and snapshots that are wanted are shipped; 20 s must be enough."""
+    def run_until_converged(self) -> None:
+        """Run for up to 20 s of simulated time, delivering snapshots, until all nodes agree."""
         for _ in range(40):
-            self.cluster.advance(500, settle=True)
+            self.cluster.advance(500, stabilize=True)
             for replica in self.cluster.live:
-                while replica.wanted:
-                    self.ship(replica, replica.wanted.pop(), "whole")
-            if self.agreed():
+                while replica.snapshots_needed:
+                    self.send_snapshot(replica, replica.snapshots_needed.pop(), "delivered")
+            if self.has_converged():
                 return
-        raise AssertionError("the cluster does not agree after everything healed")
+        raise AssertionError("the cluster did not converge after healing")
 
-    def agreed(self) -> bool:
-        """Whether somebody leads, and all members have applied what it has."""
+    def has_converged(self) -> bool:
+        """Return whether there is a leader and all members have applied its whole log."""
         leader = self.cluster.replicas.get(self.cluster.leader)
         if leader is None or leader.status.applied < leader.status.last.index:
             return False
@@ -278,13 +285,13 @@ class Histories(RuleBasedStateMachine):
         )
 
     def only_leader(self) -> int:
-        roles = {it.id: it.status.role for it in self.cluster.live}
+        roles = {member.id: member.status.role for member in self.cluster.live}
         leaders = [node for node, role in roles.items() if role is RoleName.LEADER]
-        assert len(leaders) == 1, f"after everything healed: {roles}"
+        assert len(leaders) == 1, f"expected one leader after healing: {roles}"
         return leaders[0]
 
 
-TestHistories = pytest.mark.long(pytest.mark.timeout(100)(Histories.TestCase))
+TestHistories = pytest.mark.slow(pytest.mark.timeout(100)(Histories.TestCase))
 TestHistories.settings = settings(
     max_examples=60,
     stateful_step_count=60,

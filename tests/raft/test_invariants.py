@@ -1,19 +1,16 @@
-"""The harness sees what is wrong: every invariant is broken once, on purpose.
-
-And the disk and machine of a script lose in a crash what a real one would lose.
-"""
+"""Tests that the harness detects each invariant violation, and simulates crashes correctly."""
 
 from __future__ import annotations
 
 import pytest
 
-from raftsql.raft.messages import Entry, EntryKind, Envelope, HardState, Position, VoteReply
+from raftsql.raft.messages import Entry, EntryKind, Envelope, HardState, Position, VoteResponse
 from raftsql.raft.ready import Save
-from tests.raft.acting import leading
 from tests.raft.disk import Disk
 from tests.raft.harness import Cluster
-from tests.raft.machine import Machine
-from tests.raft.script import performed
+from tests.raft.helpers import leading
+from tests.raft.script import run_script
+from tests.raft.state_machine import Machine
 
 
 def command(index: int, term: int) -> Entry:
@@ -24,84 +21,84 @@ def check(cluster: Cluster) -> None:
     cluster.invariants.check(cluster.replicas)
 
 
-def test_a_healthy_cluster_breaks_nothing() -> None:
+def test_healthy_cluster_passes() -> None:
     cluster = leading(1, 2, 3)
     cluster.propose(1, "a")
-    cluster.settle()
+    cluster.stabilize()
     check(cluster)
 
 
-def test_two_leaders_of_one_term_are_seen() -> None:
+def test_detects_two_leaders_in_one_term() -> None:
     cluster = leading(1, 2, 3)
     cluster.invariants.leaders[2] = 3
-    with pytest.raises(AssertionError, match="one leader a term: 3 and 1 lead 2"):
+    with pytest.raises(AssertionError, match="two leaders"):
         check(cluster)
 
 
-def test_a_second_vote_in_a_term_is_seen() -> None:
+def test_detects_second_vote_in_term() -> None:
     cluster = Cluster(1)
-    cluster.invariants.sent(Envelope(7, 1, 2, VoteReply(5, True, pre=False)))
-    cluster.invariants.sent(Envelope(7, 1, 2, VoteReply(5, True, pre=False)))
-    cluster.invariants.sent(Envelope(7, 1, 3, VoteReply(5, True, pre=True)))
-    cluster.invariants.sent(Envelope(7, 1, 3, VoteReply(5, False, pre=False)))
-    with pytest.raises(AssertionError, match="node 1 votes for 2 and 3 in 5"):
-        cluster.invariants.sent(Envelope(7, 1, 3, VoteReply(5, True, pre=False)))
+    cluster.invariants.sent(Envelope(7, 1, 2, VoteResponse(5, True, pre=False)))
+    cluster.invariants.sent(Envelope(7, 1, 2, VoteResponse(5, True, pre=False)))
+    cluster.invariants.sent(Envelope(7, 1, 3, VoteResponse(5, True, pre=True)))
+    cluster.invariants.sent(Envelope(7, 1, 3, VoteResponse(5, False, pre=False)))
+    with pytest.raises(AssertionError, match="voted for 2 and 3"):
+        cluster.invariants.sent(Envelope(7, 1, 3, VoteResponse(5, True, pre=False)))
 
 
-def test_a_committed_entry_that_changes_is_seen() -> None:
+def test_detects_changed_committed_entry() -> None:
     cluster = leading(1, 2, 3)
     cluster.invariants.committed[2] = 1
-    with pytest.raises(AssertionError, match="entry 2 was committed as 1 and as 2"):
+    with pytest.raises(AssertionError, match="entry 2 was committed"):
         check(cluster)
 
 
-def test_a_commit_index_or_term_that_goes_back_is_seen() -> None:
+def test_detects_decreasing_commit_index_or_term() -> None:
     cluster = leading(1, 2, 3)
     cluster.invariants.seen[1] = (2, 9)
-    with pytest.raises(AssertionError, match="the commit index never goes back"):
+    with pytest.raises(AssertionError, match="commit index decreased"):
         check(cluster)
     cluster.invariants.seen[1] = (9, 2)
-    with pytest.raises(AssertionError, match="terms never go back"):
+    with pytest.raises(AssertionError, match="term decreased"):
         check(cluster)
 
 
-def test_stored_entries_that_are_not_durable_are_seen() -> None:
+def test_detects_stored_entries_missing_from_disk() -> None:
     cluster = leading(1, 2, 3)
     del cluster.replicas[1].disk.entries[-1]
-    with pytest.raises(AssertionError, match="calls stored is not durable"):
+    with pytest.raises(AssertionError, match="not durable"):
         check(cluster)
 
 
-def test_a_read_that_misses_a_commit_is_seen() -> None:
+def test_detects_stale_read() -> None:
     cluster = leading(1, 2, 3)
     cluster.invariants.asked(1, 7)
     cluster.replicas[1].granted[7] = 1
-    with pytest.raises(AssertionError, match="read 7 sees 1, but 2 was committed before it"):
+    with pytest.raises(AssertionError, match="stale read"):
         check(cluster)
 
 
-def test_pointers_out_of_order_are_seen() -> None:
+def test_detects_log_indexes_out_of_order() -> None:
     cluster = leading(1, 2, 3)
     cluster[1].log.committed = 9
-    with pytest.raises(AssertionError, match="pointers out of order"):
+    with pytest.raises(AssertionError, match="out of order"):
         check(cluster)
 
 
-def test_an_entry_on_disk_before_its_term_is_seen() -> None:
+def test_detects_entry_saved_before_its_term() -> None:
     disk = Disk(HardState(1, 0), [])
     disk.write(Save(1, None, [command(1, 2)], None))
-    with pytest.raises(AssertionError, match="no later than its entries"):
+    with pytest.raises(AssertionError, match="stored term"):
         disk.sync()
 
 
-def test_a_gap_in_the_journal_is_seen() -> None:
+def test_detects_gap_in_journal() -> None:
     disk = Disk(HardState(1, 0), [])
     disk.write(Save(1, None, [command(2, 1)], None))
     with pytest.raises(AssertionError, match="leaves a gap"):
         disk.sync()
 
 
-def test_a_crash_loses_the_writes_under_way_and_no_others() -> None:
+def test_crash_loses_only_pending_writes() -> None:
     disk = Disk(HardState(1, 0), [command(1, 1)])
     disk.write(Save(1, HardState(2, 3), [command(2, 2)], None))
     disk.write(Save(2, None, [command(3, 2)], None))
@@ -111,24 +108,24 @@ def test_a_crash_loses_the_writes_under_way_and_no_others() -> None:
     assert disk.last == 2
 
 
-def test_a_journal_without_the_applied_entry_starts_anew_after_it() -> None:
+def test_journal_is_reset_if_it_lacks_applied_entry() -> None:
     disk = Disk(HardState(2, 0), [command(1, 1), command(2, 1)])
     log = disk.log(Position(2, 2))
     assert (log.base, log.last) == (Position(2, 2), Position(2, 2))
 
 
-def test_entries_are_applied_once_and_in_order() -> None:
+def test_detects_entry_applied_twice() -> None:
     machine = Machine([command(1, 1)])
-    with pytest.raises(AssertionError, match="once each"):
+    with pytest.raises(AssertionError, match="applied once"):
         machine.apply([command(1, 1)])
 
 
-def test_a_script_with_an_unknown_command_fails() -> None:
-    with pytest.raises(AssertionError, match="no command is called explode"):
-        performed("> explode 1\n")
+def test_script_rejects_unknown_command() -> None:
+    with pytest.raises(AssertionError, match="unknown command"):
+        run_script("> explode 1\n")
 
 
-def test_a_scripts_old_output_is_replaced_and_its_comments_stay() -> None:
+def test_script_replaces_output_and_keeps_comments() -> None:
     text = "# Why.\n> node 1\nwas printed once\n\n> status 1\n"
     status = "n1 follower term=1 vote=0 leader=0 commit=0 applied=0 log=1@1\n"
-    assert performed(text) == f"# Why.\n> node 1\n\n> status 1\n{status}"
+    assert run_script(text) == f"# Why.\n> node 1\n\n> status 1\n{status}"

@@ -1,4 +1,4 @@
-"""Messages are plain values, and the union of them is closed."""
+"""Tests that messages are immutable values, and that the `Message` union is complete."""
 
 from __future__ import annotations
 
@@ -11,31 +11,33 @@ from raftsql.raft import messages
 from raftsql.raft.messages import ORIGIN, Entry, EntryKind, Heartbeat, Message, Position
 
 
-def test_every_kind_of_message_is_in_the_union_and_carries_its_term() -> None:
+def test_every_message_type_is_in_union_and_has_term() -> None:
     values = {"Entry", "HardState", "Position", "SnapshotMeta", "Envelope"}
     classes = {
         name
-        for name, it in vars(messages).items()
-        if isinstance(it, type) and issubclass(it, msgspec.Struct) and it is not msgspec.Struct
+        for name, value in vars(messages).items()
+        if isinstance(value, type)
+        and issubclass(value, msgspec.Struct)
+        and value is not msgspec.Struct
     } - values
     assert {kind.__name__ for kind in get_args(Message)} == classes
     for kind in get_args(Message):
         assert "term" in kind.__struct_fields__
 
 
-def test_a_message_can_not_be_changed_after_it_was_made() -> None:
+def test_messages_are_immutable() -> None:
     heartbeat = Heartbeat(1, 0, 0)
     with pytest.raises(AttributeError, match="immutable"):
         heartbeat.term = 2  # type: ignore[misc]
 
 
-def test_entries_are_equal_by_what_they_hold() -> None:
+def test_entries_compare_by_value() -> None:
     assert Entry(1, 2, EntryKind.COMMAND, b"x") == Entry(1, 2, EntryKind.COMMAND, b"x")
     assert Entry(1, 2, EntryKind.COMMAND, b"x") != Entry(2, 2, EntryKind.COMMAND, b"x")
 
 
-def test_the_kinds_of_entries_keep_their_numbers() -> None:
-    """They are on disk and on the wire."""
+def test_entry_kind_numbers_are_stable() -> None:
+    """These numbers are stored on disk and sent over the network."""
     assert {kind.name: int(kind) for kind in EntryKind} == {
         "NOOP": 0,
         "COMMAND": 1,
@@ -43,5 +45,5 @@ def test_the_kinds_of_entries_keep_their_numbers() -> None:
     }
 
 
-def test_the_origin_is_before_the_first_entry() -> None:
+def test_origin_precedes_first_entry() -> None:
     assert Position(0, 0) == ORIGIN

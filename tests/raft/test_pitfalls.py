@@ -1,4 +1,4 @@
-"""docs/internals/raft-pitfalls.md names tests that exist, for every one of the pitfalls."""
+"""Checks that every pitfall in docs/internals/raft-pitfalls.md refers to tests that exist."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ HERE = Path(__file__).parent
 
 
 def rows() -> list[tuple[int, str]]:
-    """Number and tests of each pitfall."""
+    """Return the number and the list of tests of each pitfall."""
     page = (HERE.parents[1] / "docs/internals/raft-pitfalls.md").read_text()
-    found = re.findall(r"^(\d+)\. .*?: (.*)$", page, re.MULTILINE)
-    return [(int(number), tests) for number, tests in found]
+    matches = re.findall(r"^(\d+)\. .*?: (.*)$", page, re.MULTILINE)
+    return [(int(number), tests) for number, tests in matches]
 
 
 def exists(name: str) -> bool:
@@ -23,16 +23,16 @@ def exists(name: str) -> bool:
     return re.search(rf"^(def {test}\(|{test} = )", source, re.MULTILINE) is not None
 
 
-def test_every_pitfall_is_there() -> None:
+def test_pitfalls_are_numbered_consecutively() -> None:
     assert [number for number, _ in rows()] == list(range(1, 56))
 
 
-def test_every_test_that_is_named_exists() -> None:
+def test_referenced_tests_exist() -> None:
     named = [name for _, tests in rows() for name in re.findall(r"`([^`]+)`", tests)]
     assert len(named) > 90
     assert [name for name in named if not exists(name)] == []
 
 
-def test_no_pitfall_is_without_a_test_or_a_reason() -> None:
+def test_every_pitfall_has_a_test_or_a_reason() -> None:
     bare = [number for number, tests in rows() if tests.strip(" -") == ""]
     assert bare == []

@@ -1,4 +1,4 @@
-"""One peer's progress: what may be sent, what is under way, and what an answer changes."""
+"""Tests of `Progress`: flow control, acknowledgments and learner catch-up."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from raftsql.raft.config import Config
 from raftsql.raft.progress import Progress, StateProbe, StateReplicate, StateSnapshot
 
-CONFIG = Config(node=1, cluster=1, inflight_messages_max=3, inflight_bytes_max=100)
+CONFIG = Config(node=1, cluster=1, max_inflight_messages=3, max_inflight_bytes=100)
 
 
 class ProgressMachine(RuleBasedStateMachine):
-    """Beside it: the peer's true log end, every append under way, and a window counted naively."""
+    """Compares `Progress` with a model of the peer, the network and the flow control window."""
 
     def __init__(self) -> None:
         super().__init__()
         self.progress = Progress(next_index=11, heard_at=0)
         self.peer = 5
-        """The peer's log agrees with the leader's up to here."""
+        """The index up to which the peer's log really matches the leader's."""
         self.last = 10
-        self.flying: list[tuple[int, int]] = []
-        """(prev, last) of appends under way."""
-        self.answers: list[int] = []
+        self.in_flight: list[tuple[int, int]] = []
+        """The previous index and last index of each append in flight."""
+        self.responses: list[int] = []
         self.window: dict[int, int] = {}
 
     @rule(count=st.integers(0, 4))
@@ -34,40 +34,43 @@ class ProgressMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.progress.may_send(CONFIG))
     @rule(count=st.integers(0, 4), size=st.integers(0, 80))
     def send(self, count: int, size: int) -> None:
-        it = self.progress
-        prev = it.next_index - 1
+        progress = self.progress
+        prev = progress.next_index - 1
         end = min(prev + count, self.last)
-        self.flying.append((prev, end))
-        streaming = isinstance(it.state, StateReplicate)
-        it.sent(end, size)
+        self.in_flight.append((prev, end))
+        streaming = isinstance(progress.state, StateReplicate)
+        progress.sent(end, size)
         if streaming and end > prev:
             self.window[end] = size
         if streaming:
-            assert it.next_index == end + 1, "the next append follows this one"
+            assert progress.next_index == end + 1, "pipelining must advance the next index"
         else:
-            assert it.next_index == prev + 1, "a probe moves nothing"
-            assert not it.may_send(CONFIG), "one probe at a time"
+            assert progress.next_index == prev + 1, "a probe must not advance the next index"
+            assert not progress.may_send(CONFIG), "only one probe may be in flight"
 
-    @precondition(lambda self: self.flying)
+    @precondition(lambda self: self.in_flight)
     @rule(data=st.data())
     def arrive(self, data: st.DataObject) -> None:
-        prev, end = self.flying.pop(data.draw(st.integers(0, len(self.flying) - 1)))
+        prev, end = self.in_flight.pop(data.draw(st.integers(0, len(self.in_flight) - 1)))
         if prev <= self.peer:
             self.peer = max(self.peer, end)
-            self.answers.append(end)
+            self.responses.append(end)
 
-    @precondition(lambda self: self.answers)
+    @precondition(lambda self: self.responses)
     @rule(data=st.data(), again=st.booleans())
-    def answer(self, data: st.DataObject, again: bool) -> None:
-        place = data.draw(st.integers(0, len(self.answers) - 1))
-        match = self.answers[place] if again else self.answers.pop(place)
-        before, was_shipping = self.progress.match, isinstance(self.progress.state, StateSnapshot)
-        news = self.progress.accepted(match)
-        assert news is (match > before)
+    def response(self, data: st.DataObject, again: bool) -> None:
+        position = data.draw(st.integers(0, len(self.responses) - 1))
+        match = self.responses[position] if again else self.responses.pop(position)
+        before, was_in_snapshot = (
+            self.progress.match,
+            isinstance(self.progress.state, StateSnapshot),
+        )
+        advanced = self.progress.accepted(match)
+        assert advanced is (match > before)
         for end in [end for end in self.window if end <= match]:
             del self.window[end]
-        if was_shipping and not news:
-            assert isinstance(self.progress.state, StateSnapshot), "an old answer ends no shipping"
+        if was_in_snapshot and not advanced:
+            assert isinstance(self.progress.state, StateSnapshot), "stale response ended snapshot"
         else:
             assert isinstance(self.progress.state, StateReplicate)
 
@@ -77,48 +80,48 @@ class ProgressMachine(RuleBasedStateMachine):
         self.window.clear()
 
     @rule(now=st.integers(0, 9))
-    def ship(self, now: int) -> None:
+    def send_snapshot(self, now: int) -> None:
         self.progress.send_snapshot(now)
         self.window.clear()
 
     @invariant()
-    def what_is_sent_next_comes_after_what_is_there(self) -> None:
+    def next_index_exceeds_match(self) -> None:
         assert self.progress.match < self.progress.next_index
 
     @invariant()
-    def a_match_is_really_there(self) -> None:
+    def peer_has_matched_entries(self) -> None:
         assert self.progress.match <= self.peer
 
     @invariant()
-    def the_window_is_what_is_under_way(self) -> None:
+    def window_matches_model(self) -> None:
         match self.progress.state:
             case StateReplicate(inflight, size):
                 assert size == sum(bytes_ for _, bytes_ in inflight)
                 assert dict(inflight) == self.window
-                assert len(inflight) <= CONFIG.inflight_messages_max
-                full = len(inflight) == CONFIG.inflight_messages_max
+                assert len(inflight) <= CONFIG.max_inflight_messages
+                full = len(inflight) == CONFIG.max_inflight_messages
                 assert self.progress.may_send(CONFIG) is (
-                    not full and size < CONFIG.inflight_bytes_max
+                    not full and size < CONFIG.max_inflight_bytes
                 )
-            case StateProbe(asked):
-                assert self.progress.may_send(CONFIG) is not asked
+            case StateProbe(in_flight):
+                assert self.progress.may_send(CONFIG) is not in_flight
             case StateSnapshot():
                 assert not self.progress.may_send(CONFIG)
 
 
-TestProgressAgainstAPeer = pytest.mark.long(ProgressMachine.TestCase)
+TestProgressAgainstAPeer = pytest.mark.slow(ProgressMachine.TestCase)
 TestProgressAgainstAPeer.settings = settings(
     max_examples=100, stateful_step_count=40, deadline=None, derandomize=True
 )
 
 
-def test_a_probe_never_asks_below_what_is_known() -> None:
+def test_probe_stays_above_match_index() -> None:
     progress = Progress(next_index=10, heard_at=0, match=7)
     progress.probe_from(3)
     assert progress.next_index == 8
 
 
-def test_an_answer_to_a_probe_starts_the_stream() -> None:
+def test_accepted_probe_starts_pipelining() -> None:
     progress = Progress(next_index=10, heard_at=0)
     progress.sent(12, 5)
     assert progress.accepted(12)
@@ -126,8 +129,8 @@ def test_an_answer_to_a_probe_starts_the_stream() -> None:
     assert progress.next_index == 13
 
 
-def test_an_answer_below_the_snapshot_ends_its_shipping() -> None:
-    """Accept an acknowledgement below the snapshot that is pending: the peer got on otherwise."""
+def test_new_acknowledgment_ends_snapshot_state() -> None:
+    """An acknowledgment below the pending snapshot shows that the peer caught up another way."""
     progress = Progress(next_index=10, heard_at=0, match=2)
     progress.send_snapshot(now=5)
     assert progress.accepted(4)
@@ -135,7 +138,7 @@ def test_an_answer_below_the_snapshot_ends_its_shipping() -> None:
     assert progress.next_index == 5
 
 
-def test_an_empty_append_takes_no_room() -> None:
+def test_empty_append_does_not_use_window() -> None:
     progress = Progress(next_index=10, heard_at=0, match=9, state=StateReplicate())
     progress.sent(9, 0)
     assert progress.state == StateReplicate()
@@ -146,30 +149,32 @@ def learner(match: int) -> Progress:
     return Progress(next_index=match + 1, heard_at=0, match=match, applied=match, state=state)
 
 
-def test_a_learner_keeps_up_when_its_round_was_quick() -> None:
+def test_learner_is_ready_after_fast_round() -> None:
     progress = learner(match=10)
-    assert not progress.keeps_up(20, 0, CONFIG), "its first round begins"
+    assert not progress.is_caught_up(20, 0, CONFIG), "this call only starts the first round"
     progress.accepted(20)
     progress.applied = 19
-    assert not progress.keeps_up(99, CONFIG.election_ms, CONFIG), "it ends where the log did then"
+    assert not progress.is_caught_up(99, CONFIG.election_timeout_ms, CONFIG), (
+        "the round ends at the index that was last when it began"
+    )
     progress.applied = 20
-    assert progress.keeps_up(99, CONFIG.election_ms, CONFIG)
+    assert progress.is_caught_up(99, CONFIG.election_timeout_ms, CONFIG)
 
 
-def test_a_learner_that_is_slow_has_another_round_but_not_for_ever() -> None:
+def test_slow_learner_is_ready_after_max_rounds() -> None:
     progress = learner(match=1)
     now = rounds = 0
-    while not progress.keeps_up(progress.match + 5, now, CONFIG):
-        now += CONFIG.election_ms + 1
+    while not progress.is_caught_up(progress.match + 5, now, CONFIG):
+        now += CONFIG.election_timeout_ms + 1
         progress.accepted(progress.match + 5)
         progress.applied = progress.match
         rounds += 1
-    assert rounds == CONFIG.promote_rounds_max
+    assert rounds == CONFIG.max_promote_rounds
 
 
-def test_a_learner_that_waits_for_a_snapshot_keeps_up_with_nothing() -> None:
+def test_learner_awaiting_snapshot_is_not_ready() -> None:
     progress = learner(match=10)
-    progress.keeps_up(10, 0, CONFIG)
-    assert progress.keeps_up(10, 1, CONFIG)
+    progress.is_caught_up(10, 0, CONFIG)
+    assert progress.is_caught_up(10, 1, CONFIG)
     progress.send_snapshot(now=1)
-    assert not progress.keeps_up(10, 1, CONFIG)
+    assert not progress.is_caught_up(10, 1, CONFIG)

@@ -1,4 +1,4 @@
-"""Majorities, compared with counting every subset of up to seven voters."""
+"""Tests of quorum arithmetic, against brute force over all subsets of up to seven voters."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from itertools import combinations, product
 
 import pytest
 
-from raftsql.raft.membership import agreed, majority, won
+from raftsql.raft.membership import majority, quorum_value, vote_result
 
 COUNTS = range(1, 8)
 
 
 def majorities(voters: Sequence[int]) -> Iterator[frozenset[int]]:
-    """Every set of more than half of the voters, by counting."""
+    """Yield every subset that contains more than half of the voters."""
     for size in range(len(voters) + 1):
         for chosen in combinations(voters, size):
             if 2 * size > len(voters):
@@ -21,37 +21,37 @@ def majorities(voters: Sequence[int]) -> Iterator[frozenset[int]]:
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_a_majority_is_the_smallest_set_of_more_than_half(count: int) -> None:
+def test_majority_is_smallest_size_above_half(count: int) -> None:
     assert majority(count) == min(len(chosen) for chosen in majorities(range(count)))
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_two_majorities_always_meet(count: int) -> None:
-    every = list(majorities(range(count)))
-    assert all(one & other for one in every for other in every)
+def test_majorities_always_overlap(count: int) -> None:
+    quorums = list(majorities(range(count)))
+    assert all(one & other for one in quorums for other in quorums)
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_agreed_is_the_highest_value_that_some_majority_has_reached(count: int) -> None:
-    every = list(majorities(range(count)))
+def test_quorum_value_is_highest_reached_by_a_majority(count: int) -> None:
+    quorums = list(majorities(range(count)))
     heights = range(4 if count <= 5 else 3)
     for values in product(heights, repeat=count):
-        reached = max(min(values[voter] for voter in chosen) for chosen in every)
-        assert agreed(values) == reached
+        reached = max(min(values[voter] for voter in chosen) for chosen in quorums)
+        assert quorum_value(values) == reached
 
 
-def test_nothing_is_agreed_by_nobody() -> None:
-    assert agreed([]) == 0
+def test_quorum_value_without_voters_is_zero() -> None:
+    assert quorum_value([]) == 0
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_an_election_is_decided_exactly_when_no_further_vote_can_change_it(count: int) -> None:
-    every = list(majorities(range(count)))
+def test_vote_is_decided_when_outcome_cannot_change(count: int) -> None:
+    quorums = list(majorities(range(count)))
     for votes in product((True, False, None), repeat=count):
-        sure = any(all(votes[voter] is True for voter in chosen) for chosen in every)
-        possible = any(all(votes[voter] is not False for voter in chosen) for chosen in every)
-        assert won(votes) is (True if sure else None if possible else False)
+        sure = any(all(votes[voter] is True for voter in chosen) for chosen in quorums)
+        possible = any(all(votes[voter] is not False for voter in chosen) for chosen in quorums)
+        assert vote_result(votes) is (True if sure else None if possible else False)
 
 
-def test_nobody_is_elected_by_nobody() -> None:
-    assert won([]) is False
+def test_vote_without_voters_is_lost() -> None:
+    assert vote_result([]) is False

@@ -1,4 +1,4 @@
-"""Read rounds on the leader and askings on a follower: no answer decides a later read."""
+"""Tests of read batching on leaders and followers: a response never confirms a later read."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from raftsql.raft.read_index import Reader, ReadIndexRequests, ReadRounds
 
 
-def test_all_that_wait_share_a_round() -> None:
+def test_waiting_reads_share_round() -> None:
     queue = ReadRounds()
     queue.waiting += [Reader(1, 1), Reader(2, 9)]
-    queue.begin(probe=5, read_index=30)
+    queue.begin(read_sequence=5, read_index=30)
     queue.waiting.append(Reader(1, 3))
     (round_,) = queue.confirmed(5)
     assert round_.readers == [Reader(1, 1), Reader(2, 9)]
@@ -20,56 +20,56 @@ def test_all_that_wait_share_a_round() -> None:
     assert queue.waiting == [Reader(1, 3)]
 
 
-def test_an_answer_to_an_older_probe_decides_no_round() -> None:
+def test_older_sequence_confirms_no_round() -> None:
     queue = ReadRounds()
     queue.waiting.append(Reader(1, 1))
-    queue.begin(probe=5, read_index=30)
+    queue.begin(read_sequence=5, read_index=30)
     assert queue.confirmed(4) == []
     assert queue.open(1) == [1]
 
 
-def test_a_later_answer_decides_all_earlier_rounds() -> None:
+def test_later_sequence_confirms_earlier_rounds() -> None:
     queue = ReadRounds()
-    for probe in (5, 6, 9):
-        queue.waiting.append(Reader(1, probe))
-        queue.begin(probe=probe, read_index=probe)
-    assert [round_.probe for round_ in queue.confirmed(8)] == [5, 6]
+    for read_sequence in (5, 6, 9):
+        queue.waiting.append(Reader(1, read_sequence))
+        queue.begin(read_sequence=read_sequence, read_index=read_sequence)
+    assert [round_.read_sequence for round_ in queue.confirmed(8)] == [5, 6]
     assert queue.open(1) == [9]
 
 
-def test_open_reads_of_own_clients_are_known_and_remote_ones_are_not_ours() -> None:
+def test_open_returns_only_reads_of_given_node() -> None:
     queue = ReadRounds()
     queue.waiting += [Reader(1, 1), Reader(2, 9)]
-    queue.begin(probe=5, read_index=30)
+    queue.begin(read_sequence=5, read_index=30)
     queue.waiting += [Reader(1, 3), Reader(2, 10)]
     assert queue.open(1) == [1, 3]
 
 
 @settings(deadline=None, derandomize=True)
-@given(st.lists(st.sampled_from(["read", "round", "answer"]), max_size=60), st.data())
-def test_a_read_is_decided_once_and_by_a_later_probe(steps: list[str], data: st.DataObject) -> None:
-    """The probe that decides a read was sent after the read was asked for."""
-    queue, probe, asked_before, decided = ReadRounds(), 0, {}, set()
+@given(st.lists(st.sampled_from(["read", "round", "response"]), max_size=60), st.data())
+def test_read_is_confirmed_once_by_later_sequence(steps: list[str], data: st.DataObject) -> None:
+    """The sequence number that confirms a read must have been sent after the read arrived."""
+    queue, read_sequence, sequence_at_arrival, decided = ReadRounds(), 0, {}, set()
     for request, step in enumerate(steps):
         if step == "read":
             queue.waiting.append(Reader(1, request))
-            asked_before[request] = probe
+            sequence_at_arrival[request] = read_sequence
         elif step == "round" and queue.waiting:
-            probe += 1
-            queue.begin(probe=probe, read_index=0)
-        elif step == "answer" and probe:
-            answered = data.draw(st.integers(1, probe))
-            for round_ in queue.confirmed(answered):
+            read_sequence += 1
+            queue.begin(read_sequence=read_sequence, read_index=0)
+        elif step == "response" and read_sequence:
+            acknowledged = data.draw(st.integers(1, read_sequence))
+            for round_ in queue.confirmed(acknowledged):
                 for reader in round_.readers:
                     assert reader.request not in decided
-                    assert answered > asked_before[reader.request]
+                    assert acknowledged > sequence_at_arrival[reader.request]
                     decided.add(reader.request)
     assert decided.isdisjoint(queue.open(1))
-    assert decided | set(queue.open(1)) == set(asked_before)
+    assert decided | set(queue.open(1)) == set(sequence_at_arrival)
 
 
-class AskingMachine(RuleBasedStateMachine):
-    """A follower's askings over a network that loses, repeats and reorders answers."""
+class RequestMachine(RuleBasedStateMachine):
+    """A follower's ReadIndex requests, on a network that loses, repeats and reorders responses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -87,23 +87,23 @@ class AskingMachine(RuleBasedStateMachine):
         self.registered[self.clock] = self.clock
         self.lease[self.clock] = lease
 
-    @precondition(lambda self: self.read_requests.waiting or self.read_requests.asked)
+    @precondition(lambda self: self.read_requests.waiting or self.read_requests.in_flight)
     @rule()
-    def ask(self) -> None:
+    def send_request(self) -> None:
         self.clock += 1
-        again = bool(self.read_requests.asked)
+        again = bool(self.read_requests.in_flight)
         round_, lease = self.read_requests.begin(self.clock)
-        assert round_ not in self.begun, "no number is used twice"
-        assert not lease or (not again and all(self.lease[r] for r in self.read_requests.asked))
+        assert round_ not in self.begun, "request number was reused"
+        assert not lease or (not again and all(self.lease[r] for r in self.read_requests.in_flight))
         self.begun[round_] = self.clock
 
     @precondition(lambda self: self.begun)
     @rule(data=st.data())
-    def answer(self, data: st.DataObject) -> None:
+    def response(self, data: st.DataObject) -> None:
         round_ = data.draw(st.sampled_from(sorted(self.begun)))
-        for request in self.read_requests.answered(round_):
+        for request in self.read_requests.complete(round_):
             assert request not in self.done
-            assert self.registered[request] < self.begun[round_], "asked for after it was asked"
+            assert self.registered[request] < self.begun[round_], "read is newer than its request"
             self.done.add(request)
 
     @rule()
@@ -112,12 +112,12 @@ class AskingMachine(RuleBasedStateMachine):
 
     @invariant()
     def every_read_is_open_or_decided(self) -> None:
-        assert {*self.read_requests.asked, *self.read_requests.waiting} == set(
+        assert {*self.read_requests.in_flight, *self.read_requests.waiting} == set(
             self.registered
         ) - self.done
 
 
-TestAskings = AskingMachine.TestCase
-TestAskings.settings = settings(
+TestReadIndexRequests = RequestMachine.TestCase
+TestReadIndexRequests.settings = settings(
     max_examples=60, stateful_step_count=30, deadline=None, derandomize=True
 )

@@ -1,20 +1,20 @@
-"""The contract's values say what people read: in logs, in errors, in status answers."""
+"""Tests of the values in `ready.py` that appear in logs, errors and the node's status."""
 
 from __future__ import annotations
 
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleChange, RoleName
 
 
-def test_a_refusal_says_why_in_words() -> None:
-    refused = ProposalDropped(DropReason.OVERLOADED, leader=3)
-    assert str(refused) == "too much is waiting to be committed"
-    assert (refused.reason, refused.leader) == (DropReason.OVERLOADED, 3)
+def test_dropped_proposal_has_readable_message() -> None:
+    dropped = ProposalDropped(DropReason.OVERLOADED, leader=3)
+    assert str(dropped) == DropReason.OVERLOADED.value
+    assert (dropped.reason, dropped.leader) == (DropReason.OVERLOADED, 3)
 
 
-def test_roles_are_told_by_these_names() -> None:
-    """The status answer promises them."""
+def test_role_names_are_stable() -> None:
+    """These names are part of the status API."""
     assert set(RoleName) == {"leader", "follower", "candidate", "learner", "removed"}
 
 
-def test_a_change_of_role_is_a_plain_tuple() -> None:
+def test_role_change_is_a_tuple() -> None:
     assert RoleChange(RoleName.LEADER, 3, 1) == ("leader", 3, 1)

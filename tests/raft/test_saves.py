@@ -1,4 +1,4 @@
-"""What the disk is given: numbered, only what is new, and never a proof of what was taken back."""
+"""Tests of `PendingSaves`: numbering, incremental saves, truncation and resets."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from raftsql.raft.ready import Save
 from raftsql.raft.saves import PendingSaves
 
 
-class Bench:
-    """PendingSaves beside the log that they are of."""
+class Harness:
+    """A `PendingSaves` together with its log."""
 
     def __init__(self) -> None:
         self.log = Log()
@@ -19,99 +19,99 @@ class Bench:
 
     def append(self, term: int, *indexes: int) -> None:
         self.log.append([Entry(term, index, EntryKind.COMMAND, b"x") for index in indexes])
-        self.saves.holding_all = self.saves.given + 1
+        self.saves.pending_save = self.saves.issued + 1
 
     def take(self, *, term: int = 1, now: int = 0) -> Save | None:
-        if self.saves.holding_all == self.saves.given:
+        if self.saves.pending_save == self.saves.issued:
             return None
         return self.saves.take(term=term, vote=0, log=self.log, now=now)
 
     def taken(self, *, term: int = 1, now: int = 0) -> Save:
         save = self.take(term=term, now=now)
-        assert save is not None, "there is something to save"
+        assert save is not None, "expected a save"
         return save
 
 
-def test_nothing_new_is_nothing_to_save() -> None:
-    bench = Bench()
-    assert bench.take() is None
-    assert bench.saves.holding_all == bench.saves.done
+def test_no_save_without_changes() -> None:
+    harness = Harness()
+    assert harness.take() is None
+    assert harness.saves.pending_save == harness.saves.done
 
 
-def test_term_and_vote_are_saved_when_they_changed_and_only_then() -> None:
-    bench = Bench()
-    bench.saves.state_changed()
-    assert bench.saves.state_in == 1
-    assert bench.taken(term=5).state == HardState(5, 0)
-    bench.append(5, 1)
-    assert bench.taken(term=5).state is None
-    assert bench.saves.state_in == 1, "the first save holds them still"
+def test_hard_state_is_saved_only_when_changed() -> None:
+    harness = Harness()
+    harness.saves.state_changed()
+    assert harness.saves.state_in == 1
+    assert harness.taken(term=5).state == HardState(5, 0)
+    harness.append(5, 1)
+    assert harness.taken(term=5).state is None
+    assert harness.saves.state_in == 1, "the hard state is still the one in the first save"
 
 
-def test_what_is_said_of_all_waits_for_the_save_that_is_still_to_come() -> None:
-    bench = Bench()
-    bench.append(1, 1, 2)
-    assert bench.saves.holding_all == 1
-    assert [entry.index for entry in bench.taken().entries] == [1, 2]
-    assert bench.saves.holding_all == 1
-    bench.append(1, 3)
-    assert bench.saves.holding_all == 2
-    assert [entry.index for entry in bench.taken().entries] == [3]
+def test_pending_save_covers_unsaved_entries() -> None:
+    harness = Harness()
+    harness.append(1, 1, 2)
+    assert harness.saves.pending_save == 1
+    assert [entry.index for entry in harness.taken().entries] == [1, 2]
+    assert harness.saves.pending_save == 1
+    harness.append(1, 3)
+    assert harness.saves.pending_save == 2
+    assert [entry.index for entry in harness.taken().entries] == [3]
 
 
-def test_a_finished_save_says_up_to_where_the_log_is_stored() -> None:
-    bench = Bench()
+def test_finished_save_returns_stored_index() -> None:
+    harness = Harness()
     for index in (1, 2, 3):
-        bench.append(1, index)
-        bench.taken()
-    assert bench.saves.finish(2) == 2
-    assert bench.saves.done == 2
-    assert bench.saves.finish(1) == 0, "it is no news"
-    assert bench.saves.done == 2
-    assert bench.saves.finish(3) == 3
+        harness.append(1, index)
+        harness.taken()
+    assert harness.saves.finish(2) == 2
+    assert harness.saves.done == 2
+    assert harness.saves.finish(1) == 0, "save 1 was already finished"
+    assert harness.saves.done == 2
+    assert harness.saves.finish(3) == 3
 
 
-def test_a_save_of_entries_that_were_taken_back_proves_nothing() -> None:
-    """Not even if the same index is filled again, by another leader's entry."""
-    bench = Bench()
-    bench.append(1, 1, 2)
-    bench.taken()
-    bench.log.truncate(2)
-    bench.saves.truncated(2)
-    bench.append(2, 2)
-    assert bench.saves.finish(1) == 0
-    assert [(e.term, e.index) for e in bench.taken(term=2).entries] == [(2, 2)]
-    assert bench.saves.finish(2) == 2
+def test_truncated_save_does_not_advance_stored_index() -> None:
+    """This holds even if another leader's entry is appended at the same index."""
+    harness = Harness()
+    harness.append(1, 1, 2)
+    harness.taken()
+    harness.log.truncate(2)
+    harness.saves.truncated(2)
+    harness.append(2, 2)
+    assert harness.saves.finish(1) == 0
+    assert [(e.term, e.index) for e in harness.taken(term=2).entries] == [(2, 2)]
+    assert harness.saves.finish(2) == 2
 
 
-def test_after_a_snapshot_the_journal_begins_anew_with_the_next_save() -> None:
-    bench = Bench()
-    bench.append(1, 1, 2)
-    bench.taken()
-    bench.log.reset(Position(9, 3))
-    bench.saves.reset_log(Position(9, 3))
-    bench.append(3, 10)
-    assert bench.saves.finish(1) == 0
-    save = bench.taken(term=3)
+def test_next_save_resets_journal_after_snapshot() -> None:
+    harness = Harness()
+    harness.append(1, 1, 2)
+    harness.taken()
+    harness.log.reset(Position(9, 3))
+    harness.saves.reset_log(Position(9, 3))
+    harness.append(3, 10)
+    assert harness.saves.finish(1) == 0
+    save = harness.taken(term=3)
     assert (save.reset, [entry.index for entry in save.entries]) == (Position(9, 3), [10])
-    bench.append(3, 11)
-    assert bench.taken(term=3).reset is None
+    harness.append(3, 11)
+    assert harness.taken(term=3).reset is None
 
 
-def test_the_oldest_save_under_way_tells_since_when_the_disk_works() -> None:
-    bench = Bench()
-    assert bench.saves.begun_at is None
+def test_tracks_start_time_of_oldest_save() -> None:
+    harness = Harness()
+    assert harness.saves.begun_at is None
     for now, index in ((100, 1), (200, 2)):
-        bench.append(1, index)
-        bench.taken(now=now)
-    assert bench.saves.begun_at == 100
-    bench.saves.finish(1)
-    assert bench.saves.begun_at == 200
-    bench.saves.finish(2)
-    assert bench.saves.begun_at is None
+        harness.append(1, index)
+        harness.taken(now=now)
+    assert harness.saves.begun_at == 100
+    harness.saves.finish(1)
+    assert harness.saves.begun_at == 200
+    harness.saves.finish(2)
+    assert harness.saves.begun_at is None
 
 
-def test_only_what_was_given_out_can_be_done() -> None:
-    bench = Bench()
-    with pytest.raises(AssertionError, match="given out"):
-        bench.saves.finish(1)
+def test_rejects_finishing_unissued_save() -> None:
+    harness = Harness()
+    with pytest.raises(AssertionError, match="never issued"):
+        harness.saves.finish(1)

@@ -1,4 +1,4 @@
-"""Every script in scripts/ does what it did when its output was approved."""
+"""Runs each script in scripts/, and compares the result with its expected output."""
 
 from __future__ import annotations
 
@@ -7,35 +7,37 @@ from pathlib import Path
 
 import pytest
 
-from tests.raft.script import performed
-from tests.raft.verbs import Verbs
+from tests.raft.commands import Commands
+from tests.raft.script import run_script
 
-FOLDER = Path(__file__).parent / "scripts"
-SCRIPTS = sorted(FOLDER.glob("*.txt"))
+DIRECTORY = Path(__file__).parent / "scripts"
+SCRIPTS = sorted(DIRECTORY.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script(path: Path, request: pytest.FixtureRequest) -> None:
-    approved = path.read_text()
-    now = performed(approved)
+    expected = path.read_text()
+    actual = run_script(expected)
     if request.config.getoption("rewrite", default=False):
-        path.write_text(now)
+        path.write_text(actual)
         return
     difference = difflib.unified_diff(
-        approved.splitlines(), now.splitlines(), "approved", "now", lineterm="", n=6
+        expected.splitlines(), actual.splitlines(), "expected", "actual", lineterm="", n=6
     )
-    if approved != now:
-        pytest.fail("\n".join([f"{path.name} does something else:", *difference]), pytrace=False)
+    if expected != actual:
+        pytest.fail("\n".join([f"unexpected output of {path.name}:", *difference]), pytrace=False)
 
 
-def test_every_script_says_why_it_exists() -> None:
-    silent = [path.name for path in SCRIPTS if not path.read_text().startswith("# ")]
-    assert silent == []
+def test_every_script_starts_with_a_comment() -> None:
+    uncommented = [path.name for path in SCRIPTS if not path.read_text().startswith("# ")]
+    assert uncommented == []
 
 
-def test_every_command_shows_how_it_is_written() -> None:
-    """docs/internals/raft-scenarios.md leads there."""
-    names = [name.removeprefix("do_") for name in dir(Verbs) if name.startswith("do_")]
-    firsts = {name: (getattr(Verbs, f"do_{name}").__doc__ or "").split("\n")[0] for name in names}
-    assert [name for name, first in firsts.items() if not first.startswith(name)] == []
-    assert [name for name, first in firsts.items() if " : " not in first] == []
+def test_every_command_documents_its_usage() -> None:
+    """docs/internals/raft-scenarios.md uses these docstrings as the command reference."""
+    names = [name.removeprefix("do_") for name in dir(Commands) if name.startswith("do_")]
+    usages = {
+        name: (getattr(Commands, f"do_{name}").__doc__ or "").split("\n")[0] for name in names
+    }
+    assert [name for name, usage in usages.items() if not usage.startswith(name)] == []
+    assert [name for name, usage in usages.items() if " : " not in usage] == []

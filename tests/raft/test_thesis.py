@@ -1,7 +1,7 @@
-"""One test for each rule of Ongaro's dissertation that we follow; the docstring cites the section.
+"""One test for each rule that raftsql takes from Ongaro's dissertation.
 
-Consensus: Bridging Theory and Practice (Stanford, 2014): membership, clients, extensions. "Raft" is
-the paper, where it says the same.
+"Thesis" refers to Consensus: Bridging Theory and Practice (Stanford, 2014), and "Raft" refers to
+the corresponding section of the Raft paper.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ from raftsql.raft.messages import (
     Entry,
     EntryKind,
     Position,
-    VoteReply,
     VoteRequest,
+    VoteResponse,
 )
 from raftsql.raft.ready import ProposalDropped, RoleName
-from tests.raft.acting import answers, follower, leading, vote_request
 from tests.raft.harness import Cluster
-from tests.raft.wire import Pattern
+from tests.raft.helpers import follower, leading, responses, vote_request
+from tests.raft.network import Pattern
 
 # Section 6 and thesis 4: membership.
 
 
-def test_a_membership_is_used_from_the_moment_it_is_in_the_log() -> None:
+def test_membership_takes_effect_on_append() -> None:
     """Thesis 4.1: "a server always uses the latest configuration in its log"."""
     cluster = leading(1, 2, 3)
     cluster.do(1, lambda node: node.change(RemoveMember(3)))
     assert cluster[1].membership.voters == [1, 2]
     assert cluster[1].log.committed == 2
-    append = next(it.message for it in cluster.wire.flying if it.target == 2)
-    answers(cluster, 1, 2, append)
+    append = next(sent.message for sent in cluster.network.in_flight if sent.target == 2)
+    responses(cluster, 1, 2, append)
     assert cluster[2].membership.voters == [1, 2]
 
 
-def test_a_second_change_waits_for_the_first() -> None:
+def test_rejects_overlapping_membership_changes() -> None:
     """Thesis 4.1: single-server changes may not overlap."""
     cluster = leading(1, 2, 3)
     cluster.do(1, lambda node: node.change(AddMember(4, "n4", "d4")))
@@ -45,148 +45,152 @@ def test_a_second_change_waits_for_the_first() -> None:
         cluster.do(1, lambda node: node.change(AddMember(5, "n5", "d5")))
 
 
-def test_no_change_before_the_leader_committed_an_entry_of_its_term() -> None:
+def test_rejects_change_before_commit_in_current_term() -> None:
     """The correction of thesis 4.1 (raft-dev, July 2015)."""
     cluster = Cluster(1, 2, 3)
-    cluster.wire.hold(Pattern(kinds=frozenset({"AppendAccepted"})))
+    cluster.network.hold(Pattern(kinds=frozenset({"AppendAccepted"})))
     cluster.campaign(1)
-    cluster.settle()
+    cluster.stabilize()
     with pytest.raises(ProposalDropped, match="own term"):
         cluster.do(1, lambda node: node.change(RemoveMember(3)))
 
 
-def test_a_new_server_catches_up_before_it_votes() -> None:
+def test_new_node_catches_up_before_voting() -> None:
     """Thesis 4.2.1; Raft 6."""
     cluster = leading(1, 2, 3)
     cluster.start(4, log=())
     cluster.do(1, lambda node: node.change(AddMember(4, "n4:1", "d4")))
     assert cluster[1].membership.voters == [1, 2, 3]
-    cluster.advance(1000, settle=True)
+    cluster.advance(1000, stabilize=True)
     assert cluster[4].membership.voters == [1, 2, 3, 4]
     assert cluster[4].log.last == cluster[1].log.last
 
 
-def test_a_removed_leader_leads_until_its_removal_is_committed() -> None:
+def test_removed_leader_leads_until_commit() -> None:
     """Thesis 4.2.2; Raft 6."""
     cluster = leading(1, 2, 3)
     cluster.do(1, lambda node: node.change(RemoveMember(1)))
-    answers(cluster, 2, 1, AppendAccepted(2, match=3, probe=0))
-    assert cluster[1].status().role is RoleName.LEADER, "it does not count itself"
-    answers(cluster, 3, 1, AppendAccepted(2, match=3, probe=0))
+    responses(cluster, 2, 1, AppendAccepted(2, match=3, read_sequence=0))
+    assert cluster[1].status().role is RoleName.LEADER, "the leader must not count itself"
+    responses(cluster, 3, 1, AppendAccepted(2, match=3, read_sequence=0))
     assert cluster[1].status().role is RoleName.REMOVED
 
 
-def test_votes_are_ignored_while_a_leader_is_heard() -> None:
+def test_ignores_vote_requests_while_leader_is_alive() -> None:
     """Thesis 4.2.3; Raft 6: a server neither updates its term nor grants its vote."""
     cluster = leading(1, 2, 3)
-    assert answers(cluster, 3, 2, vote_request(9, 9, 9)) == []
+    assert responses(cluster, 3, 2, vote_request(9, 9, 9)) == []
     assert cluster[2].term == 2
 
 
 # Section 8 and thesis 6: clients.
 
 
-def test_a_new_leader_commits_an_empty_entry_first() -> None:
+def test_new_leader_commits_empty_entry() -> None:
     """Raft 8."""
     cluster = leading(1, 2, 3)
     assert cluster.replicas[1].machine.entries[-1] == Entry(2, 2, EntryKind.NOOP, b"")
 
 
-def test_a_read_waits_for_the_leaders_first_entry() -> None:
+def test_read_waits_for_first_commit_of_term() -> None:
     """Thesis 6.4, step 1."""
     cluster = Cluster(1, 2, 3)
-    cluster.wire.hold(Pattern(kinds=frozenset({"AppendAccepted"})))
+    cluster.network.hold(Pattern(kinds=frozenset({"AppendAccepted"})))
     cluster.campaign(1)
-    cluster.settle()
+    cluster.stabilize()
     cluster.read(1, 7)
-    cluster.settle()
+    cluster.stabilize()
     assert cluster.replicas[1].granted == {}
-    cluster.wire.release(reverse=False)
-    cluster.settle()
+    cluster.network.release(reverse=False)
+    cluster.stabilize()
     assert cluster.replicas[1].granted == {7: 2}
 
 
-def test_a_read_is_served_from_the_commit_index_at_its_arrival_after_a_heartbeat_round() -> None:
+def test_read_index_is_commit_index_at_arrival() -> None:
     """Thesis 6.4, steps 2 to 4; Raft 8."""
     cluster = leading(1, 2, 3)
     cluster.read(1, 7)
     cluster.propose(1, "a")
     cluster.deliver(Pattern(kinds=frozenset({"Append", "AppendAccepted"})))
     assert cluster.replicas[1].granted == {}
-    cluster.settle()
+    cluster.stabilize()
     assert cluster.replicas[1].granted == {7: 2}
 
 
-def test_a_lease_read_needs_no_round() -> None:
+def test_lease_read_sends_no_messages() -> None:
     """Thesis 6.4.1."""
     cluster = leading(1, 2, 3)
     cluster.read(1, 7, lease=True)
     assert cluster.replicas[1].granted == {7: 2}
-    assert cluster.wire.flying == []
+    assert cluster.network.in_flight == []
 
 
 # Thesis: extensions.
 
 
-def test_leadership_is_handed_over_when_the_target_has_the_whole_log() -> None:
+def test_transfer_waits_for_target_to_catch_up() -> None:
     """Thesis 3.10."""
     cluster = leading(1, 2, 3)
     cluster.propose(1, "a")
-    held = cluster.wire.take(Pattern())
+    held = cluster.network.take(Pattern())
     cluster.do(1, lambda node: node.transfer_leadership(2))
-    assert cluster.wire.flying == []
-    cluster.wire.flying = held
-    cluster.settle()
+    assert cluster.network.in_flight == []
+    cluster.network.in_flight = held
+    cluster.stabilize()
     assert cluster.leader == 2
-    assert cluster.now < 1000, "no election timeout had to pass"
+    assert cluster.now < 1000, "the transfer must not wait for an election timeout"
 
 
-def test_no_new_requests_are_taken_during_a_transfer() -> None:
-    """Thesis 3.10, and it ends after an election timeout at the latest."""
+def test_rejects_proposals_during_transfer() -> None:
+    """Thesis 3.10. The transfer is aborted after one election timeout."""
     cluster = leading(1, 2, 3)
-    cluster.wire.hold(Pattern(kinds=frozenset({"TimeoutNow"})))
+    cluster.network.hold(Pattern(kinds=frozenset({"TimeoutNow"})))
     cluster.do(1, lambda node: node.transfer_leadership(2))
     with pytest.raises(ProposalDropped, match="transferred"):
         cluster.propose(1, "a")
-    cluster.advance(900, settle=True)
+    cluster.advance(900, stabilize=True)
     cluster.propose(1, "a")
     assert cluster[1].log.last == Position(3, 2)
 
 
-def test_a_pre_vote_changes_nothing_on_the_voter() -> None:
+def test_pre_vote_does_not_change_voter_state() -> None:
     """Thesis 9.6."""
     cluster = follower(1)
     request = VoteRequest(2, Position(1, 1), pre=True, forced=False)
-    assert answers(cluster, 2, 1, request) == [VoteReply(2, True, pre=True)]
+    assert responses(cluster, 2, 1, request) == [VoteResponse(2, True, pre=True)]
     assert (cluster[1].term, cluster[1].vote) == (1, 0)
-    assert answers(cluster, 3, 1, request) == [VoteReply(2, True, pre=True)]
+    assert responses(cluster, 3, 1, request) == [VoteResponse(2, True, pre=True)]
 
 
-def test_a_candidate_without_promises_takes_no_term() -> None:
+def test_failed_pre_vote_does_not_increase_term() -> None:
     """Thesis 9.6: a partitioned server does not increase its term."""
     cluster = leading(1, 2, 3)
-    cluster.wire.cut(3, 1)
-    cluster.wire.cut(3, 2)
-    cluster.wire.cut(1, 3)
-    cluster.wire.cut(2, 3)
-    cluster.advance(20_000, settle=True)
+    cluster.network.partition(3, 1)
+    cluster.network.partition(3, 2)
+    cluster.network.partition(1, 3)
+    cluster.network.partition(2, 3)
+    cluster.advance(20_000, stabilize=True)
     assert cluster[3].term == 2
 
 
-def test_the_leader_writes_its_disk_while_the_entry_travels() -> None:
-    """Thesis 10.2.1; it may even commit before its own write is done."""
+def test_leader_writes_in_parallel_with_replication() -> None:
+    """Thesis 10.2.1. The leader may even commit before its own write has finished."""
     cluster = leading(1, 2, 3)
-    cluster.hold_disk(1)
+    cluster.pause_disk(1)
     cluster.propose(1, "a")
-    cluster.settle()
+    cluster.stabilize()
     assert cluster.replicas[1].disk.last == 2
     assert cluster[1].log.committed == 3
 
 
-def test_appends_do_not_wait_for_answers() -> None:
+def test_appends_are_pipelined() -> None:
     """Thesis 10.2.2, pipelining."""
     cluster = leading(1, 2)
     cluster.propose(1, "a")
     cluster.propose(1, "b")
-    prevs = [it.message.prev.index for it in cluster.wire.flying if isinstance(it.message, Append)]
+    prevs = [
+        sent.message.prev.index
+        for sent in cluster.network.in_flight
+        if isinstance(sent.message, Append)
+    ]
     assert prevs == [2, 3]

@@ -1,4 +1,4 @@
-"""Stages for one replica, alone or among three."""
+"""Fixtures that provide a replica, either alone or as the leader of three nodes."""
 
 from __future__ import annotations
 
@@ -8,41 +8,41 @@ from pathlib import Path
 import pytest
 
 from raftsql.engine.pipeline import Pipeline
-from tests.replica.stage import Stage
+from tests.replica.harness import ReplicaHarness
 
-Staged = Callable[..., Stage]
+HarnessFactory = Callable[..., ReplicaHarness]
 
 
 @pytest.fixture
-def staged(tmp_path: Path) -> Iterator[Staged]:
-    """Makes stages with so many nodes, and lets them go at the end."""
-    stages: list[Stage] = []
+def make_harness(tmp_path: Path) -> Iterator[HarnessFactory]:
+    """Provide a factory of replica harnesses, and close them after the test."""
+    harnesses: list[ReplicaHarness] = []
 
-    def make(nodes: int = 3, **limits: int) -> Stage:
-        folder = tmp_path / f"stage{len(stages)}"
-        folder.mkdir()
-        stages.append(Stage(folder, nodes, **limits))
-        return stages[-1]
+    def make(nodes: int = 3, **limits: int) -> ReplicaHarness:
+        directory = tmp_path / f"node{len(harnesses)}"
+        directory.mkdir()
+        harnesses.append(ReplicaHarness(directory, nodes, **limits))
+        return harnesses[-1]
 
     yield make
-    for stage in stages:
-        stage.world.close()
+    for harness in harnesses:
+        harness.io.close()
 
 
 @pytest.fixture
-def alone(staged: Staged) -> Stage:
-    """The only node of its cluster, with a table."""
-    stage = staged(1).lead()
-    stage.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
-    return stage
+def single_node(make_harness: HarnessFactory) -> ReplicaHarness:
+    """Return the leader of a single-node cluster that has a table `t`."""
+    harness = make_harness(1).lead()
+    harness.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
+    return harness
 
 
 @pytest.fixture
-def leader(staged: Staged) -> Stage:
-    """The leader of three, with a table."""
-    stage = staged(3).lead()
-    stage.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
-    return stage
+def leader(make_harness: HarnessFactory) -> ReplicaHarness:
+    """Return the leader of a three-node cluster that has a table `t`."""
+    harness = make_harness(3).lead()
+    harness.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
+    return harness
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""A runner of a node that is alone: its loop, threads and files are real."""
+"""Runs a single-node cluster with a real event loop, real threads and real files."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Any
 from raftsql.engine.reader import Page
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
-from raftsql.replica.compaction import LogBounds
+from raftsql.replica.compaction import LogLimits
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, RequestError, Write
-from raftsql.replica.stores import Stores, found_cluster, open_stores
+from raftsql.replica.stores import Stores, bootstrap_cluster, open_stores
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,
@@ -22,26 +22,26 @@ from raftsql.sql.commands import (
     ErrorCode,
     Failed,
     Statement,
-    decode_answer,
+    decode_result,
     encode,
 )
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.files import Files
 from raftsql_common.frames import decode_rows
 
-SECONDS_MAX = 20.0
+TIMEOUT_SECONDS = 20.0
 
 
-class Awaited:
-    """A reply that a test waits for."""
+class FutureResponder:
+    """A `Reply` that resolves a future."""
 
     def __init__(self) -> None:
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self.index = 0
-        """What the client's next token would be."""
+        """The index in the last page, which would become the client's bookmark."""
 
-    def result(self, answer: bytes, index: int) -> None:
-        self.future.set_result(decode_answer(answer))
+    def result(self, payload: bytes, index: int) -> None:
+        self.future.set_result(decode_result(payload))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         self.index = index
@@ -50,18 +50,18 @@ class Awaited:
     def executing(self) -> None:
         pass
 
-    def refused(self, error_code: ErrorCode, message: str) -> None:
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
         self.future.set_exception(RequestError(error_code, message))
 
 
 class Transport:
-    """There is no other node."""
+    """A transport for a cluster without peers."""
 
     def __init__(self) -> None:
         self.versions: dict[int, str] = {}
 
     def send(self, messages: Any) -> None:
-        assert not messages, "a node that is alone has nobody to talk to"
+        assert not messages, "a single node must not send messages"
 
     def role_changed(self, change: Any) -> None:
         pass
@@ -70,30 +70,30 @@ class Transport:
         pass
 
 
-class Alone:
-    """A running node, and the questions of a test."""
+class SingleNode:
+    """A running node, with methods to submit reads and writes."""
 
     def __init__(self, replica_loop: ReplicaLoop) -> None:
         self.replica_loop = replica_loop
 
     async def write(self, sql: str, *parameters: Any) -> Done:
-        """A write, from its beginning to its end."""
-        answer = await self.attempt(sql, *parameters)
-        assert isinstance(answer, Done), f"it failed: {answer}"
-        return answer
+        """Execute a write that must succeed, and return its result."""
+        result = await self.attempt(sql, *parameters)
+        assert isinstance(result, Done), f"the write failed: {result}"
+        return result
 
     async def attempt(self, sql: str, *parameters: Any, **fields: Any) -> Done | Failed:
-        """A write that may fail."""
-        reply = Awaited()
+        """Execute a write that may fail, and return its result."""
+        reply = FutureResponder()
         body = encode(Statement(sql, list(parameters)))
         self.replica_loop.replica.write(Write(CommandKind.WRITE, body, reply, **fields))
         self.replica_loop.wake()
-        answer: Done | Failed = await asyncio.wait_for(reply.future, SECONDS_MAX)
-        return answer
+        result: Done | Failed = await asyncio.wait_for(reply.future, TIMEOUT_SECONDS)
+        return result
 
     def ask(self, sql: str, **fields: Any) -> tuple[Read, asyncio.Future[Any]]:
-        """A read under way."""
-        reply = Awaited()
+        """Start a read, and return it with a future for its result."""
+        reply = FutureResponder()
         fields.setdefault("consistency", Consistency.STALE)
         read = Read(sql, fields.pop("parameters", None), reply, **fields)
         self.replica_loop.replica.read(read)
@@ -102,48 +102,48 @@ class Alone:
         return read, reply.future
 
     async def page(self, sql: str, **fields: Any) -> Page:
-        """The first page of a result."""
+        """Run a query, and return the first page of its result."""
         _, future = self.ask(sql, **fields)
-        page = await asyncio.wait_for(future, SECONDS_MAX)
-        assert isinstance(page, Page), f"it failed: {page}"
+        page = await asyncio.wait_for(future, TIMEOUT_SECONDS)
+        assert isinstance(page, Page), f"the query failed: {page}"
         return page
 
     async def rows(self, sql: str, **fields: Any) -> list[Any]:
-        """A result of one page."""
+        """Run a query, and return the rows of its first page."""
         return decode_rows((await self.page(sql, **fields)).rows)
 
     async def until_leads(self) -> None:
-        """Wait for the node's own election."""
+        """Wait until the node is the leader and has applied its first entry."""
         replica_loop = self.replica_loop
         await until(lambda: replica_loop.replica.leads and replica_loop.node.log.applied >= 2)
 
 
-async def until(holds: Callable[[], bool]) -> None:
-    """Wait for a condition."""
-    async with asyncio.timeout(SECONDS_MAX):
-        while not holds():  # noqa: ASYNC110
+async def until(condition: Callable[[], bool]) -> None:
+    """Wait until a condition is true."""
+    async with asyncio.timeout(TIMEOUT_SECONDS):
+        while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.001)
 
 
-def opened(folder: Path) -> Stores:
-    """What is on disk; made when nothing is."""
+def opened(directory: Path) -> Stores:
+    """Open a node's stores, bootstrapping a single-node cluster if the directory is new."""
     files = Files()
-    if is_data_dir(folder, files):
-        return open_stores(DataDir.open(folder, files), files)
-    stores = open_stores(DataDir.create(folder, files, Identity(7, 1, "d1")), files)
-    found_cluster(stores, Membership({1: Member("n1:1", "d1")}))
+    if is_data_dir(directory, files):
+        return open_stores(DataDir.open(directory, files), files)
+    stores = open_stores(DataDir.create(directory, files, Identity(7, 1, "d1")), files)
+    bootstrap_cluster(stores, Membership({1: Member("n1:1", "d1")}))
     return stores
 
 
 @asynccontextmanager
-async def running(folder: Path, bounds: LogBounds | None = None) -> AsyncIterator[Alone]:
-    """A node that leads itself, stopped at the end."""
-    replica_loop = ReplicaLoop(Config(node=1, cluster=7), opened(folder), Transport())
-    replica_loop.log_compaction.bounds = bounds or LogBounds()
+async def running(directory: Path, limits: LogLimits | None = None) -> AsyncIterator[SingleNode]:
+    """Start a single-node cluster, wait for it to lead, and stop it after the block."""
+    replica_loop = ReplicaLoop(Config(node=1, cluster=7), opened(directory), Transport())
+    replica_loop.log_compaction.limits = limits or LogLimits()
     replica_loop.start()
-    alone = Alone(replica_loop)
+    single_node = SingleNode(replica_loop)
     try:
-        await alone.until_leads()
-        yield alone
+        await single_node.until_leads()
+        yield single_node
     finally:
         await replica_loop.close()

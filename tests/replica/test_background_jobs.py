@@ -7,28 +7,28 @@ import pytest
 from raftsql.replica.background_jobs import BackgroundJobs, JobCancelled
 
 
-def test_close_cancels_the_running_jobs() -> None:
+def test_close_cancels_running_jobs() -> None:
     jobs = BackgroundJobs()
-    inside, left = threading.Event(), []
+    started, events = threading.Event(), []
 
-    def stay() -> None:
+    def job() -> None:
         with jobs.run():
-            inside.set()
+            started.set()
             try:
                 while True:
                     jobs.check()
             except JobCancelled:
-                left.append("left")
+                events.append("cancelled")
 
-    thread = threading.Thread(target=stay)
+    thread = threading.Thread(target=job)
     thread.start()
-    assert inside.wait(5)
+    assert started.wait(5)
     jobs.close()
-    assert left == ["left"]
+    assert events == ["cancelled"]
     thread.join(5)
 
 
-def test_a_closed_database_takes_no_jobs_until_it_is_opened() -> None:
+def test_rejects_jobs_until_reopened() -> None:
     jobs = BackgroundJobs()
     jobs.close()
     with pytest.raises(JobCancelled), jobs.run():
@@ -38,8 +38,8 @@ def test_a_closed_database_takes_no_jobs_until_it_is_opened() -> None:
         jobs.check()
 
 
-def test_a_job_that_never_ends_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_times_out_if_job_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftsql.replica.background_jobs.CLOSE_SECONDS", 0.01)
     jobs = BackgroundJobs()
-    with jobs.run(), pytest.raises(TimeoutError, match="still being copied"):
+    with jobs.run(), pytest.raises(TimeoutError):
         jobs.close()

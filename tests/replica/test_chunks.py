@@ -22,11 +22,11 @@ from raftsql.engine.headers import kind_of
 from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.chunks import MAX_CHUNKS_IN_FLIGHT
-from raftsql.replica.scheduler import PUT_OFF_MS_MAX
+from raftsql.replica.scheduler import MAX_DEFER_MS
 from raftsql.sql.commands import CommandKind, ErrorCode
 from raftsql_common import spool
 from tests.engine.conftest import rows
-from tests.replica.stage import Client, Heard, Stage, command, noop
+from tests.replica.harness import Client, RecordingReply, ReplicaHarness, command, noop
 
 CHUNK_BYTES = 200
 INSERT = "INSERT INTO t(y) VALUES (?)"
@@ -47,52 +47,54 @@ def follower(tmp_path: Path) -> Iterator[StateMachine]:
         yield machine
 
 
-def log_of(stage: Stage) -> list[Entry]:
-    log = stage.node.log
-    return [stage.first, *log.slice(2, log.last.index, bytes_max=1 << 30, entries_max=1 << 30)]
+def log_of(harness: ReplicaHarness) -> list[Entry]:
+    log = harness.node.log
+    return [harness.first, *log.slice(2, log.last.index, max_bytes=1 << 30, max_entries=1 << 30)]
 
 
 def kinds_of(entries: Sequence[Entry]) -> list[CommandKind]:
     return [kind_of(entry.payload) for entry in entries if entry.kind is EntryKind.COMMAND]
 
 
-def large_transaction(stage: Stage) -> Client:
-    client = stage.begin()
+def large_transaction(harness: ReplicaHarness) -> Client:
+    client = harness.begin()
     for _ in range(STATEMENTS):
         assert client.execute("INSERT INTO t(y) VALUES (random())").done
     return client
 
 
-def halfway(stage: Stage) -> None:
+def halfway(harness: ReplicaHarness) -> None:
     """Replicate some of the chunks."""
-    stage.pump()
-    stage.acknowledge()
-    stage.acknowledge()
-    assert kinds_of(log_of(stage))[-1] is CommandKind.CHUNK
-    assert stage.node.log.applied > stage.world.machine.applied.index
+    harness.pump()
+    harness.acknowledge()
+    harness.acknowledge()
+    assert kinds_of(log_of(harness))[-1] is CommandKind.CHUNK
+    assert harness.node.log.applied > harness.io.machine.applied.index
 
 
-def assert_replicates(stage: Stage, follower: StateMachine) -> None:
-    follower.apply(log_of(stage))
-    assert follower.applied == stage.world.machine.applied == stage.node.log.last
-    leader_sum = checksum_file(stage.world.machine.path, cluster=True)
+def assert_replicates(harness: ReplicaHarness, follower: StateMachine) -> None:
+    follower.apply(log_of(harness))
+    assert follower.applied == harness.io.machine.applied == harness.node.log.last
+    leader_sum = checksum_file(harness.io.machine.path, cluster=True)
     assert checksum_file(follower.path, cluster=True).total == leader_sum.total
 
 
 def temporary_files(directory: Path) -> list[str]:
     """Return the unnamed files that this process has open under a directory."""
     targets = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
-    return [each for each in targets if each.startswith(str(directory)) and "(deleted)" in each]
+    return [path for path in targets if path.startswith(str(directory)) and "(deleted)" in path]
 
 
-def test_single_value_is_split(leader: Stage, follower: StateMachine) -> None:
+def test_single_value_is_split(leader: ReplicaHarness, follower: StateMachine) -> None:
     assert leader.wrote(INSERT, VALUE).changes == 1
     assert max(len(entry.payload) for entry in log_of(leader)) < 2 * CHUNK_BYTES
     assert_replicates(leader, follower)
     assert rows(follower.path, "SELECT y FROM t") == [(VALUE,)]
 
 
-def test_transaction_takes_effect_at_its_last_entry(leader: Stage, follower: StateMachine) -> None:
+def test_transaction_takes_effect_at_its_last_entry(
+    leader: ReplicaHarness, follower: StateMachine
+) -> None:
     committed = large_transaction(leader).commit()
     leader.settle()
     assert committed.done
@@ -106,13 +108,13 @@ def test_transaction_takes_effect_at_its_last_entry(leader: Stage, follower: Sta
 
 
 def test_leader_does_not_execute_large_write_twice(
-    leader: Stage, monkeypatch: pytest.MonkeyPatch
+    leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(chunks.StagedChunks, "__iter__")
     assert leader.wrote(INSERT, VALUE).changes == 1
 
 
-def test_chunks_wait_for_earlier_ones_and_other_writes_wait_for_all(leader: Stage) -> None:
+def test_chunks_are_paced_and_block_other_writes(leader: ReplicaHarness) -> None:
     large, small = leader.write(INSERT, VALUE), leader.write(INSERT, 1)
     leader.pump()
     log = leader.node.log
@@ -123,7 +125,9 @@ def test_chunks_wait_for_earlier_ones_and_other_writes_wait_for_all(leader: Stag
     assert (large.done.last_insert_rowid, small.done.last_insert_rowid) == (1, 2)
 
 
-def test_retry_of_large_write_is_applied_once(leader: Stage, follower: StateMachine) -> None:
+def test_retry_of_large_write_is_applied_once(
+    leader: ReplicaHarness, follower: StateMachine
+) -> None:
     session = leader.session()
     tries = [leader.write(INSERT, VALUE, session=session, sequence=1) for _ in range(2)]
     leader.settle()
@@ -132,7 +136,7 @@ def test_retry_of_large_write_is_applied_once(leader: Stage, follower: StateMach
     assert_replicates(leader, follower)
 
 
-def test_follower_restarts_between_chunks(leader: Stage, tmp_path: Path) -> None:
+def test_follower_restarts_between_chunks(leader: ReplicaHarness, tmp_path: Path) -> None:
     leader.wrote(INSERT, VALUE)
     entries, path = log_of(leader), tmp_path / "follower.db"
     with closing(StateMachine.open(path)) as follower:
@@ -142,25 +146,25 @@ def test_follower_restarts_between_chunks(leader: Stage, tmp_path: Path) -> None
         assert_replicates(leader, follower)
 
 
-def test_reopened_database_gets_staged_chunks_again(leader: Stage) -> None:
+def test_reopened_database_gets_staged_chunks_again(leader: ReplicaHarness) -> None:
     leader.write(INSERT, VALUE)
     halfway(leader)
-    world = leader.world
+    io = leader.io
     leader.replica.suspend("repair")
-    world.finish_jobs()
-    world.machine.close()
-    world.machine = StateMachine.open(world.machine.path)
+    io.finish_jobs()
+    io.machine.close()
+    io.machine = StateMachine.open(io.machine.path)
     leader.replica.resume()
     leader.settle()
     assert leader.wrote(INSERT, 1).last_insert_rowid == 1
 
 
 def test_chunks_of_deposed_leader_are_discarded(
-    leader: Stage, follower: StateMachine, tmp_path: Path
+    leader: ReplicaHarness, follower: StateMachine, tmp_path: Path
 ) -> None:
     write = leader.write(INSERT, VALUE)
     halfway(leader)
-    leader.lose_lead()
+    leader.lose_leadership()
     assert write.error_code is ErrorCode.NOT_LEADER
     last, term = leader.node.log.last.index, leader.node.term
     leader.replicate(noop(last + 1, term), command(last + 2, term, "INSERT INTO t(y) VALUES (1)"))
@@ -169,19 +173,19 @@ def test_chunks_of_deposed_leader_are_discarded(
     assert temporary_files(tmp_path) == []
 
 
-def test_deposed_leader_replays_write_that_next_leader_commits(leader: Stage) -> None:
+def test_deposed_leader_replays_write_that_next_leader_commits(leader: ReplicaHarness) -> None:
     leader.write(INSERT, VALUE)
     leader.pump()
     while kinds_of(log_of(leader))[-1] is not CommandKind.CHUNKED_WRITE:
         leader.acknowledge()
-    leader.lose_lead()
+    leader.lose_leadership()
     leader.replicate(noop(leader.node.log.last.index + 1, leader.node.term))
     assert leader.rows("SELECT y FROM t") == [[VALUE]]
 
 
 @pytest.mark.parametrize("during_commit", [False, True])
 def test_disconnect_leaves_no_rows_and_no_temporary_files(
-    leader: Stage, follower: StateMachine, tmp_path: Path, during_commit: bool
+    leader: ReplicaHarness, follower: StateMachine, tmp_path: Path, during_commit: bool
 ) -> None:
     client = large_transaction(leader)
     if during_commit:
@@ -195,12 +199,12 @@ def test_disconnect_leaves_no_rows_and_no_temporary_files(
     assert_replicates(leader, follower)
 
 
-def test_commit_continues_after_failed_leadership_transfer(leader: Stage) -> None:
+def test_commit_continues_after_failed_leadership_transfer(leader: ReplicaHarness) -> None:
     committed = large_transaction(leader).commit()
     halfway(leader)
     leader.node.transfer_leadership(3)
     leader.settle()
-    assert committed.times == 0
+    assert committed.response_count == 0
     leader.node.transfer_leadership(leader.node.id)
     leader.settle()
     assert committed.done
@@ -208,7 +212,7 @@ def test_commit_continues_after_failed_leadership_transfer(leader: Stage) -> Non
 
 @pytest.mark.parametrize("commits", [False, True])
 def test_membership_between_chunks_is_stored(
-    leader: Stage, follower: StateMachine, commits: bool
+    leader: ReplicaHarness, follower: StateMachine, commits: bool
 ) -> None:
     session, client = leader.session(), large_transaction(leader)
     client.commit(session, 1)
@@ -224,7 +228,7 @@ def test_membership_between_chunks_is_stored(
 
 @pytest.mark.usefixtures("cheap_statements")
 def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
-    leader: Stage, follower: StateMachine
+    leader: ReplicaHarness, follower: StateMachine
 ) -> None:
     """The small commit is applied together with the first chunk, which rolls the large one back."""
     small, large, last = leader.begin(), leader.begin(), leader.begin()
@@ -236,14 +240,14 @@ def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
     seen = last.execute("UPDATE t SET y = y + 1 WHERE x = 1 RETURNING y")
     committed = last.commit()
     leader.acknowledge_all(2)
-    leader.advance(PUT_OFF_MS_MAX)
+    leader.advance(MAX_DEFER_MS)
     leader.settle()
     assert committed.done
     assert seen.done.rows == [[STATEMENTS + 2]]
     assert_replicates(leader, follower)
 
 
-def test_large_write_conflicts_with_earlier_read(leader: Stage) -> None:
+def test_large_write_conflicts_with_earlier_read(leader: ReplicaHarness) -> None:
     """The summary in the last entry may not name every table."""
     leader.wrote("CREATE TABLE other(x)")
     reader = leader.begin()
@@ -259,7 +263,9 @@ def test_large_write_conflicts_with_earlier_read(leader: Stage) -> None:
     assert write.error_code is ErrorCode.SERIALIZATION
 
 
-def test_divergence_in_chunked_write_applies_nothing(leader: Stage, follower: StateMachine) -> None:
+def test_divergence_in_chunked_write_applies_nothing(
+    leader: ReplicaHarness, follower: StateMachine
+) -> None:
     follower.apply(log_of(leader))
     before = follower.applied
     with closing(apsw.Connection(str(follower.path))) as connection:
@@ -272,20 +278,20 @@ def test_divergence_in_chunked_write_applies_nothing(leader: Stage, follower: St
 
 
 def test_transaction_beyond_maximum_size_is_rolled_back(
-    alone: Stage, monkeypatch: pytest.MonkeyPatch
+    single_node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "MAX_TRANSACTION_BYTES", 5_000)
-    client = large_transaction(alone)
+    client = large_transaction(single_node)
     failed = client.execute(f"INSERT INTO t(y) VALUES ('{'x' * 3_000}')").failed
     assert (failed.code, failed.ended) == (apsw.SQLITE_TOOBIG, True)
     assert "5000" in failed.message
     assert client.commit().failed
-    assert alone.rows(COUNT) == [[0]]
+    assert single_node.rows(COUNT) == [[0]]
 
 
 @pytest.mark.parametrize("fault", ["little space", "write fails"])
 def test_large_write_fails_if_disk_is_too_full(
-    alone: Stage, monkeypatch: pytest.MonkeyPatch, fault: str
+    single_node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -294,17 +300,19 @@ def test_large_write_fails_if_disk_is_too_full(
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=len(VALUE)))
     else:
         monkeypatch.setattr(spool.Spool, "write", fail)
-    write = alone.write(INSERT, VALUE)
-    alone.settle()
+    write = single_node.write(INSERT, VALUE)
+    single_node.settle()
     assert write.failed.code == apsw.SQLITE_FULL
-    assert alone.wrote(INSERT, 1).last_insert_rowid == 1
+    assert single_node.wrote(INSERT, 1).last_insert_rowid == 1
 
 
-def test_statements_of_large_transaction_are_not_kept_in_memory(alone: Stage) -> None:
-    insert, client = f"INSERT INTO t(y) VALUES ('{'x' * 10_000}')", alone.begin()
+def test_statements_of_large_transaction_are_not_kept_in_memory(
+    single_node: ReplicaHarness,
+) -> None:
+    insert, client = f"INSERT INTO t(y) VALUES ('{'x' * 10_000}')", single_node.begin()
     tracemalloc.start()
     try:
-        results: list[Heard] = [client.execute(insert) for _ in range(300)]
+        results: list[RecordingReply] = [client.execute(insert) for _ in range(300)]
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

@@ -1,4 +1,4 @@
-"""A transaction survives another connection that takes the write lock while it is unwound."""
+"""Tests that a commit waits if another program takes SQLite's write lock on the node's file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftsql.replica import database_file
 from raftsql.replica.requests import Write
 from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement
-from tests.replica.running import Awaited, running, until
+from tests.replica.running import FutureResponder, running, until
 
 
 @pytest.mark.parametrize("is_proposed", [False, True], ids=["before proposal", "after proposal"])
@@ -27,7 +27,7 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
         loop = node.replica_loop
         await node.write("CREATE TABLE t(x)")
         transaction = loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, immediate=True)
-        inserted, committed = Awaited(), Awaited()
+        inserted, committed = FutureResponder(), FutureResponder()
         insert = Statement("INSERT INTO t VALUES (1)", None)
         transaction.execute(TransactionRequest([insert], 10, inserted))
         await inserted.future

@@ -1,4 +1,4 @@
-"""Jobs in order; a small one is done in place unless it turns out not to be small."""
+"""Tests of `SerialExecutor`, and that long statements don't block the event loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftsql.net.leader_proxy import Awaited
+from raftsql.net.leader_proxy import FutureResponder
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.requests import Read
 from raftsql.replica.transactions import TransactionRequest
@@ -22,11 +22,11 @@ from raftsql.sql.commands import (
     Many,
     Settings,
     Statement,
-    decode_answer,
+    decode_result,
     encode,
 )
-from tests.operations.solo import Solo
-from tests.replica.stage import Heard
+from tests.replica.harness import RecordingReply
+from tests.support.single_node import SingleNode
 
 ROWS = 40_000
 LONG = (
@@ -34,7 +34,7 @@ LONG = (
     " INSERT INTO t SELECT i FROM x"
 )
 TURNS = 20
-"""Turns of the event loop while something runs beside it; in it, there would be two or three."""
+"""Minimum event loop iterations during a job in a thread. An inline job allows two or three."""
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ async def result_of(executor: SerialExecutor, job: Callable[[], Any], *, short: 
     return await later if result is None else result
 
 
-async def test_a_short_job_returns_its_result_and_a_long_one_calls_back_later(
+async def test_short_job_returns_result_and_long_job_calls_back(
     executor: SerialExecutor,
 ) -> None:
     here, results = threading.get_ident(), list[int]()
@@ -64,7 +64,7 @@ async def test_a_short_job_returns_its_result_and_a_long_one_calls_back_later(
     assert thread != here
 
 
-async def test_the_error_of_a_short_job_is_reported_later_and_no_job_runs_after_it() -> None:
+async def test_short_job_error_is_reported_later_and_stops_executor() -> None:
     failure, ran = asyncio.get_running_loop().create_future(), list[str]()
     executor = SerialExecutor("test", failure.set_result)
     assert executor.submit(lambda: 1 / 0, short=True) is None
@@ -78,7 +78,7 @@ async def test_the_error_of_a_short_job_is_reported_later_and_no_job_runs_after_
     assert ran == ["after the restart"]
 
 
-async def test_a_restart_waits_for_the_running_job_and_drops_its_result(
+async def test_restart_waits_for_running_job_and_drops_its_result(
     executor: SerialExecutor,
 ) -> None:
     begun, release, events = threading.Event(), threading.Event(), list[str]()
@@ -98,10 +98,10 @@ async def test_a_restart_waits_for_the_running_job_and_drops_its_result(
     assert events == ["ended", "next"]
 
 
-async def turns_of(answer: asyncio.Future[Any]) -> tuple[Any, int]:
-    """The answer, and how often the event loop went round until it was there."""
-    turns = await turns_until(answer.done)
-    return answer.result(), turns
+async def turns_of(result: asyncio.Future[Any]) -> tuple[Any, int]:
+    """Return a future's result, and the number of event loop iterations that it took."""
+    turns = await turns_until(result.done)
+    return result.result(), turns
 
 
 async def turns_until(happened: Callable[[], bool]) -> int:
@@ -112,46 +112,46 @@ async def turns_until(happened: Callable[[], bool]) -> int:
     return turns
 
 
-async def test_a_long_command_does_not_keep_the_event_loop_waiting(tmp_path: Path) -> None:
-    async with Solo(tmp_path) as solo:
+async def test_long_write_does_not_block_event_loop(tmp_path: Path) -> None:
+    async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
-        answer, turns = await turns_of(asyncio.ensure_future(solo.sql(LONG)))
-        assert answer == Done(ROWS, ROWS)
+        result, turns = await turns_of(asyncio.ensure_future(solo.sql(LONG)))
+        assert result == Done(ROWS, ROWS)
         assert turns > TURNS
         assert await solo.sql("INSERT INTO t VALUES (1)") == Done(1, ROWS + 1)
         assert solo.replica_loop.replica.leads
 
 
-@pytest.mark.long
-async def test_a_long_statement_of_a_transaction_does_not_either(tmp_path: Path) -> None:
-    async with Solo(tmp_path) as solo:
+@pytest.mark.slow
+async def test_long_statement_in_transaction_does_not_block_event_loop(tmp_path: Path) -> None:
+    async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
         writer = solo.replica_loop.replica.scheduler
         transaction = writer.begin(Settings.FOREIGN_KEYS, immediate=True)
 
         async def execute(*texts: str) -> tuple[Any, int]:
-            reply = Awaited()
+            reply = FutureResponder()
             transaction.execute(
                 TransactionRequest([Statement(text) for text in texts], 100, reply), None
             )
             (_, packed), turns = await turns_of(reply.future)
-            return decode_answer(packed), turns
+            return decode_result(packed), turns
 
         assert (await execute("INSERT INTO t VALUES (-1)"))[0] == Done(1, 1)
-        answer, turns = await execute(LONG)
-        assert answer == Done(ROWS, ROWS + 1)
+        result, turns = await execute(LONG)
+        assert result == Done(ROWS, ROWS + 1)
         assert turns > TURNS
-        answer, turns = await execute("INSERT INTO t VALUES (-2)", LONG, "INSERT INTO t VALUES (3)")
-        assert (answer.changes, answer.last_insert_rowid) == (ROWS + 2, 2 * ROWS + 3)
+        result, turns = await execute("INSERT INTO t VALUES (-2)", LONG, "INSERT INTO t VALUES (3)")
+        assert (result.changes, result.last_insert_rowid) == (ROWS + 2, 2 * ROWS + 3)
         assert turns > TURNS
         transaction.rollback()
         assert await solo.rows("SELECT count(*) FROM t") == [[0]]
 
 
-async def test_a_batch_in_a_transaction_keeps_nobody_waiting_and_is_run_once(
+async def test_batch_in_transaction_runs_once_without_blocking(
     tmp_path: Path,
 ) -> None:
-    async with Solo(tmp_path) as solo:
+    async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, immediate=True
@@ -160,70 +160,70 @@ async def test_a_batch_in_a_transaction_keeps_nobody_waiting_and_is_run_once(
         many = Many("INSERT INTO t VALUES (?)", [[n] for n in range(ROWS)])
         body = encode(many)
 
-        async def execute(step: TransactionRequest) -> tuple[Any, int]:
-            (_, packed), turns = await turns_of(step.reply.future)  # type: ignore[attr-defined]
-            return decode_answer(packed), turns
+        async def execute(request: TransactionRequest) -> tuple[Any, int]:
+            (_, packed), turns = await turns_of(request.reply.future)  # type: ignore[attr-defined]
+            return decode_result(packed), turns
 
         before = connection.total_changes()
         for number in range(1, 3):
-            batch = TransactionRequest([Batch(many, body)], len(body), Awaited())
+            batch = TransactionRequest([Batch(many, body)], len(body), FutureResponder())
             transaction.execute(batch, None)
-            answer, turns = await execute(batch)
-            assert (answer.changes, answer.last_insert_rowid) == (ROWS, number * ROWS)
+            result, turns = await execute(batch)
+            assert (result.changes, result.last_insert_rowid) == (ROWS, number * ROWS)
             assert turns > TURNS
-        update = TransactionRequest([Statement("UPDATE t SET a = a + 1")], 10, Awaited())
+        update = TransactionRequest([Statement("UPDATE t SET a = a + 1")], 10, FutureResponder())
         transaction.execute(update, None)
-        answer, turns = await execute(update)
-        assert answer.changes == 2 * ROWS
+        result, turns = await execute(update)
+        assert result.changes == 2 * ROWS
         assert turns > TURNS
-        assert connection.total_changes() - before == 4 * ROWS, "nothing was done again"
+        assert connection.total_changes() - before == 4 * ROWS, "a statement was executed twice"
         transaction.rollback()
         assert await solo.rows("SELECT count(*) FROM t") == [[0]]
 
 
-async def test_a_batch_that_nobody_waits_for_stops_with_its_transaction(tmp_path: Path) -> None:
-    async with Solo(tmp_path) as solo:
+async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
+    async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, immediate=True
         )
         endless = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT ? UNION ALL SELECT i + 1 FROM n)"
         many = Many(f"{endless} SELECT max(i) FROM n", [[n] for n in range(100)])
-        heard = Heard()
-        step = TransactionRequest([Batch(many, encode(many))], 100, heard)
-        transaction.execute(step, None)
+        reply = RecordingReply()
+        request = TransactionRequest([Batch(many, encode(many))], 100, reply)
+        transaction.execute(request, None)
         interrupter = solo.replica_loop.machine.interrupter
         await turns_until(lambda: interrupter.check is not None)
-        step.cancelled = True
-        await turns_until(lambda: heard.times > 0)
-        assert heard.error_code is ErrorCode.CANCELLED
+        request.cancelled = True
+        await turns_until(lambda: reply.response_count > 0)
+        assert reply.error_code is ErrorCode.CANCELLED
         assert await solo.sql("INSERT INTO t VALUES (1)") == Done(1, 1)
 
 
-async def test_a_read_of_a_transaction_that_writes_stops_when_nobody_waits_for_it(
+async def test_read_in_write_transaction_can_be_cancelled(
     tmp_path: Path,
 ) -> None:
-    """It runs as any statement does, but what its client has given up is the read."""
-    async with Solo(tmp_path) as solo:
+    """The read runs on the writer connection, like any other statement of the transaction."""
+    async with SingleNode(tmp_path) as solo:
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, immediate=True
         )
         endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
         sql = f"{endless} SELECT max(i) FROM n"
-        heard = Heard()
-        step = TransactionRequest([Statement(sql)], 100, heard)
-        transaction.execute(step, Read(sql, None, heard))
+        reply = RecordingReply()
+        request = TransactionRequest([Statement(sql)], 100, reply)
+        transaction.execute(request, Read(sql, None, reply))
         interrupter = solo.replica_loop.machine.interrupter
         await turns_until(lambda: interrupter.check is not None)
-        step.cancelled = True
-        await turns_until(lambda: heard.times > 0)
-        assert heard.error_code is ErrorCode.CANCELLED
+        request.cancelled = True
+        await turns_until(lambda: reply.response_count > 0)
+        assert reply.error_code is ErrorCode.CANCELLED
 
 
-async def test_a_statement_that_fails_after_a_long_one_takes_its_request_back_alone(
+async def test_failed_request_rolls_back_only_its_own_statements(
     tmp_path: Path,
 ) -> None:
-    async with Solo(tmp_path) as solo:
+    async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a CHECK (a IS NOT 'bad'))")
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, immediate=True
@@ -233,18 +233,18 @@ async def test_a_statement_that_fails_after_a_long_one_takes_its_request_back_al
             (["INSERT INTO t VALUES (-2)", LONG, "INSERT INTO t VALUES ('bad')"], True),
             (["SELECT a FROM t"], False),
         ):
-            reply = Awaited()
+            reply = FutureResponder()
             transaction.execute(
                 TransactionRequest([Statement(text) for text in texts], 100, reply), None
             )
-            answer = decode_answer((await reply.future)[1])
-            assert isinstance(answer, Done) is not fails
-        assert answer.rows == [[-1]]
+            result = decode_result((await reply.future)[1])
+            assert isinstance(result, Done) is not fails
+        assert result.rows == [[-1]]
         transaction.rollback()
 
 
-async def test_an_apply_with_a_verify_in_it_goes_on_after_its_mark(tmp_path: Path) -> None:
-    async with Solo(tmp_path) as solo:
+async def test_writes_after_verify_entry_are_applied(tmp_path: Path) -> None:
+    async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
         together = [
             solo.propose(CommandKind.VERIFY, b"test"),
@@ -257,7 +257,7 @@ async def test_an_apply_with_a_verify_in_it_goes_on_after_its_mark(tmp_path: Pat
 
 
 @pytest.mark.parametrize("fault", ["job", "callback"])
-async def test_no_job_runs_after_the_first_error(fault: str) -> None:
+async def test_no_job_runs_after_first_error(fault: str) -> None:
     failures: asyncio.Queue[BaseException] = asyncio.Queue()
     executor = SerialExecutor("test", failures.put_nowait)
     results: list[Any] = []
@@ -272,4 +272,4 @@ async def test_no_job_runs_after_the_first_error(fault: str) -> None:
     assert executor.submit(int, results.append, short=True) is None
     await executor.close()
     assert results == []
-    assert failures.empty(), "the first error is reported, and no other"
+    assert failures.empty(), "only the first error must be reported"

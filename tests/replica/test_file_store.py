@@ -30,7 +30,7 @@ def named(content: bytes) -> Restore:
     return Restore(digest.digest(), len(content))
 
 
-def bring(file_store: FileStore, content: bytes) -> Restore:
+def receive(file_store: FileStore, content: bytes) -> Restore:
     upload = file_store.begin("incoming")
     upload.write(content)
     return upload.finish()
@@ -40,7 +40,7 @@ def test_concurrent_verifications_read_file_once(
     file_store: FileStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A second reader could outlast the first, and close the file after it became the database."""
-    restore = bring(file_store, b"rows")
+    restore = receive(file_store, b"rows")
     restarted = FileStore(tmp_path / "restores", Disk())
     reads, second_read = [], threading.Event()
 
@@ -57,14 +57,14 @@ def test_concurrent_verifications_read_file_once(
     assert len(reads) == 1
 
 
-def test_a_removal_that_a_crash_has_cut_short_is_finished_by_the_next(
+def test_interrupted_deletion_is_finished_on_retry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_file_store, "FREE_BYTES", 100)
     path = tmp_path / "large"
     path.write_bytes(bytes(1_000))
     with monkeypatch.context() as crashes:
-        crashes.setattr(Path, "open", lambda *_: pytest.fail("the process ends"))
+        crashes.setattr(Path, "open", lambda *_: pytest.fail("simulated crash"))
         with pytest.raises(pytest.fail.Exception):
             free(path)
     assert not path.exists()
@@ -73,23 +73,23 @@ def test_a_removal_that_a_crash_has_cut_short_is_finished_by_the_next(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_file_is_held_under_what_is_in_it(file_store: FileStore) -> None:
+def test_file_is_stored_by_digest(file_store: FileStore) -> None:
     assert file_store.held(named(b"content")) is None
-    assert bring(file_store, b"content") == named(b"content")
+    assert receive(file_store, b"content") == named(b"content")
     path = file_store.held(named(b"content"))
     assert path is not None
     assert path.read_bytes() == b"content"
     assert file_store.held(named(b"other")) is None
 
 
-def test_a_file_is_not_held_before_it_is_whole(file_store: FileStore) -> None:
+def test_partial_file_is_not_available(file_store: FileStore) -> None:
     upload = file_store.begin("incoming")
     upload.write(b"content")
     upload.pause()
     assert file_store.held(named(b"content")) is None
 
 
-def test_receiving_goes_on_where_it_was_cut(file_store: FileStore) -> None:
+def test_transfer_resumes_after_interruption(file_store: FileStore) -> None:
     wanted = named(b"first second")
     upload = file_store.resume(wanted)
     upload.write(b"first ")
@@ -101,18 +101,18 @@ def test_receiving_goes_on_where_it_was_cut(file_store: FileStore) -> None:
     assert file_store.held(wanted) is not None
 
 
-def test_another_file_than_the_one_that_was_named_is_thrown_away(file_store: FileStore) -> None:
+def test_file_with_wrong_digest_is_discarded(file_store: FileStore) -> None:
     wanted = named(b"right")
     upload = file_store.resume(wanted)
     upload.write(b"wrong")
-    with pytest.raises(OSError, match="its digest differs"):
+    with pytest.raises(OSError, match="digest"):
         upload.finish(wanted)
     again = file_store.resume(wanted)
     assert again.received_bytes == 0
     again.abandon()
 
 
-def test_work_on_a_file_ends_early_when_the_node_stops(file_store: FileStore) -> None:
+def test_shutdown_interrupts_digest_computation(file_store: FileStore) -> None:
     wanted = named(b"first second")
     upload = file_store.resume(wanted)
     upload.write(b"first ")
@@ -124,10 +124,10 @@ def test_work_on_a_file_ends_early_when_the_node_stops(file_store: FileStore) ->
     assert file_store.resume(wanted).finish().size_bytes == 6
 
 
-def test_of_files_that_broke_off_only_the_wanted_one_stays(file_store: FileStore) -> None:
+def test_resume_deletes_other_partial_files(file_store: FileStore) -> None:
     old, new = named(b"old"), named(b"new")
-    for each in (old, new):
-        upload = file_store.resume(each)
+    for restore in (old, new):
+        upload = file_store.resume(restore)
         upload.write(b"x")
         upload.pause()
     again = file_store.resume(new)
@@ -138,30 +138,28 @@ def test_of_files_that_broke_off_only_the_wanted_one_stays(file_store: FileStore
     again.abandon()
 
 
-def test_a_file_that_no_entry_names_is_dropped(file_store: FileStore) -> None:
-    restore = bring(file_store, b"content")
+def test_drop_deletes_file(file_store: FileStore) -> None:
+    restore = receive(file_store, b"content")
     file_store.drop(restore)
     assert file_store.held(restore) is None
 
 
-def test_a_file_is_read_again_by_a_process_that_has_not_seen_it_come(
-    file_store: FileStore, tmp_path: Path
-) -> None:
-    restore = bring(file_store, b"content")
+def test_file_is_verified_again_after_restart(file_store: FileStore, tmp_path: Path) -> None:
+    restore = receive(file_store, b"content")
     path = file_store.held(restore)
     assert path is not None
     assert file_store.verified(restore) == path
     changed = path.stat()
     path.write_bytes(b"CONTENT")
     os.utime(path, ns=(changed.st_atime_ns, changed.st_mtime_ns))
-    assert file_store.verified(restore) == path, "nobody says that it was touched"
+    assert file_store.verified(restore) == path, "the modification time is unchanged"
     restarted = FileStore(tmp_path / "restores", Disk())
     assert restarted.held(restore) == path
     assert restarted.verified(restore) is None
     assert restarted.held(restore) is None
 
 
-def test_a_file_made_here_is_named_by_what_is_in_it(file_store: FileStore) -> None:
+def test_adopted_file_is_stored_by_digest(file_store: FileStore) -> None:
     path = file_store.place("laid-out")
     path.write_bytes(b"content")
     assert file_store.adopt(path) == named(b"content")
@@ -169,35 +167,35 @@ def test_a_file_made_here_is_named_by_what_is_in_it(file_store: FileStore) -> No
     assert not path.exists()
 
 
-def test_only_the_newest_files_are_kept(file_store: FileStore) -> None:
-    every = [bring(file_store, bytes([n])) for n in range(5)]
-    held = [file_store.held(each) is not None for each in every]
+def test_keeps_only_newest_files(file_store: FileStore) -> None:
+    restores = [receive(file_store, bytes([n])) for n in range(5)]
+    held = [file_store.held(restore) is not None for restore in restores]
     assert held == [False, False, False, True, True]
 
 
-def test_files_of_restores_that_failed_are_removed_when_nobody_asks_for_them_any_more(
+def test_unused_files_are_deleted_after_timeout(
     file_store: FileStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 1000.0
     monkeypatch.setattr(replica_file_store.time, "monotonic", lambda: now)
     file_store.remove_unused()
-    old, asked_for = bring(file_store, b"old"), bring(file_store, b"asked for")
-    broken_off = file_store.resume(named(b"broken off"))
-    broken_off.write(b"broken")
-    broken_off.pause()
+    old, in_use = receive(file_store, b"old"), receive(file_store, b"asked for")
+    interrupted = file_store.resume(named(b"broken off"))
+    interrupted.write(b"broken")
+    interrupted.pause()
     file_store.remove_unused()
     now += replica_file_store.UNUSED_SECONDS
     file_store.remove_unused()
     assert file_store.held(old) is not None
-    assert file_store.verified(asked_for) is not None
+    assert file_store.verified(in_use) is not None
     now += 1
     file_store.remove_unused()
     assert file_store.held(old) is None
-    assert file_store.held(asked_for) is not None
-    assert not broken_off.path.exists()
+    assert file_store.held(in_use) is not None
+    assert not interrupted.path.exists()
 
 
-def test_a_full_disk_is_said_before_it_is_full(
+def test_write_fails_before_disk_is_full(
     file_store: FileStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_file_store, "SPARE_BYTES", 1 << 60)
@@ -208,41 +206,41 @@ def test_a_full_disk_is_said_before_it_is_full(
 
 
 class SlowDisk(Disk):
-    """Its syncs end when they may."""
+    """A disk whose syncs block until `unblocked` is set."""
 
     def __init__(self) -> None:
-        self.may = threading.Event()
+        self.unblocked = threading.Event()
         self.synced: list[Path] = []
 
     def sync_file(self, path: Path) -> None:
-        assert self.may.wait(10), "nobody let the sync end"
+        assert self.unblocked.wait(10), "the sync was never unblocked"
         self.synced.append(path)
 
 
-def test_a_part_is_synced_while_the_next_one_is_written(tmp_path: Path) -> None:
+def test_incremental_sync_overlaps_with_writes(tmp_path: Path) -> None:
     disk = SlowDisk()
-    trickle = IncrementalSync(disk, tmp_path / "file")
-    trickle.sync()
+    syncer = IncrementalSync(disk, tmp_path / "file")
+    syncer.sync()
     assert disk.synced == []
-    disk.may.set()
-    trickle.sync()
-    trickle.finish()
+    disk.unblocked.set()
+    syncer.sync()
+    syncer.finish()
     assert disk.synced == [tmp_path / "file"] * 2
 
 
 class BrokenDisk(Disk):
-    """It tells once that it has lost what was written, as Linux does."""
+    """A disk that reports lost writes only once, as Linux does."""
 
     def __init__(self) -> None:
-        self.told = False
+        self.has_failed = False
 
     def sync_file(self, path: Path) -> None:
-        if not self.told:
-            self.told = True
+        if not self.has_failed:
+            self.has_failed = True
             raise OSError("lost")
 
 
-def test_a_file_of_which_the_disk_lost_a_part_gets_no_name(tmp_path: Path) -> None:
+def test_file_is_not_stored_after_failed_sync(tmp_path: Path) -> None:
     file_store = FileStore(tmp_path / "restores", BrokenDisk())
     upload = file_store.begin("incoming")
     upload.write(b"content")
@@ -253,14 +251,14 @@ def test_a_file_of_which_the_disk_lost_a_part_gets_no_name(tmp_path: Path) -> No
 
 
 class FailingOnce(Disk):
-    """What was written before is lost then, and the next sync succeeds."""
+    """A disk whose first sync fails and loses the earlier writes. Later syncs succeed."""
 
     has_failed = False
 
     def sync_file(self, path: Path) -> None:
         if not self.has_failed:
             self.has_failed = True
-            raise OSError("the disk has lost something")
+            raise OSError("the disk lost a write")
 
 
 def received_bytes(file_store: FileStore, wanted: Restore) -> int:
@@ -269,11 +267,11 @@ def received_bytes(file_store: FileStore, wanted: Restore) -> int:
     return upload.received_bytes
 
 
-def test_what_the_disk_has_lost_is_received_again(tmp_path: Path) -> None:
+def test_transfer_restarts_after_failed_sync(tmp_path: Path) -> None:
     content = b"content"
     file_store = FileStore(tmp_path / "cut", FailingOnce())
     upload = file_store.resume(named(content))
-    upload.write(content[:3])  # The first bytes are synced at once.
+    upload.write(content[:3])  # The first write starts a sync.
     upload.pause()
     assert received_bytes(file_store, named(content)) == 0
 

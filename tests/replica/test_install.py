@@ -1,4 +1,4 @@
-"""What one node does at VERIFY and RESTORE, and after a crash at any step of a switch."""
+"""Tests of VERIFY and RESTORE entries on one node, including crashes while replacing the file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftsql.engine.restore import copy_with_checksums
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica import background_jobs
-from raftsql.replica.background_jobs import KEPT_MAX, NoChecksum
+from raftsql.replica.background_jobs import MAX_CACHED_CHECKSUMS, NoChecksum
 from raftsql.replica.install import FetchedSnapshot
 from raftsql.sql.commands import (
     CommandKind,
@@ -29,15 +29,15 @@ from raftsql.sql.commands import (
     encode,
     encode_command,
 )
-from tests.copies import digest, take_snapshot
 from tests.engine.conftest import logged_write
-from tests.operations.solo import Solo
 from tests.replica.running import until
+from tests.support.single_node import SingleNode
+from tests.support.snapshots import digest, take_snapshot
 
 
 @pytest.fixture
-def given(tmp_path: Path) -> Path:
-    """As a leader has made it from what a client sent."""
+def restore_file(tmp_path: Path) -> Path:
+    """Return a restore file, prepared as a leader would prepare a client's upload."""
     sent, path = tmp_path / "sent.db", tmp_path / "given.db"
     with closing(sqlite3.connect(sent)) as connection:
         connection.execute("CREATE TABLE t(a)")
@@ -51,46 +51,46 @@ def named(path: Path) -> Restore:
     return Restore(digest(path), path.stat().st_size)
 
 
-async def filled(solo: Solo) -> None:
+async def filled(solo: SingleNode) -> None:
     await solo.sql("CREATE TABLE t(a)")
     await solo.sql("INSERT INTO t VALUES ('old')")
 
 
-async def test_the_sum_is_of_the_markers_moment_however_much_is_written_after(
+async def test_checksum_reflects_state_at_verify_entry(
     tmp_path: Path,
 ) -> None:
-    async with Solo(tmp_path / "data") as solo:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
         first, _ = await solo.propose(CommandKind.VERIFY, b"")
         await solo.sql("INSERT INTO t VALUES ('later')")
         second, _ = await solo.propose(CommandKind.VERIFY, b"")
-        sums = solo.replica_loop.installer.checksums
-        difference = compare(await sums.of(first), await sums.of(second))
+        checksums = solo.replica_loop.installer.checksums
+        difference = compare(await checksums.of(first), await checksums.of(second))
         assert "t" in difference.tables
-        assert (await sums.of(first)).tables["t"].rows == 1
+        assert (await checksums.of(first)).tables["t"].rows == 1
 
 
-async def test_markers_in_one_batch_each_get_a_sum_of_their_own(tmp_path: Path) -> None:
-    async with Solo(tmp_path / "data") as solo:
+async def test_each_verify_in_batch_gets_own_checksum(tmp_path: Path) -> None:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
-        said = await asyncio.gather(
+        results = await asyncio.gather(
             solo.propose(CommandKind.VERIFY, b""),
             solo.sql("INSERT INTO t VALUES ('between')"),
             solo.propose(CommandKind.VERIFY, b""),
         )
         counts = [
             (await solo.replica_loop.installer.checksums.of(index)).tables["t"].rows
-            for index, _ in (said[0], said[2])
+            for index, _ in (results[0], results[2])
         ]
         assert counts == [1, 2]
 
 
-async def test_only_the_last_sums_are_kept(tmp_path: Path) -> None:
-    async with Solo(tmp_path / "data") as solo:
+async def test_keeps_only_latest_checksums(tmp_path: Path) -> None:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
         indexes = []
         for _ in range(9):
-            index, _answer = await solo.propose(CommandKind.VERIFY, b"")
+            index, _result = await solo.propose(CommandKind.VERIFY, b"")
             await solo.replica_loop.installer.checksums.of(index)
             indexes.append(index)
         with pytest.raises(NoChecksum):
@@ -98,10 +98,12 @@ async def test_only_the_last_sums_are_kept(tmp_path: Path) -> None:
         assert await solo.replica_loop.installer.checksums.of(indexes[1])
 
 
-async def test_a_restore_is_followed_by_what_came_with_it(tmp_path: Path, given: Path) -> None:
-    async with Solo(tmp_path / "data") as solo:
+async def test_writes_after_restore_apply_to_restored_database(
+    tmp_path: Path, restore_file: Path
+) -> None:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
-        restore = solo.bring_in(given)
+        restore = solo.upload(restore_file)
         await asyncio.gather(
             solo.sql("INSERT INTO t VALUES ('before')"),
             solo.restore(restore),
@@ -110,52 +112,48 @@ async def test_a_restore_is_followed_by_what_came_with_it(tmp_path: Path, given:
         assert await solo.rows("SELECT a FROM t") == [["given"], ["after"]]
 
 
-async def test_a_missing_file_is_fetched_before_anything_more_is_applied(
-    tmp_path: Path, given: Path
-) -> None:
-    async with Solo(tmp_path / "data") as solo:
+async def test_missing_restore_file_is_fetched(tmp_path: Path, restore_file: Path) -> None:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
-        restore = named(given)
-        solo.gives = given
-        index, answer = await solo.restore(restore)
-        assert answer == Done(-1, 0)
-        assert solo.asked == 1
+        restore = named(restore_file)
+        solo.fetch_result = restore_file
+        index, result = await solo.restore(restore)
+        assert result == Done(-1, 0)
+        assert solo.fetch_count == 1
         assert solo.replica_loop.machine.applied.index == index
         assert await solo.rows("SELECT a FROM t") == [["given"]]
 
 
-async def test_a_file_that_rots_while_it_is_held_is_fetched_again(
-    tmp_path: Path, given: Path
-) -> None:
-    async with Solo(tmp_path / "data") as solo:
+async def test_corrupted_restore_file_is_fetched_again(tmp_path: Path, restore_file: Path) -> None:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
-        restore = solo.bring_in(given)
+        restore = solo.upload(restore_file)
         held = solo.replica_loop.installer.file_store.held(restore)
         assert held is not None
         held.write_bytes(bytes(restore.size_bytes))
-        solo.gives = given
+        solo.fetch_result = restore_file
         await solo.restore(restore)
-        assert solo.asked == 1
+        assert solo.fetch_count == 1
         assert await solo.rows("SELECT a FROM t") == [["given"]]
 
 
-async def test_a_snapshot_from_after_the_restore_stands_in_for_a_file_that_is_gone(
-    tmp_path: Path, given: Path
+async def test_later_snapshot_replaces_missing_restore_file(
+    tmp_path: Path, restore_file: Path
 ) -> None:
-    async with Solo(tmp_path / "twin") as twin:
+    async with SingleNode(tmp_path / "twin") as twin:
         await filled(twin)
-        index, _ = await twin.restore(twin.bring_in(given))
+        index, _ = await twin.restore(twin.upload(restore_file))
         await twin.sql("INSERT INTO t VALUES ('after')")
         copy = tmp_path / "copy"
         meta = take_snapshot(twin.replica_loop.stores.database, copy, Disk())
-    async with Solo(tmp_path / "data") as solo:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
         taken = tmp_path / "data" / "database.db-substitute"
         copy.replace(taken)
-        solo.gives = FetchedSnapshot(taken, meta.last)
-        gone = Restore(b"\x01" * 32, 8192)
+        solo.fetch_result = FetchedSnapshot(taken, meta.last)
+        missing = Restore(b"\x01" * 32, 8192)
         # Both entries are in the log already, as on a follower or a new leader.
-        restore = encode_command(CommandKind.RESTORE, encode(gone), clock_ms=1, seed=1)
+        restore = encode_command(CommandKind.RESTORE, encode(missing), clock_ms=1, seed=1)
         insert = logged_write("INSERT INTO t VALUES ('after')", Done(1, 2), clock_ms=1)
         solo.replica_loop.node.propose([restore, insert])
         solo.replica_loop.wake()
@@ -165,52 +163,50 @@ async def test_a_snapshot_from_after_the_restore_stands_in_for_a_file_that_is_go
         assert await solo.rows("SELECT a FROM t") == [["given"], ["after"]]
 
 
-async def test_a_restore_that_was_answered_before_is_passed_over(
-    tmp_path: Path, given: Path
-) -> None:
-    async with Solo(tmp_path / "data") as solo:
+async def test_retried_restore_is_applied_once(tmp_path: Path, restore_file: Path) -> None:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
         _, opened = await solo.propose(
             CommandKind.OPEN_SESSION, encode(OpenSession(b"nonce", 60_000))
         )
-        restore = solo.bring_in(given)
-        first, answer = await solo.restore(restore, session=opened.session, sequence=1)
+        restore = solo.upload(restore_file)
+        first, result = await solo.restore(restore, session=opened.session, sequence=1)
         await solo.sql("INSERT INTO t VALUES ('after')")
         again, same = await solo.restore(restore, session=opened.session, sequence=1)
         assert again > first
-        assert same == answer
+        assert same == result
         assert await solo.rows("SELECT a FROM t") == [["given"], ["after"]]
         _, unknown = await solo.restore(restore, session=999, sequence=1)
         assert isinstance(unknown, Failed)
         assert await solo.rows("SELECT count(*) FROM t") == [[2]]
 
 
-async def test_a_restore_that_names_no_file_is_answered_and_passed_over(tmp_path: Path) -> None:
-    async with Solo(tmp_path / "data") as solo:
+async def test_malformed_restore_fails_without_effect(tmp_path: Path) -> None:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
-        _, answer = await solo.propose(CommandKind.RESTORE, b"\xc1")
-        assert isinstance(answer, Failed)
+        _, result = await solo.propose(CommandKind.RESTORE, b"\xc1")
+        assert isinstance(result, Failed)
         assert await solo.rows("SELECT a FROM t") == [["old"]]
 
 
-class CutDisk(Disk):
-    """The machine dies before its `steps`-th change of the disk."""
+class CrashingDisk(Disk):
+    """A disk that loses power after `steps` operations."""
 
     def __init__(self, steps: int) -> None:
         self._left = steps
 
     def _step(self) -> None:
         if self._left == 0:
-            raise OSError("the machine is off")
+            raise OSError("simulated power failure")
         self._left -= 1
 
     def sync_file(self, path: Path) -> None:
         self._step()
         super().sync_file(path)
 
-    def sync_folder(self, path: Path) -> None:
+    def sync_directory(self, path: Path) -> None:
         self._step()
-        super().sync_folder(path)
+        super().sync_directory(path)
 
     def rename(self, source: Path, target: Path) -> None:
         self._step()
@@ -221,30 +217,30 @@ class CutDisk(Disk):
         super().remove(path)
 
 
-@pytest.mark.long
-async def test_a_crash_at_any_step_of_the_switch_ends_with_the_restored_file(
-    tmp_path: Path, given: Path
+@pytest.mark.slow
+async def test_restore_completes_after_crash_at_any_step(
+    tmp_path: Path, restore_file: Path
 ) -> None:
-    """The entry is committed, so the node must get there, from whatever the crash has left."""
+    """The entry is committed, so the node must finish the restore after any crash."""
     steps = 0
     finished = False
     while not finished:
-        folder = tmp_path / f"cut-{steps}"
-        solo = Solo(folder, disk=CutDisk(steps))
+        directory = tmp_path / f"cut-{steps}"
+        solo = SingleNode(directory, disk=CrashingDisk(steps))
         await solo.start()
         await filled(solo)
-        proposing = asyncio.ensure_future(solo.restore(solo.bring_in(given)))
+        proposing = asyncio.ensure_future(solo.restore(solo.upload(restore_file)))
         stopped = asyncio.ensure_future(solo.replica_loop.stopped.wait())
         await asyncio.wait({proposing, stopped}, return_when=asyncio.FIRST_COMPLETED, timeout=20)
         finished = not stopped.done()
         await asyncio.gather(proposing, return_exceptions=True)
         stopped.cancel()
         await solo.replica_loop.close()
-        async with Solo(folder) as again:
-            assert await again.rows("SELECT a FROM t") == [["given"]], f"cut before step {steps}"
+        async with SingleNode(directory) as again:
+            assert await again.rows("SELECT a FROM t") == [["given"]], f"crash at step {steps}"
             await again.sql("INSERT INTO t VALUES ('after')")
         steps += 1
-    assert steps > 5, "the switch has more steps than that"
+    assert steps > 5, "expected more disk operations"
 
 
 def restoring(index: int, **header: Any) -> Entry:
@@ -254,7 +250,7 @@ def restoring(index: int, **header: Any) -> Entry:
     return Entry(index=index, term=1, kind=EntryKind.COMMAND, payload=payload)
 
 
-def test_a_machine_moves_past_a_restore_that_must_not_be_done(tmp_path: Path) -> None:
+def test_state_machine_can_skip_restore_entry(tmp_path: Path) -> None:
     machine = StateMachine.open(tmp_path / "database.db")
     payload = logged_write("CREATE TABLE t(a)", Done(-1, 0), clock_ms=1)
     machine.apply([Entry(index=1, term=1, kind=EntryKind.COMMAND, payload=payload)])
@@ -271,10 +267,10 @@ def test_a_machine_moves_past_a_restore_that_must_not_be_done(tmp_path: Path) ->
     machine.close()
 
 
-async def test_more_sums_than_are_kept_hold_no_write_up(
+async def test_excess_checksums_do_not_block_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that is under way is not forgotten: it would not be counted among those any more."""
+    """Unfinished checksums must stay in the cache, so that they count toward the limit."""
     free = threading.Event()
 
     def held(path: Path, begun: Any, between: Callable[[], None], **more: Any) -> Checksum:
@@ -286,35 +282,34 @@ async def test_more_sums_than_are_kept_hold_no_write_up(
         return checksum_file(path, wait, between, **more)
 
     monkeypatch.setattr(background_jobs, "checksum_file", held)
-    async with Solo(tmp_path / "data") as solo:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
         try:
             async with asyncio.timeout(10):
-                for _ in range(KEPT_MAX + 3):
+                for _ in range(MAX_CACHED_CHECKSUMS + 3):
                     await solo.propose(CommandKind.VERIFY, b"")
                 await solo.sql("INSERT INTO t VALUES ('meanwhile')")
         finally:
             free.set()
 
 
-async def test_a_snapshot_that_came_too_late_is_removed(tmp_path: Path) -> None:
-    async with Solo(tmp_path / "data") as solo:
+async def test_outdated_snapshot_is_deleted(tmp_path: Path) -> None:
+    async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
         path = tmp_path / "data" / "substitute"
         path.touch()
-        await solo.replica_loop.installer._take_instead(
+        await solo.replica_loop.installer._supersede_restore(
             FetchedSnapshot(path, solo.replica_loop.machine.applied)
         )
         assert not path.exists()
 
 
-async def test_a_snapshot_that_was_received_and_not_installed_is_removed_at_the_next_start(
+async def test_uninstalled_snapshot_is_deleted_at_startup(
     tmp_path: Path,
 ) -> None:
-    """The leader sends another one, or the log. After `raftsql recover` it would be of a state that
-    the cluster has left."""
+    """The leader resends what is needed, and `raftsql recover` could make the file obsolete."""
     received = tmp_path / "data" / "database.db-received"
-    async with Solo(tmp_path / "data"):
+    async with SingleNode(tmp_path / "data"):
         received.write_bytes(b"received")
-    async with Solo(tmp_path / "data"):
+    async with SingleNode(tmp_path / "data"):
         assert not received.exists()

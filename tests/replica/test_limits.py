@@ -62,7 +62,7 @@ def test_running_write_must_leave_the_reserve(
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
     node: Any = SimpleNamespace(low_on_disk=False, disks_are_full=False)
     space = DiskSpace(tmp_path / "db", node, lambda: 0)
-    space.free_bytes_min = 160 * MIB
+    space.min_free_bytes = 160 * MIB
     space.refresh()
     check = space.watch()
     disk.free = free_now * MIB

@@ -1,4 +1,4 @@
-"""A replica in a real loop with real threads and files."""
+"""Tests of `ReplicaLoop` with a real event loop, real threads and real files."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from raftsql.replica.install import FetchedSnapshot
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, Statement
-from tests.copies import take_snapshot
-from tests.replica.running import Alone, Awaited, opened, running, until
+from tests.replica.running import FutureResponder, SingleNode, opened, running, until
+from tests.support.snapshots import take_snapshot
 
 
-async def test_a_node_writes_and_reads_and_finds_it_again(tmp_path: Path) -> None:
+async def test_writes_survive_restart(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
         assert (await node.write("INSERT INTO t VALUES (?)", 1)).changes == 1
@@ -35,9 +35,9 @@ async def test_a_node_writes_and_reads_and_finds_it_again(tmp_path: Path) -> Non
         assert await node.rows("SELECT x FROM t") == [[1], [2]]
 
 
-async def test_writes_that_come_together_are_answered_each(tmp_path: Path) -> None:
+async def test_concurrent_writes_each_get_their_result(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
-        node.replica_loop.maintenance.cancel()  # The test alone writes.
+        node.replica_loop.maintenance.cancel()  # Disable background commands.
         await node.write("CREATE TABLE t (x)")
         last = node.replica_loop.node.log.last.index
         done = await asyncio.gather(
@@ -47,7 +47,7 @@ async def test_writes_that_come_together_are_answered_each(tmp_path: Path) -> No
         assert node.replica_loop.node.log.last.index == last + 500
 
 
-async def test_a_slow_disk_leaves_the_event_loop_free(
+async def test_saves_move_to_thread_when_disk_is_slow(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path / "d") as node:
@@ -67,7 +67,7 @@ async def test_a_slow_disk_leaves_the_event_loop_free(
         assert threads == ["MainThread", "MainThread", "journal"]
 
 
-async def test_a_write_that_takes_long_does_not_keep_the_loop(tmp_path: Path) -> None:
+async def test_long_write_does_not_block_event_loop(tmp_path: Path) -> None:
     heavy = (
         "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000) "
         "INSERT INTO t SELECT i FROM n WHERE i < 0"
@@ -79,7 +79,7 @@ async def test_a_write_that_takes_long_does_not_keep_the_loop(tmp_path: Path) ->
         while not writing.done():
             await asyncio.sleep(0.001)
             turns += 1
-        assert turns > 20, "the loop had its turns"
+        assert turns > 20, "the event loop was blocked"
         assert (await writing).changes == 0
 
 
@@ -110,22 +110,22 @@ async def test_shutdown_interrupts_an_endless_write(
         writing = asyncio.create_task(node.attempt(f"INSERT INTO t {endless} WHERE i < 0"))
         await until(lambda: machine.interrupter.check is not None)
         before = machine.applied
-        assert await node.rows("SELECT x FROM t") == [], "reads do not wait for it"
+        assert await node.rows("SELECT x FROM t") == [], "reads must not wait for the write"
     with pytest.raises(RequestError):
         await writing
-    assert "this node stops" not in caplog.text, "that is no failure"
+    assert "fatal error" not in caplog.text
     stores = opened(tmp_path / "d")
     assert stores.machine.applied == before
-    assert stores.journal.last == before, "it has never entered the log"
+    assert stores.journal.last == before, "the write must not have entered the log"
     stores.machine.close()
     stores.journal.close()
     stores.datadir.close()
 
 
-async def test_a_lease_ends_while_the_machine_sleeps(
+async def test_lease_expires_during_system_suspend(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Linux stops CLOCK_MONOTONIC, by which the loop lives, while the machine is suspended."""
+    """On Linux, CLOCK_MONOTONIC stops during system suspend, so the lease can't use it."""
 
     def after_a_sleep(clock: int) -> int:
         return time.clock_gettime_ns(clock) + 600_000_000_000 * (clock == time.CLOCK_BOOTTIME)
@@ -142,21 +142,21 @@ async def test_a_lease_ends_while_the_machine_sleeps(
         await until(lambda: core.status().lease_valid)
 
 
-async def test_the_transport_hears_of_a_membership_that_a_transactions_commit_applies(
+async def test_transport_learns_of_membership_change_during_transaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else nobody calls a new member before the next write."""
+    """Otherwise the node would not connect to a new member until the next write."""
     async with running(tmp_path / "d") as node:
-        replica_loop, places = node.replica_loop, []
-        replica_loop.maintenance.cancel()  # The test alone writes.
+        replica_loop, addresses = node.replica_loop, []
+        replica_loop.maintenance.cancel()  # Disable background commands.
         await node.write("CREATE TABLE t (x)")
         monkeypatch.setattr(
             replica_loop.transport,
             "membership_changed",
-            lambda: places.append(replica_loop.node.membership.members[1].address),
+            lambda: addresses.append(replica_loop.node.membership.members[1].address),
         )
         transaction = replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, immediate=True)
-        inserted, committed = Awaited(), Awaited()
+        inserted, committed = FutureResponder(), FutureResponder()
         transaction.execute(
             TransactionRequest([Statement("INSERT INTO t VALUES (1)")], 30, inserted), None
         )
@@ -165,17 +165,17 @@ async def test_the_transport_hears_of_a_membership_that_a_transactions_commit_ap
         transaction.commit(Write(CommandKind.WRITE, b"", committed))
         replica_loop.wake()
         await committed.future
-        assert places[-1:] == ["moved:1"]
+        assert addresses[-1:] == ["moved:1"]
 
 
-async def test_the_transport_hears_of_a_change_twice(
+async def test_transport_is_notified_on_append_and_on_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A new member has to be called before its change is committed, a removed one until then."""
+    """The node must connect to a new member before the commit, and to a removed one until then."""
     async with running(tmp_path / "d") as node:
         replica_loop, known = node.replica_loop, list[tuple[str, str]]()
         core = replica_loop.node
-        monkeypatch.setattr(journal_writer, "SMALL_ENTRIES", 0)  # The disk takes longer than a lap.
+        monkeypatch.setattr(journal_writer, "SMALL_ENTRIES", 0)  # Make saves asynchronous.
         monkeypatch.setattr(
             replica_loop.transport,
             "membership_changed",
@@ -190,7 +190,7 @@ async def test_the_transport_hears_of_a_change_twice(
         assert known == [("moved:1", before), ("moved:1", "moved:1")]
 
 
-async def test_a_failed_disk_stops_the_node_and_answers_everybody(tmp_path: Path) -> None:
+async def test_disk_failure_stops_node_and_fails_all_requests(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
 
@@ -198,22 +198,22 @@ async def test_a_failed_disk_stops_the_node_and_answers_everybody(tmp_path: Path
             raise OSError("the disk is gone")
 
         node.replica_loop.stores.journal.save = broken  # type: ignore[method-assign]
-        with pytest.raises(RequestError) as refused:
+        with pytest.raises(RequestError) as rejected:
             await node.write("INSERT INTO t VALUES (1)")
-        assert refused.value.error_code is ErrorCode.OUTCOME_UNKNOWN
+        assert rejected.value.error_code is ErrorCode.OUTCOME_UNKNOWN
         assert node.replica_loop.stopped.is_set()
-        with pytest.raises(RequestError) as refused:
+        with pytest.raises(RequestError) as rejected:
             await node.write("INSERT INTO t VALUES (2)")
-        assert refused.value.error_code is ErrorCode.SHUTTING_DOWN
-        with pytest.raises(RequestError) as refused:
+        assert rejected.value.error_code is ErrorCode.SHUTTING_DOWN
+        with pytest.raises(RequestError) as rejected:
             await node.rows("SELECT 1")
-        assert refused.value.error_code is ErrorCode.SHUTTING_DOWN
+        assert rejected.value.error_code is ErrorCode.SHUTTING_DOWN
 
 
-async def test_an_error_after_an_inline_job_of_a_transaction_stops_the_node(
+async def test_error_in_inline_transaction_job_stops_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A client's stream is the caller here, and would only end itself."""
+    """If the error reached the caller, it would only close that client's stream."""
 
     def broken(*_: object, **__: object) -> None:
         raise OSError("the journal can't be read")
@@ -221,7 +221,7 @@ async def test_an_error_after_an_inline_job_of_a_transaction_stops_the_node(
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
         transaction = node.replica_loop.replica.scheduler.begin(Settings(0), immediate=False)
-        selected, inserted = Awaited(), Awaited()
+        selected, inserted = FutureResponder(), FutureResponder()
         request = TransactionRequest([Statement("SELECT x FROM t")], 30, selected)
         transaction.execute(request, Read("SELECT x FROM t", None, selected))
         node.replica_loop.wake()
@@ -234,14 +234,14 @@ async def test_an_error_after_an_inline_job_of_a_transaction_stops_the_node(
             await inserted.future
 
 
-def received(node: Alone) -> FetchedSnapshot:
-    """A snapshot beside the node's database, as if a leader had sent it."""
+def received(node: SingleNode) -> FetchedSnapshot:
+    """Create a snapshot next to the node's database, as if a leader had sent it."""
     database = node.replica_loop.stores.database
     path = database.with_name("received")
     return FetchedSnapshot(path, take_snapshot(database, path, Disk()).last)
 
 
-async def refuses_to_install(node: Alone, meta: SnapshotMeta) -> None:
+async def assert_install_fails(node: SingleNode, meta: SnapshotMeta) -> None:
     replica_loop = node.replica_loop
     replica_loop.node.start_install(meta)
     replica_loop.wake()
@@ -250,35 +250,35 @@ async def refuses_to_install(node: Alone, meta: SnapshotMeta) -> None:
     assert await node.rows("SELECT x FROM t") == [[1]]
 
 
-async def test_a_snapshot_that_a_repair_has_overtaken_is_asked_for_again(tmp_path: Path) -> None:
-    """Otherwise the core waits for it, and takes no entries, until the process ends."""
+async def test_repair_fails_pending_snapshot_install(tmp_path: Path) -> None:
+    """Otherwise the Raft core would wait for the install forever, and accept no entries."""
     async with running(tmp_path / "d") as node:
-        replica_loop, let_go = node.replica_loop, threading.Event()
-        replica_loop.database.submit(let_go.wait, short=False)
+        replica_loop, release = node.replica_loop, threading.Event()
+        replica_loop.database.submit(release.wait, short=False)
         replica_loop.node.start_install(SnapshotMeta(Position(99, 9), b""))
         replica_loop.replica.advance()
         replica_loop.database.cancel()
         restarting = asyncio.create_task(replica_loop.repair_runner._close_database())
         await asyncio.sleep(0)
-        let_go.set()
+        release.set()
         await restarting
         assert replica_loop.node.installing is None
         await replica_loop.database.run(replica_loop.installer.reopen_database)
 
 
-async def test_a_snapshot_that_is_gone_before_it_is_installed_is_asked_for_again(
+async def test_install_fails_if_snapshot_file_is_missing(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
         await node.write("INSERT INTO t VALUES (1)")
-        await refuses_to_install(node, SnapshotMeta(Position(99, 9), b""))
+        await assert_install_fails(node, SnapshotMeta(Position(99, 9), b""))
 
 
-async def test_a_read_from_a_database_that_was_just_replaced_has_its_place_in_the_log(
+async def test_read_after_database_replacement_reports_new_index(
     tmp_path: Path,
 ) -> None:
-    """The core hears of it a moment later; a token of before would let the client go back."""
+    """The Raft core learns of the replacement later. An older bookmark would allow stale reads."""
     async with running(tmp_path / "ahead") as node:
         await node.write("CREATE TABLE t (x)")
         for number in range(20):
@@ -288,7 +288,7 @@ async def test_a_read_from_a_database_that_was_just_replaced_has_its_place_in_th
         incoming = ahead.path.rename(node.replica_loop.stores.database.with_name("incoming"))
         node.replica_loop.installer.replace_database(incoming, ahead.last)
         assert node.replica_loop.node.applying_index < ahead.last.index
-        reply = Awaited()
+        reply = FutureResponder()
         node.replica_loop.replica.read(
             Read("SELECT count(*) FROM t", None, reply, Consistency.STALE)
         )

@@ -1,4 +1,4 @@
-"""What a node counts while it works: durations in doubling buckets, and events."""
+"""Tests of a node's histograms and event counters."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from raftsql.replica.metrics import BUCKETS, Histogram, NodeMetrics
 
 
 @given(st.lists(st.integers(0, 1 << 40)))
-def test_every_duration_is_in_the_bucket_whose_bound_it_does_not_reach(took: list[int]) -> None:
+def test_cumulative_buckets_count_durations_below_bound(durations_us: list[int]) -> None:
     durations = Histogram()
-    for one in took:
-        durations.add(one / 1e6)
-    assert durations.count == len(took)
-    assert durations.total_us == sum(took)
-    for bound, count in durations.cumulated():
-        assert count == sum(one < bound * 1e6 for one in took)
+    for duration in durations_us:
+        durations.add(duration / 1e6)
+    assert durations.count == len(durations_us)
+    assert durations.total_us == sum(durations_us)
+    for bound, count in durations.cumulative():
+        assert count == sum(duration < bound * 1e6 for duration in durations_us)
 
 
-def test_the_bounds_double_from_a_microsecond_to_a_minute() -> None:
-    bounds = [bound for bound, _ in Histogram().cumulated()]
+def test_bucket_bounds_double_from_microsecond_to_minute() -> None:
+    bounds = [bound for bound, _ in Histogram().cumulative()]
     assert bounds[0] == 1e-6
     assert all(later == 2 * earlier for earlier, later in pairwise(bounds))
     assert len(bounds) == BUCKETS - 1
     assert bounds[-1] > 60
 
 
-def test_an_election_is_counted_when_the_node_campaigns() -> None:
+def test_counts_election_on_campaign() -> None:
     node_metrics = NodeMetrics()
     node_metrics.role_changed(RoleChange(RoleName.CANDIDATE, 2, 0))
     node_metrics.role_changed(RoleChange(RoleName.LEADER, 2, 1))
@@ -38,14 +38,14 @@ def test_an_election_is_counted_when_the_node_campaigns() -> None:
     assert node_metrics.elections == 1
 
 
-def test_a_leader_is_counted_once_a_term() -> None:
+def test_counts_leader_change_once_per_term() -> None:
     node_metrics = NodeMetrics()
     for term, leader in ((1, 1), (1, 1), (2, 0), (2, 1), (3, 2)):
         node_metrics.role_changed(RoleChange(RoleName.FOLLOWER, term, leader))
     assert node_metrics.leader_changes == 3
 
 
-def test_a_batch_is_timed_until_a_majority_has_its_last_entry() -> None:
+def test_commit_latency_ends_when_last_entry_commits() -> None:
     node_metrics = NodeMetrics()
     node_metrics.role_changed(RoleChange(RoleName.LEADER, 2, 1))
     node_metrics.proposed(5)
@@ -58,7 +58,7 @@ def test_a_batch_is_timed_until_a_majority_has_its_last_entry() -> None:
     assert node_metrics.commit.count == 2
 
 
-def test_what_was_under_way_when_the_lead_was_lost_is_not_timed() -> None:
+def test_commit_latency_is_dropped_after_losing_leadership() -> None:
     node_metrics = NodeMetrics()
     node_metrics.proposed(5)
     node_metrics.role_changed(RoleChange(RoleName.FOLLOWER, 3, 2))

@@ -1,4 +1,4 @@
-"""The decisions of a repair, without processes or files."""
+"""Tests of the decisions that `Repair` makes, without processes or files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import apsw
 import pytest
 
-from raftsql.engine.errors import Diverged, MachineStopped, is_repairable
+from raftsql.engine.errors import Diverged, StateMachineStopped, is_repairable
 from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Position
@@ -135,26 +135,26 @@ def test_failed_entry_is_retried_before_fetching_snapshot() -> None:
     assert repair.next_action([], BACKOFF_MS + POLL_MS) == Reopen()
 
 
-def failed(code: int) -> MachineStopped:
-    error = apsw.Error("planted")
+def failed(code: int) -> StateMachineStopped:
+    error = apsw.Error("injected")
     error.result, error.extendedresult = code & 0xFF, code
-    stopped = MachineStopped("the database failed")
+    stopped = StateMachineStopped("the database failed")
     stopped.__cause__ = error
     return stopped
 
 
 @pytest.mark.parametrize("code", [apsw.SQLITE_INTERNAL, apsw.SQLITE_CORRUPT, apsw.SQLITE_MISUSE])
-def test_what_sqlite_makes_of_sound_pages_is_repaired(code: int) -> None:
+def test_sqlite_logic_errors_are_repairable(code: int) -> None:
     assert is_repairable(failed(code))
 
 
 @pytest.mark.parametrize(
     "code", [apsw.SQLITE_IOERR_DATA, apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_FULL, apsw.SQLITE_NOMEM]
 )
-def test_what_the_disk_or_the_memory_did_is_not(code: int) -> None:
+def test_disk_and_memory_errors_are_not_repairable(code: int) -> None:
     assert not is_repairable(failed(code))
 
 
-def test_a_difference_is_repaired_and_a_broken_assertion_is_not() -> None:
+def test_divergence_is_repairable_but_assertion_failure_is_not() -> None:
     assert is_repairable(Diverged("3 rows here, 4 there"))
-    assert not is_repairable(AssertionError("entries must follow each other"))
+    assert not is_repairable(AssertionError("injected"))

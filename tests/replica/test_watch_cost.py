@@ -1,4 +1,4 @@
-"""Clients that watch for changes can't occupy the event loop."""
+"""Tests that change feed clients can't monopolize the event loop."""
 
 from __future__ import annotations
 

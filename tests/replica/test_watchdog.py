@@ -41,8 +41,8 @@ def test_each_statement_gets_a_full_grace_period() -> None:
         write.cancelled = True
         assert not is_stuck_within(GRACE_MS, watchdog, interrupter)
     assert is_stuck_within(INTERVAL_MS, watchdog, interrupter)
-    write.reply.refused(ErrorCode.NOT_LEADER, "a second response, which the driver would retry")
-    assert [call.args[0] for call in reply.refused.call_args_list] == [ErrorCode.CANCELLED]
+    write.reply.rejected(ErrorCode.NOT_LEADER, "a second response, which the driver would retry")
+    assert [call.args[0] for call in reply.rejected.call_args_list] == [ErrorCode.CANCELLED]
 
 
 def test_client_gets_definite_error_at_its_deadline() -> None:
@@ -51,9 +51,9 @@ def test_client_gets_definite_error_at_its_deadline() -> None:
     assert not is_stuck_within(INTERVAL_MS, watchdog, interrupter)
     write.deadline_ms = NOW_MS
     assert not is_stuck_within(INTERVAL_MS, watchdog, interrupter)
-    reply.refused.assert_called_once()
+    reply.rejected.assert_called_once()
     assert is_stuck_within(GRACE_MS, watchdog, interrupter)
-    reply.refused.assert_called_once()
+    reply.rejected.assert_called_once()
 
 
 def test_replay_is_never_stuck() -> None:

@@ -1,4 +1,4 @@
-"""Watches during transactions and changes of leadership."""
+"""Tests of change feeds during transactions and leadership changes."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from raftsql.replica import watches
 from raftsql.replica.requests import RequestError
 from raftsql.sql.commands import ErrorCode
 from tests.console.browsing import served
-from tests.replica.running import Awaited, running
+from tests.replica.running import FutureResponder, running
 
 
-class AwaitedChanges(Awaited):
+class AwaitedChanges(FutureResponder):
     def changes(self, position: str, commits: bytes) -> None:
         self.future.set_result(position)
 
@@ -39,7 +39,7 @@ async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> 
         assert raised.value.error_code is ErrorCode.NOT_LEADER
 
 
-async def test_open_watch_does_not_wait_for_the_write_lock_to_extend_recording(
+async def test_extending_watch_does_not_wait_for_write_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with served(tmp_path, "--http-sql") as node:
@@ -50,7 +50,7 @@ async def test_open_watch_does_not_wait_for_the_write_lock_to_extend_recording(
             watch = reader.watch("t")
             await watch.begin()
             await writer.execute("INSERT INTO t VALUES (1)")
-            monkeypatch.setattr(watches, "WATCHED_MS", 1 << 40)  # Each request extends recording.
+            monkeypatch.setattr(watches, "RETENTION_MS", 1 << 40)  # Each request extends recording.
             await writer.execute("BEGIN IMMEDIATE")
             await writer.execute("INSERT INTO t VALUES (2)")
             changes = await asyncio.wait_for(anext(watch), 4)
@@ -59,7 +59,7 @@ async def test_open_watch_does_not_wait_for_the_write_lock_to_extend_recording(
             assert [change.new for change in await anext(watch)] == [{"x": 2}]
 
 
-async def test_leader_commits_an_entry_before_it_rejects_a_position_ahead_of_its_log(
+async def test_leader_confirms_leadership_before_rejecting_future_position(
     tmp_path: Path,
 ) -> None:
     """A deposed leader can't commit, and its log may lack the positions of the new leader."""

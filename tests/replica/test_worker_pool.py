@@ -1,4 +1,4 @@
-"""The pool's scheduling, with in-process workers that respond when the test lets them."""
+"""Tests of the worker pool's scheduling, with in-process workers that the test controls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftsql.replica.requests import Read
 from raftsql.replica.worker_pool import GRACE_MS, IDLE_MS, MAX_HELD, WorkerPool
 from raftsql.sql.access import Access, Role, User
 from raftsql.sql.commands import ErrorCode, Failed
-from tests.readers import Outcome, Rejected, fail, respond
+from tests.support.readers import Outcome, Rejected, fail, respond
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 USERS = Access({name: User(n, name, b"", 0, Role.READ) for n, name in enumerate("abc", 1)})
@@ -76,10 +76,10 @@ class Harness:
 @pytest.fixture
 def harness(tmp_path: Path) -> Iterator[Harness]:
     machine = StateMachine.open(tmp_path / "database")
-    made = Harness(tmp_path / "database")
-    yield made
-    made.pool.stop()
-    assert all(worker.is_killed for worker in made.workers)
+    pool_harness = Harness(tmp_path / "database")
+    yield pool_harness
+    pool_harness.pool.stop()
+    assert all(worker.is_killed for worker in pool_harness.workers)
     machine.close()
 
 
@@ -105,7 +105,7 @@ def test_busy_transactions_of_one_user_do_not_lock_out_others(harness: Harness) 
     for worker in harness.workers:
         worker.resume()
     assert isinstance(outcome(other), Page)
-    assert [outcome(read) for read in greedy].count(ErrorCode.TRANSACTION_GONE) == 1
+    assert [outcome(read) for read in greedy].count(ErrorCode.TRANSACTION_ABORTED) == 1
 
 
 def test_cluster_without_users_can_use_every_worker(harness: Harness) -> None:
@@ -159,8 +159,8 @@ def test_killing_stuck_worker_affects_only_its_own_transaction(harness: Harness)
     assert (outcome(stuck), outcome(queued)) == (ErrorCode.TIMEOUT, None)
     harness.advance(GRACE_MS)
     assert [worker.is_killed for worker in harness.workers] == [False, True]
-    assert outcome(queued) is ErrorCode.TRANSACTION_GONE
-    assert outcome(harness.submit(snapshot=stuck.snapshot)) is ErrorCode.TRANSACTION_GONE
+    assert outcome(queued) is ErrorCode.TRANSACTION_ABORTED
+    assert outcome(harness.submit(snapshot=stuck.snapshot)) is ErrorCode.TRANSACTION_ABORTED
     page, fetch = outcome(cursor), Read("", None, Outcome())
     assert isinstance(page, Page)
     assert page.more is not None

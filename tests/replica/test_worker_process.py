@@ -1,4 +1,4 @@
-"""Real worker processes: crashes, and the replacement of the database under them."""
+"""Tests with real worker processes: crashes, database replacement and the disk reserve."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ import pytest
 from benchmarks.usage import family
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode, Failed
-from tests.replica.running import Alone, Awaited, running, until
+from tests.replica.running import FutureResponder, SingleNode, running, until
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 IN_WORKER = "SELECT (SELECT count(*) FROM t)"
 
 
-def processes(node: Alone) -> list[int]:
+def processes(node: SingleNode) -> list[int]:
     """Return the PIDs of the fork server and its workers."""
     process = node.replica_loop.stores.readers.fork_server._process
     assert process is not None
@@ -73,12 +73,12 @@ async def test_workers_exit_before_database_is_replaced(tmp_path: Path) -> None:
         for pid in pids:
             with pytest.raises(ProcessLookupError):
                 os.kill(pid, 0)
-        fetched = Awaited()
+        fetched = FutureResponder()
         replica_loop.read_executor.next_page(cursor, Read("", None, fetched))
         errors = await asyncio.gather(endless, fetched.future, return_exceptions=True)
         assert [error.error_code for error in errors] == [
             ErrorCode.OVERLOADED,
-            ErrorCode.CURSOR_GONE,
+            ErrorCode.CURSOR_CLOSED,
         ]
         await node.write("INSERT INTO t VALUES (1)")
         assert await node.rows(IN_WORKER) == [[1]]
@@ -95,7 +95,7 @@ async def test_temporary_files_of_a_query_cannot_use_the_disk_reserve(
         " SELECT count(DISTINCT randomblob(10000)) FROM n"
     )
     async with running(tmp_path / "d") as node:
-        node.replica_loop.disk_space.free_bytes_min = 2**59
+        node.replica_loop.disk_space.min_free_bytes = 2**59
         node.replica_loop.disk_space.refresh()
         _, result = node.ask(sort.format(1000))
         failed = await result

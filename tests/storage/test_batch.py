@@ -1,4 +1,4 @@
-"""A batch's bytes: what is written is read back in its place, and nowhere else."""
+"""Tests of the batch encoding and its checksums."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def decoded(header: bytes, segment: int = 6, offset: int = BATCH.offset) -> Batc
     return decode_header(bytes(offset) + header, segment, offset)
 
 
-def test_a_header_is_read_back_as_it_was_written() -> None:
+def test_header_round_trip() -> None:
     data = encode_header(BATCH, 6)
     assert len(data) == HEADER.size <= ALIGNMENT
     assert decoded(data) == BATCH
@@ -47,40 +47,40 @@ def test_a_header_is_read_back_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize(("segment", "offset"), [(7, 3 * ALIGNMENT), (6, 4 * ALIGNMENT)])
-def test_a_header_of_another_place_is_none(segment: int, offset: int) -> None:
+def test_rejects_header_from_other_segment_or_offset(segment: int, offset: int) -> None:
     assert decoded(encode_header(BATCH, 6), segment, offset) is None
 
 
-def test_a_header_with_any_bit_flipped_is_none() -> None:
+def test_rejects_header_with_any_bit_flipped() -> None:
     data = encode_header(BATCH, 6)
-    for place in range(8 * len(data)):
+    for bit in range(8 * len(data)):
         flipped = bytearray(data)
-        flipped[place // 8] ^= 1 << place % 8
+        flipped[bit // 8] ^= 1 << bit % 8
         assert decoded(bytes(flipped)) is None
     assert decoded(data[:-1]) is None
 
 
-def test_a_body_with_any_bit_flipped_or_cut_is_not_sound() -> None:
+def test_rejects_corrupted_or_truncated_body() -> None:
     data = encode_header(BATCH, 6) + BODY
     assert body_is_valid(BATCH, data)
     assert not body_is_valid(BATCH, data[:-1])
-    for place in range(8 * HEADER.size, 8 * len(data)):
+    for bit in range(8 * HEADER.size, 8 * len(data)):
         flipped = bytearray(data)
-        flipped[place // 8] ^= 1 << place % 8
+        flipped[bit // 8] ^= 1 << bit % 8
         assert not body_is_valid(BATCH, bytes(flipped))
 
 
-def test_a_body_ends_with_a_mark_that_no_zeros_can_pass_for() -> None:
+def test_body_ends_with_nonzero_marker() -> None:
     assert BODY.endswith(END_MARK)
     assert encode_body([], 1) == END_MARK
     assert 0 not in END_MARK
 
 
-def test_entries_out_of_their_place_are_a_broken_invariant() -> None:
-    with pytest.raises(AssertionError, match="saved in the place of 7"):
+def test_rejects_entries_with_wrong_index() -> None:
+    with pytest.raises(AssertionError, match="expected entry 7"):
         encode_body(ENTRIES, 7)
 
 
-def test_headers_start_where_no_sector_is_crossed() -> None:
+def test_headers_never_cross_sector_boundary() -> None:
     assert [aligned(offset) for offset in (0, 1, 128, 129)] == [0, 128, 128, 256]
     assert 512 % ALIGNMENT == 0

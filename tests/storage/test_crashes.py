@@ -1,4 +1,4 @@
-"""A crash, or any fault, at every call of a history: the step in hand is done or not, no more."""
+"""Injects a fault at every file system call, and checks that each journal operation is atomic."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.storage.errors import JournalPoisoned
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
-from tests.storage.histories import (
+from tests.storage.model import (
     Append,
     Compact,
     Model,
@@ -17,8 +17,8 @@ from tests.storage.histories import (
     Reset,
     Step,
     Vote,
-    do,
-    held,
+    apply_step,
+    contents,
     opened,
 )
 
@@ -49,15 +49,18 @@ AFTERWARDS: tuple[Step, ...] = (
 
 
 def play(files: MemoryFiles, steps: tuple[Step, ...], model: Model) -> list[Model]:
-    """Open and do the steps; [what is held], or [before, after] where a fault struck."""
+    """Run the steps, and return the possible final states.
+
+    After a fault, the journal may be in the state before or after the interrupted step.
+    """
     try:
         journal = opened(files)
     except (JournalPoisoned, PowerLoss):
         return [model]
-    assert held(journal) == model
+    assert contents(journal) == model
     for step in steps:
         try:
-            after = do(journal, model, step)
+            after = apply_step(journal, model, step)
             if isinstance(step, Reopen):
                 journal = opened(files)
         except (JournalPoisoned, PowerLoss):
@@ -67,11 +70,11 @@ def play(files: MemoryFiles, steps: tuple[Step, ...], model: Model) -> list[Mode
 
 
 def recovered(files: MemoryFiles, allowed: list[Model]) -> Model:
-    """Open after a fault: what is held must be one of the allowed."""
+    """Reopen the journal after a fault, and check that it is in one of the allowed states."""
     files.forget_faults()
-    found = held(opened(files))
-    assert found in allowed
-    return found
+    actual = contents(opened(files))
+    assert actual in allowed
+    return actual
 
 
 def calls_of_script() -> int:
@@ -81,51 +84,53 @@ def calls_of_script() -> int:
     return files.calls
 
 
-SAME_KERNEL, POWER_LOSS = "in the same kernel", "after a power loss"
+PROCESS_RESTART, POWER_LOSS = "process restart", "power loss"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "restart"),
     [(fault, POWER_LOSS) for fault in Fault]
-    + [(fault, SAME_KERNEL) for fault in Fault if fault is not Fault.POWER],
+    + [(fault, PROCESS_RESTART) for fault in Fault if fault is not Fault.POWER],
 )
-def test_a_fault_at_any_call_loses_nothing_acknowledged(fault: Fault, restart: str) -> None:
-    struck = 0
+def test_fault_at_any_call_loses_no_acknowledged_data(fault: Fault, restart: str) -> None:
+    interrupted = 0
     for call in range(1, calls_of_script()):
         for seed in range(3 if restart == POWER_LOSS else 1):
-            files, chance = MemoryFiles(), Random(call * 100 + seed)
+            files, rng = MemoryFiles(), Random(call * 100 + seed)
             files.fail_at(call, fault)
             allowed = play(files, SCRIPT, Model())
-            struck += len(allowed) == 2
+            interrupted += len(allowed) == 2
             if restart == POWER_LOSS:
-                files.crash(chance)
+                files.crash(rng)
             model = recovered(files, allowed)
-            # Life goes on from there, through another power loss.
+            # The recovered journal must remain usable, and survive another power loss.
             [model] = play(files, AFTERWARDS, model)
-            files.crash(chance)
+            files.crash(rng)
             recovered(files, [model])
-    assert struck > 20
+    assert interrupted > 20
 
 
-@pytest.mark.long
-def test_a_power_loss_while_recovering_loses_nothing_acknowledged() -> None:
+@pytest.mark.slow
+def test_power_loss_during_recovery_loses_no_acknowledged_data() -> None:
     for call in range(1, calls_of_script(), 3):
-        for again in count(1):
-            files, chance = MemoryFiles(), Random(call * 1000 + again)
+        for recovery_call in count(1):
+            files, rng = MemoryFiles(), Random(call * 1000 + recovery_call)
             files.fail_at(call, Fault.LOST_SYNC if call % 2 else Fault.POWER)
             allowed = play(files, SCRIPT, Model())
             if call % 4:
-                files.crash(chance)
+                files.crash(rng)
             files.forget_faults()
-            files.fail_at(again, (Fault.POWER, Fault.LOST_SYNC, Fault.SHORT_WRITE)[again % 3])
+            files.fail_at(
+                recovery_call, (Fault.POWER, Fault.LOST_SYNC, Fault.SHORT_WRITE)[recovery_call % 3]
+            )
             try:
-                model = held(opened(files))
+                model = contents(opened(files))
             except (PowerLoss, JournalPoisoned):
-                files.crash(chance)
+                files.crash(rng)
                 model = recovered(files, allowed)
                 [model] = play(files, AFTERWARDS, model)
-                files.crash(chance)
+                files.crash(rng)
                 recovered(files, [model])
                 continue
             assert model in allowed

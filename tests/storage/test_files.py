@@ -1,4 +1,4 @@
-"""The operating system and the file system in memory keep the same promises."""
+"""Tests that the real file system and the in-memory one behave the same way."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ def files(request: pytest.FixtureRequest) -> Files:
     return Files() if request.param == "real" else MemoryFiles()
 
 
-def test_a_file_is_written_at_offsets_and_read_back(files: Files, tmp_path: Path) -> None:
-    folder = tmp_path / "x" / "y"
-    files.make_folder(folder)
-    file = files.create(folder / "a")
+def test_positional_read_and_write(files: Files, tmp_path: Path) -> None:
+    directory = tmp_path / "x" / "y"
+    files.make_directory(directory)
+    file = files.create(directory / "a")
     file.write(3, b"three")
     file.write(4, b"HR")
     assert file.read(0, 100) == b"\0\0\0tHRee"
@@ -35,39 +35,39 @@ def test_a_file_is_written_at_offsets_and_read_back(files: Files, tmp_path: Path
     file.sync()
     file.close()
     file.close()
-    assert files.open(folder / "a").read(0, 100) == b"\0\0\0tH"
-    assert files.create(folder / "a").size() == 0
+    assert files.open(directory / "a").read(0, 100) == b"\0\0\0tH"
+    assert files.create(directory / "a").size() == 0
 
 
-def test_names_are_listed_changed_and_removed(files: Files, tmp_path: Path) -> None:
-    folder = tmp_path / "x"
-    files.make_folder(folder)
+def test_list_rename_and_unlink(files: Files, tmp_path: Path) -> None:
+    directory = tmp_path / "x"
+    files.make_directory(directory)
     for name in ("b", "a"):
-        files.create(folder / name).close()
-    assert files.names(folder) == ["a", "b"]
-    files.rename(folder / "a", folder / "b")
-    assert files.names(folder) == ["b"]
-    assert files.exists(folder / "b")
-    assert not files.exists(folder / "a")
-    files.unlink(folder / "b")
-    files.sync_folder(folder)
-    assert files.names(folder) == []
+        files.create(directory / name).close()
+    assert files.names(directory) == ["a", "b"]
+    files.rename(directory / "a", directory / "b")
+    assert files.names(directory) == ["b"]
+    assert files.exists(directory / "b")
+    assert not files.exists(directory / "a")
+    files.unlink(directory / "b")
+    files.sync_directory(directory)
+    assert files.names(directory) == []
     with pytest.raises(FileNotFoundError):
-        files.open(folder / "b")
+        files.open(directory / "b")
     with pytest.raises(FileNotFoundError):
-        files.names(folder / "nowhere")
+        files.names(directory / "nowhere")
 
 
-def test_a_file_is_read_after_its_name_is_gone(files: Files, tmp_path: Path) -> None:
-    files.make_folder(tmp_path / "x")
+def test_open_file_is_readable_after_unlink(files: Files, tmp_path: Path) -> None:
+    files.make_directory(tmp_path / "x")
     file = files.create(tmp_path / "x" / "a")
     file.write(0, b"here")
     files.unlink(tmp_path / "x" / "a")
     assert file.read(0, 4) == b"here"
 
 
-def test_a_lock_is_held_by_one_until_it_is_released(files: Files, tmp_path: Path) -> None:
-    files.make_folder(tmp_path / "x")
+def test_lock_is_exclusive_until_closed(files: Files, tmp_path: Path) -> None:
+    files.make_directory(tmp_path / "x")
     lock = files.lock(tmp_path / "x" / "lock")
     assert lock is not None
     assert files.lock(tmp_path / "x" / "lock") is None
@@ -75,28 +75,28 @@ def test_a_lock_is_held_by_one_until_it_is_released(files: Files, tmp_path: Path
     assert files.lock(tmp_path / "x" / "lock") is not None
 
 
-def test_a_write_that_comes_short_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole, file = os.pwrite, Files().create(tmp_path / "a")
-    monkeypatch.setattr(os, "pwrite", lambda fd, data, at: whole(fd, bytes(data)[:7], at))
+def test_short_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_pwrite, file = os.pwrite, Files().create(tmp_path / "a")
+    monkeypatch.setattr(os, "pwrite", lambda fd, data, at: real_pwrite(fd, bytes(data)[:7], at))
     file.write(2, b"0123456789" * 3)
     assert file.read(0, 99) == b"\0\0" + b"0123456789" * 3
 
 
-def test_a_full_disk_is_an_error_of_the_write() -> None:
+def test_write_to_full_disk_raises() -> None:
     full = File(os.open("/dev/full", os.O_RDWR))
     with pytest.raises(OSError, match="No space") as raised:
         full.write(0, b"x")
     assert raised.value.errno == errno.ENOSPC
 
 
-def test_a_crash_keeps_what_was_synced_and_any_part_of_the_rest() -> None:
+def test_crash_keeps_synced_data_and_any_subset_of_unsynced_data() -> None:
     seen = set()
     for seed in range(200):
         files, path = MemoryFiles(), Path("/a")
         file = files.create(path)
         file.write(0, b"s" * 1024)
         file.sync()
-        files.sync_folder(path.parent)
+        files.sync_directory(path.parent)
         file.write(0, b"n" * 1024)
         files.crash(Random(seed))
         content = files.content(path)
@@ -105,10 +105,10 @@ def test_a_crash_keeps_what_was_synced_and_any_part_of_the_rest() -> None:
     assert seen == {(0, 0), (0, 1), (1, 0), (1, 1)}
 
 
-def test_a_failed_sync_drops_what_was_written_and_the_next_one_lies() -> None:
+def test_failed_sync_loses_data_although_retry_succeeds() -> None:
     files, path = MemoryFiles(), Path("/a")
     file = files.create(path)
-    files.sync_folder(path.parent)
+    files.sync_directory(path.parent)
     file.write(0, b"lost")
     files.fail_at(1, Fault.LOST_SYNC)
     with pytest.raises(OSError, match="sync failed"):
@@ -119,7 +119,7 @@ def test_a_failed_sync_drops_what_was_written_and_the_next_one_lies() -> None:
     assert files.content(path) == b""
 
 
-def test_make_folder_tolerates_concurrent_creation(
+def test_make_directory_tolerates_concurrent_creation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory, exists = tmp_path / "archive", Path.exists
@@ -129,5 +129,5 @@ def test_make_folder_tolerates_concurrent_creation(
         return exists(path)
 
     monkeypatch.setattr(Path, "exists", created_meanwhile)
-    Files().make_folder(directory)
+    Files().make_directory(directory)
     assert directory.is_dir()

@@ -1,4 +1,4 @@
-"""One thread saves while another reads: no reader sees anything but the entries it asked for."""
+"""Tests that reads return correct entries while another thread saves and compacts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STATE = HardState(1, 1)
 
 
 @pytest.fixture(autouse=True)
-def _hasty_threads() -> Iterator[None]:
+def _frequent_thread_switches() -> Iterator[None]:
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     yield
@@ -38,24 +38,24 @@ def save_all(journal: Journal) -> None:
 
 
 def read_until_done(journal: Journal, saving: Future[None]) -> int:
-    chance, reads = Random(1), 0
+    rng, reads = Random(1), 0
     while not saving.done():
         last = journal.last.index
-        first = chance.randint(max(1, last - 900), last) if last else 0
+        first = rng.randint(max(1, last - 900), last) if last else 0
         if not first:
             continue
         try:
-            found = journal.read(first, last, 3000)
+            entries = journal.read(first, last, 3000)
         except EntriesCompacted:
             assert journal.base.index >= first
             continue
-        assert found == [entry(index) for index in range(first, first + len(found))]
+        assert entries == [entry(index) for index in range(first, first + len(entries))]
         reads += 1
     return reads
 
 
-@pytest.mark.long
-def test_reading_goes_on_while_another_thread_saves_and_compacts(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_reads_are_correct_during_concurrent_saves(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path, Files(), segment_bytes=8192)
     with ThreadPoolExecutor(1) as saver:
         saving = saver.submit(save_all, journal)
