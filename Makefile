@@ -1,51 +1,84 @@
-# Everything a contributor types. Each target makes the virtual environment it needs.
+# Development tasks. Run `make help` for a list. Targets create the virtual environment on demand.
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.stamp
 SEEDS ?= 300
 MINUTES ?= 60
+SOAK_MINUTES ?= 30
 DJANGO ?= 5.2.20
 FLOODS := tests/security/test_frame_floods.py tests/security/test_grpc_floods.py
 
-# Where this is set, Python compiles every module anew for every process: three times the start of a node.
+# Without cached bytecode, a node takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-floods quick test-django django-source test-sqlalchemy test-sqlalchemy-blocking test-sqlalchemy-asyncio test-quickstarts form style types types-clients check simulate simulate-mutants fuzz fuzz-replicas fuzz-rights fuzz-cluster exactly-once faults faults-hunt soak stubs configuration release pictures docs bench bench-core clean
+.PHONY: help run check format lint typecheck test test-quick test-floods test-sqlalchemy \
+	test-sqlalchemy-sync test-sqlalchemy-async test-django django-source test-quickstarts \
+	simulate mutants fuzz fuzz-replicas fuzz-permissions fuzz-cluster exactly-once faults \
+	faults-mutants soak bench bench-core proto generate screenshots docs release clean
 .DEFAULT_GOAL := check
 
-# The group dev holds the group ecosystem too (SQLAlchemy, Alembic, pandas, Polars): most of a minute
-# once. Python compiles what it imports; to compile all of it would take as long again.
+help: ## List the targets
+	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+# The dev group includes large packages such as pandas and Polars. Precompiling them would double
+# the installation time.
 $(STAMP): pyproject.toml
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --upgrade "pip>=25.1"
 	$(BIN)/python -m pip install --quiet --no-compile --editable '.[all]' --group dev
 	@touch $@
 
-run: $(STAMP) ## a three-node cluster on this machine and a prompt
+##@ Development
+
+run: $(STAMP) ## Start a local three-node cluster and open the shell
 	$(BIN)/raftsql up --shell
 
-# Many tests wait for clocks and disks: on two cores so many workers keep both busy.
-test: $(STAMP) ## all tests except the floods
-	$(BIN)/python -m pytest -q -n 6 --dist worksteal --cache-clear $(FLOODS:%=--ignore=%) || \
-		{ [ $$? = 1 ] && $(BIN)/python -m tests.rerun; }
+check: lint typecheck ## Run lint, typecheck and all tests except the slow end-to-end ones
+	$(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not (e2e and slow)"
 
-# These tests assert that there is no election, so nothing else may overload the machine meanwhile.
-test-floods: $(STAMP) ## floods of hostile connections, frames and calls
+format: $(STAMP) ## Format the code and sort the imports
+	$(BIN)/ruff check --select I --fix .
+	$(BIN)/ruff format .
+
+lint: $(STAMP) ## Check formatting, lint rules, import layers and the generated gRPC code
+	$(BIN)/ruff format --check .
+	$(BIN)/ruff check .
+	PYTHONPATH=.:driver:shell:proto $(BIN)/lint-imports --no-cache
+	$(BIN)/python tools/genproto.py --check
+
+# The second run checks that the clients use no Linux-only API. It has its own cache, because the
+# two runs would invalidate each other's.
+typecheck: $(STAMP) ## Run mypy
+	$(BIN)/mypy
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin driver shell
+
+clean: ## Remove the virtual environment, the built site and the caches
+	rm -rf $(VENV) site .mypy_cache .ruff_cache .pytest_cache .hypothesis
+
+##@ Tests
+
+# Many tests wait for timers and disks, so it takes six workers to keep two cores busy.
+test: $(STAMP) ## Run the test suite, except the flood tests
+	$(BIN)/python -m pytest -q -n 6 --dist worksteal --cache-clear $(FLOODS:%=--ignore=%) || \
+		{ [ $$? = 1 ] && $(BIN)/python -m tests.support.rerun; }
+
+test-quick: $(STAMP) ## Run the tests that are marked neither e2e nor slow
+	$(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not e2e and not slow"
+
+# These tests assert that no election happens, so other load on the machine can make them fail.
+test-floods: $(STAMP) ## Flood nodes with hostile connections and requests (needs an idle machine)
 	$(BIN)/python -m pytest -q $(FLOODS)
 
-quick: $(STAMP) ## the tests that start no process and take less than half a second each
-	$(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not e2e and not long"
+test-sqlalchemy: test-sqlalchemy-sync test-sqlalchemy-async ## Run SQLAlchemy's dialect suite on three nodes
 
-test-sqlalchemy: test-sqlalchemy-blocking test-sqlalchemy-asyncio ## SQLAlchemy's dialect suite on a cluster of three
-
-test-sqlalchemy-blocking: $(STAMP)
+test-sqlalchemy-sync: $(STAMP)
 	$(BIN)/python -m tests.sqlalchemy.suite
 
-test-sqlalchemy-asyncio: $(STAMP)
+test-sqlalchemy-async: $(STAMP)
 	$(BIN)/python -m tests.sqlalchemy.suite --aio
 
-test-django: django-source ## a core of Django's own tests on a cluster of three; LABELS=--all
+test-django: django-source ## Run part of Django's test suite on three nodes (LABELS=--all for all of it)
 	$(BIN)/python -m tests.django --source build/django-$(DJANGO) $(LABELS)
 
 django-source: $(STAMP) build/django-$(DJANGO)
@@ -54,81 +87,69 @@ build/django-$(DJANGO): | $(STAMP)
 	$(BIN)/python -m pip download --quiet --no-binary django --no-deps --dest build django==$(DJANGO)
 	tar -xzf build/django-$(DJANGO).tar.gz -C build
 
-test-quickstarts: $(STAMP) ## the programs of docs/guides/http.md, in TypeScript, Go and Rust
+test-quickstarts: $(STAMP) ## Build and run the TypeScript, Go and Rust examples of the HTTP guide
 	QUICKSTARTS=all $(BIN)/python -m pytest -q tests/http/test_quickstarts.py
 
-form: style types types-clients ## format, lint, layers, stubs and types
+##@ Simulation, fuzzing and fault injection
 
-style: $(STAMP)
-	$(BIN)/ruff format --check .
-	$(BIN)/ruff check .
-	PYTHONPATH=.:driver:shell:proto $(BIN)/lint-imports --no-cache
-	$(BIN)/python tools/genproto.py --check
-
-types: $(STAMP)
-	$(BIN)/mypy
-
-# A client calls nothing that only Linux has. Each platform has a cache: they would undo each other's.
-types-clients: $(STAMP)
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin driver shell
-
-check: form ## form, and all but the long tests with processes: green before a commit
-	$(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not (e2e and long)"
-
-simulate: $(STAMP) ## the Raft simulator, SEEDS=300
+simulate: $(STAMP) ## Run the deterministic Raft simulator (SEEDS=300)
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS)
 
-simulate-mutants: $(STAMP) ## every planted bug, and the seed that catches it
+mutants: $(STAMP) ## Check that the simulator detects every injected bug
 	$(BIN)/python -m tests.simulator --mutants
 
-fuzz: fuzz-replicas fuzz-rights fuzz-cluster ## random SQL on two replicas, on killed nodes, and against rights, MINUTES=60 each
+fuzz: fuzz-replicas fuzz-permissions fuzz-cluster ## Run all three fuzzers (MINUTES=60 each)
+fuzz-replicas: ## Check that two replicas stay identical under random SQL
+fuzz-permissions: ## Check that random SQL cannot bypass permissions
+fuzz-cluster: ## Run random SQL on a cluster while killing nodes
 
-fuzz-replicas fuzz-rights fuzz-cluster: $(STAMP)
+fuzz-replicas fuzz-permissions fuzz-cluster: $(STAMP)
 	$(BIN)/python -m tests.fuzz $(@:fuzz-%=%) $(or $(ROUNDS),--minutes $(MINUTES))
 
-exactly-once: $(STAMP) ## lost answers and killed leaders under load, MINUTES=60
+exactly-once: $(STAMP) ## Check retried writes while dropping responses and killing leaders (MINUTES=60)
 	$(BIN)/python -m tests.driver.exactly_once --minutes $(MINUTES)
 
-faults: $(STAMP) ## real processes, real faults, checked histories, MINUTES=60
+faults: $(STAMP) ## Inject faults into real nodes and check the histories (MINUTES=60)
 	$(BIN)/python -m tests.faults --mixed --minutes $(MINUTES) --report build/faults
 
-faults-hunt: $(STAMP) ## the bugs planted into real nodes, and the seed that finds each
+faults-mutants: $(STAMP) ## Check that the fault tests detect every injected bug
 	$(BIN)/python -m tests.faults --hunt --weaker --jobs 2
 
-soak: $(STAMP) ## steady load, and nothing grows, SOAK_MINUTES=30
-	$(BIN)/python -m tests.faults.soak --minutes $(or $(SOAK_MINUTES),30) --json build/soak.json --plot build/soak.svg
+soak: $(STAMP) ## Check for resource leaks under steady load (SOAK_MINUTES=30)
+	$(BIN)/python -m tests.faults.soak --minutes $(SOAK_MINUTES) --json build/soak.json --plot build/soak.svg
 
-stubs: $(STAMP) ## generate proto/raftsql_proto again
+##@ Benchmarks
+
+bench: $(STAMP) ## Benchmark raftsql and other installed databases (RQLITED=path, ONLY=writes,reads)
+	$(BIN)/python -m benchmarks $(if $(ONLY),--only $(ONLY)) $(if $(RQLITED),--rqlited $(RQLITED)) \
+		--json benchmarks/results/bench.json --plots benchmarks/results
+
+bench-core: $(STAMP) ## Benchmark the Raft core in memory
+	$(BIN)/python -m benchmarks.core
+
+##@ Generated files and releases
+
+proto: $(STAMP) ## Regenerate the protobuf and gRPC code in proto/raftsql_proto
 	$(BIN)/python tools/genproto.py
 
-configuration: $(STAMP) ## write the tables of the documents that the code defines again
+generate: $(STAMP) ## Regenerate the documentation's settings, metrics and comparison tables
 	PYTHONPATH=. $(BIN)/python tools/genconfig.py
 	PYTHONPATH=. $(BIN)/python tools/gencomparison.py
 
-release: $(STAMP) ## build the packages and try them in empty environments, REPOSITORY=https://… of the project
-	@test -n "$(REPOSITORY)" || { echo "say where the project is published: make release REPOSITORY=https://…"; exit 2; }
-	@git diff --quiet HEAD || { echo "commit first: a release is what its tag names"; exit 2; }
+screenshots: $(STAMP) ## Regenerate the README's terminal recording and the console screenshots
+	$(BIN)/python tools/genrecording.py
+	$(BIN)/python -m pytest -q tests/console/browser/test_looks.py --rewrite
+
+docs: $(STAMP) ## Build the documentation in site/
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
+
+release: $(STAMP) ## Build the packages and test them in clean environments (REPOSITORY=https://...)
+	@test -n "$(REPOSITORY)" || { echo "missing repository URL: run make release REPOSITORY=https://..."; exit 2; }
+	@git diff --quiet HEAD || { echo "the working tree has uncommitted changes: commit them first"; exit 2; }
 	rm -rf dist
 	$(BIN)/python -m pip install --quiet --group release
 	REPOSITORY="$(REPOSITORY)" $(BIN)/python -m build
 	$(BIN)/twine check --strict dist/*
-	$(BIN)/python -m pytest -q tests/installed.py
-	@version=v$$($(BIN)/python -c "import raftsql; print(raftsql.__version__)") && echo "To publish it, type:" && \
+	$(BIN)/python -m pytest -q tests/release/check_packages.py
+	@version=v$$($(BIN)/python -c "import raftsql; print(raftsql.__version__)") && echo "To publish the release, run:" && \
 		echo "  git tag $$version && git push origin $$version && $(BIN)/twine upload dist/*"
-
-pictures: $(STAMP) ## record the README's program, and take the pictures of the console again
-	$(BIN)/python tools/genrecording.py
-	$(BIN)/python -m pytest -q tests/console/browser/test_looks.py --rewrite
-
-docs: $(STAMP) ## the documentation as pages, in site/
-	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
-
-bench: $(STAMP) ## raftsql and its peers in one run; RQLITED=path, ONLY=writes,reads
-	$(BIN)/python -m benchmarks $(if $(ONLY),--only $(ONLY)) $(if $(RQLITED),--rqlited $(RQLITED)) \
-		--json benchmarks/results/bench.json --plots benchmarks/results
-
-bench-core: $(STAMP) ## the Raft core alone, in memory
-	$(BIN)/python -m benchmarks.core
-
-clean:
-	rm -rf $(VENV) site .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -4,7 +4,7 @@
                          [--nodes 3 1 5] [--rqlited PATH] [--peers etcd,sqlite3]
                          [--json FILE] [--markdown FILE] [--plots FOLDER]
 
-What each line means is told in docs/concepts/performance.md. Everything runs on loopback, in folders that go
+What each line means is told in docs/reference/benchmarks.md. Everything runs on loopback, in folders that go
 when the run ends. A peer that isn't installed is skipped by its name.
 """
 

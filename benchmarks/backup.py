@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 import raftsql
 from benchmarks import usage
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 ROW_BYTES = 1000
 

@@ -41,7 +41,7 @@ class Memory:
             random_below=chance.randrange,
         )
 
-    def read(self, first: int, last: int, bytes_max: int) -> Sequence[Entry]:
+    def read(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
         """The first entry is the only one ever read back."""
         return self.disk[first - 1 : last]
 

@@ -53,7 +53,7 @@ def disturbed(cluster: Cluster, size_mb: int, seconds: float) -> Iterator[Row]:
     time.sleep(SETTLE_SECONDS)
     jobs: list[tuple[str, Callable[[], object]]] = [
         ("nothing else", lambda: time.sleep(seconds)),
-        ("a backup", lambda: _program(cluster, "backup", str(cluster.folder / "copy.db"))),
+        ("a backup", lambda: _program(cluster, "backup", str(cluster.directory / "copy.db"))),
         ("a compaction", lambda: _program(cluster, "snapshot")),
         ("a long read", lambda: _read_long(cluster.url, seconds)),
         ("a join", lambda: _join(cluster)),
@@ -100,7 +100,7 @@ def _join(cluster: Cluster) -> None:
         if any(one["node_id"] == number and one["voter"] for one in members):
             return
         time.sleep(0.1)
-    raise TimeoutError(f"node {number} did not become a voter; see {cluster.folder}")
+    raise TimeoutError(f"node {number} did not become a voter; see {cluster.directory}")
 
 
 def _any(rows: int) -> Callable[[Any], Awaitable[object]]:

@@ -36,7 +36,7 @@ from benchmarks.driver_loads import (
     tasks,
     threads,
 )
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 LEVELS = ("linearizable", "quorum", "session", "stale")
 THREADS = 64
@@ -72,7 +72,7 @@ class Bench:
 
     def __init__(self, nodes: Nodes, table: Table, options: argparse.Namespace) -> None:
         self.url = nodes.url
-        self.file = nodes.folder / "local.db"
+        self.file = nodes.directory / "local.db"
         self.table = table
         self.seconds: float = options.seconds
         self.rows: int = options.rows

@@ -17,7 +17,7 @@ from contextlib import suppress
 from itertools import pairwise
 
 import raftsql
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 WRITERS = 4
 
@@ -105,7 +105,7 @@ def _wait_level(nodes: Nodes, number: int) -> None:
         if nodes.status(number).get("applied_index", 0) >= wanted:
             return
         time.sleep(0.05)
-    raise TimeoutError(f"node {number} did not catch up; see {nodes.folder}")
+    raise TimeoutError(f"node {number} did not catch up; see {nodes.directory}")
 
 
 if __name__ == "__main__":

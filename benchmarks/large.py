@@ -20,7 +20,7 @@ from pathlib import Path
 import raftsql
 from benchmarks.backup import folder, made, program
 from benchmarks.loads import Paced
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 ROW_BYTES = 100_000
 WRITES_A_SECOND = 200
@@ -102,7 +102,7 @@ def restart(options: argparse.Namespace) -> None:
     """Kill a single node that holds so much, and time it until it answers a linearizable read."""
     most = str(options.entries * 2)
     with Nodes(
-        1, "--log-entries-max", most, "--log-tail-entries", most, "--log-bytes-max", str(16 << 30)
+        1, "--max-log-entries", most, "--log-tail-entries", most, "--max-log-bytes", str(16 << 30)
     ) as nodes:
         fill(nodes.url, options.size_mb)
         asyncio.run(insert_many(nodes.url, options.entries))

@@ -25,7 +25,7 @@ from benchmarks.work import (
     Client,
     Work,
 )
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 TIMEOUT_S = 60.0
 

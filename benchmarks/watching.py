@@ -12,7 +12,7 @@ import time
 from typing import Any, Final
 
 import raftsql
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 WRITERS: Final = 64
 SECONDS: Final = 10.0

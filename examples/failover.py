@@ -30,7 +30,7 @@ def insert(connection: raftsql.Connection, number: int, seconds: float) -> int:
         longest = max(longest, time.monotonic() - started_at)
         if started_at - printed_at > 0.08:
             printed_at = started_at
-            print(f"\r  {number:,} rows acknowledged", deadline="", flush=True)
+            print(f"\r  {number:,} rows acknowledged", end="", flush=True)
     print(f"\r  {number:,} rows acknowledged, longest wait {longest:.2f} s")
     return number
 

@@ -1,4 +1,4 @@
-"""What holds for every test."""
+"""Process-wide setup and shared fixtures. See tests/README.md."""
 
 import gc
 import os
@@ -12,87 +12,78 @@ from pathlib import Path
 import pytest
 
 from raftsql_common import scram
-from tests import nodes as real_nodes
-from tests.forks import ForkServer
-from tests.marks import starts_processes
-from tests.nodes import Cluster
-from tests.operations.nodes import Nodes
+from tests.support import nodes as real_nodes
+from tests.support.admin_cluster import AdminCluster
+from tests.support.fork_server import ForkServer
+from tests.support.nodes import Cluster
 
-# Some machines ask Python not to keep compiled modules. Each node would compile 400 of them again,
-# which is two thirds of what its start costs.
+# Always cache bytecode. Otherwise each node compiles 400 modules, which triples its startup time.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# A shell's background job ignores Ctrl-C, and after `nohup` the end of the terminal. The programs
-# that tests start would inherit that; a handler, even one that does nothing, they do not.
+# Background jobs ignore SIGINT, and `nohup` ignores SIGHUP. Child processes inherit an ignored
+# signal but not a handler, so install handlers to give them the default behavior.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)
 
-# Collecting eight thousand tests leaves next to no garbage, and what it makes stays to the end.
+# Test collection creates many long-lived objects and little garbage, so skip GC until it is done.
 gc.disable()
 
-# A password's hash takes a tenth of a second, and the same few users log in again and again.
-scram.COST = scram.COST_MIN
+# Hashing a password takes 0.1 s by default, and the tests log in as the same few users repeatedly.
+scram.COST = scram.MIN_COST
 scram._keys = cache(scram._keys)
 
-# As in a node: a database is opened for apply in UTC only.
+# The engine requires the process's time zone to be UTC.
 os.environ["TZ"] = "UTC"
 time.tzset()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """`--rewrite` approves what scripts, transcripts and pictures show now: read the difference as
-    you would read code."""
-    parser.addoption("--rewrite", action="store_true", help="rewrite the approved output")
+    parser.addoption(
+        "--rewrite", action="store_true", help="update golden files with the current output"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Nodes and commands are forked from a process of this one, which starts with the first."""
-    real_nodes.forks = ForkServer()
-    config.add_cleanup(real_nodes.forks.close)
+    """Create the fork server. Its process starts when a test first runs a node or a command."""
+    real_nodes.fork_server = ForkServer()
+    config.add_cleanup(real_nodes.fork_server.close)
 
 
 def pytest_collection_finish() -> None:
-    """From now on there is garbage; it is not looked for among the tests."""
+    """Enable garbage collection again, but exclude the objects that test collection created."""
     gc.freeze()
     gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what starts processes, itself or in a fixture: `-m "not e2e"` leaves all of it out.
-
-    The long tests come first, so that no worker is left with one of them at the end.
-    """
-    for item in items:
-        if isinstance(item, pytest.Function):
-            fixtures = item._fixtureinfo.name2fixturedefs.values()
-            called = [item.function, *(each.func for defined in fixtures for each in defined)]
-            if any(starts_processes(each) for each in called):
-                item.add_marker(pytest.mark.e2e)
-    items.sort(key=lambda item: item.get_closest_marker("long") is None)
+    """Run slow tests first, so that the workers finish at about the same time."""
+    items.sort(key=lambda item: item.get_closest_marker("slow") is None)
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster of this test alone, which may do to it what it likes: no node yet."""
-    made = Cluster(tmp_path)
-    yield made
-    made.end()
+    """An empty cluster for one test, which can start, stop and kill its nodes."""
+    cluster = Cluster(tmp_path)
+    yield cluster
+    cluster.close()
 
 
 @pytest.fixture(scope="module")
-def shared_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with Nodes(tmp_path_factory.mktemp("shared") / "nodes", 3) as nodes:
+def shared_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AdminCluster]:
+    with AdminCluster(tmp_path_factory.mktemp("shared") / "nodes", 3) as nodes:
         yield nodes
 
 
 @pytest.fixture
-def nodes(shared_nodes: Nodes) -> Iterator[Nodes]:
-    """Three nodes without tables, for tests that neither stop a node nor add users: all of a file
-    have the same. Nodes that are kept for longer cost more than their start."""
-    shared_nodes.empty()
+def nodes(shared_nodes: AdminCluster) -> Iterator[AdminCluster]:
+    """A running three-node cluster with no tables, shared by the tests of a module.
+
+    Tests must not stop its nodes or add users.
+    """
+    shared_nodes.drop_all()
     yield shared_nodes
-    ended = [number for number, each in shared_nodes.processes.items() if each.poll() is not None]
-    assert not ended, f"nodes {ended} have ended: a test that stops nodes needs its own `cluster`"
+    exited = [n for n, process in shared_nodes.processes.items() if process.poll() is not None]
+    assert not exited, f"nodes {exited} exited: use the `cluster` fixture to stop nodes"

@@ -31,7 +31,7 @@ def main() -> None:
         if "--check" not in sys.argv:
             (DOCS / page).write_text(replace_table(text, name, table))
         elif replace_table(text, name, table) != text:
-            sys.exit(f"docs/{page} is out of date; run `make configuration`")
+            sys.exit(f"docs/{page} is out of date; run `make generate`")
 
 
 if __name__ == "__main__":

@@ -108,7 +108,7 @@ class EtcdServers(Fleet):
         cluster = ",".join(f"n{k}={peer}" for k, peer in enumerate(peers))
         for k in range(self._nodes):
             self.spawn(
-                self._program, "--name", f"n{k}", "--data-dir", str(self.folder / f"node{k}"),
+                self._program, "--name", f"n{k}", "--data-dir", str(self.directory / f"node{k}"),
                 "--listen-client-urls", f"http://{clients[k]}",
                 "--advertise-client-urls", f"http://{clients[k]}",
                 "--listen-peer-urls", peers[k], "--initial-advertise-peer-urls", peers[k],

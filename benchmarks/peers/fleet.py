@@ -29,7 +29,7 @@ class Fleet:
 
     def __init__(self) -> None:
         self._temporary = tempfile.TemporaryDirectory(prefix="raftsql-peer-")
-        self.folder = Path(self._temporary.name)
+        self.directory = Path(self._temporary.name)
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Fleet:
@@ -62,7 +62,7 @@ class Fleet:
     def spawn(self, *command: str, **how: Any) -> None:
         """One server; what it says goes to a file beside its data."""
         number = len(self._processes) + 1
-        with (self.folder / f"server{number}.log").open("ab") as log:
+        with (self.directory / f"server{number}.log").open("ab") as log:
             self._processes.append(subprocess.Popen(command, stdout=log, stderr=log, **how))
 
     def until(self, ready: Callable[[], object], what: str) -> None:
@@ -75,6 +75,6 @@ class Fleet:
                 return
             time.sleep(0.1)
         logs = "\n".join(
-            path.read_text(errors="replace")[-500:] for path in self.folder.glob("*.log")
+            path.read_text(errors="replace")[-500:] for path in self.directory.glob("*.log")
         )
         raise TimeoutError(f"{what} did not get ready: {logs}")

@@ -128,9 +128,9 @@ class PostgresServers(Fleet):
     def begin(self) -> None:
         """Make the primary, copy the standby from it, and wait until writes need both."""
         if os.geteuid() == 0:
-            shutil.chown(self.folder, self._owner)
+            shutil.chown(self.directory, self._owner)
         ports = free_ports(2)
-        primary, standby = self.folder / "primary", self.folder / "standby"
+        primary, standby = self.directory / "primary", self.directory / "standby"
         addresses = [f"127.0.0.1:{port}" for port in ports]
         self._run("initdb", "-D", str(primary), "-A", "trust", "-U", "bench")
         with (primary / "postgresql.conf").open("a") as file:

@@ -143,7 +143,7 @@ class RqliteServers(Fleet):
             self.spawn(
                 str(self._program), "-node-id", str(k + 1), "-http-addr", http[k],
                 "-raft-addr", raft[k], *(together if self._nodes > 1 else []),
-                str(self.folder / f"node{k + 1}"),
+                str(self.directory / f"node{k + 1}"),
             )  # fmt: skip
         self.until(lambda: self._leader(http), "rqlite")
         leader = self._leader(http)

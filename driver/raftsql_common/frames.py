@@ -556,7 +556,7 @@ class ValidationResult(msgspec.Struct, array_like=True, frozen=True, tag=5):
     id: int
     kind: str
     status: str
-    """One of "pure", "pinned" and "refused". See `raftsql.ValidationResult`."""
+    """One of "pure", "pinned" and "rejected". See `raftsql.ValidationResult`."""
     detail: str = ""
     position: int = -1
     length: int = 0

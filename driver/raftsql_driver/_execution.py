@@ -37,13 +37,13 @@ ExecuteArguments: TypeAlias = tuple[str, Parameters | None, str | None, float | 
 class ValidationResult(NamedTuple):
     """The result of `Connection.validate()`."""
 
-    status: Literal["pure", "pinned", "refused"]
+    status: Literal["pure", "pinned", "rejected"]
     """Whether the cluster would run the statement.
 
     - `"pure"`: the statement is accepted as it is.
     - `"pinned"`: the statement uses the time or random numbers. It is accepted, and the leader
       chooses these values for all nodes.
-    - `"refused"`: the statement would be rejected, for example because replicas could diverge.
+    - `"rejected"`: the statement is not allowed, for example because replicas could diverge.
     """
     kind: str
     """The type of statement, such as `"read"` or `"write"`."""

@@ -80,7 +80,7 @@ class BaseCluster:
             self.unreachable(node)
             self.is_replaced = True
             self._replaced.add(node)
-            reason = f"{node} now belongs to a different cluster"
+            reason = f"{node} now belongs to another cluster"
             if 2 * len(self._replaced) > len(routes.nodes):  # The old cluster has lost its quorum.
                 return Lost(f"{reason}; open a new connection", sent=False, fatal=True)
             return Lost(reason, sent=False)

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final, Generic, Self, TypeVar, Unpack
+from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
 from raftsql_driver import _fast_path
 from raftsql_driver._blocks import PipelineBlock, TransactionBlock
@@ -552,7 +552,15 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
     def _fetch_page(self) -> None:
         self._connection._run(self._next_page(), shared=True)
 
-    def fetchone(self) -> RowT | None:
+    # Only `Cursor[Any]` matches the first overload. As with sqlite3, a type checker therefore
+    # accepts `fetchone()[0]` unless the application has chosen a row type.
+    @overload
+    def fetchone(self: Cursor[Never]) -> Any: ...
+
+    @overload
+    def fetchone(self) -> RowT | None: ...
+
+    def fetchone(self) -> Any:
         """Fetch the next row.
 
         Returns:
@@ -565,7 +573,6 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
         """
         if self._closed:
             self._check_open()
-        row: RowT
         for row in self._page:
             return row
         return next(self, None)

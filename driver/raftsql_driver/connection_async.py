@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import suppress
-from typing import Any, Final, Generic, Self, TypeVar, Unpack
+from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
 from raftsql_driver import _fast_path
 from raftsql_driver._blocks import PipelineBlock, TransactionBlock
@@ -543,7 +543,15 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
     async def _fetch_page(self) -> None:
         await self._connection._run(self._next_page())
 
-    async def fetchone(self) -> RowT | None:
+    # Only `AsyncCursor[Any]` matches the first overload. As with sqlite3, a type checker therefore
+    # accepts `fetchone()[0]` unless the application has chosen a row type.
+    @overload
+    async def fetchone(self: AsyncCursor[Never]) -> Any: ...
+
+    @overload
+    async def fetchone(self) -> RowT | None: ...
+
+    async def fetchone(self) -> Any:
         """Fetch the next row.
 
         Returns:
@@ -554,7 +562,6 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
         """
         if self._closed:
             self._check_open()
-        row: RowT
         for row in self._page:
             return row
         return await anext(self, None)

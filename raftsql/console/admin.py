@@ -90,11 +90,9 @@ async def verify(request: ConsoleRequest) -> Response:
     if not report.equal:
         text = f"the nodes DIFFER at index {report.index}"
     elif not report.complete:
-        text = (
-            "verification is incomplete: some nodes returned no checksum; the others are identical"
-        )
+        text = "the nodes that responded are equal, but some nodes could not be checked"
     else:
-        text = f"all nodes are identical at index {report.index}"
+        text = f"all nodes are equal at index {report.index}"
     return JsonResponse({"text": text})
 
 

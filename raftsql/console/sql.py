@@ -42,7 +42,9 @@ from raftsql.sql.classify import (
     rejection_message,
 )
 from raftsql_common.tokens import WORD, ScriptStatement, split, tokenize
+from raftsql_driver import embedded
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
+from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.errors import Error, TimedOut, Unavailable
 from raftsql_driver.statements import numbered_parameters, statement_traits
 from raftsql_shell.output import find_position
@@ -105,7 +107,7 @@ class RunningQuery:
         self._waiting: asyncio.Timeout | None = None
         """The timeout around the current driver call, which `cancel` triggers early."""
         self._summary: dict[str, Any] = {"rows": 0, "changes": None, "seconds": 0.0}
-        """The outcome of the last statement."""
+        """The row count, change count and duration of the last statement."""
         self._transaction: OpenTransaction | None = None
         if self.options.transaction is not None:
             self._transaction = self.session.transaction(self.options.transaction)
@@ -179,13 +181,16 @@ class RunningQuery:
         """Execute a statement, and return a cursor that holds the first page of rows."""
         cursor = self.connection.cursor()
         self._current, self._cursor = statement, cursor
-        consistency, timeout = self.options.consistency, self._timeout
+        level, timeout = self.options.consistency, self._timeout
+        consistency = consistency_level(level) if level else None
         await self._wait(
             cursor.execute(
                 statement.text, self._parameters, consistency=consistency, timeout=timeout
             )
         )
-        if cursor._has_more_pages and not self._holds_result:  # The node keeps a read snapshot.
+        if (
+            embedded.has_more_pages(cursor) and not self._holds_result
+        ):  # The node keeps a read snapshot.
             if self.console.held_results >= MAX_HELD_RESULTS:
                 raise busy(
                     "too many large results are being read; wait for one to finish, or cancel one"
@@ -290,7 +295,7 @@ MAX_VALIDATED_LENGTH: Final = 512 << 10
 """Maximum length of SQL to validate or explain. Longer SQL is validated only when it runs."""
 MAX_PLAN_ROWS: Final = 5_000
 PLAN_SECONDS: Final = 10.0
-STATUS_NAMES: Final = {Deterministic: "pure", Pinned: "pinned", Rejected: "refused"}
+STATUS_NAMES: Final = {Deterministic: "pure", Pinned: "pinned", Rejected: "rejected"}
 PINNED: Final = "the time and random numbers are chosen once and replicated with the statement"
 
 

@@ -61,7 +61,7 @@ ERROR_KINDS: Final[tuple[tuple[type[errors.Error], int, str, str, str], ...]] = 
     (errors.ChangesLost, 400, "sql", "CHANGES_LOST", ""),
     (errors.AuthenticationFailed, 401, "expired", "SQLITE_AUTH", ""),
     (errors.Unavailable, 503, "unavailable", "SQLITE_BUSY", ""),
-    (errors.NotSupportedError, 400, "refused", "BLOCKED", ""),
+    (errors.NotSupportedError, 400, "rejected", "BLOCKED", ""),
     (errors.IntegrityError, 409, "constraint", "SQLITE_ERROR", ""),
     (errors.ProgrammingError, 400, "sql", "SQL_INPUT_ERROR", ""),
     (errors.DataError, 400, "sql", "SQL_INPUT_ERROR", ""),

@@ -28,6 +28,7 @@ from raftsql.net.auth import Caller
 from raftsql.net.loopback import LoopbackConnection
 from raftsql_driver import embedded, errors
 from raftsql_driver.connection_async import AsyncCursor
+from raftsql_driver.conninfo import ConsistencyLevel
 from raftsql_driver.statements import StatementTraits
 
 if TYPE_CHECKING:
@@ -127,7 +128,7 @@ class Exchange:
         connection: LoopbackConnection,
         sql: str,
         parameters: Any,
-        consistency: str | None = None,
+        consistency: ConsistencyLevel | None = None,
     ) -> AsyncCursor:
         """Run a statement, and record whether it may write."""
         self.may_write = self.may_write or not (await connection.traits(sql)).reads

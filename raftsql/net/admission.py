@@ -207,7 +207,7 @@ def verdict_frame(request: int, info: StatementInfo) -> ValidationResult:
             )
         case Rejected(construct, position, length, reason, hint):
             detail = f"{construct}: {reason}. Instead, {hint}"
-            return ValidationResult(request, kind, "refused", detail, position, length)
+            return ValidationResult(request, kind, "rejected", detail, position, length)
 
 
 def sql_error(message: str) -> Failed:

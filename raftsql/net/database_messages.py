@@ -13,7 +13,7 @@ from raftsql.net.auth import CallRejected
 from raftsql.net.loopback import EncodedRequest, encode_script, encode_statement
 from raftsql.sql.admission import MAX_PARAMETERS
 from raftsql_common.frames import Column, ErrorCode, Parameters, Statement
-from raftsql_driver import errors
+from raftsql_driver import embedded, errors
 from raftsql_driver.statements import Control, StatementTraits, statement_traits
 from raftsql_proto import database_pb2 as wire
 
@@ -195,7 +195,7 @@ def status_of(error: errors.Error | CallRejected) -> Status:
     else:
         sqlite_code = getattr(error, "sqlite_errorcode", None)
         code = (
-            _STATUS_BY_ERROR_CODE.get(error._error_code)
+            _STATUS_BY_ERROR_CODE.get(embedded.error_code(error))
             or _CODE_BY_SQLITE.get(sqlite_code)
             or next(_CODE_BY_CLASS[base] for base in type(error).__mro__ if base in _CODE_BY_CLASS)
         )

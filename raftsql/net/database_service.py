@@ -27,6 +27,7 @@ from raftsql.net.loopback import EncodedRequest, LoopbackClusters, execute_encod
 from raftsql.net.throttle import Throttle
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
+from raftsql_driver import embedded
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.errors import Error
@@ -100,7 +101,7 @@ class DatabaseService:
                         last_insert_rowid=cursor.lastrowid,
                         bookmark=connection.bookmark,
                     )
-                    messages.add_columns(response, cursor._columns or ())
+                    messages.add_columns(response, embedded.result_columns(cursor) or ())
                     # A write has been applied by now, so its rows must not cause an error.
                     while await self._add_chunk(response, cursor):
                         if is_read:
@@ -118,7 +119,7 @@ class DatabaseService:
                     connection.bookmark = request.bookmark
                 async with await execute_encoded(connection, encoded) as cursor:
                     response = wire.QueryResponse(bookmark=connection.bookmark)
-                    messages.add_columns(response, cursor._columns or ())
+                    messages.add_columns(response, embedded.result_columns(cursor) or ())
                     await self._add_chunk(response, cursor)
                     yield response
                     while await self._add_chunk(response := wire.QueryResponse(), cursor):
@@ -154,7 +155,9 @@ class DatabaseService:
         if first is None:
             return False
         began = perf_counter()
-        messages.add_rows(response, [first, *cursor._take_rows(CHUNK_CELLS // len(first))])
+        messages.add_rows(
+            response, [first, *embedded.take_buffered_rows(cursor, CHUNK_CELLS // len(first))]
+        )
         await self._throttle.pause(began)
         return True
 

@@ -23,7 +23,7 @@ from raftsql.net.client_stream import ClientStream, inline_count
 from raftsql.net.responses import ResponseQueue
 from raftsql.sql.access import Role
 from raftsql_common.frames import ServerFrame, Statement, Work, encode
-from raftsql_driver import conversion
+from raftsql_driver import conversion, embedded
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor, Closing
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import AuthenticationFailed, Error, Unavailable
@@ -273,14 +273,11 @@ def encode_script(statements: list[Statement]) -> EncodedRequest:
 
 async def execute_encoded(connection: AsyncConnection, request: EncodedRequest) -> AsyncCursor:
     """Run a request outside a transaction, with the driver's retries, and return its result."""
-    cursor, run = connection.cursor(), connection._make_run(request.body, None, request.work)
-    steps = connection._send(run, request.traits, connection._deadline(None), alone=True)
-    await connection._run(connection._complete(request.traits, steps, cursor))
-    return cursor
+    return await embedded.execute_body(connection, request.work, request.body, request.traits)
 
 
 async def release(cursor: AsyncCursor) -> None:
     """Release the unfetched rows of a result on the node."""
-    if cursor._has_more_pages:
+    if embedded.has_more_pages(cursor):
         with suppress(Error):
             await cursor.close()

@@ -2,7 +2,7 @@
 
 Flags take precedence over the environment, the environment over the file, and the file over the
 defaults. The flags, their help text and docs/reference/configuration.md are all generated from the
-fields of `ServeSettings`. To add a setting, add a field and run `make configuration`.
+fields of `ServeSettings`. To add a setting, add a field and run `make generate`.
 """
 
 from __future__ import annotations

@@ -142,7 +142,7 @@ class StatementKind(Enum):
     """A PRAGMA that reads or changes a setting of the connection, or that has no effect."""
     MAINTENANCE = "maintenance"
     """VACUUM, ANALYZE or REINDEX. It is replicated."""
-    REJECTED = "refused"
+    REJECTED = "rejected"
     EMPTY = "empty"
     """Only whitespace and comments."""
 

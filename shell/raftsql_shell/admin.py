@@ -115,7 +115,7 @@ class AdminClient:
         return self._closest_to_leader(self.statuses()).state
 
     def _closest_to_leader(self, statuses: list[NodeStatus]) -> NodeStatus:
-        """Choose the leader, or else a node that knows the leader, or else any that responded."""
+        """Return the best-informed node: the leader, a node that knows the leader, or any node."""
         responded = [status for status in statuses if status.state]
         if not responded:  # Try again with a longer timeout, or raise the reason for the failure.
             responded = [NodeStatus(*self._call_any("Status", self._known, CALL_SECONDS, {}))]
@@ -153,7 +153,7 @@ class AdminClient:
     def call(
         self, method: str, at: str = "", /, *, seconds: float = CALL_SECONDS, **fields: Any
     ) -> dict[str, Any]:
-        """Call a unary method with the fields of its request, and return those of its response.
+        """Call a unary RPC with `fields` as the request, and return the response as a dict.
 
         The call goes to the node `at`, or else to the first known node that responds. Raises
         Unreachable if no node responds, and CommandError if a node rejects the call.
@@ -181,7 +181,10 @@ class AdminClient:
         raise Unreachable(f"no response from {', '.join(unresponsive)}{reason}")
 
     def backup(self, node: str = "") -> Iterator[admin_pb2.BackupPart]:
-        """Stream a copy with all acknowledged writes, or a copy of whatever `node` has applied."""
+        """Stream a backup that contains all acknowledged writes.
+
+        If `node` is given, back up that node's local data instead, which may be stale.
+        """
         source = node or self._entry_node()
         try:
             with self._method(source, "Backup", self._token_from(source)) as backup:
@@ -244,7 +247,7 @@ class AdminClient:
         return explain_unavailable(_details(error), tls=self._address.tls)
 
     def _token_from(self, node: str) -> str:
-        """Return the user's token, after logging in if necessary; empty without a user."""
+        """Return the user's token, logging in if necessary, or "" if the URL has no user."""
         if not self._address.user:
             return ""
         with self._lock:

@@ -206,9 +206,9 @@ def dump(
     try:
         entries = connection.execute(_SCHEMA).fetchall()
         if patterns:
-            wanted = {name.casefold() for name in patterns}
-            entries = [entry for entry in entries if entry[2].casefold() in wanted]
-            if missing := wanted - {entry[2].casefold() for entry in entries}:
+            requested = {name.casefold() for name in patterns}
+            entries = [entry for entry in entries if entry[2].casefold() in requested]
+            if missing := requested - {entry[2].casefold() for entry in entries}:
                 raise CommandError(f"no such table: {min(missing)}")
         tables = [(name, sql) for kind, name, _, sql in entries if kind == "table"]
         yield "PRAGMA foreign_keys=OFF;\nBEGIN;\n"

@@ -106,7 +106,7 @@ class Expected(Enum):
     STATEMENT = auto()
     TABLE = auto()
     COLUMN = auto()
-    """Columns, functions and keywords."""
+    """An expression, which can start with a column, a function or a keyword."""
     COLUMN_ONLY = auto()
     KEYWORD = auto()
 
@@ -457,8 +457,8 @@ def _rank(text: str, typed: str) -> int | None:
         return 0
     if typed in text:
         return 1
-    letters = iter(text)
-    if len(typed) > 1 and text[0] == typed[0] and all(letter in letters for letter in typed):
+    remaining = iter(text)
+    if len(typed) > 1 and text[0] == typed[0] and all(char in remaining for char in typed):
         return 2
     return None
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 from urllib.parse import parse_qsl
 
 from raftsql_driver import errors
-from raftsql_driver.conninfo import ConnInfo
+from raftsql_driver.conninfo import ConnInfo, consistency_level
 from raftsql_shell import commands
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted
@@ -63,7 +63,7 @@ class Session:
             url,
             password=address.password or None,
             autocommit=True,
-            consistency=consistency,
+            consistency=None if consistency is None else consistency_level(consistency),
             timeout=timeout,
             application_name="raftsql-shell",
         )
@@ -105,8 +105,8 @@ class Session:
 
     @property
     def node(self) -> str:
-        """The connected node as host:port. Writes go to the leader."""
-        return self.connection._cluster.state.routes.home
+        """The address of the connected node. Writes still go to the leader."""
+        return self.connection.read_node
 
     def rows(self, sql: str, *values: Any) -> list[Any]:
         return self.connection.execute(sql, values).fetchall()

@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from benchmarks.ours import Cluster
 from benchmarks.work import Work
 from raftsql_driver.protocol import BaseStream
 
+pytestmark = pytest.mark.e2e
+
 
 @contextmanager
 def counted_messages() -> Iterator[list[int]]:
-    """How many requests each message of the driver holds."""
+    """Yield a list that records the number of requests in each message that the driver sends."""
     counts: list[int] = []
     taken = BaseStream.next_message
 

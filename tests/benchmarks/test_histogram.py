@@ -1,4 +1,4 @@
-"""Histograms of latencies."""
+"""Latency histograms."""
 
 import json
 import random
@@ -13,17 +13,17 @@ NANOSECONDS = st.integers(min_value=0, max_value=10**13)
 
 
 @given(NANOSECONDS)
-def test_a_value_lies_in_its_bucket_and_not_in_the_one_before(value: int) -> None:
+def test_value_maps_to_correct_bucket(value: int) -> None:
     assert value <= highest(bucket(value))
     assert bucket(value) == 0 or value > highest(bucket(value) - 1)
 
 
 @given(NANOSECONDS)
-def test_a_bucket_is_off_by_less_than_one_part_in_128(value: int) -> None:
+def test_bucket_error_is_below_one_in_128(value: int) -> None:
     assert highest(bucket(value)) - value <= value >> SUB_BITS
 
 
-def test_quantiles_are_those_of_a_sorted_list_within_the_error() -> None:
+def test_quantiles_match_sorted_list_within_error() -> None:
     chance = random.Random(7)
     seconds = [chance.expovariate(1000) for _ in range(5000)]
     found = Histogram(seconds)
@@ -33,20 +33,20 @@ def test_quantiles_are_those_of_a_sorted_list_within_the_error() -> None:
         assert found.quantile(share) == pytest.approx(exact, rel=0.02)
 
 
-def test_the_last_quantile_is_the_worst_latency() -> None:
+def test_last_quantile_is_maximum() -> None:
     assert Histogram([0.001, 0.002, 1.2345]).quantile(1.0) == 1.2345
 
 
-def test_a_histogram_of_nothing_answers_nothing() -> None:
+def test_empty_histogram_returns_zero() -> None:
     assert Histogram().quantile(0.99) == 0.0
 
 
-def test_a_share_beyond_the_whole_is_refused() -> None:
+def test_rejects_quantile_above_one() -> None:
     with pytest.raises(ValueError, match="between 0 and 1"):
         Histogram([1.0]).quantile(99)
 
 
-def test_two_histograms_added_are_one_of_all_values() -> None:
+def test_adding_histograms_merges_values() -> None:
     one, other = Histogram([0.001] * 90), Histogram([0.5] * 10)
     one.add(other)
     assert one.count == 100
@@ -54,7 +54,7 @@ def test_two_histograms_added_are_one_of_all_values() -> None:
     assert one.quantile(0.91) == pytest.approx(0.5, rel=0.01)
 
 
-def test_a_histogram_survives_json() -> None:
+def test_histogram_round_trips_through_json() -> None:
     before = Histogram([0.001, 0.02, 0.3])
     after = Histogram.unpacked(json.loads(json.dumps(before.packed())))
     assert (after.count, after.worst) == (3, 0.3)

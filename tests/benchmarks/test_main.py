@@ -1,4 +1,4 @@
-"""The command line of the benchmark."""
+"""The benchmark's command line."""
 
 from pathlib import Path
 
@@ -8,18 +8,18 @@ from benchmarks.__main__ import PLOTS, parsed, write_plots
 from benchmarks.results import OURS, Report, Row
 
 
-def test_groups_are_chosen_and_left_out_by_name() -> None:
+def test_groups_are_included_and_excluded_by_name() -> None:
     options = parsed(["--only", "writes,reads", "--without", "reads"])
     assert (options.only, options.without) == (["writes", "reads"], ["reads"])
 
 
-def test_a_group_that_does_not_exist_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_rejects_unknown_group(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         parsed(["--only", "wrongs"])
     assert "wrongs: choose from writes" in capsys.readouterr().err
 
 
-def test_every_chart_is_drawn_where_its_lines_were_measured(tmp_path: Path) -> None:
+def test_draws_every_chart_that_has_data(tmp_path: Path) -> None:
     report = Report(lambda text: None)
     for _, _, tag, workloads, _ in PLOTS:
         for workload in workloads or ("insert of so many bytes",):
@@ -34,7 +34,7 @@ def test_every_chart_is_drawn_where_its_lines_were_measured(tmp_path: Path) -> N
     assert names == {name for name, *_ in PLOTS} | {"cluster-size", "cost-cluster-size"}
 
 
-def test_one_point_is_no_chart(tmp_path: Path) -> None:
+def test_skips_chart_with_one_point(tmp_path: Path) -> None:
     report = Report(lambda text: None)
     report.add(Row("insert, 1 client", OURS, 3, 10.0, tags={"clients": 1.0}))
     write_plots(report, tmp_path)

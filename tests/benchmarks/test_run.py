@@ -1,8 +1,10 @@
-"""Lines of a run: what fails or is not offered does not end it, and what was used is counted."""
+"""The benchmark runner: handling of failed or unsupported workloads, and resource accounting."""
 
 import os
 import subprocess
 import sys
+
+import pytest
 
 from benchmarks.histogram import Histogram
 from benchmarks.machine import described
@@ -17,7 +19,7 @@ from benchmarks.workloads import Load
 
 
 class Broken:
-    """A system that answers a kind of work with an error, and declines the others."""
+    """A system that fails one kind of workload and does not support the others."""
 
     by = "broken"
     addresses = ("nowhere",)
@@ -31,7 +33,8 @@ class Broken:
         raise AssertionError("not asked for")
 
 
-def test_a_failed_line_is_noted_and_a_declined_one_left_out() -> None:
+@pytest.mark.e2e
+def test_failed_workload_is_noted_and_unsupported_one_omitted() -> None:
     report = Report(lambda text: None)
     with PlainFile() as servers:
         for work in (Work("insert"), Work("read")):
@@ -39,7 +42,8 @@ def test_a_failed_line_is_noted_and_a_declined_one_left_out() -> None:
     assert report.notes == ["broken: insert failed: no such table"]
 
 
-def test_a_process_is_counted_with_its_children() -> None:
+@pytest.mark.e2e
+def test_process_tree_includes_children() -> None:
     command = [sys.executable, "-c", "import sys; sys.stdin.read()"]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as child:
         assert child.pid in family([os.getpid()])
@@ -48,14 +52,14 @@ def test_a_process_is_counted_with_its_children() -> None:
     assert (cpu_seconds(child.pid), resident_mb(child.pid)) == (0.0, 0.0)
 
 
-def test_processor_time_grows_with_work() -> None:
+def test_cpu_time_grows_with_work() -> None:
     before = own_cpu_seconds()
     while own_cpu_seconds() == before:
         sum(range(1000))
     assert resident_mb() > 1.0
 
 
-def test_what_a_worker_measured_survives_its_pipe() -> None:
+def test_worker_measurement_round_trips() -> None:
     before = Measured(2, 1.5, Histogram([0.1, 0.2]), 0.25)
     after = unpacked(packed(before))
     assert after is not None
@@ -64,7 +68,7 @@ def test_what_a_worker_measured_survives_its_pipe() -> None:
     assert unpacked(packed(None)) is None
 
 
-def test_the_machine_is_described_with_what_its_disk_takes() -> None:
+def test_machine_description_includes_sync_latency() -> None:
     found = described()
     assert found["cores"] == os.cpu_count()
     assert int(str(found["sync_us"])) > 0

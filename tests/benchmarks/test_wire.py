@@ -1,4 +1,4 @@
-"""Where an answer ends, in each of the three protocols."""
+"""Detecting the end of a response in HTTP, PostgreSQL's protocol and gRPC."""
 
 import socket
 import struct
@@ -10,12 +10,12 @@ import pytest
 from benchmarks.crowd import crowd
 from benchmarks.wire import Failed, Grpc, Http, Postgres, Wire, executed, message, post
 
-ANSWER = b'HTTP/1.1 200 OK\r\nContent-Length: 14\r\n\r\n{"results":[]}'
+RESPONSE = b'HTTP/1.1 200 OK\r\nContent-Length: 14\r\n\r\n{"results":[]}'
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n"
 
 
-class Quiet(Postgres):
-    """A connection that needs no answer to begin."""
+class NoHandshake(Postgres):
+    """A PostgreSQL connection that skips the handshake."""
 
     __slots__ = ()
 
@@ -29,21 +29,21 @@ def address() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def fed(wire: Wire, *pieces: bytes) -> list[bool]:
+def feed_all(wire: Wire, *chunks: bytes) -> list[bool]:
     try:
-        return [wire.feed(piece) for piece in pieces]
+        return [wire.feed(piece) for piece in chunks]
     finally:
         wire.socket.close()
 
 
-def test_an_http_answer_may_come_in_pieces(address: str) -> None:
-    pieces = ANSWER[:20], ANSWER[20:50], ANSWER[50:], ANSWER
-    assert fed(Http(address), *pieces) == [False, False, True, True]
+def test_http_response_can_arrive_in_parts(address: str) -> None:
+    chunks = RESPONSE[:20], RESPONSE[20:50], RESPONSE[50:], RESPONSE
+    assert feed_all(Http(address), *chunks) == [False, False, True, True]
 
 
-def test_a_chunked_http_answer_ends_with_its_empty_chunk(address: str) -> None:
-    pieces = CHUNKED[:-6], CHUNKED[-6:], CHUNKED, CHUNKED[:-2], CHUNKED[-2:]
-    assert fed(Http(address), *pieces) == [False, True, True, False, True]
+def test_chunked_http_response_ends_with_empty_chunk(address: str) -> None:
+    chunks = CHUNKED[:-6], CHUNKED[-6:], CHUNKED, CHUNKED[:-2], CHUNKED[-2:]
+    assert feed_all(Http(address), *chunks) == [False, True, True, False, True]
 
 
 @pytest.mark.parametrize(
@@ -53,23 +53,26 @@ def test_a_chunked_http_answer_ends_with_its_empty_chunk(address: str) -> None:
         b'HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n{"error":1}',
     ],
 )
-def test_an_http_error_is_not_counted_as_an_answer(address: str, answer: bytes) -> None:
+def test_http_error_fails_request(address: str, response: bytes) -> None:
     with pytest.raises(Failed):
-        fed(Http(address), answer)
+        feed_all(Http(address), response)
 
 
-def test_postgres_is_ready_again_also_when_that_comes_byte_by_byte(address: str) -> None:
+def test_postgres_ready_message_can_arrive_byte_by_byte(address: str) -> None:
     ready = b"Z\0\0\0\5I"
-    wanted = [False, True, *[False] * 5, True]
-    assert fed(Quiet(address), b"C\0\0\0\5x", ready, *(bytes([one]) for one in ready)) == wanted
+    expected = [False, True, *[False] * 5, True]
+    assert (
+        feed_all(NoHandshake(address), b"C\0\0\0\5x", ready, *(bytes([one]) for one in ready))
+        == expected
+    )
 
 
-def test_a_postgres_error_is_not_counted_as_an_answer(address: str) -> None:
+def test_postgres_error_fails_request(address: str) -> None:
     with pytest.raises(Failed):
-        fed(Quiet(address), message(b"E", b"SERROR\0Mno such table\0\0") + b"Z\0\0\0\5I")
+        feed_all(NoHandshake(address), message(b"E", b"SERROR\0Mno such table\0\0") + b"Z\0\0\0\5I")
 
 
-def test_a_bound_statement_carries_its_values() -> None:
+def test_bound_statement_contains_values() -> None:
     text = executed("insert", b"fiona")
     assert text.startswith(b"B" + struct.pack("!I", 4 + 1 + 7 + 2 + 2 + 4 + 5 + 2))
     assert b"\0insert\0\0\0\0\1\0\0\0\5fiona\0\0E\0\0\0\x09" in text
@@ -79,25 +82,25 @@ def frame(kind: int, flags: int, body: bytes) -> bytes:
     return len(body).to_bytes(3, "big") + bytes([kind, flags]) + b"\0\0\0\1" + body
 
 
-def test_a_grpc_answer_ends_with_its_trailers(address: str) -> None:
+def test_grpc_response_ends_with_trailers(address: str) -> None:
     whole = frame(1, 4, b"head") + frame(0, 0, b"\0\0\0\0\2ok") + frame(1, 5, b"status")
-    assert fed(Grpc(address), whole[:10], whole[10:], whole) == [False, True, True]
+    assert feed_all(Grpc(address), whole[:10], whole[10:], whole) == [False, True, True]
 
 
-def test_trailers_without_a_message_are_an_error(address: str) -> None:
+def test_grpc_trailers_without_message_fail_request(address: str) -> None:
     with pytest.raises(Failed):
-        fed(Grpc(address), frame(1, 5, b"status"))
+        feed_all(Grpc(address), frame(1, 5, b"status"))
 
 
-def test_a_crowd_asks_in_turn_and_counts_every_turn_once() -> None:
-    asked: list[bytes] = []
+def test_clients_send_requests_in_order_and_count_each_operation_once() -> None:
+    received_requests: list[bytes] = []
 
     def serve(server: socket.socket) -> None:
         connection, _ = server.accept()
         with connection:
             while request := connection.recv(65536):
-                asked.append(request)
-                connection.sendall(ANSWER)
+                received_requests.append(request)
+                connection.sendall(RESPONSE)
 
     first, second = post("/first", b"{}"), post("/second", b"{}")
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -109,10 +112,12 @@ def test_a_crowd_asks_in_turn_and_counts_every_turn_once() -> None:
         )
         thread.join()
     assert measured.count == measured.latencies.count >= 1
-    assert asked == [first, second] * (measured.count + 1)  # Once before it is timed.
+    assert received_requests == [first, second] * (
+        measured.count + 1
+    )  # Includes one warm-up operation.
 
 
-def test_a_server_that_hangs_up_fails_the_run() -> None:
+def test_server_disconnect_fails_run() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         thread = threading.Thread(target=lambda: server.accept()[0].close())
         thread.start()

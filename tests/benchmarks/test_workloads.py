@@ -1,4 +1,4 @@
-"""What is chosen on the command line, and that every workload can be run."""
+"""Workload selection, and a smoke test of every workload."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ ROOT = Path(__file__).parent.parent.parent
 SECONDS = 0.1
 
 
-def test_groups_can_be_chosen_and_unknown_ones_are_refused(
+def test_selects_groups_and_rejects_unknown_ones(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert parsed(["--only", "writes,reads"]).only == ["writes", "reads"]
@@ -28,30 +28,32 @@ def test_groups_can_be_chosen_and_unknown_ones_are_refused(
     assert "wrties: choose from writes" in capsys.readouterr().err
 
 
-def test_every_workload_has_a_name_of_its_own() -> None:
+def test_workload_names_are_unique() -> None:
     labels = [load.label for group in GROUPS for load in loads(group)]
     assert len(labels) == len(set(labels)) > 40
 
 
-def test_every_group_is_told_in_the_documentation() -> None:
-    text = (ROOT / "docs/concepts/performance.md").read_text()
+def test_every_group_is_documented() -> None:
+    text = (ROOT / "docs/reference/benchmarks.md").read_text()
     options = parsed([])
     missing = [group for group in (*GROUPS, *options.peers) if f"`{group}`" not in text]
     assert not missing
 
 
-def test_a_peer_that_is_not_there_is_skipped_by_its_name(tmp_path: Path) -> None:
+@pytest.mark.e2e
+def test_missing_peer_is_skipped_with_note(tmp_path: Path) -> None:
     with pytest.raises(NotThere, match="rqlite"):
         RqliteServers(tmp_path / "rqlited", 3)
 
 
-def test_requests_of_etcd_are_protobuf() -> None:
+def test_etcd_requests_are_protobuf() -> None:
     assert put(7, b"v") == b"/etcdserverpb.KV/Put\0\n\x0bfoo00000007\x12\x01v"
     assert put(7, b"v" * 300).endswith(b"\x12\xac\x02" + b"v" * 300)
     assert ranged(7, local=True).endswith(b"foo00000007\x38\x01")
 
 
-def test_sqlite3_does_one_of_every_workload() -> None:
+@pytest.mark.e2e
+def test_sqlite3_runs_every_workload() -> None:
     report = Report(lambda text: None)
     for group in GROUPS:
         if group not in ("processes", "row-size"):
@@ -64,8 +66,8 @@ def test_sqlite3_does_one_of_every_workload() -> None:
 
 
 @pytest.mark.e2e
-@pytest.mark.long
-def test_one_of_every_workload_runs_on_a_real_cluster(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_every_workload_runs_on_real_cluster(tmp_path: Path) -> None:
     report = Report(lambda text: None)
     chosen = [next(iter(loads(group))) for group in GROUPS]
     chosen += [load for load in loads("reads") if load.clients == 1]

@@ -240,6 +240,7 @@ def test_exits_cleanly_on_sighup() -> None:
     assert (program.returncode, stderr) == (130, "")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("command", "missing", "extra"),
     [
@@ -262,6 +263,7 @@ sys.exit(main({command.split()!r}))
     )
 
 
+@pytest.mark.e2e
 def test_driver_needs_only_msgspec() -> None:
     """The subprocess blocks the import of every other third-party package."""
     program = """

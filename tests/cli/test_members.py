@@ -14,7 +14,7 @@ from benchmarks.ports import free_port
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
-from tests.support.nodes import Cluster, Node, answer, raftsql, until
+from tests.support.nodes import Cluster, Node, raftsql, send_request, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -41,7 +41,7 @@ def run_admin(name: str, *arguments: str, url: str) -> tuple[int, str]:
 
 
 def test_any_node_serves_reads_and_writes_after_joining(cluster: Cluster) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE t (x)")
     for number, node in enumerate(nodes):
         write(node.url, f"INSERT INTO t VALUES ({number})")
@@ -60,7 +60,7 @@ def test_identical_command_lines_bootstrap_and_restart_one_cluster(cluster: Clus
     nodes[0].wait_for(lambda s: "2 found" in str(s.get("waiting_for")), "two waiting nodes")
     nodes[1].start()
     for node in nodes:
-        node.serves()
+        node.wait_until_ready()
     nodes[0].wait_for(lambda s: sum(m["voter"] for m in s["members"]) == 3, "three voters")
     assert len({node.status()["cluster"] for node in nodes}) == 1
     write(nodes[1].url, "CREATE TABLE t (x)")
@@ -69,40 +69,40 @@ def test_identical_command_lines_bootstrap_and_restart_one_cluster(cluster: Clus
     for node in nodes:
         node.start()
     for node in nodes:
-        node.serves()
+        node.wait_until_ready()
     assert rows(nodes[2].url, "SELECT count(*) FROM t") == [(0,)]
 
 
 def test_emptied_bootstrap_node_reports_foreign_cluster(
     cluster: Cluster,
 ) -> None:
-    first, second, third = cluster.of(3)
+    first, second, third = cluster.start_nodes(3)
     write(second.url, "CREATE TABLE t (x)")
     first.stop()
-    first.folder.rename(first.folder.with_suffix(".lost"))
+    first.directory.rename(first.directory.with_suffix(".lost"))
     first.start()
     alone = first.wait_for(lambda s: "--join" in str(s.get("unready_reason")), "the warning")
     assert (alone["ready"], len(alone["members"])) == (False, 1)
     # The warning suggests removing the node from its old cluster, which then stops contacting it.
     command = f"raftsql remove 1 --url {alone['unready_reason'].split('--join ')[1]}"
     assert command in alone["unready_reason"]
-    assert first.says().count("clients may read the wrong data from this node") == 1
+    assert first.output().count("clients may read the wrong data from this node") == 1
     assert run_admin("remove", "1", url=f"{second.address},{third.address}")[0] == 0
     first.wait_for(lambda s: s["ready"], "the warning to clear")
 
 
 @pytest.mark.slow
 def test_removed_node_is_notified_and_cannot_rejoin(cluster: Cluster) -> None:
-    first, second, third = cluster.of(3)
+    first, second, third = cluster.start_nodes(3)
     removed_id = third.status()["node_id"]
     for _ in range(2):  # Removal is idempotent.
         code, output = run_admin("remove", str(removed_id), url=second.url)
         assert code == 0, output
     third.wait_for(lambda s: s["role"] == "removed", "the removal")
-    assert "was removed from the cluster" in third.says()
+    assert "was removed from the cluster" in third.output()
     write(first.url, "CREATE TABLE t (x)")
     body = frames.encode(frames.Statement("SELECT 1"))
-    assert "removed" in answer(third.address, frames.Run(1, 1, body, consistency=3)).message
+    assert "removed" in send_request(third.address, frames.Run(1, 1, body, consistency=3)).message
     third.kill()
     third.start()
     third.wait_for(lambda s: s["role"] in ("removed", "follower", "learner"), "the restart")
@@ -114,12 +114,12 @@ def test_removed_node_is_notified_and_cannot_rejoin(cluster: Cluster) -> None:
     again = cluster.node(
         "--join", first.address, "--node-id", str(removed_id), name="again"
     ).start()
-    assert again.ended() == 1
-    assert "removed" in again.says()
+    assert again.wait_for_exit() == 1
+    assert "removed" in again.output()
 
 
 def test_removed_leader_gives_up_leadership(cluster: Cluster) -> None:
-    cluster.of(3)
+    cluster.start_nodes(3)
     leader = cluster.leader()
     number = leader.status()["node_id"]
     other = next(node for node in cluster.nodes if node is not leader)
@@ -131,29 +131,29 @@ def test_removed_leader_gives_up_leadership(cluster: Cluster) -> None:
 
 
 def test_rejects_wiped_node_with_its_old_id(cluster: Cluster) -> None:
-    first, _, third = cluster.of(3)
+    first, _, third = cluster.start_nodes(3)
     number = third.status()["node_id"]
     third.kill()
     wiped = cluster.node(
         "--join", first.address, "--node-id", str(number), address=third.address, name="wiped"
     ).start()
-    assert wiped.ended() == 1
-    assert "different data directory" in wiped.says()
-    assert "Traceback" not in wiped.says()
+    assert wiped.wait_for_exit() == 1
+    assert "different data directory" in wiped.output()
+    assert "Traceback" not in wiped.output()
     # Without --node-id it gets a new ID, but only after the old member is removed.
     wiped.flags = ["--join", first.address]
-    assert wiped.start().ended() == 1
-    assert f"`raftsql remove {number}`" in wiped.says()
+    assert wiped.start().wait_for_exit() == 1
+    assert f"`raftsql remove {number}`" in wiped.output()
     assert run_admin("remove", str(number), url=first.url)[0] == 0
-    wiped.start().serves()
+    wiped.start().wait_until_ready()
     assert wiped.status()["node_id"] not in (1, 2, number)
 
 
 def test_rejects_node_of_another_cluster(cluster: Cluster) -> None:
-    first = cluster.founder()
+    first = cluster.bootstrap()
     outsider = cluster.node("--join", first.address)
     datadir = DataDir.create(
-        outsider.folder, Files(), Identity(cluster=12345, node=2, unique="elsewhere")
+        outsider.directory, Files(), Identity(cluster=12345, node=2, unique="elsewhere")
     )
     datadir.close()
     outsider.start()
@@ -164,11 +164,11 @@ def test_rejects_node_of_another_cluster(cluster: Cluster) -> None:
 
 
 def test_node_restarts_with_new_address(cluster: Cluster) -> None:
-    first, second, third = cluster.of(3)
+    first, second, third = cluster.start_nodes(3)
     write(first.url, "CREATE TABLE t (x)")
     third.kill()
     third.address = f"127.0.0.1:{free_port()}"
-    third.start().serves()
+    third.start().wait_until_ready()
     number = third.status()["node_id"]
     first.wait_for(
         lambda s: any(
@@ -186,10 +186,10 @@ def test_node_recovers_after_wrong_advertised_address_is_fixed(
     cluster: Cluster, is_new: bool
 ) -> None:
     """The node was unreachable, so its own log does not contain the wrong address."""
-    first = cluster.founder()
+    first = cluster.bootstrap()
     node = cluster.node("--join", first.address, "--learner")
     if not is_new:
-        node.start().serves()
+        node.start().wait_until_ready()
         node.stop()
     correct_flags, wrong = list(node.flags), f"127.0.0.1:{free_port()}"
     node.flags += ["--advertise", wrong]
@@ -197,13 +197,13 @@ def test_node_recovers_after_wrong_advertised_address_is_fixed(
     first.wait_for(lambda s: wrong in [m["address"] for m in s["members"]], "the wrong address")
     node.stop()
     node.flags = correct_flags
-    node.start().serves()
+    node.start().wait_until_ready()
     first.wait_for(lambda s: node.address in [m["address"] for m in s["members"]], "the fix")
 
 
 def test_all_nodes_restart_with_new_addresses(cluster: Cluster) -> None:
     """The nodes find each other through the addresses in --join."""
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE t (x)")
     for node in nodes:
         node.kill()
@@ -213,18 +213,18 @@ def test_all_nodes_restart_with_new_addresses(cluster: Cluster) -> None:
         node.flags = ["--join", ",".join(other.address for other in nodes)]
         node.start()
     for node in nodes:
-        node.serves()
+        node.wait_until_ready()
     write(cluster.leader().url, "INSERT INTO t VALUES (1)")
 
 
 def test_transfers_leadership_to_given_node(cluster: Cluster) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     leader = cluster.leader()
     target = next(node for node in nodes if node is not leader)
     number = target.status()["node_id"]
     code, output = run_admin("transfer", str(number), url=leader.url)
     assert (code, output.strip()) == (0, f"node {number} is the leader")
-    assert target.leads()
+    assert target.is_leader()
     code, output = run_admin("transfer", "99", url=leader.url)
     assert code == 1
     assert "99" in output
@@ -234,8 +234,8 @@ def test_transfers_leadership_to_given_node(cluster: Cluster) -> None:
 
 
 def test_promotes_and_demotes_member(cluster: Cluster) -> None:
-    first = cluster.founder()
-    learner = cluster.node("--join", first.address, "--learner").start().serves()
+    first = cluster.bootstrap()
+    learner = cluster.node("--join", first.address, "--learner").start().wait_until_ready()
     learner.wait_for(lambda s: s["role"] == "learner", "the learner role")
     write(learner.url, "CREATE TABLE t (x)")
     assert rows(learner.url, "SELECT count(*) FROM t") == [(0,)]
@@ -249,7 +249,7 @@ def test_promotes_and_demotes_member(cluster: Cluster) -> None:
 
 
 def test_status_works_without_quorum(cluster: Cluster) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     for node in nodes[1:]:
         node.kill()
     result = raftsql("status", "--json", "--url", nodes[0].url)
@@ -269,7 +269,7 @@ def test_status_works_without_quorum(cluster: Cluster) -> None:
 def test_rejects_removal_that_would_lose_quorum(
     cluster: Cluster,
 ) -> None:
-    first, second, third = cluster.of(3)
+    first, second, third = cluster.start_nodes(3)
     healthy, down = (node.status()["node_id"] for node in (second, third))
     third.kill()
     leader = cluster.leader()
@@ -281,7 +281,9 @@ def test_rejects_removal_that_would_lose_quorum(
     )
     # Retry, because a busy machine may cause an election meanwhile.
     reason = "remaining voters"
-    until(lambda: reason in run_admin("remove", str(healthy), url=first.url)[1], "the rejection")
+    wait_until(
+        lambda: reason in run_admin("remove", str(healthy), url=first.url)[1], "the rejection"
+    )
     assert run_admin("remove", str(down), url=first.url)[0] == 0
     write(first.url, "CREATE TABLE t (x)")
 
@@ -289,7 +291,7 @@ def test_rejects_removal_that_would_lose_quorum(
 @pytest.mark.parametrize("paused", [False, True])
 def test_removes_failed_leader_through_follower(cluster: Cluster, paused: bool) -> None:
     """The command arrives during the election, while the follower still knows the old leader."""
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     lost = cluster.leader()
     number = lost.status()["node_id"]
     queried = next(node for node in nodes if node is not lost)
@@ -303,7 +305,7 @@ def test_removes_failed_leader_through_follower(cluster: Cluster, paused: bool) 
 
 
 def test_serves_stale_reads_without_quorum(cluster: Cluster) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE t (x)", "INSERT INTO t VALUES (1)")
     alone = nodes[2]
     read = "SELECT x FROM t"
@@ -360,7 +362,7 @@ class Load:
     def wait_for_progress(self, more: int) -> None:
         """Wait until `more` additional operations have completed, or one has failed."""
         goal = self.count + more
-        until(lambda: self.count >= goal or self.errors, "progress")
+        wait_until(lambda: self.count >= goal or self.errors, "progress")
 
     def end(self) -> None:
         self._stop.set()
@@ -370,7 +372,7 @@ class Load:
 
 @pytest.mark.slow
 def test_graceful_leader_stop_fails_no_requests(cluster: Cluster) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE t (x)")
     load = Load(cluster.url)
     try:
@@ -379,7 +381,7 @@ def test_graceful_leader_stop_fails_no_requests(cluster: Cluster) -> None:
             leader = cluster.leader()
             assert leader.stop() == 0
             load.wait_for_progress(20)
-            leader.start().serves()
+            leader.start().wait_until_ready()
     finally:
         load.end()
     assert load.errors == []
@@ -388,7 +390,7 @@ def test_graceful_leader_stop_fails_no_requests(cluster: Cluster) -> None:
 
 
 def test_writes_apply_exactly_once_when_leader_is_killed(cluster: Cluster) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE n (v)", "INSERT INTO n VALUES (0)")
     result, errors, stop = [0], [], threading.Event()
 
@@ -407,12 +409,12 @@ def test_writes_apply_exactly_once_when_leader_is_killed(cluster: Cluster) -> No
     try:
         for _ in range(2):
             goal = result[0] + 30
-            until(lambda: result[0] >= goal, "progress")  # noqa: B023
+            wait_until(lambda: result[0] >= goal, "progress")  # noqa: B023
             leader = cluster.leader()
             leader.kill()
             goal = result[0] + 30
-            until(lambda: result[0] >= goal, "progress")  # noqa: B023
-            leader.start().serves()
+            wait_until(lambda: result[0] >= goal, "progress")  # noqa: B023
+            leader.start().wait_until_ready()
     finally:
         stop.set()
         for thread in threads:
@@ -422,7 +424,7 @@ def test_writes_apply_exactly_once_when_leader_is_killed(cluster: Cluster) -> No
 
 
 def test_paused_leader_is_replaced_and_steps_down(cluster: Cluster) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE t (x)")
     leader = cluster.leader()
     leader.pause()
@@ -437,7 +439,7 @@ def test_paused_leader_is_replaced_and_steps_down(cluster: Cluster) -> None:
 
 
 def test_lagging_node_receives_snapshot(cluster: Cluster) -> None:
-    nodes = cluster.of(3, "--max-log-entries", "50", "--log-tail-entries", "10")
+    nodes = cluster.start_nodes(3, "--max-log-entries", "50", "--log-tail-entries", "10")
     lagging = next(node for node in nodes if node is not cluster.leader())
     lagging.kill()
     running = [node for node in nodes if node is not lagging]
@@ -448,27 +450,27 @@ def test_lagging_node_receives_snapshot(cluster: Cluster) -> None:
     for node in running:
         node.wait_for(lambda s: s["first_index"] > 100, "log compaction")
     expected = rows(running[0].url, "SELECT * FROM t")
-    lagging.start().serves()
+    lagging.start().wait_until_ready()
     lagging.wait_for(lambda s: s["first_index"] > 100, "the snapshot")
     assert rows(lagging.url, "SELECT * FROM t") == expected
-    assert "installed a snapshot" in lagging.says()
+    assert "installed a snapshot" in lagging.output()
     write(lagging.url, "INSERT INTO t VALUES (1000, 'after')")
     lagging.kill()
-    lagging.start().serves()
+    lagging.start().wait_until_ready()
     assert len(rows(lagging.url, "SELECT * FROM t")) == 201
 
 
 @pytest.mark.slow
 def test_recovers_from_lost_quorum(cluster: Cluster, tmp_path: Path) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE t (x)")
     with client.connect(nodes[0].url, autocommit=True) as connection:
         position = connection.watch("t").position
     write(nodes[0].url, "INSERT INTO t VALUES (1)")
     survivor = nodes[1]
-    until(lambda: rows(survivor.url, "SELECT x FROM t") == [(1,)], "the row")
+    wait_until(lambda: rows(survivor.url, "SELECT x FROM t") == [(1,)], "the row")
     number = survivor.status()["node_id"]
-    flags = ["--data-dir", str(survivor.folder), "--members", f"{number}={survivor.address}"]
+    flags = ["--data-dir", str(survivor.directory), "--members", f"{number}={survivor.address}"]
     busy = raftsql("recover", *flags, "--yes")
     assert busy.returncode == 1
     assert "by another process" in busy.stderr
@@ -485,7 +487,7 @@ def test_recovers_from_lost_quorum(cluster: Cluster, tmp_path: Path) -> None:
     assert "not a raftsql data directory" in nowhere.stderr
     result = raftsql("recover", *flags, "--yes")
     assert result.returncode == 0, result.stderr
-    survivor.start().serves()
+    survivor.start().wait_until_ready()
     write(survivor.url, "INSERT INTO t VALUES (2)")
     assert rows(survivor.url, "SELECT x FROM t") == [(1,), (2,)]
     with (
@@ -496,5 +498,5 @@ def test_recovers_from_lost_quorum(cluster: Cluster, tmp_path: Path) -> None:
     # If a lost member returns after all, it learns that it was removed.
     nodes[2].start()
     nodes[2].wait_for(lambda s: s["role"] == "removed", "the removal")
-    fresh = cluster.node("--join", survivor.address).start().serves()
+    fresh = cluster.node("--join", survivor.address).start().wait_until_ready()
     assert rows(fresh.url, "SELECT x FROM t") == [(1,), (2,)]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.nodes import Cluster, raftsql
 from tests.shell.terminal import Terminal
+from tests.support.nodes import Cluster, raftsql
 
 pytestmark = pytest.mark.e2e
 
@@ -13,8 +13,8 @@ PASSWORD = "correct horse"
 
 
 def test_logs_in_with_prompted_password_without_echoing_it(cluster: Cluster) -> None:
-    (node,) = cluster.of(1)
-    added = raftsql("user", "add", "ann", "--role", "admin", "--url", node.url, typed=PASSWORD)
+    (node,) = cluster.start_nodes(1)
+    added = raftsql("user", "add", "ann", "--role", "admin", "--url", node.url, stdin=PASSWORD)
     assert added.returncode == 0, added.stderr
     for arguments, expected in ((["-c", "SELECT 'o' || 'kay'"], "okay"), (["members"], "leader")):
         terminal = Terminal(*arguments, "--url", f"ann@{node.address}", program="raftsql")

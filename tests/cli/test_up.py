@@ -18,8 +18,8 @@ import raftsql as client
 from benchmarks.ports import free_ports
 from raftsql.cli import up
 from raftsql_driver.conninfo import parse
-from tests.support.nodes import raftsql, until
 from tests.shell.terminal import Terminal
+from tests.support.nodes import raftsql, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -203,7 +203,9 @@ def test_restarts_killed_node(tmp_path: Path) -> None:
         assert process.stderr is not None
         message = process.stderr.readline().strip()
         assert "node 1 was killed by SIGKILL" in message
-        until(lambda: (tmp_path / "node1" / "lock").read_text() not in ("", first), "the restart")
+        wait_until(
+            lambda: (tmp_path / "node1" / "lock").read_text() not in ("", first), "the restart"
+        )
         with client.connect(url, autocommit=True, timeout=20) as connection:
             connection.execute("CREATE TABLE t (x)")
     finally:
@@ -246,7 +248,7 @@ def test_restarts_cluster_with_users(tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "1")
     try:
-        added = raftsql("user", "add", "ann", "--role", "admin", "--url", url, typed="long enough")
+        added = raftsql("user", "add", "ann", "--role", "admin", "--url", url, stdin="long enough")
         assert added.returncode == 0, added.stderr
     finally:
         assert stop(process, signal.SIGINT) == 0

@@ -40,7 +40,7 @@ async def test_backup_download_keeps_session_alive() -> None:
         yield SimpleNamespace(data=b"and the rest")
 
     file = admin._file(SimpleNamespace(data=b"the beginning "), parts(), session)
-    assert b"".join([piece async for piece in file]) == b"the beginning and the rest"
+    assert b"".join([chunk async for chunk in file]) == b"the beginning and the rest"
     assert session.touched > 0
 
 
@@ -49,7 +49,7 @@ async def test_actions_report_results_and_errors(tmp_path: Path) -> None:
         browser = await node.browser()
         assert "snapshot created" in (await browser.post("/api/actions/snapshot")).json["text"]
         verified = (await browser.post("/api/actions/verify")).json
-        assert "all nodes are identical" in verified["text"]
+        assert "all nodes are equal" in verified["text"]
         for name, body in (
             ("transfer", {"node_id": 9}),
             ("promote", {"node_id": 9}), ("remove", {"node_id": 9}), ("remove", {"node_id": 1}),
@@ -66,7 +66,7 @@ async def test_actions_report_results_and_errors(tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_only_admins_see_details_of_write_lock_holder(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         await node.add("root", role="admin")
@@ -109,7 +109,7 @@ async def _written(browser: Browser, table: str, lines: int) -> Any:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_archive_lists_writes_with_user_and_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,7 +140,7 @@ async def test_archive_lists_writes_with_user_and_time(
         assert partly["since"].endswith(" UTC")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_slow_archive_blocks_no_requests_and_stops_on_disconnect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,10 +152,10 @@ async def test_slow_archive_blocks_no_requests_and_stops_on_disconnect(
         reads, release = [], threading.Event()
         read = Archive.read
 
-        def slow(archive: Archive, piece: Segment) -> SegmentContent:
-            reads.append(piece)
+        def slow(archive: Archive, segment: Segment) -> SegmentContent:
+            reads.append(segment)
             release.wait(SECONDS)
-            return read(archive, piece)
+            return read(archive, segment)
 
         monkeypatch.setattr(Archive, "read", slow)
         request = asyncio.create_task(browser.open("GET", "/api/archive"))

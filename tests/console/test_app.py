@@ -28,7 +28,7 @@ async def test_validation_reports_relevant_spans(tmp_path: Path) -> None:
         sql = "SELECT 1; INSERT INTO t VALUES (random()); CREATE TABLE a(b); ATTACH 'x' AS y; BEGIN"
         statements = (await browser.post("/api/check", {"sql": sql})).json["statements"]
         assert [(statement["kind"], statement["status"]) for statement in statements] == [
-            ("read", "pure"), ("write", "pinned"), ("ddl", "pure"), ("refused", "refused"),
+            ("read", "pure"), ("write", "pinned"), ("ddl", "pure"), ("rejected", "rejected"),
             ("transaction", "pure"),
         ]  # fmt: skip
         (span,) = statements[1]["spans"]
@@ -82,7 +82,7 @@ async def test_parses_long_sql_off_event_loop(
         assert on_main_thread == {False}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_export_is_not_truncated(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
@@ -174,8 +174,8 @@ async def test_canceled_export_aborts_response(tmp_path: Path) -> None:
         stream = await browser.open("POST", "/api/export", body)
 
         async def read() -> None:
-            async for piece in stream.chunks():
-                if len(piece) > 1000:
+            async for chunk in stream.chunks():
+                if len(chunk) > 1000:
                     await browser.ask("DELETE", "/api/query/mine")
 
         with pytest.raises((asyncio.IncompleteReadError, ValueError)):
@@ -203,7 +203,7 @@ class FakeCluster:
         self._on_close()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_login_during_sweep_keeps_its_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,13 +14,13 @@ import pytest
 from benchmarks.ports import free_ports
 from raftsql_proto import admin_pb2
 from tests.console.browsing import Browser, abort_connections
-from tests.nodes import ask
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
+from tests.support.nodes import call_admin
 
 pytestmark = pytest.mark.e2e
 
 
-class Consoles(Nodes):
+class Consoles(AdminCluster):
     """A cluster in which each node serves the console on a separate port."""
 
     def __init__(self, directory: Path, count: int) -> None:
@@ -114,9 +114,9 @@ async def test_streams_leader_failure_and_new_leader(
             return f"node {leader} is unreachable" in data["alerts"]
 
         await until(gone, "the old leader to be reported as unreachable")
-        happened = [data for _, name, data in seen[number] if name == "timeline"]
+        events = [data for _, name, data in seen[number] if name == "timeline"]
         assert any(
-            event["kind"] == "election" and "is the leader" in event["text"] for event in happened
+            event["kind"] == "election" and "is the leader" in event["text"] for event in events
         )
 
         def since(number: int = number) -> list[float]:
@@ -145,16 +145,18 @@ async def test_every_node_accepts_sql_and_admin_actions(nodes: Consoles) -> None
     target = next(number for number in (1, 2, 3) if number != leader)
     response = await follower.post("/api/actions/transfer", {"node_id": target})
     assert response.json["text"].endswith(f"to node {target}"), response.body
-    assert "all nodes are identical" in (await follower.post("/api/actions/verify")).json["text"]
+    assert "all nodes are equal" in (await follower.post("/api/actions/verify")).json["text"]
     away = next(number for number in (1, 2, 3) if number not in (target, leader))
     demotion = admin_pb2.SetMemberRoleRequest(node=away, learner=True)
-    await asyncio.to_thread(ask, nodes.url, "SetMemberRole", demotion)
+    await asyncio.to_thread(call_admin, nodes.url, "SetMemberRole", demotion)
     promoted = await follower.post("/api/actions/promote", {"node_id": away})
     assert "is now a voter" in promoted.json["text"]
     removed = await browsers[target - 1].post("/api/actions/remove", {"node_id": away})
     assert removed.json["text"].startswith(f"node {away} was removed")
-    happened = (await browsers[target - 1].get("/api/timeline")).json["events"]
-    assert any(event["kind"] == "membership" and f"n{away}" in event["text"] for event in happened)
+    events = (await browsers[target - 1].get("/api/timeline")).json["events"]
+    assert any(
+        event["kind"] == "membership" and f"node {away} " in event["text"] for event in events
+    )
 
 
 async def test_reports_transaction_lost_after_leader_failure(nodes: Consoles) -> None:
@@ -195,7 +197,7 @@ async def test_serves_state_and_stale_reads_without_majority(nodes: Consoles) ->
     await asyncio.gather(task, return_exceptions=True)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(660)
 async def test_streams_ten_million_rows_in_limited_memory(nodes: Consoles) -> None:
     leader = nodes.leader()
@@ -271,7 +273,7 @@ async def test_truncates_long_and_binary_cells(nodes: Consoles) -> None:
     assert row[0]["length"] == 500
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_serves_hundreds_of_event_streams(nodes: Consoles) -> None:
     leader = nodes.leader()
     browser = await nodes.browser(leader)

@@ -132,7 +132,7 @@ def test_quantile_is_interpolated_within_bucket() -> None:
     assert quantile_ms([4] + [0] * 27, 0.75) == 0.001
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_streams_cluster_state(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
@@ -226,7 +226,7 @@ async def test_records_alerts_without_listeners(
         assert not console_monitor.listeners
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_poller_continues_after_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,7 +32,7 @@ def test_untruncated_values_round_trip(values: list[Any]) -> None:
     assert parameters(encoded) == values
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @given(st.lists(st.lists(VALUES, min_size=3, max_size=3), max_size=600))
 def test_chunks_contain_all_rows_in_order(rows: list[list[Any]]) -> None:
     lines = list(cells.chunks(rows))
@@ -52,7 +52,7 @@ COLUMN = st.sampled_from(
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @given(
     st.lists(COLUMN, min_size=1, max_size=4).flatmap(
         lambda columns: st.lists(st.tuples(*(st.none() | strategy for strategy in columns)))
@@ -88,7 +88,7 @@ def test_chunk_size_is_limited_for_any_row_shape() -> None:
 
 
 @pytest.mark.parametrize(
-    "given",
+    "values",
     [
         [{"int": "1e5"}],
         [{"int": "9" * 100}],
@@ -99,9 +99,9 @@ def test_chunk_size_is_limited_for_any_row_shape() -> None:
         [{}],
     ],
 )
-def test_rejects_invalid_parameters(given: Any) -> None:
+def test_rejects_invalid_parameters(values: Any) -> None:
     with pytest.raises(HttpError) as caught:
-        parameters(given)
+        parameters(values)
     assert caught.value.kind == "bad_request"
 
 

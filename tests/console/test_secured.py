@@ -12,9 +12,9 @@ import pytest
 
 from benchmarks.ports import free_ports
 from tests.console.browsing import Browser, abort_connections
-from tests.security.secured import PASSWORDS, Secured
+from tests.support.secure_cluster import PASSWORDS, Secured
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 class Consoles(Secured):
@@ -99,7 +99,7 @@ async def test_every_node_enforces_same_permissions(consoles: Consoles) -> None:
         root = consoles.browser(number)
         await root.login("root", PASSWORDS["root"])
         verified = await root.post("/api/actions/verify")
-        assert "all nodes are identical" in verified.json["text"]
+        assert "all nodes are equal" in verified.json["text"]
         assert await root.rows("SELECT * FROM secrets") == [["hidden"]]
         assert (await root.get("/api/backup")).body.startswith(b"SQLite format 3\0")
 

@@ -42,7 +42,7 @@ async def test_error_position_is_relative_to_whole_script(tmp_path: Path) -> Non
         named = (await browser.query("SELECT 1, x FROM y"))[-1]["error"]
         assert "SELECT 1, x FROM y"[named["start"] : named["end"]] == "y"
         rejected = (await browser.query("SELECT 1; ATTACH 'x' AS y"))[-1]["error"]
-        assert (rejected["kind"], rejected["start"]) == ("refused", 10)
+        assert (rejected["kind"], rejected["start"]) == ("rejected", 10)
         unplaced = (await browser.query("SELECT json('{')"))[-1]["error"]
         assert (unplaced["start"], unplaced["end"]) == (None, None)
 
@@ -63,8 +63,8 @@ def test_error_range_covers_token() -> None:
 async def test_accepts_every_parameter_type(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
-        given = [1, None, "x", {"int": "9223372036854775807"}, {"real": "-inf"}, {"blob": "AAE="}]
-        (row,) = await browser.rows("SELECT ?, ?, ?, ?, ?, typeof(?)", parameters=given)
+        values = [1, None, "x", {"int": "9223372036854775807"}, {"real": "-inf"}, {"blob": "AAE="}]
+        (row,) = await browser.rows("SELECT ?, ?, ?, ?, ?, typeof(?)", parameters=values)
         assert row == [1, None, "x", {"int": "9223372036854775807"}, {"real": "-inf"}, "blob"]
         assert await browser.rows("SELECT :a + @b", parameters={"a": 1, "b": 2}) == [[3]]
         for wrong in ([[1]], [{"blob": "%"}], [{"int": "x"}], [{"other": 1}], {"a": {"text": 1}}):
@@ -141,7 +141,7 @@ async def test_disconnect_cancels_export_before_first_row(tmp_path: Path) -> Non
 def test_validation_spans_are_relative_to_whole_script() -> None:
     sql = "SELECT 'é'; INSERT INTO t VALUES (random(), datetime('now')); VACUUM INTO 'x'"
     statements = validate_script(sql, Mode.PINNED)
-    assert [statement["status"] for statement in statements] == ["pure", "pinned", "refused"]
+    assert [statement["status"] for statement in statements] == ["pure", "pinned", "rejected"]
     for statement in statements:
         assert sql[statement["start"] : statement["end"]].startswith(("SELECT", "INSERT", "VACUUM"))
         for span in statement["spans"]:
@@ -152,7 +152,7 @@ def test_validation_spans_are_relative_to_whole_script() -> None:
 def test_validation_honors_strict_mode() -> None:
     sql = "INSERT INTO t VALUES (random())"
     assert validate_script(sql, Mode.PINNED)[0]["status"] == "pinned"
-    assert validate_script(sql, Mode.STRICT)[0]["status"] == "refused"
+    assert validate_script(sql, Mode.STRICT)[0]["status"] == "rejected"
 
 
 def test_validates_malformed_and_incomplete_sql() -> None:

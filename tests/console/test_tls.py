@@ -10,7 +10,7 @@ import pytest
 
 from raftsql.server import http_connections, web
 from tests.console.browsing import Browser, served
-from tests.security.authority import Authority
+from tests.support.certificates import Authority
 
 
 def flags(authority: Authority, *more: str) -> tuple[str, ...]:

@@ -13,7 +13,9 @@ import pytest
 from grpc_tools import protoc
 
 from tests.database.client import Client, Failure, failure
-from tests.nodes import BOUND_SECONDS, Cluster, Node, until
+from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, Node, wait_until
+
+pytestmark = pytest.mark.e2e
 
 PROTO = Path(__file__).parents[2] / "proto"
 
@@ -23,10 +25,10 @@ def nodes(tmp_path: Path) -> Iterator[list[Node]]:
     """Three voters, with the leader first."""
     cluster = Cluster(tmp_path)
     try:
-        voters, leader = cluster.of(3), cluster.leader()
+        voters, leader = cluster.start_nodes(3), cluster.leader()
         yield sorted(voters, key=lambda node: node is not leader)
     finally:
-        cluster.end()
+        cluster.close()
 
 
 def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path: Path) -> None:
@@ -38,7 +40,7 @@ def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path
     arguments = str(nodes[0].status()["pid"]), *(node.address for node in nodes)
     done = subprocess.run(
         [sys.executable, program, *arguments],
-        capture_output=True, text=True, timeout=BOUND_SECONDS, check=False,
+        capture_output=True, text=True, timeout=WAIT_TIMEOUT_SECONDS, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     assert [int(number) for number in done.stdout.split()] == list(range(40))
@@ -57,7 +59,7 @@ def test_outcomes_and_consistency_levels_without_quorum(nodes: list[Node]) -> No
         # The leader appends this write to its log, and can't commit it.
         in_doubt = failure(client.execute, "INSERT INTO t VALUES (2)", timeout=2)
         assert in_doubt == Failure("UNKNOWN", "unknown")
-        until(lambda: not leader.leads(), "the end of its leadership")
+        wait_until(lambda: not leader.is_leader(), "the end of its leadership")
         rejected = failure(client.execute, "INSERT INTO t VALUES (3)", timeout=1.5)
         assert rejected in (Failure("UNAVAILABLE"), Failure("DEADLINE_EXCEEDED"))
 

@@ -15,7 +15,9 @@ from raftsql.net.database_messages import MAX_REQUEST_BYTES, MAX_STATEMENTS
 from raftsql.sql.admission import MAX_PARAMETERS
 from raftsql_proto import database_pb2 as wire
 from tests.database.client import SECONDS, Client, Failure, failure, rows_of, value
-from tests.nodes import Node
+from tests.support.nodes import Node
+
+pytestmark = pytest.mark.e2e
 
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) "
 INVALID = Failure("INVALID_ARGUMENT")
@@ -26,10 +28,10 @@ SQL_ERROR = Failure("INVALID_ARGUMENT", "not-applied", "1", "SQLITE_ERROR")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     node = Node(tmp_path_factory.mktemp("database") / "node").start()
     try:
-        yield node.serves()
-        assert "Traceback" not in node.says()
+        yield node.wait_until_ready()
+        assert "Traceback" not in node.output()
     finally:
-        node.end()
+        node.close()
 
 
 @pytest.fixture

@@ -21,8 +21,10 @@ import yaml
 
 import raftsql
 from benchmarks.ports import free_ports
-from tests.support.nodes import Cluster, put_program, status_of, typed, until
 from tests.operations.page import environment
+from tests.support.nodes import Cluster, install_launcher, shell_command, status_of, wait_until
+
+pytestmark = pytest.mark.e2e
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 PROGRAM = [sys.executable, "-m", "raftsql"]
@@ -86,7 +88,7 @@ def composed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeCluste
             cleanup.callback(process.wait, 15)
             cleanup.callback(process.kill)
         for name in cluster.sql:
-            until(lambda n=name: cluster.status(n).get("ready"), f"{name} to be ready")  # type: ignore[misc]
+            wait_until(lambda n=name: cluster.status(n).get("ready"), f"{name} to be ready")  # type: ignore[misc]
         yield cluster
 
 
@@ -123,7 +125,7 @@ class Pod:
         self._command = container["lifecycle"]["preStop"]["exec"]["command"]
         self.secret = directory / "url"
         programs = directory / "bin"
-        put_program(programs)
+        install_launcher(programs)
         self._environment = {**environment(), "PATH": f"{programs}:{os.environ['PATH']}"}
 
     def run_prestop(self, address: str) -> subprocess.CompletedProcess[str]:
@@ -141,7 +143,7 @@ def test_prestop_hook_transfers_leadership(composed: ComposeCluster, tmp_path: P
     pod = Pod(tmp_path)
 
     def leader() -> str:
-        return until(
+        return wait_until(
             lambda: next((n for n in composed.sql if composed.status(n)["role"] == "leader"), ""),
             "a leader",
         )
@@ -157,9 +159,9 @@ def test_prestop_hook_transfers_leadership(composed: ComposeCluster, tmp_path: P
 def test_prestop_hook_logs_in_with_mounted_url(tmp_path: Path) -> None:
     pod, cluster = Pod(tmp_path), Cluster(tmp_path)
     try:
-        nodes = cluster.of(3)
+        nodes = cluster.start_nodes(3)
         added = subprocess.run(
-            [*typed(), "user", "add", "operator", "--role", "admin", "--url", cluster.url],
+            [*shell_command(), "user", "add", "operator", "--role", "admin", "--url", cluster.url],
             input="an admin password\n", capture_output=True, text=True, timeout=60, check=False,
         )  # fmt: skip
         assert added.returncode == 0, added.stderr
@@ -169,7 +171,7 @@ def test_prestop_hook_logs_in_with_mounted_url(tmp_path: Path) -> None:
             url = login.replace(nodes[0].address, nodes[number].address)
             return status_of(url).get("role") == "leader"
 
-        until(lambda: any(leads(number) for number in range(3)), "a leader")
+        wait_until(lambda: any(leads(number) for number in range(3)), "a leader")
         (before,) = [number for number in range(3) if leads(number)]
         rejected = pod.run_prestop(nodes[before].address)
         assert rejected.returncode == 1
@@ -177,7 +179,7 @@ def test_prestop_hook_logs_in_with_mounted_url(tmp_path: Path) -> None:
         pod.secret.write_text(login.replace(nodes[0].address, nodes[before].address) + "\n")
         result = pod.run_prestop(nodes[before].address)
         assert result.returncode == 0, result.stderr
-        until(lambda: any(leads(n) for n in range(3) if n != before), "another leader")
+        wait_until(lambda: any(leads(n) for n in range(3) if n != before), "another leader")
         assert "an admin password" not in result.stdout + result.stderr
     finally:
-        cluster.end()
+        cluster.close()

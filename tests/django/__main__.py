@@ -1,12 +1,14 @@
-"""Django's own tests on a cluster of three nodes, and a second one for its second database.
+"""Run Django's own test suite on a three-node cluster, with another cluster as the second database.
 
     pip download --no-binary django --no-deps django==5.2.20
     python -m tests.django --source django-5.2.20 [--all | LABEL ...] [--results FILE]
 
-Without a label a core of them runs, which takes two minutes. The tests use the Django of the
-source; without the packages of its `tests/requirements/py3.txt` some are skipped. Each label has a
-process of its own, and a line in the results as soon as it is over. Labels that have a line already
-do not run again, so the same command goes on with a run that was interrupted.
+Without labels, a core subset runs, which takes about two minutes. The tests import Django from the
+source directory. Some are skipped unless the packages in its `tests/requirements/py3.txt` are
+installed.
+
+Each label runs in its own process and appends a line to the results file. Labels that already have
+a line are skipped, so repeating the command resumes an interrupted run.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[1]
@@ -35,27 +37,27 @@ CORE: Final = [
     "get_or_create",
 ]
 
-LEFT_OUT: Final = {
-    "gis_tests": "needs a geographic database",
+SKIPPED: Final = {
+    "gis_tests": "requires a spatial database",
     "import_error_package": "has no tests: others import it",
     "test_runner_apps": "has no tests: others run it",
 }
 
 COLUMNS: Final = ("ran", "failures", "errors", "skipped", "expected", "seconds")
-"""`expected`: failures that the backend or Django declares. Seconds are with the set-up."""
+"""The result columns. `expected` counts expected failures, and `seconds` includes setup."""
 
-LABEL_SECONDS_MAX: Final = 3600
-"""For a label that hangs."""
+LABEL_TIMEOUT_S: Final = 3600
+"""Timeout in seconds for one label."""
 
 
-def every_label(source: Path) -> list[str]:
-    """The labels of the suite, in the order of the alphabet."""
+def all_labels(source: Path) -> list[str]:
+    """Return all labels of the suite in alphabetical order."""
     found = {file.parent.name for file in (source / "tests").glob("*/__init__.py")}
-    return sorted(found - LEFT_OUT.keys())
+    return sorted(found - SKIPPED.keys())
 
 
 def run(source: Path, label: str, urls: Iterable[str]) -> list[int]:
-    """Run the tests of a label in a process, and return its numbers, by column."""
+    """Run one label in a subprocess and return its counts in the order of `COLUMNS`."""
     with tempfile.TemporaryDirectory() as folder:
         counts = Path(folder) / "counts"
         environment = os.environ | {
@@ -63,24 +65,22 @@ def run(source: Path, label: str, urls: Iterable[str]) -> list[int]:
             "RAFTSQL_SUITE_URLS": " ".join(urls),
             "RAFTSQL_SUITE_COUNTS": str(counts),
         }
-        # Else each process, and those that tests start, compile Django anew.
+        # Cache bytecode, or every process would compile Django again.
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         command = [sys.executable, "-W", "ignore", "runtests.py", "--settings=suite"]
         command += ["--parallel=1", "--noinput", "--timing", label]
         began = time.monotonic()
         try:
-            subprocess.run(
-                command, cwd=source / "tests", env=environment, timeout=LABEL_SECONDS_MAX
-            )
+            subprocess.run(command, cwd=source / "tests", env=environment, timeout=LABEL_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            print(f"{label}: ended after {LABEL_SECONDS_MAX} s")
-        # A process that breaks off before its tests are over has written nothing.
+            print(f"{label}: ended after {LABEL_TIMEOUT_S} s")
+        # A process that exits before its tests finish writes no counts.
         written = counts.read_text().split() if counts.exists() else [0, 0, 1, 0, 0]
         return [*map(int, written), round(time.monotonic() - began)]
 
 
 def run_missing(source: Path, labels: Iterable[str], urls: Iterable[str], results: Path) -> None:
-    """Run the labels that a file of results has no line for, and add theirs."""
+    """Run the labels that are missing from the results file, and append their counts."""
     for label in labels:
         if label not in read(results):
             numbers = run(source, label, urls)
@@ -89,28 +89,30 @@ def run_missing(source: Path, labels: Iterable[str], urls: Iterable[str], result
 
 
 def read(results: Path) -> dict[str, list[int]]:
-    """The numbers of each label that a file has."""
+    """Return the counts for each label in a results file."""
     lines = [line.split("\t") for line in results.read_text().splitlines()]
     return {label: [int(number) for number in numbers] for label, *numbers in lines}
 
 
 def table(results: dict[str, list[int]]) -> str:
-    """The numbers of each label, and their sums."""
+    """Format the counts for each label and their totals."""
     together = [sum(column) for column in zip(*results.values(), strict=True)]
     rows = [("label", COLUMNS), *results.items(), (f"{len(results)} labels", together)]
     return "\n".join(f"{name:28}" + "".join(f"{n:>10}" for n in numbers) for name, numbers in rows)
 
 
 def main() -> int:
-    """Run the suite; print a table, and end with 1 if a test failed."""
+    """Run the suite and print a table. Return 1 if any test failed."""
     parser = argparse.ArgumentParser("python -m tests.django", description=__doc__)
-    parser.add_argument("--source", type=Path, required=True, help="the unpacked source of Django")
+    parser.add_argument(
+        "--source", type=Path, required=True, help="Directory containing Django's source"
+    )
     parser.add_argument("--all", action="store_true", help="every label: hours")
-    parser.add_argument("--results", type=Path, help="a file with a line for each label")
+    parser.add_argument("--results", type=Path, help="Results file, with one line per label")
     parser.add_argument("labels", nargs="*", metavar="LABEL")
     options = parser.parse_args()
     source = options.source.resolve()
-    labels = every_label(source) if options.all else options.labels or CORE
+    labels = all_labels(source) if options.all else options.labels or CORE
     with tempfile.TemporaryDirectory() as folder, Nodes(3) as nodes, Nodes(1) as second:
         file: Path = options.results or Path(folder) / "results"
         file.touch()
@@ -118,7 +120,7 @@ def main() -> int:
         results = read(file)
     print(table(results))
     if options.all:
-        print(*(f"{label} is left out: it {why}" for label, why in LEFT_OUT.items()), sep="\n")
+        print(*(f"skipping {label}: it {reason}" for label, reason in SKIPPED.items()), sep="\n")
     return int(any(failures or errors for _, failures, errors, *_ in results.values()))
 
 

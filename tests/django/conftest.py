@@ -1,4 +1,4 @@
-"""A Django project without files, on real nodes."""
+"""Fixtures that configure an in-memory Django project on real nodes."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-collect_ignore = ["suite.py"]  # Django's own tests have their own run: tests/django/__main__.py
+collect_ignore = ["suite.py"]  # Django's own suite is run by tests/django/__main__.py.
 
 
 def configured() -> None:
-    """Set Django up, once for the process."""
+    """Configure Django once per process."""
     import django
     from django.conf import settings
 
     if not settings.configured:
-        database: dict[str, Any] = {"ENGINE": "raftsql_django", "ATOMIC_REQUESTS": True}
+        database: dict[str, Any] = {"ENGINE": "raftsql.django", "ATOMIC_REQUESTS": True}
         near = {
             "ATOMIC_REQUESTS": False,
             "OPTIONS": {"consistency": "stale"},
@@ -30,7 +30,7 @@ def configured() -> None:
         settings.configure(
             DATABASES={"default": database, "near": database | near},
             INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth"],
-            MIDDLEWARE=["raftsql_django.RetryMiddleware"],
+            MIDDLEWARE=["raftsql.django.RetryMiddleware"],
             ROOT_URLCONF="tests.django.test_retry",
             ALLOWED_HOSTS=["*"],
             SECRET_KEY="tests",
@@ -40,7 +40,7 @@ def configured() -> None:
 
 
 def connected(url: str) -> BaseDatabaseWrapper:
-    """Point Django's databases to a cluster; return the connection to it."""
+    """Point Django's databases at a cluster and return the default connection."""
     from django.db import connections
 
     configured()
@@ -52,8 +52,8 @@ def connected(url: str) -> BaseDatabaseWrapper:
 
 
 @pytest.fixture
-def database(nodes: Nodes) -> Iterator[BaseDatabaseWrapper]:
-    """Django's default database, empty."""
+def database(nodes: AdminCluster) -> Iterator[BaseDatabaseWrapper]:
+    """Yield Django's default connection to an empty database."""
     from django.db import connections
 
     yield connected(nodes.url)

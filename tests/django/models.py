@@ -1,4 +1,4 @@
-"""Tables for the tests of the backend. Django has to be set up before this is imported."""
+"""Models for the backend tests. Django must be configured before they are defined."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.db import connection, models  # noqa: E402
 
 
 class Owner(models.Model):
-    """The parent of accounts."""
+    """The owner of an account, referenced by a foreign key."""
 
     name = models.CharField(max_length=40, unique=True)
 
@@ -19,7 +19,7 @@ class Owner(models.Model):
 
 
 class Account(models.Model):
-    """What is changed."""
+    """An account whose balance the tests update."""
 
     owner = models.ForeignKey(Owner, models.CASCADE)
     cents = models.IntegerField(default=0)
@@ -29,7 +29,7 @@ class Account(models.Model):
 
 
 def create() -> Account:
-    """Make the tables, and an account with 100 cents."""
+    """Create the tables and return an account with 100 cents."""
     with connection.schema_editor() as editor:
         editor.create_model(Owner)
         editor.create_model(Account)

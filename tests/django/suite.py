@@ -1,6 +1,6 @@
-"""Settings and the runner of Django's own tests, which import this module by its name.
+"""Settings and test runner for Django's own suite, which imports this module by name.
 
-The URLs of the two clusters come by the environment, and the counts leave by a file.
+The URLs of the two clusters come from environment variables. The counts are written to a file.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from django.test.runner import DiscoverRunner
 
 def _database(url: str) -> dict[str, Any]:
     return {
-        "ENGINE": "raftsql_django",
+        "ENGINE": "raftsql.django",
         "NAME": url,
         "OPTIONS": {"timeout": 300},
         "TEST": {"NAME": url},
@@ -29,19 +29,19 @@ DATABASES = {
         ("default", "other"), os.environ["RAFTSQL_SUITE_URLS"].split(), strict=True
     )
 }
-SECRET_KEY = "django_tests_secret_key"  # A test expects this one.
+SECRET_KEY = "django_tests_secret_key"  # A Django test expects this value.
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-if django.VERSION < (6,):  # As in Django's own settings for these tests.
+if django.VERSION < (6,):  # Matches Django's own test settings.
     DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 USE_TZ = False
 TEST_RUNNER = "suite.Runner"
 
 
 class Runner(DiscoverRunner):
-    """Django's own, which also writes how many tests ran, and how they ended."""
+    """A test runner that also writes the result counts to a file."""
 
     def setup_databases(self, **options: Any) -> Any:
-        # Django marks what the backend declares only when it creates a database.
+        # Django applies the backend's skips and expected failures only when it creates a database.
         connection.creation.mark_expected_failures_and_skips()
         return super().setup_databases(**options)
 

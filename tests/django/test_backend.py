@@ -1,4 +1,4 @@
-"""The backend on three nodes: transactions, locks, changes of tables."""
+"""The Django backend on three nodes: transactions, locking and schema changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import raftsql
 from raftsql_common.frames import TIMEOUT_PRAGMAS
 from raftsql_driver.timeouts import MIGRATION_MS
 from tests.django import models
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
 
 from django.db import (  # isort: skip
     DatabaseError,
@@ -32,20 +32,20 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture
 def account(database: Any) -> models.Account:
-    """An account with 100 cents."""
+    """Return an account with 100 cents."""
     return models.create()
 
 
 @pytest.fixture
-def other(nodes: Nodes) -> Iterator[raftsql.Connection]:
-    """Another client."""
+def other(nodes: AdminCluster) -> Iterator[raftsql.Connection]:
+    """Yield a second, independent connection."""
     connection = raftsql.connect(nodes.url, autocommit=True)
     yield connection
     connection.close()
 
 
-def waits(client: raftsql.Connection) -> bool:
-    """Whether the client would have to wait before it could write."""
+def is_blocked(client: raftsql.Connection) -> bool:
+    """Return whether a write by `client` would block."""
     try:
         client.execute("BEGIN IMMEDIATE", timeout=1.0)
     except raftsql.TimedOut:
@@ -62,19 +62,19 @@ def add(number: int) -> None:
     models.Account.objects.update(cents=F("cents") + number)
 
 
-class Undone(Exception):
-    """Ends a block."""
+class Rollback(Exception):
+    """An exception that rolls back an atomic block."""
 
 
 @contextmanager
-def undone(block: AbstractContextManager[Any]) -> Iterator[Any]:
-    """Leave the block with an error at its end."""
-    with suppress(Undone), block as given:
+def rolled_back(block: AbstractContextManager[Any]) -> Iterator[Any]:
+    """Enter `block` and exit it with an exception, so that it rolls back."""
+    with suppress(Rollback), block as given:
         yield given
-        raise Undone
+        raise Rollback
 
 
-def test_reads_and_savepoints_before_the_first_write_hold_up_no_writer(
+def test_reads_and_savepoints_before_first_write_do_not_block_writers(
     database: Any, account: models.Account, other: raftsql.Connection
 ) -> None:
     with transaction.atomic(), transaction.atomic():
@@ -86,14 +86,14 @@ def test_reads_and_savepoints_before_the_first_write_hold_up_no_writer(
         assert not database.connection.in_transaction
         account.save()
         assert database.connection.in_transaction
-        assert waits(other)
+        assert is_blocked(other)
     assert cents() == 100
 
 
-def test_a_nested_block_is_undone_alone(account: models.Account) -> None:
+def test_nested_block_rolls_back_independently(account: models.Account) -> None:
     with transaction.atomic():
-        with undone(transaction.atomic()):
-            add(1)  # The first write: the savepoint comes before it.
+        with rolled_back(transaction.atomic()):
+            add(1)  # The savepoint must be created before this first write.
         assert cents() == 100
         with transaction.atomic():
             add(10)
@@ -102,9 +102,7 @@ def test_a_nested_block_is_undone_alone(account: models.Account) -> None:
     assert cents() == 110
 
 
-def test_blocks_nest_after_a_read_that_took_the_writer(
-    database: Any, account: models.Account
-) -> None:
+def test_blocks_nest_after_locking_read(database: Any, account: models.Account) -> None:
     with database.isolated("SERIALIZABLE IMMEDIATE"), transaction.atomic(), transaction.atomic():
         assert models.Account.objects.count() == 1
         with transaction.atomic():
@@ -112,18 +110,16 @@ def test_blocks_nest_after_a_read_that_took_the_writer(
     assert models.Account.objects.get().cents == 101
 
 
-def test_a_pipeline_in_a_nested_block_is_undone_with_it(
-    database: Any, account: models.Account
-) -> None:
+def test_pipeline_rolls_back_with_nested_block(database: Any, account: models.Account) -> None:
     driver = database.connection
     with transaction.atomic():
-        with undone(transaction.atomic()), driver.pipeline():
+        with rolled_back(transaction.atomic()), driver.pipeline():
             driver.execute("UPDATE bank_account SET cents = 7")
         add(1)
     assert cents() == 101
 
 
-def test_a_rollback_by_hand_goes_to_a_savepoint_that_was_kept_back(account: models.Account) -> None:
+def test_manual_rollback_to_deferred_savepoint(account: models.Account) -> None:
     with transaction.atomic():
         first = transaction.savepoint()
         second = transaction.savepoint()
@@ -134,7 +130,7 @@ def test_a_rollback_by_hand_goes_to_a_savepoint_that_was_kept_back(account: mode
     assert cents() == 101
 
 
-def test_a_block_in_a_transaction_that_is_ended_by_hand_does_not_end_it(
+def test_atomic_block_does_not_end_manual_transaction(
     account: models.Account,
 ) -> None:
     transaction.set_autocommit(False)
@@ -146,24 +142,24 @@ def test_a_block_in_a_transaction_that_is_ended_by_hand_does_not_end_it(
     assert cents() == 100
 
 
-def test_select_for_update_makes_other_writers_wait(
+def test_select_for_update_blocks_other_writers(
     account: models.Account, other: raftsql.Connection
 ) -> None:
     with transaction.atomic():
         locked = models.Account.objects.select_for_update().get()
-        assert waits(other)
+        assert is_blocked(other)
         locked.cents += 1
         locked.save()
     assert cents() == 101
 
 
 @pytest.mark.parametrize("option", ["nowait", "skip_locked"])
-def test_a_lock_that_does_not_wait_is_refused(account: models.Account, option: str) -> None:
+def test_rejects_nonblocking_lock_options(account: models.Account, option: str) -> None:
     with pytest.raises(NotSupportedError), transaction.atomic():
         models.Account.objects.select_for_update(**{option: True}).get()
 
 
-def test_threads_lose_no_change(account: models.Account) -> None:
+def test_concurrent_threads_lose_no_updates(account: models.Account) -> None:
     def add_one(_: int) -> None:
         try:
             with transaction.atomic():
@@ -178,9 +174,7 @@ def test_threads_lose_no_change(account: models.Account) -> None:
     assert cents() == 120
 
 
-def test_a_table_is_rebuilt_with_the_rows_that_refer_to_it(
-    database: Any, account: models.Account
-) -> None:
+def test_table_rebuild_keeps_referencing_rows(database: Any, account: models.Account) -> None:
     old, new = models.Owner._meta.get_field("name"), CharField(max_length=80, null=True)
     new.set_attributes_from_name("name")
     with database.schema_editor() as editor:
@@ -196,17 +190,17 @@ def test_migration_raises_timeouts_and_restores_them(database: Any) -> None:
             return [cursor.execute(f"PRAGMA {name}").fetchone()[0] for name in TIMEOUT_PRAGMAS]
 
     before = current()
-    with undone(database.schema_editor()):
+    with rolled_back(database.schema_editor()):
         assert current() == [MIGRATION_MS] * 3
         assert database.connection._call_timeout > MIGRATION_MS / 1000
     assert current() == before != [MIGRATION_MS] * 3
 
 
-def test_a_migration_that_breaks_off_leaves_nothing(database: Any, account: models.Account) -> None:
+def test_failed_migration_rolls_back(database: Any, account: models.Account) -> None:
     extra = IntegerField(default=1)
     extra.set_attributes_from_name("extra")
     before = database.introspection.table_names()
-    with undone(database.schema_editor()) as editor:
+    with rolled_back(database.schema_editor()) as editor:
         editor.add_field(models.Account, extra)
     assert database.introspection.table_names() == before
     with database.cursor() as cursor:
@@ -216,7 +210,7 @@ def test_a_migration_that_breaks_off_leaves_nothing(database: Any, account: mode
         models.Account.objects.create(owner_id=99)
 
 
-def test_foreign_keys_stay_on_in_a_transaction(database: Any, account: models.Account) -> None:
+def test_foreign_keys_stay_enabled_in_transaction(database: Any, account: models.Account) -> None:
     transaction.set_autocommit(False)
     assert not database.disable_constraint_checking()
     models.Account.objects.create(owner_id=99)
@@ -226,27 +220,29 @@ def test_foreign_keys_stay_on_in_a_transaction(database: Any, account: models.Ac
     transaction.set_autocommit(True)
 
 
-def test_a_second_alias_reads_at_its_own_level(nodes: Nodes, account: models.Account) -> None:
+def test_second_alias_uses_its_own_consistency_level(
+    nodes: AdminCluster, account: models.Account
+) -> None:
     near: Any = connections["near"]
     near.ensure_connection()
     assert near.connection.consistency == "stale"
 
-    def arrived() -> bool:
+    def is_replicated() -> bool:
         with near.cursor() as cursor:
             cursor.execute("SELECT count(*) FROM sqlite_schema WHERE name = 'bank_account'")
             return bool(cursor.fetchone()[0])
 
-    nodes.wait_until(arrived, "the table at the near node")
+    nodes.wait_until(is_replicated, "the table to reach the read node")
 
 
-def test_a_connection_is_usable_until_it_is_closed(database: Any) -> None:
+def test_connection_is_usable_until_closed(database: Any) -> None:
     database.ensure_connection()
     assert database.is_usable()
     database.connection.close()
     assert not database.is_usable()
 
 
-def test_a_host_is_refused_with_what_to_write(database: Any) -> None:
+def test_rejects_host_setting_with_hint(database: Any) -> None:
     from django.core.exceptions import ImproperlyConfigured
 
     wrong = type(database)(database.settings_dict | {"HOST": "db"}, "wrong")
@@ -254,7 +250,7 @@ def test_a_host_is_refused_with_what_to_write(database: Any) -> None:
         wrong.ensure_connection()
 
 
-def test_the_shell_gets_the_password_by_its_environment(database: Any) -> None:
+def test_dbshell_receives_password_through_environment(database: Any) -> None:
     settings = database.settings_dict | {
         "NAME": "raftsql://a:1,b:2/?timeout=3", "USER": "ada", "PASSWORD": "p&q",
     }  # fmt: skip
@@ -263,7 +259,7 @@ def test_the_shell_gets_the_password_by_its_environment(database: Any) -> None:
     assert environment == {"RAFTSQL_URL": "raftsql://a:1,b:2/?timeout=3&user=ada&password=p%26q"}
 
 
-def test_an_error_of_the_cluster_is_djangos(database: Any) -> None:
+def test_driver_errors_become_django_errors(database: Any) -> None:
     with pytest.raises(DatabaseError) as caught, database.cursor() as cursor:
         cursor.execute("SELECT * FROM nothing")
     assert isinstance(caught.value, OperationalError)

@@ -1,4 +1,4 @@
-"""Test databases: a cluster is emptied only if it is one for tests."""
+"""Creation of test databases. Only a cluster that is meant for tests may be emptied."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ pytest.importorskip("django")
 
 import raftsql
 from tests.django import models
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
 
 from django.core.exceptions import ImproperlyConfigured  # isort: skip
 from django.db import connections  # isort: skip
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.e2e
 
 
 def tables(url: str) -> set[str]:
-    """The tables that a program has made."""
+    """Return the names of the application's tables."""
     with raftsql.connect(url) as connection:
         found = connection.execute(
             "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%'"
@@ -28,18 +28,18 @@ def tables(url: str) -> set[str]:
     return {name for (name,) in found}
 
 
-def test_a_database_that_is_not_for_tests_is_not_emptied(
-    database: Any, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+def test_non_test_database_is_not_emptied(
+    database: Any, nodes: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(database.settings_dict["TEST"], "NAME", nodes.url)
     models.create()
-    with pytest.raises(ImproperlyConfigured, match="was not made by a test run"):
+    with pytest.raises(ImproperlyConfigured, match="not created by a test run"):
         database.creation.create_test_db(verbosity=0)
     assert "bank_account" in tables(nodes.url)
 
 
-def test_a_named_cluster_is_emptied_before_and_after(
-    database: Any, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+def test_named_cluster_is_emptied_before_and_after_tests(
+    database: Any, nodes: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     creation = database.creation
     monkeypatch.setitem(database.settings_dict["TEST"], "NAME", nodes.url)
@@ -55,7 +55,7 @@ def test_a_named_cluster_is_emptied_before_and_after(
         creation.create_test_db(verbosity=0)
 
 
-def test_without_a_name_the_tests_have_clusters_of_their_own(database: Any, nodes: Nodes) -> None:
+def test_starts_temporary_clusters_without_test_name(database: Any, nodes: AdminCluster) -> None:
     creation = database.creation
     url = creation.create_test_db(verbosity=0, serialize=False)
     try:

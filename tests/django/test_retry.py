@@ -1,4 +1,4 @@
-"""Transactions that did not happen run again: those of a function, and those of a request."""
+"""Retrying rolled-back transactions with `run_transaction` and `RetryMiddleware`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import pytest
 pytest.importorskip("django")
 
 import raftsql
-from raftsql_django import run_transaction
+from raftsql.django import run_transaction
 from raftsql_django.retry import _fresh_copy
-from tests import slow_transaction
 from tests.django import models
 from tests.django.conftest import connected
-from tests.nodes import Nodes
-from tests.operations.nodes import Nodes as SharedNodes
+from tests.support import slow_transaction
+from tests.support.admin_cluster import AdminCluster as SharedNodes
+from tests.support.nodes import Nodes
 
 from django.core.files.uploadedfile import SimpleUploadedFile  # isort: skip
 from django.db import OperationalError, connections, transaction  # isort: skip
@@ -27,11 +27,11 @@ from django.urls import path  # isort: skip
 pytestmark = pytest.mark.e2e
 
 meanwhile: list[Callable[[], Any]] = []
-"""What others do between the read and the write of the next tries."""
+"""Concurrent actions to run between the read and the write, one per attempt."""
 
 
 def add(cents: int) -> None:
-    """Read an account, and write it."""
+    """Add `cents` to the account with a read followed by a write."""
     account = models.Account.objects.get()
     if meanwhile:
         meanwhile.pop()()
@@ -40,28 +40,28 @@ def add(cents: int) -> None:
 
 
 def pay_in(request: HttpRequest) -> HttpResponse:
-    """Add what is posted, as a field and as a file."""
+    """Deposit the amounts posted in a form field and in a file."""
     add(int(request.POST["cents"]) + int(request.FILES["more"].read()))
     return HttpResponse(str(models.Account.objects.get().cents))
 
 
 @transaction.non_atomic_requests
 def pay_in_parts(request: HttpRequest) -> HttpResponse:
-    """The same outside of a transaction of the request's."""
+    """Deposit outside of a per-request transaction."""
     with transaction.atomic():
         add(1)
     return HttpResponse()
 
 
 def pay_and_note(request: HttpRequest) -> HttpResponse:
-    """Write outside of the request's transaction first."""
+    """Write outside the request's transaction, then deposit."""
     models.Account.objects.using("near").update(cents=7)
     add(1)
     return HttpResponse()
 
 
 def pay_slowly(request: HttpRequest) -> HttpResponse:
-    """Take the write lock, and then stall."""
+    """Acquire the write lock, then stall."""
     models.Account.objects.update(cents=200)
     request.META["stall"]()
     return HttpResponse(str(models.Account.objects.get().cents))
@@ -75,19 +75,19 @@ urlpatterns = [
 
 @pytest.fixture
 def account(database: Any, nodes: SharedNodes) -> Iterator[models.Account]:
-    """An account with 100 cents, which another client is about to change."""
+    """Yield an account with 100 cents that another client updates during the next transaction."""
     other = raftsql.connect(nodes.url, autocommit=True)
     meanwhile[:] = [lambda: other.execute("UPDATE bank_account SET cents = cents + 1000")]
     yield models.create()
     other.close()
 
 
-def test_a_function_runs_again_after_a_conflict(account: models.Account) -> None:
+def test_function_is_retried_after_conflict(account: models.Account) -> None:
     run_transaction(lambda: add(1))
     assert models.Account.objects.get().cents == 1101
 
 
-def test_a_function_is_not_run_again_after_another_error(account: models.Account) -> None:
+def test_function_is_not_retried_after_other_error(account: models.Account) -> None:
     tries = []
 
     def work() -> None:
@@ -99,9 +99,7 @@ def test_a_function_is_not_run_again_after_another_error(account: models.Account
     assert len(tries) == 1
 
 
-def test_a_request_is_answered_again_after_a_conflict(
-    database: Any, account: models.Account
-) -> None:
+def test_request_is_retried_after_conflict(database: Any, account: models.Account) -> None:
     body = {"cents": "1", "more": SimpleUploadedFile("more", b"10")}
     with database.isolated("SERIALIZABLE"):
         answer = Client().post("/whole", body)
@@ -109,7 +107,7 @@ def test_a_request_is_answered_again_after_a_conflict(
 
 
 @pytest.mark.parametrize(("path", "cents"), [("/parts", 1100), ("/noted", 1007)])
-def test_a_request_with_writes_outside_of_its_transaction_is_not_answered_again(
+def test_request_with_writes_outside_transaction_is_not_retried(
     database: Any, account: models.Account, path: str, cents: int
 ) -> None:
     with database.isolated("SERIALIZABLE"):
@@ -117,8 +115,8 @@ def test_a_request_with_writes_outside_of_its_transaction_is_not_answered_again(
     assert models.Account.objects.get().cents == cents
 
 
-@pytest.mark.long
-def test_a_killed_leader_costs_no_request() -> None:
+@pytest.mark.slow
+def test_transaction_survives_leader_failure() -> None:
     with Nodes(3) as nodes:
         connected(nodes.url)
         models.create()
@@ -153,7 +151,7 @@ def test_timed_out_transaction_is_not_retried(helper: str) -> None:
         connections.close_all()
 
 
-def test_a_request_without_a_form_can_be_answered_again() -> None:
+def test_request_without_form_can_be_retried() -> None:
     for used in (RequestFactory().get("/"), RequestFactory().post("/", {}, "application/json")):
         untouched = dict(used.__dict__)
         body = used.body

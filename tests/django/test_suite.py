@@ -1,10 +1,14 @@
-"""The runner of Django's own tests, on a suite that is none."""
+"""The runner for Django's own suite, tested with a stub suite."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.django.__main__ import every_label, read, run_missing, table
+
+pytestmark = pytest.mark.e2e
 
 RUNTESTS = """
 import os, sys
@@ -17,7 +21,7 @@ if label != "broken":
 """
 
 
-def test_a_run_goes_on_with_the_labels_that_have_no_result(tmp_path: Path) -> None:
+def test_run_resumes_with_labels_that_have_no_result(tmp_path: Path) -> None:
     for label in ("basic", "broken", "lookup", "gis_tests"):
         (tmp_path / "tests" / label).mkdir(parents=True)
         (tmp_path / "tests" / label / "__init__.py").touch()

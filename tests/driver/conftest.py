@@ -1,4 +1,4 @@
-"""A fake cluster for each test that wants one."""
+"""Fixtures that provide a fake cluster and connections to it."""
 
 from __future__ import annotations
 

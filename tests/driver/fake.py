@@ -1,8 +1,8 @@
-"""A server for the driver's tests: the client protocol, sqlite3 behind it, and faults on demand.
+"""A fake cluster for the driver's tests, backed by sqlite3, with fault injection.
 
-It is one process, several nodes (ports) and one database, so that a test can move leadership, lose
-answers and break streams exactly when it wants to. It keeps the promises that the driver builds
-on: a sequence is applied once, a transaction dies with its stream, a cursor belongs to its stream.
+Several nodes share one process and one database, so a test controls exactly when leadership moves,
+a response is lost or a stream breaks. The fake provides the guarantees that the driver relies on.
+Each sequence number is applied once, and transactions and cursors close with their stream.
 """
 
 from __future__ import annotations
@@ -31,29 +31,29 @@ decode_script = msgspec.msgpack.Decoder(list[f.Statement]).decode
 
 
 class Faults:
-    """What shall go wrong. Counters count down; a count of -1 means always."""
+    """The faults to inject. A counter is the number of remaining occurrences, or -1 for always."""
 
     def __init__(self) -> None:
         self.drop_answers = 0
-        """Run the request, never answer it."""
+        """Execute the request but never respond."""
         self.break_before = 0
-        """Break the stream instead of running a Run or Commit."""
+        """Close the stream instead of executing a Run or Commit."""
         self.break_after = 0
-        """Run it, and break the stream instead of answering."""
+        """Execute the request, then close the stream instead of responding."""
         self.refuse: list[f.ErrorResponse] = []
-        """Answer the next Runs and Commits so; the id is filled in."""
+        """Errors to return for the next Run and Commit requests, without executing them."""
         self.refuse_after: list[f.ErrorResponse] = []
-        """Run it, then answer so."""
+        """Errors to return after executing the request."""
         self.slow_s = 0.0
         self.silent = set[int]()
-        """Nodes that take everything and say nothing, as a stopped process does."""
+        """Nodes that accept requests but never respond, like a stopped process."""
         self.password = ""
         self.protocol = f.PROTOCOL
         self.follow = True
-        """Whether nodes that don't lead forward, or say NOT_LEADER."""
+        """Whether followers forward requests instead of returning NOT_LEADER."""
 
     def strikes(self, name: str) -> bool:
-        """Whether this fault happens now; it counts down."""
+        """Return whether to inject the named fault now, and decrement its counter."""
         left = getattr(self, name)
         if left > 0:
             setattr(self, name, left - 1)
@@ -61,7 +61,7 @@ class Faults:
 
 
 class Database:
-    """One SQLite database and the session table, as the cluster's state machine keeps them."""
+    """The state machine: an SQLite database and the session table."""
 
     def __init__(self) -> None:
         self.connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
@@ -71,7 +71,7 @@ class Database:
         self.floors: dict[int, int] = {}
         self.nonces: dict[bytes, int] = {}
         self.writer: tuple[int, int] | None = None
-        """The stream and the transaction that holds the writer."""
+        """The stream and transaction that hold the write lock."""
         self.freed = asyncio.Event()
 
     def open_session(self, nonce: bytes) -> int:
@@ -81,7 +81,7 @@ class Database:
         return number
 
     def once(self, session: int, sequence: int, acknowledged: int, work: Any) -> bytes:
-        """Apply a write once; a repeated one gets the first answer."""
+        """Apply a write once. Return the stored result for a retry."""
         if session:
             if session not in self.sessions:
                 return f.encode(f.Failed(f.ErrorCode.SESSION_UNKNOWN, 0, "no such session"))
@@ -90,7 +90,9 @@ class Database:
             if sequence in kept:
                 return kept[sequence]
             if sequence <= self.floors[session]:
-                return f.encode(f.Failed(f.ErrorCode.SEQUENCE_FORGOTTEN, 0, "acknowledged already"))
+                return f.encode(
+                    f.Failed(f.ErrorCode.SEQUENCE_ACKNOWLEDGED, 0, "acknowledged already")
+                )
             for old in [each for each in kept if each <= acknowledged]:
                 del kept[old]
         answer = f.encode(work())
@@ -118,10 +120,10 @@ def failed(error: Exception) -> f.Failed:
     return f.Failed(f.ErrorCode.SQL, code, str(error))
 
 
-def place(sql: str, database: sqlite3.Connection) -> int:
-    """Where SQLite stops to read a statement, which Python's module does not tell."""
+def error_offset(sql: str, database: sqlite3.Connection) -> int:
+    """Return the offset of a syntax error, which the sqlite3 module does not report."""
     with closing(apsw.Connection(":memory:")) as copy:
-        with suppress(sqlite3.OperationalError):  # An empty database has no bytes.
+        with suppress(sqlite3.OperationalError):  # An empty database cannot be serialized.
             copy.deserialize("main", database.serialize())
         try:
             copy.execute(sql)
@@ -131,7 +133,7 @@ def place(sql: str, database: sqlite3.Connection) -> int:
 
 
 class Connection:
-    """One client's stream."""
+    """The server side of a client's stream."""
 
     def __init__(self, node: Node, number: int) -> None:
         self.node = node
@@ -151,18 +153,19 @@ class Connection:
     def db(self) -> Database:
         return self.server.database
 
-    def parameters(self, given: Any) -> Any:
-        return given if given is not None else ()
+    def parameters(self, values: Any) -> Any:
+        return values if values is not None else ()
 
     def run_sql(self, statement: f.Statement, run: f.Run) -> Any:
-        """Rows as a Page, or what it did as Done; SQL errors as Failed."""
+        """Execute a statement. Return Page for rows, Done for a write or Failed for an SQL
+        error."""
         db = self.db.connection
         if statement.sql == "BEGIN IMMEDIATE":
-            return f.Done(0, 0)  # It has the writer already.
+            return f.Done(0, 0)  # The transaction already holds the write lock.
         try:
             cursor = db.execute(statement.sql, self.parameters(statement.parameters))
         except (sqlite3.Error, sqlite3.Warning) as error:
-            return msgspec.structs.replace(failed(error), position=place(statement.sql, db))
+            return msgspec.structs.replace(failed(error), position=error_offset(statement.sql, db))
         if cursor.description is None:
             return f.Done(max(0, cursor.rowcount), cursor.lastrowid or 0)
         columns = columns_of(cursor, statement.sql, db)
@@ -210,7 +213,7 @@ class Connection:
             db.execute("RELEASE whole")
 
     def rows_inside(self, many: f.Many) -> Any:
-        """Inside a transaction the rows before the one that fails stay."""
+        """Execute a batch in a transaction. If a row fails, keep the earlier rows."""
         changes = last = 0
         for number, row in enumerate(many.rows):
             try:
@@ -246,7 +249,7 @@ class Connection:
         return f.Result(run.id, msgspec.Raw(f.encode(answer)), db.index)
 
     async def free(self, timeout_ms: int) -> None:
-        """Wait until no transaction holds the writer."""
+        """Wait until no transaction holds the write lock."""
         async with asyncio.timeout(timeout_ms / 1000 if timeout_ms else None):
             while self.db.writer is not None:
                 self.db.freed.clear()
@@ -257,11 +260,13 @@ class Connection:
         mine = (self.number, run.transaction)
         if db.writer != mine:
             if not run.begin:
-                return f.ErrorResponse(run.id, f.ErrorCode.TRANSACTION_GONE, "no such transaction")
+                return f.ErrorResponse(
+                    run.id, f.ErrorCode.TRANSACTION_ABORTED, "no such transaction"
+                )
             await self.free(run.timeout_ms)
             if run.transaction in self.ended:
                 return f.ErrorResponse(
-                    run.id, f.ErrorCode.TRANSACTION_GONE, "it was rolled back meanwhile"
+                    run.id, f.ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back"
                 )
             db.writer = mine
             db.connection.execute("BEGIN")
@@ -274,7 +279,9 @@ class Connection:
         db = self.db
         known = commit.sequence in db.sessions.get(commit.session, {})
         if db.writer != (self.number, commit.transaction) and not known:
-            return f.ErrorResponse(commit.id, f.ErrorCode.TRANSACTION_GONE, "no such transaction")
+            return f.ErrorResponse(
+                commit.id, f.ErrorCode.TRANSACTION_ABORTED, "no such transaction"
+            )
 
         def work() -> Any:
             try:
@@ -296,7 +303,7 @@ class Connection:
             self.db.freed.set()
 
     async def answer(self, frame: Any) -> None:
-        """Carry one frame out, with the faults that are set."""
+        """Handle one frame, injecting the configured faults."""
         faults, node = self.server.faults, self.node
         if isinstance(frame, f.Run | f.Commit):
             if faults.strikes("break_before"):
@@ -312,10 +319,10 @@ class Connection:
             if faults.slow_s:
                 await asyncio.sleep(faults.slow_s)
         try:
-            answer = await self.carry_out(frame)
+            answer = await self.dispatch(frame)
         except TimeoutError:
             answer = f.ErrorResponse(
-                frame.id, f.ErrorCode.TIMEOUT, "the writer was busy for too long"
+                frame.id, f.ErrorCode.TIMEOUT, "timed out waiting for the write lock"
             )
         if answer is None:
             return None
@@ -328,7 +335,7 @@ class Connection:
                 answer = refused(frame, faults.refuse_after.pop(0))
         return self.out.put_nowait(answer)
 
-    async def carry_out(self, frame: Any) -> Any:
+    async def dispatch(self, frame: Any) -> Any:
         self.server.seen[type(frame).__name__] += 1
         self.server.frames.append(frame)
         if isinstance(frame, f.Run):
@@ -336,13 +343,13 @@ class Connection:
         if isinstance(frame, f.Commit):
             return self.commit(frame)
         if isinstance(frame, f.OpenSession):
-            opened = f.Opened(self.db.open_session(frame.nonce))
+            opened = f.SessionOpened(self.db.open_session(frame.nonce))
             return f.Result(frame.id, msgspec.Raw(f.encode(opened)), self.db.index)
         if isinstance(frame, f.Fetch):
             held = self.cursors.pop(frame.cursor, None)
             if held is None:
                 return f.ErrorResponse(
-                    frame.id, f.ErrorCode.CURSOR_GONE, "it was held for too long"
+                    frame.id, f.ErrorCode.CURSOR_CLOSED, "the cursor has expired"
                 )
             cursor, first = held
             page = self.page(frame.id, None, cursor, frame.page_rows)
@@ -353,8 +360,8 @@ class Connection:
         if isinstance(frame, f.Rollback):
             self.rollback(frame.transaction)
             return f.Result(frame.id, msgspec.Raw(f.encode(f.Done(0, 0))))
-        if isinstance(frame, f.Examine):
-            return f.Verdict(frame.id, "read", "pure")
+        if isinstance(frame, f.Validate):
+            return f.ValidationResult(frame.id, "read", "pure")
         return None
 
     def end(self) -> None:
@@ -364,8 +371,10 @@ class Connection:
             task.cancel()
 
 
-def refused(frame: Any, like: f.ErrorResponse) -> f.ErrorResponse:
-    return f.ErrorResponse(frame.id, like.error_code, like.message, like.leader, like.position)
+def refused(frame: Any, template: f.ErrorResponse) -> f.ErrorResponse:
+    return f.ErrorResponse(
+        frame.id, template.error_code, template.message, template.leader, template.position
+    )
 
 
 async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
@@ -376,7 +385,7 @@ async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> No
 
 
 class Node:
-    """One port."""
+    """A fake node that listens on its own port."""
 
     def __init__(self, server: FakeServer, number: int) -> None:
         self.server = server
@@ -385,7 +394,7 @@ class Node:
         self.listener: asyncio.Server | None = None
         self.sockets: set[asyncio.StreamWriter] = set()
         self.grpc: Any = None
-        """A gRPC server, in tests that need one. Other protocols than the driver's go there."""
+        """An optional gRPC server that receives connections using other protocols."""
         self.grpc_port = 0
         self.streams: set[Connection] = set()
 
@@ -463,8 +472,8 @@ class Node:
             return
         if isinstance(frame, f.Hello):
             if frame.user and self.server.faults.password:
-                self.verifier = scram.verifier_of(self.server.faults.password)
-                self.message = scram.message_of(frame.user, frame.nonce, b"nonce")
+                self.verifier = scram.create_verifier(self.server.faults.password)
+                self.message = scram.auth_message(frame.user, frame.nonce, b"nonce")
                 salt = self.verifier.salt
                 connection.out.put_nowait(f.Challenge(salt, scram.COST, scram.BLOCK, b"nonce"))
                 return
@@ -486,7 +495,7 @@ class Node:
 
 
 class FakeServer:
-    """A cluster of fake nodes, in a thread of its own."""
+    """A cluster of fake nodes that runs in a background thread."""
 
     def __init__(self, nodes: int = 1) -> None:
         self.faults = Faults()
@@ -523,14 +532,14 @@ class FakeServer:
         for number in range(1, self._count + 1):
             node = Node(self, number)
             self.nodes.append(node)
-            await self._serve(node, free_port())  # Still its own after it was killed.
+            await self._serve(node, free_port())  # The port stays reserved if the node is killed.
 
     async def _serve(self, node: Node, port: int) -> None:
         node.listener = await asyncio.start_server(node.accept, "127.0.0.1", port)
         node.port = port
 
     def kill(self, number: int) -> None:
-        """End a node at once, with all its streams."""
+        """Stop a node immediately and close its streams."""
         node = self.nodes[number - 1]
         self.call(self._stop(node))
 
@@ -545,12 +554,12 @@ class FakeServer:
             await node.grpc.stop(0)
 
     def revive(self, number: int) -> None:
-        """Start a killed node again, on its old port."""
+        """Restart a killed node on its original port."""
         node = self.nodes[number - 1]
         self.call(self._serve(node, node.port))
 
     def break_streams(self) -> None:
-        """End all streams, and leave the nodes running."""
+        """Close all streams but leave the nodes running."""
 
         async def end() -> None:
             for node in self.nodes:
@@ -560,29 +569,29 @@ class FakeServer:
         self.call(end())
 
     def announce(self, frame: Any) -> None:
-        """Send a frame to every client, unasked."""
+        """Send an unsolicited frame to every client."""
 
-        async def say() -> None:
+        async def broadcast() -> None:
             for node in self.nodes:
                 for stream in node.streams:
                     stream.out.put_nowait(frame)
 
-        self.call(say())
+        self.call(broadcast())
 
     def forget_sessions(self) -> None:
         self.database.sessions.clear()
         self.database.nonces.clear()
 
     def query(self, sql: str) -> list[Any]:
-        """Look into the database past the driver."""
+        """Query the database directly, bypassing the driver."""
 
-        async def look() -> list[Any]:
+        async def fetch() -> list[Any]:
             while self.database.writer is not None:
                 self.database.freed.clear()
                 await self.database.freed.wait()
             return self.database.connection.execute(sql).fetchall()
 
-        return list(self.call(look()))
+        return list(self.call(fetch()))
 
     def stop(self) -> None:
         for node in self.nodes:
@@ -602,7 +611,7 @@ class FakeServer:
 
 
 def main() -> None:
-    """Serve until killed, for measurements from another process."""
+    """Serve until killed, for benchmarks in another process."""
     server = FakeServer().start()
     print(server.url, flush=True)
     while True:

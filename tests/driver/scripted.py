@@ -1,4 +1,4 @@
-"""Runs a generator against a script of answers: no network, no clock but this one."""
+"""Runs the driver's generators against scripted responses, with no network and a fake clock."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from typing import Any
 import msgspec
 
 from raftsql_common import frames as f
-from raftsql_driver.generators import Ask, ClusterState, Lost, Pause, Send, Wait
+from raftsql_driver.generators import ClusterState
 from raftsql_driver.session import Routes
+from raftsql_driver.steps import Lost, Pause, Request, Send, Wait
 from raftsql_driver.transport import ThreadTicket
 
 
 class Clock:
-    """Time as the test wants it."""
+    """A clock that the test advances manually."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -24,26 +25,26 @@ class Clock:
 
 
 class Script:
-    """Answers generators in order, and remembers what they asked."""
+    """Feeds scripted responses to a generator and records its requests."""
 
     def __init__(self, *nodes: str, leader: str = "") -> None:
         self.clock = Clock()
         self.state = ClusterState(Routes(nodes or ("a:1", "b:2", "c:3")), self.clock)
         self.state.routes.leader = leader
-        self.asked: list[Ask] = []
+        self.asked: list[Request] = []
         self.sent: list[Send] = []
         self.paused: list[float] = []
 
     @property
     def nodes(self) -> list[str]:
-        return [ask.node for ask in self.asked]
+        return [request.node for request in self.asked]
 
     @property
     def frames(self) -> list[Any]:
-        return [ask.frame for ask in self.asked]
+        return [request.frame for request in self.asked]
 
     def send(self, step: Send) -> ThreadTicket:
-        """Stand in for a cluster's."""
+        """Simulate the cluster's `send` method."""
         self.sent.append(step)
         return ThreadTicket()
 
@@ -52,12 +53,13 @@ class Script:
 
     def with_session(self, number: int = 7) -> Script:
         self.state.session.number = number
-        self.state.session.heard_at = self.clock.now
+        self.state.session.last_response_at = self.clock.now
         return self
 
-    def play(self, steps: Any, *answers: Any) -> Any:
-        """Run the generator to its end; an answer may be a function of the Ask, or an exception."""
-        left, outcome = list(answers), None
+    def play(self, steps: Any, *responses: Any) -> Any:
+        """Run the generator to completion. A response may be a function of the request, or an
+        exception."""
+        remaining, outcome = list(responses), None
         try:
             while True:
                 if isinstance(outcome, BaseException):
@@ -71,22 +73,22 @@ class Script:
                 elif isinstance(step, Send):
                     outcome = self.send(step)
                 else:
-                    assert isinstance(step, Ask | Wait), step
-                    outcome = self._answer(step, left)
+                    assert isinstance(step, Request | Wait), step
+                    outcome = self._respond(step, remaining)
         except StopIteration as end:
-            assert not left, f"the generator ended before it saw {left}"
+            assert not remaining, f"the generator finished with unused responses: {remaining}"
             return end.value
         finally:
             steps.close()
 
-    def _answer(self, step: Any, left: list[Any]) -> Any:
-        if isinstance(step, Ask):
-            # Frames are used again for another try: keep what this one said.
+    def _respond(self, step: Any, remaining: list[Any]) -> Any:
+        if isinstance(step, Request):
+            # Copy the frame, because the driver modifies it for a retry.
             frame = msgspec.structs.replace(step.frame)
-            self.asked.append(Ask(step.node, frame, step.deadline, step.serial))
+            self.asked.append(Request(step.node, frame, step.deadline, step.serial))
             step.serial = step.serial or 5
-        assert left, f"the generator asks for more than the script knows: {step}"
-        answer = left.pop(0)
+        assert remaining, f"the script has no response for {step}"
+        answer = remaining.pop(0)
         if isinstance(answer, Callable):
             answer = answer(step)
         return answer
@@ -109,7 +111,7 @@ def refusal(refusal: f.ErrorCode, code: int = 0, message: str = "no") -> f.Resul
 
 
 def opened(number: int = 7) -> f.Result:
-    return result(f.Opened(number))
+    return result(f.SessionOpened(number))
 
 
 def page(*rows: list[Any], cursor: int = 0) -> f.Page:
@@ -123,4 +125,4 @@ def refused(error_code: f.ErrorCode, leader: str = "") -> f.ErrorResponse:
 
 LOST = Lost("the stream broke", sent=True)
 UNSENT = Lost("not reachable", sent=False)
-LATE = Lost("no answer in time", sent=True, late=True)
+LATE = Lost("timed out waiting for a response", sent=True, timed_out=True)

@@ -1,4 +1,4 @@
-"""Blocking connections, against the fake cluster."""
+"""Blocking connections, tested against the fake cluster."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import pytest
 
 import raftsql
 from raftsql_common import frames as f
-from raftsql_driver import _connection_base as connection_module
+from raftsql_driver import _connection_state as connection_module
 from raftsql_driver import errors, rows
 from raftsql_driver.connection import Connection, Cursor, connect
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.generators import StatementResult
-from raftsql_driver.statements import StatementTraits, traits_of
-from raftsql_driver.transaction import RETRIES_MAX, backoff
+from raftsql_driver.statements import StatementTraits, statement_traits
+from raftsql_driver.transaction import MAX_RETRIES, backoff
 from tests.driver.fake import FakeServer
 
 
-def test_rows_that_were_committed_are_there_for_others(
+def test_committed_rows_are_visible_to_other_connections(
     server: FakeServer, table: Connection
 ) -> None:
     table.execute("INSERT INTO t(b) VALUES(?)", ("x",))
@@ -31,7 +31,7 @@ def test_rows_that_were_committed_are_there_for_others(
     with_other.close()
 
 
-def test_nothing_is_kept_without_a_commit(server: FakeServer, table: Connection) -> None:
+def test_uncommitted_rows_are_not_stored(server: FakeServer, table: Connection) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
     assert table.in_transaction
     table.rollback()
@@ -47,7 +47,7 @@ def test_close_rolls_back(server: FakeServer, table: Connection) -> None:
     other.close()
 
 
-def test_a_connection_block_commits_or_rolls_back_and_stays_open(
+def test_with_block_commits_or_rolls_back_without_closing(
     server: FakeServer, table: Connection
 ) -> None:
     with table:
@@ -58,7 +58,7 @@ def test_a_connection_block_commits_or_rolls_back_and_stays_open(
     assert table.execute("SELECT b FROM t").fetchall() == [("kept",)]
 
 
-def test_a_connection_block_ends_what_was_begun_as_text_under_autocommit(
+def test_with_block_ends_explicit_transaction_in_autocommit(
     server: FakeServer, table: Connection
 ) -> None:
     table.autocommit = True
@@ -74,7 +74,7 @@ def test_a_connection_block_ends_what_was_begun_as_text_under_autocommit(
     assert server.query("SELECT b FROM t") == [("kept",)]
 
 
-def test_under_autocommit_each_statement_stands_alone(server: FakeServer) -> None:
+def test_autocommit_commits_each_statement(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
     connection.execute("INSERT INTO t VALUES(1)")
@@ -84,7 +84,9 @@ def test_under_autocommit_each_statement_stands_alone(server: FakeServer) -> Non
     connection.close()
 
 
-def test_setting_autocommit_commits_what_is_open(server: FakeServer, table: Connection) -> None:
+def test_enabling_autocommit_commits_open_transaction(
+    server: FakeServer, table: Connection
+) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
     table.autocommit = True
     assert server.query("SELECT b FROM t") == [("x",)]
@@ -93,9 +95,7 @@ def test_setting_autocommit_commits_what_is_open(server: FakeServer, table: Conn
     assert table.isolation_level == ""
 
 
-def test_isolation_level_chooses_how_transactions_begin(
-    server: FakeServer, table: Connection
-) -> None:
+def test_isolation_level_selects_begin_mode(server: FakeServer, table: Connection) -> None:
     for level in ("", "deferred", "immediate", "EXCLUSIVE"):
         table.isolation_level = level
         table.execute("SELECT 1")
@@ -112,7 +112,7 @@ def test_isolation_level_chooses_how_transactions_begin(
         table.isolation_level = "DIRTY"
 
 
-def test_transactions_work_as_text_under_autocommit(server: FakeServer) -> None:
+def test_transaction_statements_work_in_autocommit(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
     connection.execute("BEGIN")
@@ -129,7 +129,7 @@ def test_transactions_work_as_text_under_autocommit(server: FakeServer) -> None:
     connection.close()
 
 
-def test_begin_immediate_takes_the_writer_at_once(server: FakeServer) -> None:
+def test_begin_immediate_acquires_write_lock(server: FakeServer) -> None:
     one = connect(server.url, autocommit=True)
     two = connect(server.url, autocommit=True)
     one.execute("BEGIN IMMEDIATE")
@@ -142,7 +142,7 @@ def test_begin_immediate_takes_the_writer_at_once(server: FakeServer) -> None:
     one.close()
 
 
-def test_an_outermost_savepoint_is_a_transaction(server: FakeServer) -> None:
+def test_outermost_savepoint_begins_transaction(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
     connection.execute("SAVEPOINT a")
@@ -159,7 +159,7 @@ def test_an_outermost_savepoint_is_a_transaction(server: FakeServer) -> None:
 
 
 @pytest.mark.parametrize("name", ["savepoint1", "savepoint"])
-def test_a_transaction_ends_with_its_savepoint_whatever_that_is_called(
+def test_releasing_outermost_savepoint_ends_transaction_for_any_name(
     server: FakeServer, name: str
 ) -> None:
     with connect(server.url, autocommit=True) as connection:
@@ -172,16 +172,18 @@ def test_a_transaction_ends_with_its_savepoint_whatever_that_is_called(
     assert server.query("SELECT a FROM t") == [(1,)]
 
 
-def test_a_savepoint_counts_as_a_write(server: FakeServer, connection: Connection) -> None:
-    """A node gives it the writer: a session can't be opened after it, and what is read on the
-    writer is certain only when the log has confirmed it."""
+def test_savepoint_counts_as_write(server: FakeServer, connection: Connection) -> None:
+    """A savepoint acquires the write lock.
+
+    A session cannot be opened after that, and later reads must be confirmed through the log.
+    """
     connection.execute("SAVEPOINT a")
     assert connection.execute("SELECT 1").fetchone() == (1,)
     connection.commit()
     assert [type(frame) for frame in server.frames] == [f.OpenSession, f.Run, f.Run, f.Commit]
 
 
-def test_a_first_savepoint_that_fails_begins_nothing(server: FakeServer) -> None:
+def test_failed_first_savepoint_does_not_begin_transaction(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     server.faults.refuse = [f.ErrorResponse(0, f.ErrorCode.PERMISSION_DENIED, "you may not")]
     with pytest.raises(errors.ProgrammingError, match="you may not"):
@@ -190,10 +192,10 @@ def test_a_first_savepoint_that_fails_begins_nothing(server: FakeServer) -> None
     connection.close()
 
 
-def test_a_frameworks_transaction_outlives_a_first_savepoint_that_fails(
+def test_framework_transaction_survives_failed_first_savepoint(
     server: FakeServer, table: Connection
 ) -> None:
-    """The RELEASE of the next one would commit it otherwise."""
+    """Otherwise, releasing the next savepoint would commit the transaction."""
     table._set_managed(True)
     server.faults.refuse = [f.ErrorResponse(0, f.ErrorCode.CANCELLED, "interrupt()")]
     with pytest.raises(errors.QueryCancelled):
@@ -211,14 +213,16 @@ def test_a_frameworks_transaction_outlives_a_first_savepoint_that_fails(
         ("ROLLBACK", "cannot rollback - no transaction is active"),
     ],
 )
-def test_ending_nothing_as_text_is_an_error(server: FakeServer, sql: str, words: str) -> None:
+def test_commit_or_rollback_statement_without_transaction_fails(
+    server: FakeServer, sql: str, words: str
+) -> None:
     connection = connect(server.url, autocommit=True)
     with pytest.raises(errors.OperationalError, match=words):
         connection.execute(sql)
     connection.close()
 
 
-def test_begin_inside_a_transaction_is_an_error(table: Connection) -> None:
+def test_nested_begin_fails(table: Connection) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
     with pytest.raises(errors.OperationalError, match="within a transaction"):
         table.execute("BEGIN")
@@ -239,12 +243,12 @@ def test_transaction_blocks_nest_as_savepoints(server: FakeServer, table: Connec
     assert server.query("SELECT count(*) FROM t") == [(2,)]
 
 
-def test_a_transaction_can_not_begin_in_an_unknown_way(table: Connection) -> None:
+def test_rejects_unknown_transaction_mode(table: Connection) -> None:
     with pytest.raises(errors.ProgrammingError, match="DEFERRED"):
         table.transaction("CHAOTIC")
 
 
-def test_counts_and_rowids_are_those_of_sqlite(table: Connection) -> None:
+def test_rowcount_and_lastrowid_match_sqlite(table: Connection) -> None:
     cursor = table.cursor()
     assert (cursor.rowcount, cursor.lastrowid, cursor.description) == (-1, None, None)
     cursor.execute("INSERT INTO t(b) VALUES('x'), ('y')")
@@ -258,7 +262,7 @@ def test_counts_and_rowids_are_those_of_sqlite(table: Connection) -> None:
     assert table.total_changes == 4
 
 
-def test_a_script_that_changes_no_rows_counts_none(table: Connection) -> None:
+def test_script_without_changes_counts_no_rows(table: Connection) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
     table._record(
         StatementTraits("", reads=False, counts=True, inserts=True),
@@ -267,21 +271,23 @@ def test_a_script_that_changes_no_rows_counts_none(table: Connection) -> None:
     assert (table.total_changes, table._changes) == (1, 1)
 
 
-def test_a_row_without_a_number_leaves_the_last_one(table: Connection) -> None:
+def test_insert_without_new_rowid_keeps_lastrowid(table: Connection) -> None:
     for last in (7, 0):  # As after INSERT … ON CONFLICT DO UPDATE, or into a WITHOUT ROWID table.
-        table._record(traits_of("INSERT"), StatementResult(f.Done(1, last), None, 1, "a:1", 5))
+        table._record(
+            statement_traits("INSERT"), StatementResult(f.Done(1, last), None, 1, "a:1", 5)
+        )
         assert table._make_run(b"", None).last_insert_rowid == 7
 
 
-def test_what_was_counted_beside_the_changes_is_remembered(table: Connection) -> None:
-    """As after executemany(), or where triggers have changed rows too."""
+def test_tracks_counters_that_differ_from_rowcount(table: Connection) -> None:
+    """The counters differ after executemany(), or when triggers also change rows."""
     done = f.Done(5, 9, counted=(1, 12))
-    table._record(traits_of("INSERT"), StatementResult(done, None, 1, "a:1", 5))
+    table._record(statement_traits("INSERT"), StatementResult(done, None, 1, "a:1", 5))
     run = table._make_run(b"", None)
     assert (run.last_insert_rowid, run.changes, run.total_changes) == (9, 1, 12)
 
 
-def test_returning_gives_rows_and_a_count(table: Connection) -> None:
+def test_returning_provides_rows_and_rowcount(table: Connection) -> None:
     cursor = table.execute("INSERT INTO t(b) VALUES('x'), ('y') RETURNING a, b")
     assert cursor.rowcount == 2
     assert cursor.fetchall() == [(1, "x"), (2, "y")]
@@ -291,14 +297,14 @@ def test_named_parameters_work(table: Connection) -> None:
     assert table.execute("SELECT :x, @y, $z", {"x": 1, "y": 2, "z": 3}).fetchone() == (1, 2, 3)
 
 
-def test_a_description_is_there_without_rows(table: Connection) -> None:
+def test_empty_result_has_description(table: Connection) -> None:
     cursor = table.execute("SELECT a, b FROM t")
     assert cursor.description is not None
     assert [column[:2] for column in cursor.description] == [("a", "INTEGER"), ("b", "TEXT")]
     assert cursor.fetchall() == []
 
 
-def test_rows_come_in_the_ways_of_pep_249(table: Connection) -> None:
+def test_supports_pep_249_fetch_methods(table: Connection) -> None:
     table.executemany("INSERT INTO t(b) VALUES(?)", [(str(n),) for n in range(7)])
     cursor = table.cursor()
     cursor.execute("SELECT a FROM t ORDER BY a")
@@ -306,7 +312,7 @@ def test_rows_come_in_the_ways_of_pep_249(table: Connection) -> None:
     assert cursor.fetchmany(2) == [(2,), (3,)]
     assert cursor.fetchmany(size=1) == [(4,)]
     assert cursor.fetchmany(0) == []
-    with pytest.raises(errors.ProgrammingError, match="0 or more"):
+    with pytest.raises(errors.ProgrammingError, match="non-negative"):
         cursor.fetchmany(-1)
     cursor.arraysize = 2
     assert cursor.fetchmany() == [(5,), (6,)]
@@ -314,24 +320,24 @@ def test_rows_come_in_the_ways_of_pep_249(table: Connection) -> None:
     assert (cursor.fetchone(), cursor.fetchmany(3), cursor.fetchall()) == (None, [], [])
 
 
-def test_fetching_without_rows_gives_none_as_in_sqlite3(table: Connection) -> None:
+def test_fetch_without_result_returns_nothing_like_sqlite3(table: Connection) -> None:
     cursor = table.cursor()
     for _ in range(2):
         assert (cursor.fetchone(), cursor.fetchmany(), cursor.fetchall()) == (None, [], [])
         cursor.execute("INSERT INTO t(b) VALUES('x')")
 
 
-def test_a_class_of_cursors_is_called_as_sqlite3_calls_it(table: Connection) -> None:
-    class Mine(Cursor):
+def test_cursor_factory_is_called_like_sqlite3(table: Connection) -> None:
+    class CustomCursor(Cursor):
         def __init__(self, connection: Connection) -> None:
             super().__init__(connection)
             self.label = "mine"
 
-    cursor = table.cursor(Mine, consistency="stale")
+    cursor = table.cursor(CustomCursor, consistency="stale")
     assert (cursor.label, cursor.consistency) == ("mine", "stale")
 
 
-def test_a_row_factory_counts_from_when_it_is_set(table: Connection) -> None:
+def test_row_factory_applies_from_when_it_is_set(table: Connection) -> None:
     cursor = table.execute("SELECT 1 AS a UNION ALL SELECT 2 UNION ALL SELECT 3")
     assert cursor.fetchone() == (1,)
     cursor.row_factory = rows.dict_row
@@ -340,7 +346,7 @@ def test_a_row_factory_counts_from_when_it_is_set(table: Connection) -> None:
     assert cursor.fetchall() == [(3,)]
 
 
-def test_a_large_result_comes_in_pages(server: FakeServer, table: Connection) -> None:
+def test_large_result_is_paged(server: FakeServer, table: Connection) -> None:
     table.executemany("INSERT INTO t(b) VALUES(?)", [("x",)] * 4500)
     table.commit()
     query = "SELECT a FROM t ORDER BY a"
@@ -350,7 +356,7 @@ def test_a_large_result_comes_in_pages(server: FakeServer, table: Connection) ->
     assert len(table.execute(query).fetchmany(3000)) == 3000
 
 
-def test_the_rest_of_a_result_is_released(server: FakeServer, table: Connection) -> None:
+def test_unread_rows_are_released(server: FakeServer, table: Connection) -> None:
     table.executemany("INSERT INTO t(b) VALUES(?)", [("x",)] * 2500)
     cursor = table.execute("SELECT a FROM t")
     cursor.fetchone()
@@ -361,33 +367,33 @@ def test_the_rest_of_a_result_is_released(server: FakeServer, table: Connection)
     assert server.seen["Release"] == 2
 
 
-def test_who_takes_a_row_and_drops_the_cursor_leaves_nothing_held(
-    server: FakeServer, table: Connection
-) -> None:
-    """A node holds few results: those of `execute(...).fetchone()` would soon be all of them."""
+def test_dropped_cursor_releases_server_result(server: FakeServer, table: Connection) -> None:
+    """A node limits open results, so repeated `execute(...).fetchone()` must not leak them."""
     table.executemany("INSERT INTO t(b) VALUES(?)", [("x",)] * 4500)
     for _ in range(3):
         assert table.execute("SELECT a FROM t").fetchone() == (1,)
-        assert len(table.execute("SELECT a FROM t").fetchmany(2500)) == 2500  # And one page ahead.
+        assert (
+            len(table.execute("SELECT a FROM t").fetchmany(2500)) == 2500
+        )  # One more page is prefetched.
     (stream,) = server.nodes[0].streams
-    for _ in range(1000):  # A page that was on its way is let go of when it comes.
+    for _ in range(1000):  # A page in flight is released when it arrives.
         table.execute("SELECT 1")
         if not stream.cursors:
             break
     assert stream.cursors == {}
 
 
-def test_a_page_that_is_gone_is_an_operational_error(server: FakeServer, table: Connection) -> None:
+def test_expired_page_raises_operational_error(server: FakeServer, table: Connection) -> None:
     table.executemany("INSERT INTO t(b) VALUES(?)", [("x",)] * 2500)
     table.commit()
     table.autocommit = True
     cursor = table.execute("SELECT a FROM t")
     server.break_streams()
-    with pytest.raises(errors.OperationalError, match="rest of the rows"):
+    with pytest.raises(errors.OperationalError, match="remaining rows"):
         cursor.fetchall()
 
 
-def test_a_script_happens_as_a_whole(server: FakeServer) -> None:
+def test_script_is_atomic(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     connection.executescript("CREATE TABLE t(a UNIQUE); INSERT INTO t VALUES(1);")
     with pytest.raises(errors.IntegrityError):
@@ -399,7 +405,7 @@ def test_a_script_happens_as_a_whole(server: FakeServer) -> None:
     connection.close()
 
 
-def test_settings_travel_with_each_statement(server: FakeServer) -> None:
+def test_settings_are_sent_with_each_statement(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     assert connection.execute("PRAGMA foreign_keys").fetchall() == [(1,)]
     connection.execute("PRAGMA foreign_keys = OFF")
@@ -416,7 +422,7 @@ def test_settings_travel_with_each_statement(server: FakeServer) -> None:
     connection.close()
 
 
-def test_levels_are_chosen_by_connection_cursor_and_statement(server: FakeServer) -> None:
+def test_consistency_can_be_set_per_connection_cursor_and_statement(server: FakeServer) -> None:
     connection = connect(server.url, consistency="session", autocommit=True, max_staleness=1.5)
     connection.execute("SELECT 1")
     connection.cursor(consistency="quorum").execute("SELECT 1")
@@ -429,7 +435,7 @@ def test_levels_are_chosen_by_connection_cursor_and_statement(server: FakeServer
     connection.close()
 
 
-def test_a_transaction_reads_the_newest_whatever_its_connection_asks_for(
+def test_transaction_reads_latest_data_at_any_consistency(
     server: FakeServer,
 ) -> None:
     for level in ("linearizable", "quorum", "session", "stale"):
@@ -453,7 +459,7 @@ def test_pipeline_keeps_quorum_and_upgrades_weak_levels(
     assert {run.consistency for run in runs} == {f.Consistency[sent]}
 
 
-def test_weak_reads_begin_no_transaction(server: FakeServer, table: Connection) -> None:
+def test_weak_reads_do_not_begin_transaction(server: FakeServer, table: Connection) -> None:
     table.isolation_level = "SERIALIZABLE"
     table.execute("SELECT 1", consistency="stale")
     assert not table.in_transaction
@@ -461,7 +467,7 @@ def test_weak_reads_begin_no_transaction(server: FakeServer, table: Connection) 
     assert table.in_transaction
 
 
-def test_a_bookmark_hands_on_what_was_seen(server: FakeServer, table: Connection) -> None:
+def test_bookmark_transfers_between_connections(server: FakeServer, table: Connection) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
     table.commit()
     other = connect(server.url, consistency="session")
@@ -478,7 +484,7 @@ def test_a_bookmark_hands_on_what_was_seen(server: FakeServer, table: Connection
     other.close()
 
 
-def test_a_setting_said_right_after_begin_immediate_holds_for_the_transaction(
+def test_setting_after_begin_immediate_applies_to_transaction(
     server: FakeServer, table: Connection
 ) -> None:
     table.execute("BEGIN IMMEDIATE")
@@ -494,7 +500,7 @@ def test_a_setting_said_right_after_begin_immediate_holds_for_the_transaction(
     assert table.execute("SELECT b FROM t").fetchall() == [("x",)]
 
 
-def test_who_is_told_that_a_row_exists_has_seen_it(server: FakeServer) -> None:
+def test_constraint_error_advances_bookmark(server: FakeServer) -> None:
     writer = connect(server.url, autocommit=True)
     writer.execute("CREATE TABLE names(name UNIQUE)")
     writer.execute("INSERT INTO names VALUES('x')")
@@ -518,7 +524,7 @@ def test_row_factories_of_connection_and_cursor(table: Connection) -> None:
     assert cursor.execute("SELECT a FROM t").fetchall() == [(1,)]
 
 
-def test_declared_types_are_converted_when_wished(server: FakeServer) -> None:
+def test_detect_types_converts_declared_types(server: FakeServer) -> None:
     import datetime
 
     connection = connect(server.url, detect_types=1, autocommit=True)
@@ -529,33 +535,33 @@ def test_declared_types_are_converted_when_wished(server: FakeServer) -> None:
     connection.close()
 
 
-def test_a_cursor_class_may_be_ones_own(server: FakeServer) -> None:
-    class Mine(Cursor):
+def test_supports_custom_cursor_class(server: FakeServer) -> None:
+    class CustomCursor(Cursor):
         pass
 
-    connection = connect(server.url, cursor_factory=Mine)
-    assert type(connection.cursor()) is Mine
+    connection = connect(server.url, cursor_factory=CustomCursor)
+    assert type(connection.cursor()) is CustomCursor
     assert type(connection.cursor(Cursor)) is Cursor
     assert connection.cursor().connection is connection
     connection.close()
 
 
-def test_a_cursor_class_may_have_the_signatures_of_sqlite3(server: FakeServer) -> None:
-    class Mine(Cursor):
+def test_cursor_subclass_can_use_sqlite3_signatures(server: FakeServer) -> None:
+    class CustomCursor(Cursor):
         def execute(self, sql: str, parameters: Any = ()) -> Any:  # type: ignore[override]
             return super().execute(sql.replace("%s", "?" * len(parameters)), parameters)
 
-    connection = connect(server.url, cursor_factory=Mine)
+    connection = connect(server.url, cursor_factory=CustomCursor)
     assert connection.execute("SELECT 1").fetchone() == (1,)
     assert connection.execute("SELECT %s", (5,)).fetchone() == (5,)
     connection.close()
 
 
 @pytest.mark.filterwarnings("error")
-def test_what_a_program_keeps_to_the_very_end_goes_quietly(
+def test_finalizers_are_silent_at_interpreter_exit(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The interpreter sets the names of modules to None before it finalizes the last objects."""
+    """The interpreter sets module globals to None before it finalizes the last objects."""
     connection = connect(server.url)
     connection.execute("BEGIN")
     for name in [name for name in vars(connection_module) if not name.startswith("__")]:
@@ -564,7 +570,7 @@ def test_what_a_program_keeps_to_the_very_end_goes_quietly(
     gc.collect()
 
 
-def test_a_closed_cursor_still_tells_what_its_statement_did(table: Connection) -> None:
+def test_closed_cursor_keeps_result_attributes(table: Connection) -> None:
     cursor = table.cursor()
     cursor.executemany("INSERT INTO t(b) VALUES(?)", [("x",), ("y",)])
     cursor.close()
@@ -575,7 +581,7 @@ def test_a_closed_cursor_still_tells_what_its_statement_did(table: Connection) -
     assert cursor.description[0][0] == "a"
 
 
-def test_closed_things_say_so(table: Connection) -> None:
+def test_closed_connection_and_cursor_raise_errors(table: Connection) -> None:
     cursor = table.cursor()
     with cursor:
         pass
@@ -590,30 +596,30 @@ def test_closed_things_say_so(table: Connection) -> None:
             use()
 
 
-def test_wrong_numbers_of_parameters_are_programming_errors(table: Connection) -> None:
+def test_wrong_parameter_count_raises_programming_error(table: Connection) -> None:
     with pytest.raises(errors.ProgrammingError):
         table.execute("SELECT ?, ?", (1,))
 
 
 @pytest.mark.parametrize("sql", [5, None, b"SELECT 1"])
-def test_a_statement_is_text(table: Connection, sql: Any) -> None:
-    with pytest.raises(errors.ProgrammingError, match="a statement is a str"):
+def test_rejects_non_string_statement(table: Connection, sql: Any) -> None:
+    with pytest.raises(errors.ProgrammingError, match="SQL must be a str"):
         table.execute(sql)
 
 
-def test_an_empty_statement_does_nothing(table: Connection) -> None:
+def test_empty_statement_does_nothing(table: Connection) -> None:
     cursor = table.execute("-- nothing")
     assert cursor.description is None
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan")])
-def test_a_timeout_is_more_than_nothing(table: Connection, timeout: float) -> None:
+def test_timeout_must_be_positive(table: Connection, timeout: float) -> None:
     with pytest.raises(errors.ProgrammingError, match="timeout"):
         table.execute("SELECT 1", timeout=timeout)
 
 
 @pytest.mark.parametrize("timeout", [float("inf"), 1e16, sys.maxsize])
-def test_who_would_wait_for_ever_may_say_so(
+def test_accepts_very_long_timeout(
     server: FakeServer, connection: Connection, timeout: float
 ) -> None:
     connection.timeout = timeout
@@ -623,13 +629,13 @@ def test_who_would_wait_for_ever_may_say_so(
     assert server.connections == 1
 
 
-def test_the_url_may_be_a_keyword_too(server: FakeServer) -> None:
+def test_accepts_url_as_keyword(server: FakeServer) -> None:
     with connect(url=server.url) as connection:
         assert connection.execute("SELECT 1").fetchone() == (1,)
     connection.close()
 
 
-def test_a_representation_says_what_it_is(server: FakeServer, table: Connection) -> None:
+def test_repr_describes_state(server: FakeServer, table: Connection) -> None:
     at = server.nodes[0].address
     assert repr(table) == f"<raftsql.Connection idle at {at}>"
     assert repr(table.transaction()) == f"<raftsql.Transaction of {table!r}>"
@@ -650,13 +656,15 @@ def test_a_representation_says_what_it_is(server: FakeServer, table: Connection)
 INSERT = "INSERT INTO t(b) VALUES('x')"
 
 
-def test_what_work_returns_is_returned_and_committed(table: Connection, server: FakeServer) -> None:
+def test_run_transaction_commits_and_returns_result(table: Connection, server: FakeServer) -> None:
     assert table.run_transaction(lambda c: c.execute(INSERT).lastrowid) == 1
     assert not table.in_transaction
     assert server.query("SELECT a FROM t") == [(1,)]
 
 
-def test_a_lost_transaction_is_run_again_in_turn(table: Connection, server: FakeServer) -> None:
+def test_run_transaction_retries_lost_transaction_with_write_lock(
+    table: Connection, server: FakeServer
+) -> None:
     modes = []
 
     def work(connection: Connection) -> str:
@@ -673,7 +681,7 @@ def test_a_lost_transaction_is_run_again_in_turn(table: Connection, server: Fake
     assert server.query("SELECT count(*) FROM t") == [(2,)]
 
 
-def test_a_commit_that_did_not_arrive_is_run_again(table: Connection, server: FakeServer) -> None:
+def test_run_transaction_retries_undelivered_commit(table: Connection, server: FakeServer) -> None:
     def work(connection: Connection) -> None:
         connection.execute(INSERT)
         if not runs:
@@ -686,7 +694,7 @@ def test_a_commit_that_did_not_arrive_is_run_again(table: Connection, server: Fa
     assert server.query("SELECT count(*) FROM t") == [(1,)]
 
 
-def test_any_other_error_rolls_back_and_is_raised_at_once(
+def test_run_transaction_rolls_back_and_raises_other_errors(
     table: Connection, server: FakeServer
 ) -> None:
     def work(connection: Connection) -> None:
@@ -701,25 +709,27 @@ def test_any_other_error_rolls_back_and_is_raised_at_once(
     assert server.query("SELECT count(*) FROM t") == [(0,)]
 
 
-def test_it_ends_after_so_many_tries(table: Connection) -> None:
+def test_run_transaction_stops_after_max_retries(table: Connection) -> None:
     def work(_: Connection) -> None:
         runs.append(1)
         raise errors.SerializationFailure("in the way")
 
     runs: list[int] = []
     with pytest.raises(errors.SerializationFailure, match="in the way"):
-        table.run_transaction(work, retries_max=2)
+        table.run_transaction(work, max_retries=2)
     assert len(runs) == 3
 
 
-def test_it_has_a_transaction_of_its_own(table: Connection) -> None:
+def test_run_transaction_rejects_open_transaction(table: Connection) -> None:
     table.execute("BEGIN")
     with pytest.raises(errors.ProgrammingError, match="commit or roll back first"):
         table.run_transaction(lambda c: c.execute(INSERT))
     table.rollback()
 
 
-async def test_tasks_run_theirs_again_too(aconnection: AsyncConnection, server: FakeServer) -> None:
+async def test_async_run_transaction_retries(
+    aconnection: AsyncConnection, server: FakeServer
+) -> None:
     await aconnection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
     await aconnection.commit()
 
@@ -735,41 +745,41 @@ async def test_tasks_run_theirs_again_too(aconnection: AsyncConnection, server: 
     assert await aconnection.run_transaction(work) == 1
     assert len(runs) == 2
     with pytest.raises(errors.SerializationFailure):
-        await aconnection.run_transaction(_in_the_way, retries_max=1)
+        await aconnection.run_transaction(_always_conflict, max_retries=1)
     await aconnection.execute("BEGIN")
     with pytest.raises(errors.ProgrammingError, match="inside"):
         await aconnection.run_transaction(work)
 
 
-async def _in_the_way(_: AsyncConnection) -> None:
+async def _always_conflict(_: AsyncConnection) -> None:
     raise errors.SerializationFailure("in the way")
 
 
-def test_pauses_grow_and_are_bounded() -> None:
+def test_retry_backoff_grows_up_to_limit() -> None:
     assert backoff(1) <= 0.02
-    assert 0.5 <= backoff(RETRIES_MAX) <= 1.0
+    assert 0.5 <= backoff(MAX_RETRIES) <= 1.0
 
 
-def test_a_verdict_has_names_for_what_it_says(server: FakeServer) -> None:
+def test_validate_returns_named_fields(server: FakeServer) -> None:
     connection = connect(server.url)
-    verdict = connection.examine("SELECT 1")
-    assert verdict == raftsql.Verdict("pure", "read", "", -1, 0)
+    verdict = connection.validate("SELECT 1")
+    assert verdict == raftsql.ValidationResult("pure", "read", "", -1, 0)
     assert server.frames[-1].sql == "SELECT 1"
     assert not connection.in_transaction
-    connection.examine("SELECT 1", strict=True)
+    connection.validate("SELECT 1", strict=True)
     assert server.frames[-1].strict
     connection.close()
     with pytest.raises(errors.ProgrammingError, match="closed"):
-        connection.examine("SELECT 1")
+        connection.validate("SELECT 1")
 
 
-async def test_tasks_may_ask_too(server: FakeServer) -> None:
+async def test_async_validate(server: FakeServer) -> None:
     connection = await AsyncConnection.connect(server.url)
-    assert (await connection.examine("SELECT 1")).verdict == "pure"
+    assert (await connection.validate("SELECT 1")).status == "pure"
     await connection.close()
 
 
-def test_a_connection_names_the_node_that_answered_last(three: FakeServer) -> None:
+def test_connection_reports_last_responding_node(three: FakeServer) -> None:
     connection = connect(three.url, autocommit=True, consistency="stale")
     first = three.nodes[0].address
     assert connection.node == first
@@ -781,7 +791,7 @@ def test_a_connection_names_the_node_that_answered_last(three: FakeServer) -> No
     connection.close()
 
 
-def test_a_connection_says_that_its_transaction_is_lost(three: FakeServer) -> None:
+def test_connection_reports_lost_transaction(three: FakeServer) -> None:
     connection = connect(three.url)
     assert not connection.transaction_lost
     connection.execute("CREATE TABLE t(a)")

@@ -1,4 +1,4 @@
-"""Connections for asyncio, against the fake cluster: what test_connection.py shows for threads."""
+"""Asyncio connections, tested against the fake cluster. Mirrors test_connection.py."""
 
 from __future__ import annotations
 
@@ -44,9 +44,7 @@ async def test_close_rolls_back(server: FakeServer, table: AsyncConnection) -> N
         await table.commit()
 
 
-async def test_a_connection_block_commits_or_rolls_back(
-    server: FakeServer, table: AsyncConnection
-) -> None:
+async def test_with_block_commits_or_rolls_back(server: FakeServer, table: AsyncConnection) -> None:
     async with table:
         await table.execute("INSERT INTO t(b) VALUES('kept')")
     with suppress(ZeroDivisionError):
@@ -67,7 +65,7 @@ async def test_transaction_blocks_nest(server: FakeServer, table: AsyncConnectio
     assert server.query("SELECT b FROM t") == [("outer",)]
 
 
-async def test_rows_come_in_all_ways(table: AsyncConnection) -> None:
+async def test_supports_all_fetch_methods(table: AsyncConnection) -> None:
     await table.executemany("INSERT INTO t(b) VALUES(?)", [(str(n),) for n in range(7)])
     cursor = await table.execute("SELECT a FROM t ORDER BY a")
     assert await cursor.fetchone() == (1,)
@@ -78,7 +76,7 @@ async def test_rows_come_in_all_ways(table: AsyncConnection) -> None:
     assert await cursor.fetchall() == []
 
 
-async def test_a_large_result_comes_in_pages(server: FakeServer, table: AsyncConnection) -> None:
+async def test_large_result_is_paged(server: FakeServer, table: AsyncConnection) -> None:
     cursor = await table.executemany("INSERT INTO t(b) VALUES(?)", [("x",)] * 4500)
     assert cursor.rowcount == 4500
     cursor = await table.execute("SELECT a FROM t ORDER BY a")
@@ -103,21 +101,21 @@ async def test_scripts_and_settings(server: FakeServer, aconnection: AsyncConnec
     assert server.frames[-1].begin == f.Begin.DEFERRED
 
 
-async def test_a_cursor_of_ones_own_with_rows_of_ones_own(server: FakeServer) -> None:
-    class Mine(AsyncCursor):
+async def test_supports_custom_cursor_and_row_factory(server: FakeServer) -> None:
+    class CustomCursor(AsyncCursor):
         pass
 
     connection = await AsyncConnection.connect(
-        server.url, cursor_factory=Mine, row_factory=rows.dict_row
+        server.url, cursor_factory=CustomCursor, row_factory=rows.dict_row
     )
     cursor = connection.cursor(consistency="stale")
-    assert type(cursor) is Mine
+    assert type(cursor) is CustomCursor
     assert cursor.connection is connection
     assert await (await cursor.execute("SELECT 1 AS one")).fetchall() == [{"one": 1}]
     await connection.close()
 
 
-async def test_tasks_share_one_stream_and_their_requests_travel_together(
+async def test_tasks_share_stream_and_batch_requests(
     server: FakeServer,
 ) -> None:
     setup = await AsyncConnection.connect(server.url, autocommit=True)
@@ -135,7 +133,7 @@ async def test_tasks_share_one_stream_and_their_requests_travel_together(
     await setup.close()
 
 
-async def test_tasks_in_one_transaction_take_turns(
+async def test_tasks_in_one_transaction_are_serialized(
     server: FakeServer, table: AsyncConnection
 ) -> None:
     async def insert() -> None:
@@ -146,7 +144,7 @@ async def test_tasks_in_one_transaction_take_turns(
     assert server.query("SELECT count(*) FROM t") == [(20,)]
 
 
-async def test_a_cancelled_task_cancels_its_request(server: FakeServer) -> None:
+async def test_canceling_task_cancels_request(server: FakeServer) -> None:
     connection = await AsyncConnection.connect(server.url, autocommit=True)
     server.faults.slow_s = 5.0
     with pytest.raises(TimeoutError):
@@ -158,7 +156,7 @@ async def test_a_cancelled_task_cancels_its_request(server: FakeServer) -> None:
     await connection.close()
 
 
-async def test_a_task_cancelled_in_a_transaction_loses_it(
+async def test_canceling_task_aborts_transaction(
     server: FakeServer, table: AsyncConnection
 ) -> None:
     await table.execute("INSERT INTO t(b) VALUES('x')")
@@ -173,7 +171,7 @@ async def test_a_task_cancelled_in_a_transaction_loses_it(
     assert await (await table.execute("SELECT * FROM t")).fetchall() == []
 
 
-async def test_a_task_cancelled_while_it_commits_is_out_of_its_transaction(
+async def test_canceling_commit_ends_transaction(
     server: FakeServer, table: AsyncConnection
 ) -> None:
     await table.execute("INSERT INTO t(b) VALUES('x')")
@@ -188,7 +186,7 @@ async def test_a_task_cancelled_while_it_commits_is_out_of_its_transaction(
     assert server.query("SELECT b FROM t") == [("y",)]
 
 
-async def test_a_cancelled_block_that_waited_for_the_writer_holds_nothing(
+async def test_canceling_wait_for_write_lock_leaves_no_lock(
     server: FakeServer, table: AsyncConnection
 ) -> None:
     other = await AsyncConnection.connect(server.url, autocommit=True)
@@ -203,7 +201,7 @@ async def test_a_cancelled_block_that_waited_for_the_writer_holds_nothing(
     await other.close()
 
 
-async def test_a_close_that_is_given_up_leaves_no_transaction(
+async def test_canceled_close_leaves_no_transaction(
     server: FakeServer, table: AsyncConnection
 ) -> None:
     await table.execute("INSERT INTO t(b) VALUES('x')")
@@ -221,7 +219,7 @@ async def test_a_close_that_is_given_up_leaves_no_transaction(
     assert server.query("SELECT b FROM t") == [("y",)]
 
 
-async def test_a_forgotten_connection_of_tasks_rolls_back(server: FakeServer) -> None:
+async def test_garbage_collected_connection_rolls_back(server: FakeServer) -> None:
     connection = await AsyncConnection.connect(server.url)
     await connection.execute("CREATE TABLE t(a)")
     await connection.execute("INSERT INTO t VALUES(1)")
@@ -232,14 +230,14 @@ async def test_a_forgotten_connection_of_tasks_rolls_back(server: FakeServer) ->
     await other.close()
 
 
-async def test_a_dropped_cursor_of_a_task_leaves_nothing_held(server: FakeServer) -> None:
+async def test_dropped_cursor_releases_server_result(server: FakeServer) -> None:
     connection = await AsyncConnection.connect(server.url, autocommit=True)
     await connection.execute("CREATE TABLE t(a)")
     await connection.executemany("INSERT INTO t VALUES(?)", [(n,) for n in range(4500)])
     assert await (await connection.execute("SELECT a FROM t")).fetchone() == (0,)
     assert len(await (await connection.execute("SELECT a FROM t")).fetchmany(2500)) == 2500
     (stream,) = server.nodes[0].streams
-    for _ in range(1000):  # A page that was on its way is let go of when it comes.
+    for _ in range(1000):  # A page in flight is released when it arrives.
         await connection.execute("SELECT 1")
         if not stream.cursors:
             break
@@ -247,7 +245,7 @@ async def test_a_dropped_cursor_of_a_task_leaves_nothing_held(server: FakeServer
     await connection.close()
 
 
-async def test_a_timeout_bounds_a_call(server: FakeServer) -> None:
+async def test_call_times_out(server: FakeServer) -> None:
     connection = await AsyncConnection.connect(server.url, autocommit=True)
     server.faults.slow_s = 5.0
     with pytest.raises(errors.TimedOut):
@@ -256,7 +254,7 @@ async def test_a_timeout_bounds_a_call(server: FakeServer) -> None:
     await connection.close()
 
 
-def test_nothing_is_kept_of_event_loops_that_have_ended(server: FakeServer) -> None:
+def test_closed_event_loops_are_not_retained(server: FakeServer) -> None:
     loops = []
 
     async def work() -> None:
@@ -271,7 +269,8 @@ def test_nothing_is_kept_of_event_loops_that_have_ended(server: FakeServer) -> N
     assert [loop() for loop in loops[:2]] == [None, None]
 
 
-def test_event_loops_one_after_the_other_share_a_session_but_not_with_a_fork(
+@pytest.mark.e2e
+def test_session_is_shared_across_event_loops_but_not_forks(
     server: FakeServer,
 ) -> None:
     async def work() -> int:
@@ -287,7 +286,7 @@ def test_event_loops_one_after_the_other_share_a_session_but_not_with_a_fork(
     assert os.waitpid(child, 0)[1] == 0
 
 
-def test_event_loops_one_after_the_other_have_streams_of_their_own(
+def test_successive_event_loops_use_separate_streams(
     server: FakeServer, capfd: Any, caplog: Any
 ) -> None:
     async def work() -> Any:
@@ -301,21 +300,21 @@ def test_event_loops_one_after_the_other_have_streams_of_their_own(
     assert "Error" not in capfd.readouterr().err
 
 
-def test_a_connection_of_an_event_loop_that_has_ended_is_closed(server: FakeServer) -> None:
+def test_connection_closes_with_its_event_loop(server: FakeServer) -> None:
     async def begin() -> AsyncConnection:
         connection = await AsyncConnection.connect(server.url)
         await connection.execute("CREATE TABLE t(a)")
         return connection
 
-    async def go_on(connection: AsyncConnection) -> None:
-        with pytest.raises(errors.ProgrammingError, match=r"closed database.*connect again"):
+    async def resume(connection: AsyncConnection) -> None:
+        with pytest.raises(errors.ProgrammingError, match=r"closed database"):
             await connection.execute("SELECT 1")
         await connection.close()
 
-    asyncio.run(go_on(asyncio.run(begin())))
+    asyncio.run(resume(asyncio.run(begin())))
 
 
-async def test_another_event_loop_s_connection_runs_nothing(
+async def test_rejects_connection_of_another_event_loop(
     server: FakeServer, table: AsyncConnection
 ) -> None:
     async def insert() -> None:
@@ -328,25 +327,23 @@ async def test_another_event_loop_s_connection_runs_nothing(
     assert server.query("SELECT b FROM t") == [("y",)]
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")  # Of sockets; asyncio.run() closes them.
-def test_a_loop_that_is_closed_after_its_connections_complains_of_nothing(
-    server: FakeServer, caplog: Any
-) -> None:
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # Only asyncio.run() closes the sockets.
+def test_closing_loop_after_connections_reports_no_errors(server: FakeServer, caplog: Any) -> None:
     async def work() -> None:
         connection = await AsyncConnection.connect(server.url)
         await connection.close()
 
     loop = asyncio.new_event_loop()
     loop.run_until_complete(work())
-    loop.close()  # Unlike asyncio.run() it ends no tasks.
+    loop.close()  # Unlike asyncio.run(), this does not cancel tasks.
     del loop
-    asyncio.run(work())  # What is kept of a loop goes with the next one.
+    asyncio.run(work())  # Using a new loop discards the state of the closed loop.
     gc.collect()
     assert caplog.text == ""
 
 
-@pytest.mark.long
-async def test_a_node_that_says_nothing_of_the_deadline_is_given_up_soon_after_it(
+@pytest.mark.slow
+async def test_times_out_if_node_ignores_deadline(
     server: FakeServer,
 ) -> None:
     connection = await AsyncConnection.connect(server.url, autocommit=True)
@@ -362,7 +359,7 @@ async def test_a_node_that_says_nothing_of_the_deadline_is_given_up_soon_after_i
     await connection.close()
 
 
-async def test_a_connecting_block_closes_what_it_has_opened(server: FakeServer) -> None:
+async def test_connect_async_block_closes_connection(server: FakeServer) -> None:
     async with raftsql.connect_async(server.url, autocommit=True) as connection:
         assert await (await connection.execute("SELECT 1")).fetchone() == (1,)
     assert connection.closed
@@ -371,7 +368,7 @@ async def test_a_connecting_block_closes_what_it_has_opened(server: FakeServer) 
     await awaited.close()
 
 
-async def test_a_statement_and_a_connection_may_be_blocks_or_tasks(server: FakeServer) -> None:
+async def test_execute_and_connect_work_as_context_managers_and_tasks(server: FakeServer) -> None:
     async with raftsql.connect_async(server.url, autocommit=True) as connection:
         async with connection.execute("SELECT 1") as cursor:
             assert await cursor.fetchall() == [(1,)]

@@ -1,4 +1,4 @@
-"""Blocking connections among threads, under Ctrl-C, and when they are garbage."""
+"""Blocking connections with threads, Ctrl-C and garbage collection."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ import pytest
 from raftsql_common.frames import Begin
 from raftsql_driver import errors
 from raftsql_driver.connection import Connection, connect, run
-from raftsql_driver.generators import Pause, Steps
+from raftsql_driver.steps import Pause, Steps
 from tests.driver.fake import FakeServer
 
 
-def test_two_threads_do_not_meet_in_a_transaction(table: Connection) -> None:
+def test_rejects_second_thread_in_transaction(table: Connection) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
     seen: list[BaseException] = []
 
@@ -32,40 +32,42 @@ def test_two_threads_do_not_meet_in_a_transaction(table: Connection) -> None:
     thread = threading.Thread(target=other)
     thread.start()
     thread.join()
-    assert "transaction or pipeline of another thread" in str(seen[0])
+    assert "another thread" in str(seen[0])
 
 
-def in_a_thread(work: Callable[[], Any]) -> Any:
+def run_in_thread(work: Callable[[], Any]) -> Any:
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(work).result()
 
 
-def test_a_pipeline_takes_no_write_of_another_thread(table: Connection) -> None:
+def test_pipeline_rejects_write_from_another_thread(table: Connection) -> None:
     table.autocommit = True
     insert = partial(table.execute, "INSERT INTO t(b) VALUES('x')")
-    with table.pipeline(), pytest.raises(errors.ProgrammingError, match="of another thread"):
-        in_a_thread(insert)
-    assert in_a_thread(insert).rowcount == 1
+    with table.pipeline(), pytest.raises(errors.ProgrammingError, match="another thread"):
+        run_in_thread(insert)
+    assert run_in_thread(insert).rowcount == 1
 
 
-def test_a_pipeline_takes_over_no_transaction_of_another_thread(table: Connection) -> None:
+def test_pipeline_does_not_join_transaction_of_another_thread(table: Connection) -> None:
     with table.transaction():
         table.execute("INSERT INTO t(b) VALUES('x')")
-        with pytest.raises(errors.ProgrammingError, match="of another thread"):
-            in_a_thread(table.pipeline().__enter__)
+        with pytest.raises(errors.ProgrammingError, match="another thread"):
+            run_in_thread(table.pipeline().__enter__)
     assert table.execute("SELECT b FROM t").fetchall() == [("x",)]
 
 
-def test_executemany_stays_out_of_a_transaction_that_another_thread_begins(
+def test_executemany_does_not_join_transaction_of_another_thread(
     server: FakeServer, table: Connection
 ) -> None:
-    """Between two chunks, of which the first is written."""
+    """The other thread begins its transaction after the first chunk has been written."""
     table.autocommit = True
 
     def rows() -> Iterator[tuple[int]]:
         for number in range(1_200):
             if number == 600:
-                in_a_thread(lambda: table._run(table._begin(Begin.DEFERRED, table._deadline(None))))
+                run_in_thread(
+                    lambda: table._run(table._begin(Begin.DEFERRED, table._deadline(None)))
+                )
             yield (number,)
 
     table.executemany("INSERT INTO t(b) VALUES(?)", rows())
@@ -73,7 +75,7 @@ def test_executemany_stays_out_of_a_transaction_that_another_thread_begins(
     assert server.query("SELECT count(*) FROM t") == [(1_200,)]
 
 
-def test_threads_may_take_turns_when_they_say_so(server: FakeServer) -> None:
+def test_threads_share_transaction_without_check_same_thread(server: FakeServer) -> None:
     connection = connect(server.url, check_same_thread=False)
     connection.execute("CREATE TABLE t(a)")
 
@@ -91,7 +93,7 @@ def test_threads_may_take_turns_when_they_say_so(server: FakeServer) -> None:
     connection.close()
 
 
-def test_rows_that_are_written_may_be_read_on_the_same_connection(server: FakeServer) -> None:
+def test_executemany_input_can_read_from_same_connection(server: FakeServer) -> None:
     connection = connect(server.url, check_same_thread=False, timeout=5)
     connection.execute("CREATE TABLE t(a)")
     connection.executemany("INSERT INTO t VALUES(?)", [(number,) for number in range(2_000)])
@@ -102,7 +104,7 @@ def test_rows_that_are_written_may_be_read_on_the_same_connection(server: FakeSe
         connection.executemany("INSERT INTO copy VALUES(?)", rows)
         connection.commit()
 
-    thread = threading.Thread(target=copy, daemon=True)  # So that its failure ends the test.
+    thread = threading.Thread(target=copy, daemon=True)  # A deadlock must not hang the test.
     thread.start()
     thread.join(10)
     assert not thread.is_alive()
@@ -110,7 +112,7 @@ def test_rows_that_are_written_may_be_read_on_the_same_connection(server: FakeSe
     connection.close()
 
 
-def test_threads_share_a_connection_and_a_stream_under_autocommit(server: FakeServer) -> None:
+def test_threads_share_connection_and_stream_in_autocommit(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
 
@@ -128,7 +130,7 @@ def test_threads_share_a_connection_and_a_stream_under_autocommit(server: FakeSe
     connection.close()
 
 
-def test_a_caller_who_gives_up_cancels(server: FakeServer) -> None:
+def test_timeout_cancels_request(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     server.faults.slow_s = 5.0
     with pytest.raises(errors.TimedOut):
@@ -139,7 +141,7 @@ def test_a_caller_who_gives_up_cancels(server: FakeServer) -> None:
     connection.close()
 
 
-def test_an_interrupt_cancels_and_the_connection_goes_on(server: FakeServer) -> None:
+def test_interrupt_cancels_request_and_keeps_connection_usable(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     server.faults.slow_s = 5.0
     signal.signal(signal.SIGALRM, _interrupt)
@@ -152,8 +154,8 @@ def test_an_interrupt_cancels_and_the_connection_goes_on(server: FakeServer) -> 
     connection.close()
 
 
-def test_an_interrupt_at_any_moment_leaves_the_connection_usable(server: FakeServer) -> None:
-    """Threads, locks and wake-ups: an exception may come between any two of them."""
+def test_connection_survives_interrupt_at_any_point(server: FakeServer) -> None:
+    """An exception can occur between any two operations on threads, locks and wake-ups."""
     connection = connect(server.url, autocommit=True, timeout=10)
     connection.execute("CREATE TABLE t(a)")
     signal.signal(signal.SIGALRM, _interrupt)
@@ -178,7 +180,7 @@ def test_an_interrupt_at_any_moment_leaves_the_connection_usable(server: FakeSer
 
 
 class _InterruptedBetween:
-    """A generator whose runner is interrupted when it has been handed the first step."""
+    """A generator wrapper that interrupts its runner after yielding the first step."""
 
     def __init__(self, steps: Any) -> None:
         self._steps = steps
@@ -187,36 +189,36 @@ class _InterruptedBetween:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._steps, name)
 
-    def send(self, given: Any) -> Any:
-        self._steps.send(given)
+    def send(self, value: Any) -> Any:
+        self._steps.send(value)
         raise KeyboardInterrupt
 
 
-def test_an_interrupt_between_two_steps_is_thrown_into_the_generator(
+def test_interrupt_between_steps_is_thrown_into_generator(
     connection: Connection,
 ) -> None:
-    said: list[str] = []
+    events: list[str] = []
 
     def steps() -> Steps[None]:
         try:
             yield Pause(0)
         except KeyboardInterrupt:
-            said.append("told")
+            events.append("told")
             yield Pause(0)
-            said.append("the last word was carried out")
+            events.append("cleanup step ran")
             raise
 
     interrupted: Any = _InterruptedBetween(steps())
     with pytest.raises(KeyboardInterrupt):
         run(connection._cluster, interrupted)
-    assert said == ["told", "the last word was carried out"]
+    assert events == ["told", "cleanup step ran"]
 
 
 def _interrupt(*_: object) -> None:
     raise KeyboardInterrupt
 
 
-def test_a_forgotten_connection_rolls_back(server: FakeServer) -> None:
+def test_garbage_collected_connection_rolls_back(server: FakeServer) -> None:
     connection = connect(server.url, isolation_level="SERIALIZABLE")
     connection.execute("CREATE TABLE t(a)")
     del connection
@@ -226,7 +228,7 @@ def test_a_forgotten_connection_rolls_back(server: FakeServer) -> None:
     other.close()
 
 
-def test_a_connection_closed_by_another_thread_leaves_no_transaction(server: FakeServer) -> None:
+def test_close_from_another_thread_leaves_no_transaction(server: FakeServer) -> None:
     connection = connect(server.url, isolation_level="SERIALIZABLE")
     thread = threading.Thread(target=connection.execute, args=("CREATE TABLE t(a)",))
     thread.start()
@@ -237,7 +239,7 @@ def test_a_connection_closed_by_another_thread_leaves_no_transaction(server: Fak
     other.close()
 
 
-def test_a_connection_closed_while_its_first_statement_waits_does_not_keep_the_writer(
+def test_close_during_first_statement_releases_write_lock(
     server: FakeServer, table: Connection
 ) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
@@ -259,13 +261,13 @@ def test_a_connection_closed_while_its_first_statement_waits_does_not_keep_the_w
     table.commit()
     thread.join()
     assert "connection was closed" in str(told[0])
-    assert server.query("SELECT b FROM t") == [("x",)]  # Which waits for the writer to be free.
+    assert server.query("SELECT b FROM t") == [("x",)]  # This query waits for the write lock.
 
 
-def test_a_cursor_is_read_and_closed_beside_another_thread_s_transaction(
+def test_cursor_can_be_read_and_closed_during_transaction_of_another_thread(
     server: FakeServer,
 ) -> None:
-    """Its statement has happened: an error from close() would read as if it had not."""
+    """The statement has been applied, so an error from close() would be misleading."""
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
     connection.executemany("INSERT INTO t VALUES(?)", [(number,) for number in range(2_500)])
@@ -278,7 +280,7 @@ def test_a_cursor_is_read_and_closed_beside_another_thread_s_transaction(
     connection.close()
 
 
-def test_a_connection_that_could_not_be_made_is_collected_in_silence(server: FakeServer) -> None:
+def test_failed_connection_is_collected_without_warnings(server: FakeServer) -> None:
     half = Connection.__new__(Connection)
     with pytest.raises(TypeError):
         half.__init__(server.url, url=server.url)  # type: ignore[misc]

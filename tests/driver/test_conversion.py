@@ -1,4 +1,4 @@
-"""Values on their way to SQLite."""
+"""Conversion of Python values to SQLite values."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftsql_driver import conversion
-from raftsql_driver.conversion import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, chunks
+from raftsql_driver.conversion import MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, chunks
 from raftsql_driver.errors import DataError, ProgrammingError
 
 PLAIN = st.one_of(
     st.none(),
     st.booleans(),
-    st.integers(conversion.INTEGER_MIN, conversion.INTEGER_MAX),
+    st.integers(conversion.MIN_INTEGER, conversion.MAX_INTEGER),
     st.floats(allow_nan=False),
     st.text(),
     st.binary(),
@@ -31,13 +31,13 @@ PLAIN = st.one_of(
 
 
 @given(st.lists(PLAIN))
-def test_what_sqlite_can_hold_goes_as_it_is(values: list[Any]) -> None:
+def test_native_values_are_unchanged(values: list[Any]) -> None:
     assert conversion.parameters("", values) is values
     body = conversion.pack("SELECT 1", conversion.parameters("", values))
     assert msgspec.msgpack.decode(body) == ["SELECT 1", values]
 
 
-class Colour(enum.IntEnum):
+class Color(enum.IntEnum):
     RED = 3
 
 
@@ -63,7 +63,7 @@ class Celsius:
         (uuid.UUID(int=5), "00000000-0000-0000-0000-000000000005"),
         (bytearray(b"ab"), b"ab"),
         (memoryview(b"ab"), b"ab"),
-        (Colour.RED, 3),
+        (Color.RED, 3),
         (Name("x"), "x"),
         (Celsius(3.5), 3.5),
     ],
@@ -75,7 +75,7 @@ def test_other_types_are_adapted(value: Any, sent: Any) -> None:
 
 
 @pytest.mark.parametrize("value", [2**63, -(2**63) - 1, 2**64, 2**200])
-def test_an_integer_beyond_64_bits_is_refused(value: int) -> None:
+def test_rejects_integer_beyond_64_bits(value: int) -> None:
     with pytest.raises(DataError, match=r"parameter 2.*64-bit"):
         conversion.parameters("", (1, value))
     with pytest.raises(DataError, match="64"):
@@ -83,32 +83,32 @@ def test_an_integer_beyond_64_bits_is_refused(value: int) -> None:
 
 
 @pytest.mark.parametrize("value", [object(), [1], {"a": 1}, {1}, 1j, range(3)])
-def test_what_is_no_value_is_refused_with_advice(value: Any) -> None:
-    with pytest.raises(ProgrammingError, match="register an adapter"):
+def test_rejects_unsupported_type_with_hint(value: Any) -> None:
+    with pytest.raises(ProgrammingError, match="register_adapter"):
         conversion.parameters("", [value])
 
 
 @pytest.mark.parametrize("given_", ["abc", b"abc", 5, (x for x in (1, 2)), {1, 2}])
-def test_parameters_are_a_sequence_or_a_mapping(given_: Any) -> None:
+def test_parameters_must_be_sequence_or_mapping(parameters: Any) -> None:
     with pytest.raises(ProgrammingError, match="tuple, a list or a mapping"):
-        conversion.parameters("", given_)
+        conversion.parameters("", parameters)
 
 
-def test_a_named_parameter_is_told_by_its_name() -> None:
+def test_error_names_invalid_named_parameter() -> None:
     with pytest.raises(DataError, match="parameter a"):
         conversion.parameters("SELECT :a", {"a": 2**70})
 
 
-def test_other_sequences_are_fine() -> None:
+def test_accepts_other_sequences() -> None:
     assert conversion.parameters("", UserList([1, "x"])) == [1, "x"]
 
 
-def test_a_lone_surrogate_is_refused_with_advice() -> None:
+def test_rejects_lone_surrogate_with_hint() -> None:
     with pytest.raises(DataError, match="surrogate"):
         conversion.pack("SELECT ?", ["\ud800"])
 
 
-def test_a_bad_value_among_many_rows_is_named() -> None:
+def test_error_identifies_invalid_value_in_batch() -> None:
     with pytest.raises(ProgrammingError, match=r"row 1: parameter 2"):
         list(chunks("", [(1, 2), (1, object())]))
     with pytest.raises(ProgrammingError, match=r"row 1: .*tuple"):
@@ -120,23 +120,23 @@ class Point:
         self.x, self.y = x, y
 
 
-def test_an_adapter_may_be_registered() -> None:
+def test_uses_registered_adapter() -> None:
     conversion.register_adapter(Point, lambda point: f"{point.x};{point.y}")
     assert conversion.parameters("", [Point(1, 2)]) == ["1;2"]
 
 
-def test_an_adapter_that_gives_no_value_is_refused() -> None:
-    class Odd:
+def test_rejects_unsupported_adapter_result() -> None:
+    class Unsupported:
         pass
 
-    conversion.register_adapter(Odd, lambda odd: odd)
+    conversion.register_adapter(Unsupported, lambda odd: odd)
     with pytest.raises(ProgrammingError, match="Odd"):
-        conversion.parameters("", [Odd()])
+        conversion.parameters("", [Unsupported()])
 
 
 @pytest.mark.parametrize(("value", "held"), [(5, b"5"), (1.5, b"1.5"), ("ä", b"\xc3\xa4")])
-def test_a_converter_is_given_bytes(value: Any, held: bytes) -> None:
-    assert conversion.as_bytes(value) == held
+def test_converter_receives_bytes(value: Any, expected: bytes) -> None:
+    assert conversion.as_bytes(value) == expected
 
 
 @pytest.mark.parametrize(
@@ -155,12 +155,12 @@ def test_a_converter_is_given_bytes(value: Any, held: bytes) -> None:
         ("INTEGER", conversion.ROWID),
     ],
 )
-def test_a_declared_type_is_equal_to_its_kind(declared: str, kind: conversion.TypeObject) -> None:
+def test_declared_type_equals_its_type_object(declared: str, kind: conversion.TypeObject) -> None:
     assert declared == kind
     assert kind == declared
 
 
-def test_kinds_differ() -> None:
+def test_type_objects_are_distinct() -> None:
     kinds = [
         conversion.STRING,
         conversion.NUMBER,
@@ -174,7 +174,7 @@ def test_kinds_differ() -> None:
     assert repr(conversion.STRING) == "raftsql.STRING"
 
 
-def test_constructors_take_ticks() -> None:
+def test_constructors_accept_ticks() -> None:
     moment = datetime.datetime(2024, 2, 29, 1, 2, 3)
     ticks = moment.timestamp()
     assert conversion.DateFromTicks(ticks) == moment.date() == conversion.Date(2024, 2, 29)
@@ -195,43 +195,43 @@ def decoded(bodies: list[bytes]) -> list[Any]:
 
 
 @given(st.lists(ROW))
-def test_chunks_hold_all_rows_in_order(rows: list[Any]) -> None:
+def test_chunks_contain_all_rows_in_order(rows: list[Any]) -> None:
     assert decoded([body for _, body in chunks("INSERT", iter(rows))]) == rows
 
 
 @pytest.mark.parametrize("size", [1, 100, 5_000, 600_000])
-def test_chunks_are_bounded_in_rows_and_bytes(size: int) -> None:
+def test_chunks_respect_row_and_byte_limits(size: int) -> None:
     number = 30_000 if size < 1000 else 1_000 if size < 10_000 else 12
     made = list(chunks("INSERT", iter([("x" * size,)] * number)))
     bodies = [body for _, body in made]
     counts = [len(decoded([body])) for body in bodies]
     assert [end for end, _ in made] == list(accumulate(counts))
     assert sum(counts) == number
-    assert max(counts) <= CHUNK_ROWS_MAX
-    assert max(map(len, bodies)) <= CHUNK_BYTES_MAX
+    assert max(counts) <= MAX_CHUNK_ROWS
+    assert max(map(len, bodies)) <= MAX_CHUNK_BYTES
 
 
-def test_one_row_may_be_larger_than_a_chunk() -> None:
-    assert len(list(chunks("INSERT", iter([(b"x" * (CHUNK_BYTES_MAX * 3),)] * 2)))) == 2
+def test_row_can_exceed_chunk_size() -> None:
+    assert len(list(chunks("INSERT", iter([(b"x" * (MAX_CHUNK_BYTES * 3),)] * 2)))) == 2
 
 
-def test_chunks_are_bounded_if_rows_grow() -> None:
+def test_chunks_respect_limit_when_rows_grow() -> None:
     rows = [("x" * (10 if number < 500 else 2_000),) for number in range(5_000)]
     bodies = [body for _, body in chunks("INSERT", iter(rows))]
     assert decoded(bodies) == [list(row) for row in rows]
-    assert max(map(len, bodies)) <= CHUNK_BYTES_MAX
+    assert max(map(len, bodies)) <= MAX_CHUNK_BYTES
 
 
-def test_a_bad_row_stops_before_its_chunk_is_sent() -> None:
-    rows = iter([(1,)] * (CHUNK_ROWS_MAX + 100) + [(2**70,)])
+def test_invalid_row_fails_before_its_chunk_is_sent() -> None:
+    rows = iter([(1,)] * (MAX_CHUNK_ROWS + 100) + [(2**70,)])
     made = chunks("INSERT", rows)
-    assert len(decoded([next(made)[1]])) == CHUNK_ROWS_MAX
+    assert len(decoded([next(made)[1]])) == MAX_CHUNK_ROWS
     with pytest.raises(DataError):
         next(made)
 
 
-@pytest.mark.long
-def test_many_rows_take_the_memory_of_a_chunk() -> None:
+@pytest.mark.slow
+def test_large_batch_uses_memory_of_one_chunk() -> None:
     tracemalloc.start()
     for _ in chunks("INSERT", ((number, "x" * 50) for number in range(200_000))):
         pass

@@ -1,4 +1,4 @@
-"""A cursor's memory, without a network: pages by a script."""
+"""Cursor paging and buffering, tested with scripted responses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftsql_driver import errors
 from raftsql_driver._cursor_base import BaseCursor
 from raftsql_driver.generators import StatementResult
 from raftsql_driver.rows import Row
-from raftsql_driver.statements import traits_of
+from raftsql_driver.statements import statement_traits
 from tests.driver.scripted import LATE, LOST, Script, done, page, refused
 
 
@@ -24,12 +24,14 @@ def reading(script: Script, *rows: Any, cursor: int) -> BaseCursor:
     )  # fmt: skip
     base = BaseCursor(connection)
     base._set_result(
-        traits_of("SELECT x"), StatementResult(None, page(*rows, cursor=cursor), 1, "a:1", 5), 0
+        statement_traits("SELECT x"),
+        StatementResult(None, page(*rows, cursor=cursor), 1, "a:1", 5),
+        0,
     )
     return base
 
 
-def test_from_the_second_page_on_the_next_one_is_asked_for_ahead() -> None:
+def test_prefetches_from_second_page() -> None:
     script = Script()
     cursor = reading(script, [1], cursor=10)
     assert script.sent == []
@@ -40,31 +42,31 @@ def test_from_the_second_page_on_the_next_one_is_asked_for_ahead() -> None:
     script.play(cursor._next_page(), page([4]))
     assert (list(cursor._page), cursor._has_more_pages) == ([(4,)], False)
     assert cursor.rownumber == 4
-    assert len(script.asked) == 1, "later pages were asked for ahead"
+    assert len(script.asked) == 1, "later pages must be prefetched"
 
 
 @pytest.mark.parametrize(
-    "trouble", [KeyboardInterrupt(), LATE, LOST, refused(ErrorCode.CURSOR_GONE)]
+    "trouble", [KeyboardInterrupt(), LATE, LOST, refused(ErrorCode.CURSOR_CLOSED)]
 )
-def test_a_result_that_broke_off_does_not_look_like_one_that_has_ended(trouble: Any) -> None:
+def test_interrupted_result_does_not_appear_complete(failure: Any) -> None:
     script = Script()
     cursor = reading(script, [1], cursor=10)
     script.play(cursor._next_page(), page([2], cursor=11))
     for _ in range(2):
         with pytest.raises((KeyboardInterrupt, errors.OperationalError)):
-            script.play(cursor._next_page(), trouble)
-        assert cursor._unread.number == 11
-    assert script.frames[-1].cursor == 11, "what was asked for ahead is asked for again"
+            script.play(cursor._next_page(), failure)
+        assert cursor._remaining.number == 11
+    assert script.frames[-1].cursor == 11, "the prefetched page must be requested again"
 
 
-def test_no_more_than_the_page_being_read_is_held() -> None:
+def test_holds_only_current_page() -> None:
     script = Script()
     cursor = reading(script, [1], [2], cursor=10)
     script.play(cursor._next_page(), page([3]))
     assert list(cursor._page) == [(3,)]
 
 
-def test_dropping_rows_releases_the_rest_at_the_node() -> None:
+def test_dropping_rows_releases_server_result() -> None:
     script = Script()
     cursor = reading(script, [1], cursor=10)
     cursor._release_rows()
@@ -75,28 +77,28 @@ def test_dropping_rows_releases_the_rest_at_the_node() -> None:
     assert len(script.sent) == 1
 
 
-def test_dropping_rows_takes_a_prefetched_page_into_account() -> None:
+def test_dropping_rows_accounts_for_prefetched_page() -> None:
     for answered, expected in ((None, f.Cancel), (page([3], cursor=12), f.Release)):
         script = Script()
         cursor = reading(script, [1], cursor=10)
         script.play(cursor._next_page(), page([2], cursor=11))
-        assert cursor._unread is not None
+        assert cursor._remaining is not None
         if answered is not None:
-            cursor._unread.prefetched.ticket.set_result(answered)
+            cursor._remaining.prefetched.ticket.set_result(answered)
         cursor._release_rows()
         last = script.sent[-1].frame
         assert type(last) is expected
         assert answered is None or last == f.Release(12)
 
 
-def test_a_row_factory_sees_the_description() -> None:
+def test_row_factory_sees_description() -> None:
     connection = SimpleNamespace(row_factory=Row, _detect_types=0, text_factory=str)
     base = BaseCursor(connection)
-    base._set_result(traits_of("SELECT x"), StatementResult(None, page([1]), 1, "a:1", 5), 0)
+    base._set_result(statement_traits("SELECT x"), StatementResult(None, page([1]), 1, "a:1", 5), 0)
     assert [row["x"] for row in base._page] == [1]
 
 
-def test_counts_are_for_changes() -> None:
+def test_counts_apply_only_to_writes() -> None:
     connection = SimpleNamespace(row_factory=None, _detect_types=0, text_factory=str)
     base = BaseCursor(connection)
     for sql, rowcount in [
@@ -106,7 +108,7 @@ def test_counts_are_for_changes() -> None:
         ("DELETE FROM t", 1),
     ]:
         base._reset_result()
-        answer = f.decode_answer(done().answer)
+        answer = f.decode_result(done().payload)
         assert isinstance(answer, f.Done)
-        base._set_result(traits_of(sql), StatementResult(answer, None, 1, "a:1", 5), 0)
+        base._set_result(statement_traits(sql), StatementResult(answer, None, 1, "a:1", 5), 0)
         assert base.rowcount == rowcount

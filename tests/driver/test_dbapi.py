@@ -1,4 +1,4 @@
-"""The public compliance suite of PEP 249, for both colours, on a fake node and on real ones."""
+"""The PEP 249 compliance suite, for blocking and asyncio connections, on fake and real nodes."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ import pytest
 
 import raftsql
 from tests.driver.fake import FakeServer
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 
 class TestCompliance(dbapi20.DatabaseAPI20Test):  # type: ignore[misc]
-    """All tests of the suite. Two of them raise until they are overridden, and say so; another one
-    says that reasonable persons differ about it, and asks for more than PEP 249 does. Three want an
-    error where sqlite3 has none."""
+    """The full suite, with six overrides.
+
+    The suite requires two of the overrides. One test demands more than PEP 249 does, and three
+    expect an error that sqlite3 does not raise.
+    """
 
     driver: ClassVar[Any] = raftsql
 
@@ -35,18 +37,20 @@ class TestCompliance(dbapi20.DatabaseAPI20Test):  # type: ignore[misc]
         cls.stack.close()
 
     def test_nextset(self) -> None:
-        """Optional in PEP 249: a statement has one result here, and so there is no such method."""
+        """`nextset` is optional in PEP 249. The driver omits it because a statement has one
+        result."""
         assert not hasattr(raftsql.Cursor, "nextset")
         assert not hasattr(raftsql.AsyncCursor, "nextset")
 
     def test_non_idempotent_close(self) -> None:
-        """PEP 249 does not ask for an error: closing twice is fine, as in sqlite3."""
+        """Closing twice is allowed, as in sqlite3. PEP 249 does not require an error."""
         connection = self._connect()
         connection.close()
         connection.close()
 
     def _fetch_without_rows(self, fetch: str, nothing: Any) -> None:
-        """PEP 249 asks for an error; sqlite3 has none, and programs live by that."""
+        """Check that fetching without a result returns nothing, as in sqlite3. PEP 249 raises an
+        error."""
         connection = self._connect()
         cursor = connection.cursor()
         assert getattr(cursor, fetch)() == nothing
@@ -74,7 +78,7 @@ class TestCompliance(dbapi20.DatabaseAPI20Test):  # type: ignore[misc]
 
 @pytest.mark.e2e
 class TestComplianceOfThreeNodes(TestCompliance):
-    """The same where it counts."""
+    """The compliance suite on a real three-node cluster."""
 
     @pytest.fixture(autouse=True)
     def _on_nodes(self, nodes: Nodes) -> None:
@@ -83,8 +87,7 @@ class TestComplianceOfThreeNodes(TestCompliance):
 
 
 class Awaited:
-    """An object of the asyncio colour whose coroutines are run to their end: what is left is the
-    interface that the suite knows."""
+    """A blocking wrapper that runs the coroutines of an asyncio object to completion."""
 
     def __init__(self, inner: Any, loop: asyncio.AbstractEventLoop) -> None:
         self.__dict__.update(_inner=inner, _loop=loop)
@@ -112,7 +115,7 @@ class Awaited:
 
 
 class AsyncModule:
-    """The module, with the asyncio colour behind `connect`."""
+    """A stand-in for the driver module whose `connect` returns wrapped asyncio connections."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -126,7 +129,7 @@ class AsyncModule:
 
 
 class TestComplianceOfAsyncio(TestCompliance):
-    """The same behaviours, awaited."""
+    """The compliance suite for asyncio connections."""
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -135,7 +138,7 @@ class TestComplianceOfAsyncio(TestCompliance):
         cls.driver = AsyncModule(runner.get_loop())
 
 
-def test_what_is_overridden_is_what_the_suite_asks_to_override() -> None:
+def test_overrides_only_expected_suite_tests() -> None:
     suite = {name for name in dir(dbapi20.DatabaseAPI20Test) if name.startswith("test_")}
     mine = suite & set(vars(TestCompliance))
     asked = {name for name in suite if "override" in _source(name)}
@@ -151,7 +154,7 @@ def _source(name: str) -> str:
     return inspect.getsource(getattr(dbapi20.DatabaseAPI20Test, name))
 
 
-def test_the_module_says_what_it_is() -> None:
+def test_module_defines_pep_249_globals() -> None:
     assert (raftsql.apilevel, raftsql.threadsafety, raftsql.paramstyle) == ("2.0", 2, "qmark")
 
 

@@ -15,8 +15,10 @@ from raftsql_driver import dial
 
 @pytest.fixture
 def reachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
-    """The second address of the host "name". The first one neither accepts nor refuses
-    connections, because its queue is full."""
+    """Yield the second address of the host "name".
+
+    The first address neither accepts nor refuses connections, because its backlog is full.
+    """
     with ExitStack() as stack:
         full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         for _ in range(3):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from pathlib import Path
 
@@ -10,17 +11,27 @@ import pytest
 import raftsql
 from raftsql_driver.conninfo import _OPTIONS, Options
 
-DOCS = Path(__file__).parents[2] / "docs"
-TEXT = "".join((DOCS / name).read_text("utf-8") for name in ("guides/driver.md", "guides/from-sqlite3.md"))
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "python.md"
+
+
+def test_reference_covers_every_public_name() -> None:
+    documented = re.findall(r"(?m)^(?:::: |`)raftsql\.(\w+)", REFERENCE.read_text("utf-8"))
+    assert sorted(documented) == sorted(raftsql.__all__)
 
 
 @pytest.mark.parametrize(
-    "kind", [raftsql.Connection, raftsql.Cursor, raftsql.ConnectionPool], ids=lambda k: k.__name__
+    "name", [name for name in raftsql.__all__ if isinstance(getattr(raftsql, name), type)]
 )
-def test_every_public_method_is_shown_or_told(kind: type) -> None:
-    names = [name for name in dir(kind) if not name.startswith("_") and name not in raftsql.__all__]
-    missing = [name for name in names if not re.search(rf"\b{name}\b", TEXT)]
-    assert missing == []
+def test_public_methods_have_docstrings(name: str) -> None:
+    members = inspect.getmembers_static(getattr(raftsql, name))
+    undocumented = [
+        member
+        for member, value in members
+        if not member.startswith("_")
+        and (inspect.isfunction(value) or isinstance(value, property))
+        and not value.__doc__
+    ]
+    assert undocumented == []
 
 
 @pytest.mark.parametrize("option", _OPTIONS)

@@ -1,4 +1,4 @@
-"""Every refusal has a class, and SQLite's codes are those of the standard module."""
+"""The mapping from error codes to exception classes, and compatibility with sqlite3."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from raftsql_driver.errors import (
     CLASS_BY_ERROR_CODE,
     NAMES,
     TRANSIENT,
+    from_error_response,
     from_failed,
-    from_refused,
     from_sqlite,
     hint,
 )
 
 
-def test_every_refusal_has_a_class() -> None:
+def test_every_error_code_has_exception_class() -> None:
     assert set(CLASS_BY_ERROR_CODE) == set(ErrorCode)
 
 
@@ -40,14 +40,14 @@ def test_every_refusal_has_a_class() -> None:
         (99 << 8 | 19, errors.IntegrityError, "SQLITE_CONSTRAINT"),
     ],
 )
-def test_sqlite_codes_become_classes(code: int, kind: type, name: str) -> None:
+def test_sqlite_codes_map_to_exception_classes(code: int, kind: type, name: str) -> None:
     error = from_sqlite(code, "no", 7)
     assert type(error) is kind
     assert (error.sqlite_errorcode, error.sqlite_errorname) == (code, name)
     assert (str(error), error.position) == ("no", 7)
 
 
-def test_code_and_name_are_what_the_standard_module_says() -> None:
+def test_error_code_and_name_match_sqlite3() -> None:
     database = sqlite3.connect(":memory:")
     database.execute("CREATE TABLE t(a UNIQUE)")
     with pytest.raises(sqlite3.IntegrityError) as theirs:
@@ -57,15 +57,17 @@ def test_code_and_name_are_what_the_standard_module_says() -> None:
     assert ours.sqlite_errorname == theirs.value.sqlite_errorname
 
 
-def test_a_refusal_tells_where_in_the_text() -> None:
+def test_error_includes_position_in_statement() -> None:
     failed = Failed(ErrorCode.NONDETERMINISTIC, 0, "random files can't be equal", 12)
     error = from_failed(failed)
     assert isinstance(error, errors.NotSupportedError)
     assert error.position == 12
-    assert from_refused(ErrorResponse(1, ErrorCode.BAD_REQUEST, "no", position=3)).position == 3
+    assert (
+        from_error_response(ErrorResponse(1, ErrorCode.BAD_REQUEST, "no", position=3)).position == 3
+    )
 
 
-def test_the_tree_is_that_of_pep_249() -> None:
+def test_exception_hierarchy_follows_pep_249() -> None:
     for name in ("DataError", "OperationalError", "IntegrityError", "InternalError"):
         assert issubclass(getattr(errors, name), errors.DatabaseError)
     assert issubclass(errors.DatabaseError, errors.Error)
@@ -75,13 +77,13 @@ def test_the_tree_is_that_of_pep_249() -> None:
         assert issubclass(getattr(errors, name), errors.OperationalError)
 
 
-def test_an_error_survives_its_way_between_processes() -> None:
+def test_errors_can_be_pickled() -> None:
     error = pickle.loads(pickle.dumps(from_sqlite(2067, "UNIQUE constraint failed", 3)))
     assert isinstance(error, errors.IntegrityError)
     assert (error.sqlite_errorname, error.position) == ("SQLITE_CONSTRAINT_UNIQUE", 3)
 
 
-def test_names_agree_with_the_standard_module() -> None:
+def test_error_names_match_sqlite3() -> None:
     theirs = {
         getattr(sqlite3, name): name
         for name in dir(sqlite3)
@@ -91,16 +93,16 @@ def test_names_agree_with_the_standard_module() -> None:
     assert {code: NAMES.get(code) for code in theirs} == theirs
 
 
-def test_what_passes_by_itself_promises_that_nothing_happened() -> None:
+def test_transient_errors_guarantee_write_was_not_applied() -> None:
     assert ErrorCode.OUTCOME_UNKNOWN not in TRANSIENT
     assert ErrorCode.TIMEOUT not in TRANSIENT
 
 
-def test_an_answer_of_a_newer_server_is_still_an_error() -> None:
-    assert isinstance(from_refused(ErrorResponse(1, 99, "new")), errors.OperationalError)
+def test_unknown_code_from_newer_server_is_an_error() -> None:
+    assert isinstance(from_error_response(ErrorResponse(1, 99, "new")), errors.OperationalError)
 
 
-def test_a_refusal_by_the_driver_of_sqlite_without_a_code_is_a_database_error() -> None:
+def test_sqlite_failure_without_code_is_database_error() -> None:
     assert type(from_failed(Failed(ErrorCode.SQL, 0, "odd"))) is errors.DatabaseError
 
 
@@ -108,8 +110,12 @@ def test_a_refusal_by_the_driver_of_sqlite_without_a_code_is_a_database_error() 
     ("details", "tls", "told"),
     [
         ("the other side closed the connection before the handshake", False, "?sslrootcert=FILE"),
-        ("Tls handshake failed: SSL_ERROR_SSL: WRONG_VERSION_NUMBER", True, "leave sslrootcert"),
-        ("CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate", True, "name the CA"),
+        ("Tls handshake failed: SSL_ERROR_SSL: WRONG_VERSION_NUMBER", True, "remove sslrootcert"),
+        (
+            "CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate",
+            True,
+            "set sslrootcert",
+        ),
         ("CERTIFICATE_VERIFY_FAILED: certificate has expired", True, "has expired"),
         ("CERTIFICATE_VERIFY_FAILED: certificate is not yet valid", True, "clock"),
         (
@@ -119,16 +125,16 @@ def test_a_refusal_by_the_driver_of_sqlite_without_a_code_is_a_database_error() 
         ),
     ],
 )
-def test_what_is_wrong_with_the_url_is_told(details: str, tls: bool, told: str) -> None:
+def test_connection_error_includes_tls_hint(details: str, tls: bool, told: str) -> None:
     assert told in hint(details, tls=tls)
 
 
-def test_nothing_is_guessed_of_a_node_that_is_not_there() -> None:
+def test_unreachable_node_has_no_tls_hint() -> None:
     for tls in (True, False):
         assert hint("Connection refused", tls=tls) == ""
 
 
-def test_a_timeout_is_a_timeout_error_too() -> None:
+def test_timeout_is_builtin_timeout_error() -> None:
     for kind in (errors.TimedOut, errors.PoolTimeout):
         error = kind("no answer in time")
         assert isinstance(error, TimeoutError)

@@ -1,4 +1,4 @@
-"""One statement for many rows, on a blocking connection against the fake cluster."""
+"""`executemany()`, tested against the fake cluster."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_autocommit_executemany_reads_input_before_taking_write_lock(
 
 
 class NthRequestFault:
-    """Replaces `Faults.strikes`, so that a fault hits only the nth request."""
+    """A replacement for `Faults.strikes` that injects a fault into only the nth request."""
 
     def __init__(self, fault: str, nth: int) -> None:
         self.fault, self.remaining = fault, nth
@@ -162,11 +162,11 @@ def test_autocommit_executemany_keeps_large_input_out_of_memory(table: Connectio
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert peak < 2 * spool.MAX_MEMORY_BYTES + 4 * conversion.CHUNK_BYTES_MAX < 300 * size
+    assert peak < 2 * spool.MAX_MEMORY_BYTES + 4 * conversion.MAX_CHUNK_BYTES < 300 * size
 
 
-def test_a_cursor_can_not_write_what_it_reads(table: Connection) -> None:
-    """Its rows are forgotten as it begins to write: it would write none, and say nothing."""
+def test_executemany_rejects_its_own_cursor_as_input(table: Connection) -> None:
+    """executemany() discards the cursor's rows first, so it would silently write nothing."""
     cursor = table.execute("SELECT 1 UNION ALL SELECT 2")
     with pytest.raises(errors.ProgrammingError, match="Recursive use of cursors"):
         cursor.executemany("INSERT INTO t(a) VALUES(?)", (row for row in cursor))
@@ -174,7 +174,7 @@ def test_a_cursor_can_not_write_what_it_reads(table: Connection) -> None:
     assert cursor.executemany("INSERT INTO t(a) VALUES(?)", [(1,)]).rowcount == 1
 
 
-def test_executemany_takes_mappings_and_large_rows(server: FakeServer, table: Connection) -> None:
+def test_executemany_accepts_mappings_and_large_rows(server: FakeServer, table: Connection) -> None:
     before = server.seen["Run"]
     rows_ = [{"b": "x" * 400_000} for _ in range(6)]
     assert table.executemany("INSERT INTO t(b) VALUES(:b)", rows_).rowcount == 6
@@ -187,7 +187,7 @@ def test_executemany_with_no_rows_does_nothing(server: FakeServer, table: Connec
 
 
 @pytest.mark.parametrize("sql", ["SELECT 1", "CREATE TABLE x(a)", "PRAGMA user_version"])
-def test_executemany_is_for_changes(table: Connection, sql: str) -> None:
+def test_executemany_rejects_statements_other_than_dml(table: Connection, sql: str) -> None:
     with pytest.raises(errors.ProgrammingError, match="INSERT, UPDATE"):
         table.executemany(sql, [(1,)])
 
@@ -199,7 +199,7 @@ def test_executemany_in_a_transaction_is_atomic(server: FakeServer, table: Conne
     assert server.query("SELECT count(*) FROM t") == [(0,)]
 
 
-def test_a_row_that_fails_in_a_transaction_is_named_and_those_before_it_stay(
+def test_failed_row_in_transaction_is_reported_and_earlier_rows_remain(
     server: FakeServer, table: Connection
 ) -> None:
     rows_ = [(n,) for n in range(20_000)] + [(5,), (20_001,)]
@@ -212,7 +212,7 @@ def test_a_row_that_fails_in_a_transaction_is_named_and_those_before_it_stay(
     assert server.query("SELECT count(*) FROM t") == [(20_000,)]
 
 
-def test_a_first_chunk_that_fails_after_some_rows_has_begun_its_transaction(
+def test_partly_failed_first_chunk_begins_transaction(
     server: FakeServer, table: Connection
 ) -> None:
     with pytest.raises(errors.DatabaseError) as caught:

@@ -1,6 +1,11 @@
-"""What `import raftsql` offers."""
+"""The names that the `raftsql` package exports."""
 
 from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+import traceback
 
 import pytest
 
@@ -8,7 +13,7 @@ import raftsql
 import raftsql_driver
 
 
-def test_the_package_hands_the_drivers_names_on() -> None:
+def test_package_reexports_driver_names() -> None:
     assert raftsql.__all__ == raftsql_driver.__all__
     for name in raftsql.__all__:
         assert getattr(raftsql, name) is getattr(raftsql_driver, name)
@@ -16,7 +21,30 @@ def test_the_package_hands_the_drivers_names_on() -> None:
     assert "__version__" in dir(raftsql)
 
 
-def test_a_name_that_is_not_there_is_an_attribute_error() -> None:
+def test_unknown_name_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="module 'raftsql' has no attribute 'nonsense'"):
         raftsql.nonsense  # noqa: B018
     assert not hasattr(raftsql, "__path_hooks__")
+
+
+def test_exceptions_print_and_pickle_under_their_public_name() -> None:
+    error = raftsql.OperationalError("example")
+    assert traceback.format_exception_only(error) == ["raftsql.OperationalError: example\n"]
+    for kind in vars(raftsql_driver.errors).values():
+        if isinstance(kind, type) and issubclass(kind, raftsql.Error):
+            assert kind.__module__ == "raftsql"
+            assert pickle.loads(pickle.dumps(kind)) is kind
+
+
+def test_attribute_error_during_driver_import_is_not_masked() -> None:
+    code = "import os, random, threading, raftsql; del os.register_at_fork; raftsql.connect"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert "register_at_fork" in result.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("module", ["raftsql.sqlalchemy", "raftsql.django.base"])
+def test_integration_imports_without_server_dependencies(module: str) -> None:
+    pytest.importorskip(module.split(".")[1])
+    missing = ["apsw", "grpc", "sqlglot", "raftsql.server"]
+    code = f"import sys; sys.modules.update(dict.fromkeys({missing})); import {module}"
+    subprocess.run([sys.executable, "-c", code], check=True)

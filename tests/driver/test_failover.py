@@ -1,4 +1,4 @@
-"""Nodes that fail, answers that are lost, leaders that move: what a program sees of it."""
+"""The driver's behavior when nodes fail, responses are lost or leadership changes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def value(server: FakeServer) -> int:
 
 
 @pytest.mark.parametrize("fault", ["break_before", "break_after"])
-def test_a_write_is_applied_once_when_its_stream_breaks(
+def test_write_is_applied_once_if_stream_breaks(
     three: FakeServer, counter: Connection, fault: str
 ) -> None:
     setattr(three.faults, fault, 2)
@@ -41,7 +41,7 @@ def test_a_write_is_applied_once_when_its_stream_breaks(
     assert value(three) == 1
 
 
-def test_a_write_whose_answer_never_comes_is_an_unknown_outcome(
+def test_write_without_response_raises_outcome_unknown(
     three: FakeServer, counter: Connection
 ) -> None:
     three.faults.drop_answers = 1
@@ -52,11 +52,11 @@ def test_a_write_whose_answer_never_comes_is_an_unknown_outcome(
     assert value(three) == 2
 
 
-def test_a_write_that_no_node_takes_is_refused_without_doubt(
+def test_write_rejected_by_all_nodes_has_known_outcome(
     three: FakeServer, counter: Connection
 ) -> None:
     three.faults.refuse = [f.ErrorResponse(0, ErrorCode.NOT_LEADER, "no leader yet")] * 1000
-    # If the deadline passes while a try is in flight, the outcome is unknown. That is rare.
+    # In the rare case that the deadline passes during an attempt, the outcome is unknown.
     for _ in range(10):
         with pytest.raises((errors.Unavailable, errors.OutcomeUnknown)) as raised:
             counter.execute(INCREMENT, timeout=0.3)
@@ -67,7 +67,7 @@ def test_a_write_that_no_node_takes_is_refused_without_doubt(
     assert value(three) == 0
 
 
-def test_a_write_follows_the_leader(three: FakeServer, counter: Connection) -> None:
+def test_write_follows_leader(three: FakeServer, counter: Connection) -> None:
     three.faults.follow = False
     three.leader = 3
     counter.execute(INCREMENT)
@@ -75,7 +75,7 @@ def test_a_write_follows_the_leader(three: FakeServer, counter: Connection) -> N
     assert len(three.nodes[2].streams) == 1
 
 
-def test_a_killed_node_is_replaced_by_another(three: FakeServer, counter: Connection) -> None:
+def test_fails_over_from_killed_node(three: FakeServer, counter: Connection) -> None:
     three.leader = 2
     three.kill(1)
     counter.execute(INCREMENT)
@@ -86,8 +86,8 @@ def test_a_killed_node_is_replaced_by_another(three: FakeServer, counter: Connec
     assert value(three) == 2
 
 
-@pytest.mark.long
-def test_a_single_node_that_restarts_is_waited_for(server: FakeServer) -> None:
+@pytest.mark.slow
+def test_waits_for_single_node_to_restart(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True, timeout=10)
     connection.execute("CREATE TABLE t(a)")
     server.kill(1)
@@ -99,14 +99,14 @@ def test_a_single_node_that_restarts_is_waited_for(server: FakeServer) -> None:
     connection.close()
 
 
-def test_a_forgotten_session_is_replaced(three: FakeServer, counter: Connection) -> None:
+def test_expired_session_is_replaced(three: FakeServer, counter: Connection) -> None:
     counter.execute(INCREMENT)
     three.forget_sessions()
     counter.execute(INCREMENT)
     assert value(three) == 2
 
 
-def test_a_broken_stream_rolls_its_transaction_back(three: FakeServer, counter: Connection) -> None:
+def test_broken_stream_rolls_back_transaction(three: FakeServer, counter: Connection) -> None:
     counter.execute("BEGIN")
     counter.execute(INCREMENT)
     three.break_streams()
@@ -123,7 +123,7 @@ def test_a_broken_stream_rolls_its_transaction_back(three: FakeServer, counter: 
     assert value(three) == 1
 
 
-def test_a_commit_whose_answer_is_lost_happens_once(three: FakeServer, counter: Connection) -> None:
+def test_commit_is_applied_once_if_response_is_lost(three: FakeServer, counter: Connection) -> None:
     counter.execute("BEGIN")
     counter.execute(INCREMENT)
     three.faults.break_after = 1
@@ -131,9 +131,7 @@ def test_a_commit_whose_answer_is_lost_happens_once(three: FakeServer, counter: 
     assert value(three) == 1
 
 
-def test_a_commit_that_did_not_arrive_is_a_lost_transaction(
-    three: FakeServer, counter: Connection
-) -> None:
+def test_undelivered_commit_aborts_transaction(three: FakeServer, counter: Connection) -> None:
     counter.execute("BEGIN")
     counter.execute(INCREMENT)
     three.faults.break_before = 1
@@ -143,16 +141,14 @@ def test_a_commit_that_did_not_arrive_is_a_lost_transaction(
     assert value(three) == 0
 
 
-def test_a_read_survives_a_broken_stream(three: FakeServer, counter: Connection) -> None:
+def test_read_survives_broken_stream(three: FakeServer, counter: Connection) -> None:
     three.break_streams()
     assert counter.execute("SELECT n FROM c").fetchone() == (0,)
 
 
-@pytest.mark.long
-def test_increments_under_random_faults_all_happen_once(
-    three: FakeServer, counter: Connection
-) -> None:
-    """Single writes, batches and transactions, while answers are lost and streams break."""
+@pytest.mark.slow
+def test_increments_apply_once_under_random_faults(three: FakeServer, counter: Connection) -> None:
+    """Run single writes, batches and transactions while responses are lost and streams break."""
     chance, wanted = random.Random(7), 0
     connection = connect(three.url, autocommit=True, timeout=20)
     for _ in range(150):
@@ -184,7 +180,7 @@ def _in_transaction(connection: Connection) -> int:
             continue
 
 
-def test_threads_under_random_faults_lose_and_double_nothing(three: FakeServer) -> None:
+def test_threaded_writes_apply_once_under_random_faults(three: FakeServer) -> None:
     setup = connect(three.url, autocommit=True)
     setup.executescript("CREATE TABLE c(id INTEGER PRIMARY KEY, n); INSERT INTO c VALUES(1,0)")
     stop = threading.Event()
@@ -195,14 +191,14 @@ def test_threads_under_random_faults_lose_and_double_nothing(three: FakeServer) 
             connection.execute(INCREMENT)
         connection.close()
 
-    def trouble() -> None:
+    def inject_faults() -> None:
         chance = random.Random(3)
         while not stop.wait(0.03):
             three.break_streams()
             three.leader = chance.randint(1, 3)
 
     threads = [threading.Thread(target=work) for _ in range(6)]
-    breaker = threading.Thread(target=trouble)
+    breaker = threading.Thread(target=inject_faults)
     for thread in [*threads, breaker]:
         thread.start()
     for thread in threads:
@@ -213,7 +209,7 @@ def test_threads_under_random_faults_lose_and_double_nothing(three: FakeServer) 
     setup.close()
 
 
-async def test_tasks_survive_a_broken_stream_too(three: FakeServer) -> None:
+async def test_async_connection_survives_broken_stream(three: FakeServer) -> None:
     connection = await AsyncConnection.connect(three.url, autocommit=True, timeout=10)
     await connection.executescript(
         "CREATE TABLE c(id INTEGER PRIMARY KEY, n); INSERT INTO c VALUES(1,0)"
@@ -224,7 +220,7 @@ async def test_tasks_survive_a_broken_stream_too(three: FakeServer) -> None:
     await connection.close()
 
 
-def test_an_unreachable_cluster_names_every_node_and_why() -> None:
+def test_unreachable_error_lists_each_node_and_reason() -> None:
     with pytest.raises(errors.Unavailable) as caught:
         connect("raftsql://127.0.0.1:1,127.0.0.1:2/")
     assert "127.0.0.1:1" in str(caught.value)
@@ -233,19 +229,19 @@ def test_an_unreachable_cluster_names_every_node_and_why() -> None:
 
 
 @pytest.mark.parametrize("host", ["no-such-host.invalid", "データ.invalid"])
-def test_a_host_without_an_address_is_unavailable(host: str) -> None:
+def test_unresolvable_host_raises_unavailable(host: str) -> None:
     with pytest.raises(errors.Unavailable, match=host):
         connect(f"raftsql://{host}:4001/", connect_timeout=5)
 
 
-def test_one_working_node_is_enough(server: FakeServer) -> None:
+def test_connects_if_one_node_is_reachable(server: FakeServer) -> None:
     address = server.nodes[0].address
     connection = connect(f"raftsql://127.0.0.1:1,{address}/", autocommit=True)
     assert connection.execute("SELECT 1").fetchone() == (1,)
     connection.close()
 
 
-def test_a_wrong_password_is_told_and_kept_secret(server: FakeServer) -> None:
+def test_wrong_password_is_reported_but_not_revealed(server: FakeServer) -> None:
     server.faults.password = "right"
     address = server.nodes[0].address
     with pytest.raises(errors.AuthenticationFailed) as caught:
@@ -255,22 +251,22 @@ def test_a_wrong_password_is_told_and_kept_secret(server: FakeServer) -> None:
     connection.close()
 
 
-@pytest.mark.long
-def test_a_password_does_not_travel() -> None:
-    """A program that only pretends to be a node learns the user's name."""
+@pytest.mark.slow
+def test_password_is_not_sent() -> None:
+    """A server that impersonates a node learns only the user name."""
     heard = b""
 
-    def listen(place: socket.socket) -> None:
+    def listen(listener: socket.socket) -> None:
         nonlocal heard
-        caller, _ = place.accept()
+        caller, _ = listener.accept()
         with caller:
             while data := caller.recv(65_536):
                 heard += data
 
-    with socket.create_server(("127.0.0.1", 0)) as place:
-        thread = threading.Thread(target=listen, args=(place,))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=listen, args=(listener,))
         thread.start()
-        url = f"raftsql://tester:very-secret@127.0.0.1:{place.getsockname()[1]}/"
+        url = f"raftsql://tester:very-secret@127.0.0.1:{listener.getsockname()[1]}/"
         with pytest.raises(errors.Unavailable):
             connect(url, connect_timeout=1, timeout=1)
         thread.join(20)
@@ -278,13 +274,13 @@ def test_a_password_does_not_travel() -> None:
     assert b"very-secret" not in heard
 
 
-def test_a_server_of_a_newer_protocol_is_named(server: FakeServer) -> None:
+def test_reports_newer_server_protocol(server: FakeServer) -> None:
     server.faults.protocol = 2
     with pytest.raises(errors.InterfaceError, match="upgrade the driver"):
         connect(server.url)
 
 
-async def test_the_same_for_tasks(server: FakeServer) -> None:
+async def test_async_connect_reports_connection_errors(server: FakeServer) -> None:
     with pytest.raises(errors.Unavailable, match="refused"):
         await AsyncConnection.connect("raftsql://127.0.0.1:1/")
     server.faults.protocol = 0
@@ -292,10 +288,8 @@ async def test_the_same_for_tasks(server: FakeServer) -> None:
         await AsyncConnection.connect(server.url)
 
 
-@pytest.mark.long
-def test_a_leader_that_has_stopped_without_a_word_is_left(
-    three: FakeServer, counter: Connection
-) -> None:
+@pytest.mark.slow
+def test_fails_over_from_unresponsive_leader(three: FakeServer, counter: Connection) -> None:
     three.faults.silent = {1}
     three.leader = 2
     counter.execute(INCREMENT, timeout=15)
@@ -303,8 +297,8 @@ def test_a_leader_that_has_stopped_without_a_word_is_left(
     assert counter.execute("SELECT n FROM c").fetchone() == (1,)
 
 
-@pytest.mark.long
-def test_a_slow_answer_is_waited_for_while_the_node_speaks(server: FakeServer) -> None:
+@pytest.mark.slow
+def test_waits_for_slow_response_from_responsive_node(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     server.faults.slow_s = 4.0
     assert connection.execute("SELECT 1").fetchone() == (1,)

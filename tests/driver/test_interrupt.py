@@ -1,4 +1,4 @@
-"""Ctrl-C on a real node: what runs there stops at once, and the connection goes on."""
+"""Ctrl-C stops the running statement on a real node and leaves the connection usable."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 import raftsql
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 pytestmark = pytest.mark.e2e
 
@@ -28,17 +28,19 @@ def node() -> Iterator[Nodes]:
 
 @contextmanager
 def interrupted(node: Nodes) -> Iterator[None]:
-    """Ctrl-C, as soon as the node works hard."""
+    """Raise KeyboardInterrupt in the block as soon as the node is busy."""
 
-    def strike(*_: object) -> None:
-        nonlocal struck
-        if not struck and node.cpu_seconds(1) > began + 0.2:
-            struck = True  # Once: another one would come while the first is being dealt with.
+    def interrupt_if_busy(*_: object) -> None:
+        nonlocal has_interrupted
+        if not has_interrupted and node.cpu_seconds(1) > began + 0.2:
+            has_interrupted = (
+                True  # Interrupt only once, so that the cleanup is not interrupted too.
+            )
             raise KeyboardInterrupt
 
-    struck = False
+    has_interrupted = False
     began = node.cpu_seconds(1)
-    before = signal.signal(signal.SIGALRM, strike)
+    before = signal.signal(signal.SIGALRM, interrupt_if_busy)
     heard = False
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
@@ -48,24 +50,24 @@ def interrupted(node: Nodes) -> Iterator[None]:
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-    assert heard, "the statement ended before the node worked hard"
+    assert heard, "the statement finished before the node became busy"
 
 
-def wait_until(happened: Callable[[], bool], what: str) -> None:
-    give_up_at = time.monotonic() + WAIT_S
-    while not happened():
-        assert time.monotonic() < give_up_at, f"waited in vain for {what}"
+def wait_until(condition: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
 
 
 def is_idle(node: Nodes) -> bool:
-    """Whether the node used less than half of a processor for a moment."""
+    """Return whether the node uses less than half a CPU over a short interval."""
     began = node.cpu_seconds(1)
     time.sleep(0.2)
     return node.cpu_seconds(1) - began < 0.1
 
 
 @pytest.mark.parametrize("level", ["linearizable", "stale"])
-def test_a_read_stops_at_the_node(node: Nodes, level: str) -> None:
+def test_interrupt_stops_read_on_node(node: Nodes, level: str) -> None:
     with raftsql.connect(node.url, autocommit=True) as connection:
         with interrupted(node):
             connection.execute(FOREVER, consistency=level)
@@ -75,7 +77,7 @@ def test_a_read_stops_at_the_node(node: Nodes, level: str) -> None:
 
 
 @pytest.mark.parametrize("sql", [FOREVER, f"INSERT INTO t {FOREVER}"], ids=["read", "write"])
-def test_a_transaction_frees_the_writer(node: Nodes, sql: str) -> None:
+def test_interrupt_releases_write_lock(node: Nodes, sql: str) -> None:
     with raftsql.connect(node.url) as connection:
         connection.execute("INSERT INTO t VALUES(0)")
         with interrupted(node):
@@ -88,7 +90,7 @@ def test_a_transaction_frees_the_writer(node: Nodes, sql: str) -> None:
         connection.close()
 
 
-def test_a_first_statement_leaves_no_transaction_behind(node: Nodes) -> None:
+def test_interrupted_first_statement_leaves_no_transaction(node: Nodes) -> None:
     with raftsql.connect(node.url) as connection, raftsql.connect(node.url) as other:
         with interrupted(node):
             connection.execute(f"INSERT INTO t {FOREVER}")

@@ -1,4 +1,4 @@
-"""Where transactions begin and end, statement by statement, beside plain sqlite3."""
+"""Compares transaction boundaries with those of sqlite3, statement by statement."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 import raftsql
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 pytestmark = pytest.mark.e2e
 
 SCHEMA = "CREATE TABLE t(a INTEGER PRIMARY KEY, b); CREATE TABLE log(n)"
 
-PROGRAMS = {
+SCENARIOS = {
     "reads begin nothing": ["SELECT * FROM t", "PRAGMA table_info(t)", "EXPLAIN SELECT 1"],
     "a write begins": ["INSERT INTO t VALUES(1, 1)", "SELECT * FROM t", "ROLLBACK"],
     "every kind of write": [
@@ -30,25 +30,25 @@ PROGRAMS = {
         "DELETE FROM t",
         "COMMIT",
     ],
-    "tables are made at once": [
+    "DDL commits immediately": [
         "CREATE TABLE more(a)",
         "ROLLBACK",
         "SELECT * FROM more",
         "DROP TABLE more",
     ],
-    "tables within a transaction go with it": [
+    "DDL is part of an open transaction": [
         "INSERT INTO t VALUES(1, 1)",
         "CREATE TABLE more(a)",
         "ROLLBACK",
         "SELECT * FROM more",
     ],
-    "a savepoint alone is a transaction": [
+    "outermost savepoint begins a transaction": [
         "SAVEPOINT s",
         "INSERT INTO t VALUES(1, 1)",
         "RELEASE s",
         "SELECT * FROM t",
     ],
-    "a savepoint within one is not": [
+    "nested savepoint does not commit": [
         "INSERT INTO t VALUES(1, 1)",
         "SAVEPOINT s",
         "INSERT INTO t VALUES(2, 1)",
@@ -56,7 +56,7 @@ PROGRAMS = {
         "RELEASE s",
         "SELECT * FROM t",
     ],
-    "a script commits, and begins nothing": [
+    "script commits and begins no transaction": [
         "INSERT INTO t VALUES(1, 1)",
         "script:INSERT INTO t VALUES(2, 1); PRAGMA journal_mode = WAL; INSERT INTO t VALUES(3, 1)",
         "ROLLBACK",
@@ -68,8 +68,8 @@ PROGRAMS = {
         "SELECT count(*) FROM t",
     ],
     "nothing to end": ["COMMIT", "ROLLBACK", "RELEASE s"],
-    "a statement that can't be read begins nothing": ["INSERT INTO nowhere VALUES(1)", "SELEC 1"],
-    "one that fails leaves its transaction open": [
+    "invalid statement begins no transaction": ["INSERT INTO nowhere VALUES(1)", "SELEC 1"],
+    "failed statement leaves transaction open": [
         "INSERT INTO t VALUES(1, 1)",
         "COMMIT",
         "INSERT INTO t VALUES(1, 1)",
@@ -95,10 +95,11 @@ def url() -> Iterator[str]:
         yield nodes.url
 
 
-def trace(connection: Any, program: list[str]) -> list[Any]:
-    """What a program saw: rows or the kind of error, and whether a transaction was open then."""
+def trace(connection: Any, statements: list[str]) -> list[Any]:
+    """Return the rows or error class of each statement, and whether a transaction was open after
+    it."""
     seen: list[Any] = []
-    for sql in program:
+    for sql in statements:
         try:
             if sql.startswith("script:"):
                 connection.executescript(sql.removeprefix("script:"))
@@ -106,15 +107,15 @@ def trace(connection: Any, program: list[str]) -> list[Any]:
             else:
                 cursor = connection.execute(sql)
                 rows = [] if sql.startswith("EXPLAIN") else cursor.fetchall()
-        except sqlite3.Error as error:  # Ours are kinds of these.
+        except sqlite3.Error as error:  # The driver's exceptions subclass sqlite3's.
             rows = [next(c.__name__ for c in type(error).__mro__ if c.__module__ == "sqlite3")]
         seen.append((sql, rows, connection.in_transaction))
     return seen
 
 
 @pytest.mark.parametrize("level", ["", "IMMEDIATE", None])
-@pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_sees_what_it_sees_with_sqlite3(
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_transaction_boundaries_match_sqlite3(
     url: str, tmp_path: Path, name: str, level: str | None
 ) -> None:
     plain = sqlite3.connect(tmp_path / "plain.db", isolation_level=level, check_same_thread=False)
@@ -122,7 +123,7 @@ def test_a_program_sees_what_it_sees_with_sqlite3(
     try:
         for connection in (plain, ours):
             connection.executescript(SCHEMA)
-        assert trace(ours, PROGRAMS[name]) == trace(plain, PROGRAMS[name])
+        assert trace(ours, SCENARIOS[name]) == trace(plain, SCENARIOS[name])
     finally:
         ours.rollback()
         ours.executescript("DROP TABLE t; DROP TABLE log; PRAGMA user_version = 0")
@@ -130,8 +131,9 @@ def test_a_program_sees_what_it_sees_with_sqlite3(
         plain.close()
 
 
-def test_read_change_save_is_safe_for_update_and_when_serializable(url: str) -> None:
-    """What others write between a read and a write: lost, waited for, or told."""
+def test_for_update_and_serializable_prevent_lost_updates(url: str) -> None:
+    """Depending on the mode, a concurrent write is overwritten, blocked or reported as a
+    conflict."""
     one, two = raftsql.connect(url), raftsql.connect(url, timeout=1)
     one.executescript("CREATE TABLE stock(n); INSERT INTO stock VALUES(10)")
     assert one.execute("SELECT n FROM stock FOR UPDATE").fetchone() == (10,)
@@ -154,7 +156,7 @@ def test_read_change_save_is_safe_for_update_and_when_serializable(url: str) -> 
     one.close()
 
 
-def test_a_transaction_after_a_conflict_can_not_be_overtaken_again(url: str) -> None:
+def test_transaction_after_conflict_holds_write_lock(url: str) -> None:
     one = raftsql.connect(url, isolation_level="SERIALIZABLE", timeout=1)
     two = raftsql.connect(url, isolation_level="SERIALIZABLE")
     one.executescript("CREATE TABLE seat(free); INSERT INTO seat VALUES(10)")
@@ -175,7 +177,7 @@ def test_a_transaction_after_a_conflict_can_not_be_overtaken_again(url: str) -> 
     two.execute(take)
     two.commit()
     two.execute(read)
-    one.execute(take)  # Only the next transaction has the writer from its first read on.
+    one.execute(take)  # Only the next transaction takes the write lock on its first read.
     one.commit()
     two.rollback()
     two.execute("DROP TABLE seat")
@@ -184,7 +186,7 @@ def test_a_transaction_after_a_conflict_can_not_be_overtaken_again(url: str) -> 
     two.close()
 
 
-def test_a_script_is_part_of_the_block_that_it_stands_in(url: str) -> None:
+def test_script_joins_enclosing_transaction_block(url: str) -> None:
     connection = raftsql.connect(url)
     connection.execute("CREATE TABLE block(a)")
     with suppress(ZeroDivisionError), connection.transaction():

@@ -1,4 +1,4 @@
-"""Statements that leave together, and what is certain when one of them fails."""
+"""Pipelines: batching of statements, and the guarantees when a statement fails."""
 
 from __future__ import annotations
 
@@ -16,9 +16,7 @@ from tests.driver.fake import FakeServer
 INSERT = "INSERT INTO t(b) VALUES(?)"
 
 
-def test_nothing_leaves_before_the_sync_and_then_all_of_it(
-    server: FakeServer, table: Connection
-) -> None:
+def test_statements_are_sent_only_at_sync(server: FakeServer, table: Connection) -> None:
     before = len(server.frames)
     with table.pipeline() as pipeline:
         cursors = [table.execute(INSERT, (n,)) for n in range(5)]
@@ -36,9 +34,7 @@ def test_nothing_leaves_before_the_sync_and_then_all_of_it(
     assert server.query("SELECT count(*) FROM t") == [(0,)]
 
 
-def test_an_error_undoes_the_transaction_it_is_part_of(
-    server: FakeServer, table: Connection
-) -> None:
+def test_error_rolls_back_transaction(server: FakeServer, table: Connection) -> None:
     with table.pipeline() as pipeline:
         table.execute(INSERT, ("x",))
         table.execute("INSERT INTO t(a) VALUES(1)")
@@ -54,7 +50,7 @@ def test_an_error_undoes_the_transaction_it_is_part_of(
     assert server.query("SELECT count(*) FROM t") == [(0,)]
 
 
-def test_under_autocommit_what_stands_between_two_syncs_happens_together(
+def test_statements_between_syncs_are_atomic_in_autocommit(
     server: FakeServer, table: Connection
 ) -> None:
     table.autocommit = True
@@ -70,7 +66,9 @@ def test_under_autocommit_what_stands_between_two_syncs_happens_together(
     assert server.query("SELECT b FROM t") == [("x",), ("z",)]
 
 
-def test_what_can_t_wait_has_the_rest_sent_before_it(server: FakeServer, table: Connection) -> None:
+def test_statement_that_cannot_be_queued_flushes_pipeline(
+    server: FakeServer, table: Connection
+) -> None:
     with table.pipeline():
         table.execute(INSERT, ("x",))
         table.executemany(INSERT, [("y",), ("z",)])
@@ -82,7 +80,9 @@ def test_what_can_t_wait_has_the_rest_sent_before_it(server: FakeServer, table: 
     assert not table.in_transaction
 
 
-def test_a_block_that_fails_sends_nothing_more(server: FakeServer, table: Connection) -> None:
+def test_exception_in_block_discards_queued_statements(
+    server: FakeServer, table: Connection
+) -> None:
     with suppress(ZeroDivisionError), table.pipeline():
         table.execute(INSERT, ("x",))
         raise ZeroDivisionError
@@ -92,7 +92,7 @@ def test_a_block_that_fails_sends_nothing_more(server: FakeServer, table: Connec
 
 @pytest.mark.parametrize("autocommit", [True, False])
 @pytest.mark.parametrize("fails", [True, False])
-def test_a_transaction_inside_has_its_own_statements_and_no_others(
+def test_transaction_in_pipeline_contains_only_its_statements(
     server: FakeServer, table: Connection, *, autocommit: bool, fails: bool
 ) -> None:
     table.autocommit = autocommit
@@ -108,7 +108,7 @@ def test_a_transaction_inside_has_its_own_statements_and_no_others(
     assert server.query("SELECT b FROM t") == expected
 
 
-def test_a_cursor_has_the_result_of_its_last_statement(table: Connection) -> None:
+def test_cursor_has_result_of_last_statement(table: Connection) -> None:
     cursor = table.cursor()
     with table.pipeline():
         cursor.execute("SELECT 'old'")
@@ -120,7 +120,7 @@ def test_a_cursor_has_the_result_of_its_last_statement(table: Connection) -> Non
     assert (cursor.rowcount, cursor.fetchall()) == (-1, [("new",)])
 
 
-def test_what_stands_before_a_change_of_autocommit_is_committed(
+def test_changing_autocommit_commits_queued_statements(
     server: FakeServer, table: Connection
 ) -> None:
     table.autocommit = True
@@ -131,7 +131,7 @@ def test_what_stands_before_a_change_of_autocommit_is_committed(
     assert server.query("SELECT b FROM t") == [("x",)]
 
 
-def test_a_pipeline_that_opens_a_transaction_finds_the_next_leader(
+def test_pipeline_that_begins_transaction_follows_new_leader(
     server: FakeServer, table: Connection
 ) -> None:
     server.faults.refuse = [f.ErrorResponse(0, f.ErrorCode.OVERLOADED, "later")]
@@ -142,7 +142,7 @@ def test_a_pipeline_that_opens_a_transaction_finds_the_next_leader(
     assert server.query("SELECT b FROM t") == [("x",), ("y",)]
 
 
-async def test_the_same_for_asyncio(server: FakeServer, aconnection: AsyncConnection) -> None:
+async def test_async_pipeline(server: FakeServer, aconnection: AsyncConnection) -> None:
     await aconnection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
     async with aconnection.pipeline() as pipeline:
         first = await aconnection.execute(INSERT, ("x",))
@@ -154,7 +154,7 @@ async def test_the_same_for_asyncio(server: FakeServer, aconnection: AsyncConnec
     assert server.query("SELECT b FROM t") == [("x",), ("y",)]
 
 
-async def test_a_task_that_comes_while_a_pipeline_ends_loses_nothing(
+async def test_statement_from_another_task_during_pipeline_exit_is_not_lost(
     server: FakeServer, aconnection: AsyncConnection
 ) -> None:
     await aconnection.set_autocommit(True)

@@ -16,10 +16,10 @@ from raftsql_common import frames as f
 from raftsql_common.frames import PREAMBLE, CloseReason, FramingError, MessageReader
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable
-from raftsql_driver.generators import Lost
 from raftsql_driver.protocol import BaseStream, Handshake
+from raftsql_driver.steps import Lost
 from raftsql_driver.transport import ThreadTicket
-from tests.raw_client import message
+from tests.support.raw_client import message
 
 WELCOME = f.Welcome(f.PROTOCOL, 1, "c1", "", {}, "0.0")
 
@@ -80,7 +80,7 @@ def test_reader_reserves_no_memory_for_an_announced_length() -> None:
         tracemalloc.stop()
 
 
-def test_reader_takes_a_large_message_in_small_chunks() -> None:
+def test_reader_accepts_large_message_in_small_chunks() -> None:
     """Copying the buffer for each chunk would copy 2 TB, and exceed the time limit of a test."""
     size, chunk = 64 << 20, b"x" * 1024
     (payload,) = read(MessageReader(size), [size.to_bytes(4), *[chunk] * (size // len(chunk))])
@@ -168,7 +168,7 @@ def test_stream_raises_nothing_for_arbitrary_input(data: bytes) -> None:
 def test_stream_delivers_earlier_responses_before_it_closes(data: bytes) -> None:
     stream, answered, unanswered = BaseStream("db:1", [WELCOME]), ThreadTicket(), ThreadTicket()
     stream._pending.update({1: answered, 2: unanswered})
-    verdict = f.Verdict(1, "read", "pure")
+    verdict = f.ValidationResult(1, "read", "pure")
     stream.receive(f.encode_message([verdict]) + data)
     assert stream.closed
     assert (answered.outcome, unanswered.outcome) == (verdict, Lost(stream.closed, sent=True))

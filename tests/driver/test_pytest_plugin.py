@@ -1,4 +1,4 @@
-"""The fixtures that programs have for their own tests."""
+"""The pytest fixtures that raftsql provides for application tests."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_one_cluster_serves_all(raftsql_cluster):
 """
 
 
-def test_each_test_finds_a_clean_database(tmp_path: Path) -> None:
+def test_each_test_gets_clean_database(tmp_path: Path) -> None:
     (tmp_path / "test_program.py").write_text(TESTS)
     command = [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "--rootdir", str(tmp_path)]
     plugin = ["-p", "raftsql_driver.pytest_plugin", "-p", "no:cacheprovider"]
@@ -54,5 +54,5 @@ def test_each_test_finds_a_clean_database(tmp_path: Path) -> None:
     )  # fmt: skip
     assert re.search(r"^3 passed", done.stdout, re.MULTILINE), done.stdout + done.stderr
     node = int((tmp_path / "temp" / "raftsql0" / "node1" / "lock").read_text())
-    with pytest.raises(ProcessLookupError):  # It ends with the session.
+    with pytest.raises(ProcessLookupError):  # The cluster stops when the pytest session ends.
         os.kill(node, 0)

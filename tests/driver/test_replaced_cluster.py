@@ -1,4 +1,4 @@
-"""A fresh cluster at the address of an old one, as test suites start them one after the other."""
+"""Connecting to a new cluster at the address of an old one, which is common in test suites."""
 
 from __future__ import annotations
 
@@ -10,30 +10,32 @@ import pytest
 
 import raftsql
 from benchmarks.ports import free_port
-from tests.nodes import Node
+from tests.support.nodes import Node
 
 pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
 def fresh(tmp_path: Path) -> Iterator[Callable[[], str]]:
-    """Start another cluster on the same port, in the place of the last one."""
+    """Yield a function that replaces the current cluster with a new one on the same port."""
     address, started = f"127.0.0.1:{free_port()}", list[Node]()
 
     def start() -> str:
         stop()
-        started.append(Node(tmp_path / f"node{len(started)}", address=address).start().serves())
+        started.append(
+            Node(tmp_path / f"node{len(started)}", address=address).start().wait_until_ready()
+        )
         return started[-1].url
 
     def stop() -> None:
         for node in started:
-            node.end()
+            node.close()
 
     yield start
     stop()
 
 
-def test_a_new_connection_speaks_to_the_new_cluster(fresh: Callable[[], str]) -> None:
+def test_new_connection_uses_new_cluster(fresh: Callable[[], str]) -> None:
     old = raftsql.connect(fresh(), autocommit=True, timeout=60)
     old.execute("CREATE TABLE t(a)")
     for _ in range(2):
@@ -41,7 +43,7 @@ def test_a_new_connection_speaks_to_the_new_cluster(fresh: Callable[[], str]) ->
         new.execute("CREATE TABLE t(a)")
         new.execute("INSERT INTO t VALUES(1)")
     began = time.monotonic()
-    # Its bookmark and its session mean nothing there.
+    # The old bookmark and session are not valid in the new cluster.
     with pytest.raises(raftsql.OperationalError, match=r"another cluster now: connect again"):
         old.execute("SELECT * FROM t")
     assert time.monotonic() - began < 30
@@ -50,9 +52,9 @@ def test_a_new_connection_speaks_to_the_new_cluster(fresh: Callable[[], str]) ->
     old.close()
 
 
-async def test_a_new_connection_of_a_task_does_too(fresh: Callable[[], str]) -> None:
+async def test_new_async_connection_uses_new_cluster(fresh: Callable[[], str]) -> None:
     connections = []
-    for _ in range(3):  # Nothing tells the loop meanwhile that the old cluster is gone.
+    for _ in range(3):  # The event loop has not noticed that the old cluster stopped.
         connection = await raftsql.connect_async(fresh(), autocommit=True)
         await connection.execute("CREATE TABLE t(a)")
         connections.append(connection)

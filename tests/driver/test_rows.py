@@ -1,4 +1,4 @@
-"""Rows, factories and descriptions."""
+"""Rows, row factories and cursor descriptions."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ def row(*values: Any) -> rows.Row:
     return rows.Row(FakeCursor(), values)
 
 
-def test_a_row_is_reached_by_position_and_by_name_in_any_case() -> None:
+def test_row_is_indexed_by_position_and_case_insensitive_name() -> None:
     one = row(1, "a", 2.5)
     assert (one[0], one["NAME"], one["name"], one[-1], one[0:2]) == (1, "a", "a", 2.5, (1, "a"))
     assert (list(one), len(one), one.keys()) == ([1, "a", 2.5], 3, ["id", "Name", "x"])
-    with pytest.raises(IndexError, match="no column named 'nmae'; there are id, Name, x"):
+    with pytest.raises(IndexError, match="no column named 'nmae'; the columns are id, Name, x"):
         one["nmae"]
 
 
-def test_rows_of_equal_content_are_equal() -> None:
+def test_rows_with_equal_content_are_equal() -> None:
     assert row(1, "a", 2) == row(1, "a", 2)
     assert hash(row(1, "a", 2)) == hash(row(1, "a", 2))
     assert row(1, "a", 2) != row(1, "a", 3)
@@ -39,7 +39,7 @@ def test_rows_of_equal_content_are_equal() -> None:
     assert repr(row(1, "a", None)) == "Row(id=1, Name='a', x=None)"
 
 
-def test_factories_make_other_things_of_a_row() -> None:
+def test_row_factories_convert_rows() -> None:
     values = (1, "a", 2.5)
     cursor = FakeCursor()
     assert rows.tuple_row(cursor, values) is values
@@ -48,14 +48,14 @@ def test_factories_make_other_things_of_a_row() -> None:
     assert rows.scalar_row(cursor, values) == 1
 
 
-def test_names_that_python_can_not_use_are_numbered() -> None:
+def test_invalid_field_names_are_numbered() -> None:
     class Odd:
         description = rows.describe([Column("count(*)", None), Column("class", None)], None, 0)
 
     assert rows.namedtuple_row(Odd(), (1, 2))._fields == ("_0", "_1")
 
 
-def test_a_description_has_seven_facts_and_tells_types_of_expressions_from_the_first_row() -> None:
+def test_description_has_seven_fields_and_infers_expression_types() -> None:
     described = rows.describe(COLUMNS, (1, "a", b"x"), 0)
     assert [column[:2] for column in described] == [
         ("id", "INTEGER"),
@@ -81,11 +81,11 @@ def test_converters_are_found_by_declared_type_and_by_alias() -> None:
     assert rows.describe(columns, None, conversion.PARSE_COLNAMES)[1][0] == "b"
 
 
-def test_no_converter_leaves_rows_alone() -> None:
+def test_rows_are_unchanged_without_converter() -> None:
     assert rows.converters([Column("a", "INTEGER")], conversion.PARSE_DECLTYPES) is None
 
 
-def test_a_class_makes_rows_of_its_columns() -> None:
+def test_class_row_builds_instances_from_columns() -> None:
     @dataclass
     class Person:
         id: int

@@ -1,4 +1,4 @@
-"""The sequence numbers and the bookmark of a session, and the nodes that it knows."""
+"""Session sequence numbers, bookmarks and request routing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_sequences_count_up_from_one() -> None:
     assert [session.next_sequence(), session.next_sequence(), session.next_sequence()] == [1, 2, 3]
 
 
-def test_the_floor_waits_for_the_oldest_open_write() -> None:
+def test_floor_stops_at_oldest_pending_write() -> None:
     session = Session()
     first, second = session.next_sequence(), session.next_sequence()
     session.settle(second)
@@ -27,7 +27,7 @@ def test_the_floor_waits_for_the_oldest_open_write() -> None:
     assert session.acknowledged == 2
 
 
-def test_the_handler_of_a_signal_may_write_while_a_write_is_settled() -> None:
+def test_signal_handler_can_write_while_write_is_settled() -> None:
     session = Session()
 
     class Interrupted(set[int]):
@@ -43,14 +43,12 @@ def test_the_handler_of_a_signal_may_write_while_a_write_is_settled() -> None:
     assert (taken, session.acknowledged) == ([3], 2)
 
 
-def test_sessions_have_nonces_of_their_own() -> None:
+def test_sessions_have_unique_nonces() -> None:
     assert Session().nonce != Session().nonce
 
 
 @given(st.permutations(range(1, 30)), st.integers(0, 29))
-def test_everything_up_to_the_floor_is_settled_and_the_next_is_not(
-    order: list[int], number: int
-) -> None:
+def test_floor_is_end_of_settled_prefix(order: list[int], number: int) -> None:
     session = Session()
     for _ in order:
         session.next_sequence()
@@ -65,29 +63,29 @@ def routes() -> Routes:
     return Routes(["a:1", "b:2", "c:3"])
 
 
-def test_the_first_node_is_home_until_it_fails() -> None:
+def test_first_node_is_home_until_it_fails() -> None:
     known = routes()
-    assert known.writer(0.2) == "a:1"
+    assert known.write_node(0.2) == "a:1"
     known.unreachable("a:1", now=0.0)
-    assert known.writer(0.2) == "b:2"
+    assert known.write_node(0.2) == "b:2"
 
 
-def test_a_broken_leader_is_forgotten() -> None:
+def test_failed_leader_is_forgotten() -> None:
     known = routes()
-    known.learned("c:3", [], now=0.0)
-    assert known.writer(0.2) == "c:3"
+    known.record_leader("c:3", [], now=0.0)
+    assert known.write_node(0.2) == "c:3"
     known.unreachable("c:3", now=0.0)
-    assert known.writer(0.2) == "a:1"
+    assert known.write_node(0.2) == "a:1"
 
 
-def test_home_moves_past_nodes_that_just_failed() -> None:
+def test_home_skips_recently_failed_nodes() -> None:
     known = routes()
     known.unreachable("b:2", now=0.0)
     known.unreachable("a:1", now=0.1)
     assert known.home == "c:3"
 
 
-def test_when_all_have_failed_they_are_asked_in_turn() -> None:
+def test_nodes_are_tried_in_rotation_when_all_failed() -> None:
     known = routes()
     homes = []
     for _ in range(4):
@@ -96,82 +94,82 @@ def test_when_all_have_failed_they_are_asked_in_turn() -> None:
     assert homes == ["b:2", "c:3", "a:1", "b:2"]
 
 
-def test_a_rumour_about_a_node_that_just_failed_is_not_believed_for_a_moment() -> None:
+def test_leader_hint_for_recently_failed_node_is_deferred() -> None:
     known = routes()
     known.unreachable("c:3", now=0.0)
     known.not_leader("a:1", "c:3", now=0.5)
-    assert known.writer(0.5) == "b:2"
+    assert known.write_node(0.5) == "b:2"
     known.not_leader("b:2", "c:3", now=0.5 + AVOID_S)
-    assert known.writer(0.5 + AVOID_S) == "c:3"
+    assert known.write_node(0.5 + AVOID_S) == "c:3"
 
 
-def test_a_leader_that_came_back_is_found_without_another_word() -> None:
+def test_deferred_leader_hint_is_used_later() -> None:
     known = routes()
     known.unreachable("c:3", now=0.0)
-    known.learned("c:3", [], now=0.5)
-    assert known.writer(0.5) == "a:1", "which passes it on"
-    assert known.writer(AVOID_S) == "c:3"
+    known.record_leader("c:3", [], now=0.5)
+    assert known.write_node(0.5) == "a:1", "this node forwards the write to the leader"
+    assert known.write_node(AVOID_S) == "c:3"
 
 
-def test_a_rumour_is_forgotten_when_its_leader_fails_again() -> None:
+def test_leader_hint_is_dropped_if_leader_fails_again() -> None:
     known = routes()
     known.unreachable("c:3", now=0.0)
-    known.learned("c:3", [], now=0.5)
+    known.record_leader("c:3", [], now=0.5)
     known.unreachable("c:3", now=0.6)
-    assert known.writer(0.6 + AVOID_S) == "a:1"
+    assert known.write_node(0.6 + AVOID_S) == "a:1"
 
 
-def test_a_node_that_was_reached_again_is_believed_in_at_once() -> None:
+def test_leader_hint_for_reconnected_node_is_used_immediately() -> None:
     known = routes()
     known.unreachable("c:3", now=0.0)
     known.reached("c:3")
-    known.learned("c:3", [], now=0.1)
-    assert known.writer(0.2) == "c:3"
+    known.record_leader("c:3", [], now=0.1)
+    assert known.write_node(0.2) == "c:3"
 
 
-def test_members_that_the_url_does_not_name_are_used_too() -> None:
+def test_uses_members_missing_from_url() -> None:
     known = Routes(["a:1"])
-    known.learned("", ["a:1", "d:4"], now=0.0)
+    known.record_leader("", ["a:1", "d:4"], now=0.0)
     known.unreachable("a:1", now=0.0)
     assert known.home == "d:4"
 
 
-def test_a_node_that_does_not_lead_stays_home_for_weak_reads_when_it_knows_who_does() -> None:
+def test_follower_that_knows_leader_stays_home_for_weak_reads() -> None:
     known = routes()
     known.not_leader("a:1", "b:2", now=0.0)
-    assert (known.writer(0.2), known.home) == ("b:2", "a:1")
+    assert (known.write_node(0.2), known.home) == ("b:2", "a:1")
 
 
-def test_a_lead_that_was_lost_without_a_successor_is_forgotten() -> None:
+def test_leader_that_steps_down_is_forgotten() -> None:
     known = routes()
-    known.learned("b:2", [], now=0.0)
+    known.record_leader("b:2", [], now=0.0)
     known.not_leader("b:2", "", now=0.0)
     assert known.leader == ""
 
 
-def test_who_knows_no_leader_is_not_believed_against_who_does() -> None:
+def test_node_without_leader_does_not_override_known_leader() -> None:
     known = routes()
-    known.learned("b:2", [], now=0.0)
-    known.learned("", ["d:4"], now=0.0)
+    known.record_leader("b:2", [], now=0.0)
+    known.record_leader("", ["d:4"], now=0.0)
     known.stepped_down("c:3")
-    assert known.writer(0.2) == "b:2"
+    assert known.write_node(0.2) == "b:2"
     assert "d:4" in known.nodes
     known.stepped_down("b:2")
-    assert known.writer(0.2) == "a:1"
+    assert known.write_node(0.2) == "a:1"
 
 
 @pytest.fixture
-def hasty_threads() -> Iterator[None]:
-    """Threads that interrupt each other wherever they can."""
+def frequent_thread_switches() -> Iterator[None]:
+    """Make the interpreter switch threads as often as possible."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
     sys.setswitchinterval(before)
 
 
-@pytest.mark.long
-@pytest.mark.usefixtures("hasty_threads")
-def test_threads_lose_and_find_nodes_side_by_side() -> None:
+@pytest.mark.slow
+@pytest.mark.usefixtures("frequent_thread_switches")
+def test_routes_are_thread_safe() -> None:
     known = routes()
 
     def work(thread: int) -> None:
@@ -180,8 +178,8 @@ def test_threads_lose_and_find_nodes_side_by_side() -> None:
             known.unreachable(known.nodes[(turn + thread) % 3], now)
             node = known.nodes[turn * thread % 3]
             known.reached(node)
-            known.learned(node, [], now)
-            assert known.writer(now) in known.nodes
+            known.record_leader(node, [], now)
+            assert known.write_node(now) in known.nodes
 
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(work, range(4))) == [None] * 4

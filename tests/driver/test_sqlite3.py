@@ -1,4 +1,4 @@
-"""A program written for the sqlite3 module finds what it knows: `import raftsql as sqlite3`."""
+"""Compatibility with applications that use `import raftsql as sqlite3`."""
 
 from __future__ import annotations
 
@@ -20,67 +20,67 @@ from raftsql_driver import conversion
 from raftsql_driver.connection import Connection, connect
 from raftsql_driver.constants import LIMITS
 from tests.driver.fake import FakeServer
-from tests.nodes import Nodes, until
+from tests.support.nodes import Nodes, wait_until
 
 
-def test_the_constants_are_those_of_sqlite3() -> None:
+def test_constants_match_sqlite3() -> None:
     shared = [name for name in dir(sqlite3) if name.startswith("SQLITE_") and name[7:10] != "DBC"]
     assert len(shared) > 100
     for name in shared:
         assert getattr(raftsql, name) == getattr(sqlite3, name)
 
 
-def test_legacy_transaction_control_is_no_autocommit(connection: Connection) -> None:
+def test_legacy_transaction_control_disables_autocommit(connection: Connection) -> None:
     connection.autocommit = True
-    connection.autocommit = raftsql.LEGACY_TRANSACTION_CONTROL  # sqlite3 has it since Python 3.12.
+    connection.autocommit = raftsql.LEGACY_TRANSACTION_CONTROL  # Added to sqlite3 in Python 3.12.
     assert not connection.autocommit
     assert connection.isolation_level == ""
 
 
-def test_a_statement_is_complete_with_its_semicolon() -> None:
+def test_complete_statement_requires_semicolon() -> None:
     assert raftsql.complete_statement("CREATE TRIGGER t DELETE ON a BEGIN SELECT 1; END;")
     assert not raftsql.complete_statement("SELECT 1")
 
 
-class Dotted:
-    """A sequence that can't be iterated in any other way."""
+class IndexOnlySequence:
+    """A sequence that supports only `len()` and indexing."""
 
     def __len__(self) -> int:
         return 2
 
-    def __getitem__(self, place: int) -> int:
-        return (1, 2)[place]
+    def __getitem__(self, index: int) -> int:
+        return (1, 2)[index]
 
 
-class Filled(dict[str, Any]):
+class DefaultMapping(dict[str, Any]):
     def __missing__(self, name: str) -> str:
         return name
 
 
-def test_any_sequence_or_mapping_gives_parameters(connection: Connection) -> None:
-    assert connection.execute("SELECT ?, ?", Dotted()).fetchone() == (1, 2)
+def test_accepts_any_sequence_or_mapping_as_parameters(connection: Connection) -> None:
+    assert connection.execute("SELECT ?, ?", IndexOnlySequence()).fetchone() == (1, 2)
     named = "SELECT :a, @b, ':c'"
-    assert connection.execute(named, Filled(a=1)).fetchone() == (1, "b", ":c")
+    assert connection.execute(named, DefaultMapping(a=1)).fetchone() == (1, "b", ":c")
     everything = {"a": 1, "b": 2, "module": pytest, "more": object()}
     assert connection.execute(named, everything).fetchone() == (1, 2, ":c")
-    with pytest.raises(raftsql.ProgrammingError, match="no value for the parameter :b"):
+    with pytest.raises(raftsql.ProgrammingError, match="missing value for parameter :b"):
         connection.execute(named, {"a": 1})
 
 
-def test_a_buffer_is_a_blob(connection: Connection) -> None:
+def test_buffer_is_bound_as_blob(connection: Connection) -> None:
     held = array.array("B", b"xyz")
     assert connection.execute("SELECT ?", (held,)).fetchone() == (b"xyz",)
 
 
-def test_numbers_of_numpy_are_numbers(connection: Connection) -> None:
+def test_accepts_numpy_numbers(connection: Connection) -> None:
     numpy = pytest.importorskip("numpy")
-    given = (numpy.int64(5), numpy.float32(0.5), numpy.bool_(True), numpy.str_("x"))
-    row = connection.execute("SELECT ?, ?, ?, ?", given).fetchone()
+    args = (numpy.int64(5), numpy.float32(0.5), numpy.bool_(True), numpy.str_("x"))
+    row = connection.execute("SELECT ?, ?, ?, ?", args).fetchone()
     assert row == (5, 0.5, 1, "x")
     assert [type(value) for value in row] == [int, float, int, str]
 
 
-def test_fetching_after_a_statement_without_rows_finds_none(table: Connection) -> None:
+def test_fetch_after_statement_without_rows_returns_nothing(table: Connection) -> None:
     cursor = table.cursor()
     assert cursor.fetchone() is None
     cursor.execute("INSERT INTO t(b) VALUES('x')")
@@ -90,7 +90,7 @@ def test_fetching_after_a_statement_without_rows_finds_none(table: Connection) -
     )
 
 
-def test_a_cursor_shows_the_rowid_that_sqlite3_shows(table: Connection) -> None:
+def test_lastrowid_matches_sqlite3(table: Connection) -> None:
     plain = sqlite3.connect(":memory:")
     plain.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b TEXT)")
     for connection in (plain, table):
@@ -110,7 +110,7 @@ def test_a_cursor_shows_the_rowid_that_sqlite3_shows(table: Connection) -> None:
     plain.close()
 
 
-def test_a_text_factory_is_given_the_bytes(connection: Connection) -> None:
+def test_text_factory_receives_bytes(connection: Connection) -> None:
     query = "SELECT 'ä', 5, X'01', NULL"
     connection.text_factory = bytes
     assert connection.execute(query).fetchone() == (b"\xc3\xa4", 5, b"\x01", None)
@@ -129,7 +129,7 @@ def registries(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("registries")
-def test_adapters_and_converters_are_kept_where_sqlite3_has_them(server: FakeServer) -> None:
+def test_adapter_and_converter_registries_match_sqlite3(server: FakeServer) -> None:
     raftsql.register_adapter(int, lambda value: value / 2)
     assert (int, raftsql.PrepareProtocol) in raftsql.adapters
     assert raftsql.adapt(5) == 2.5
@@ -144,7 +144,7 @@ def test_adapters_and_converters_are_kept_where_sqlite3_has_them(server: FakeSer
 
 
 @pytest.mark.usefixtures("registries")
-def test_a_cursor_can_not_be_used_by_its_own_converter(server: FakeServer) -> None:
+def test_converter_cannot_reuse_its_cursor(server: FakeServer) -> None:
     connection = connect(server.url, detect_types=raftsql.PARSE_COLNAMES)
     cursor = connection.cursor()
     for use in (cursor.fetchone, cursor.close, lambda: cursor.execute("SELECT 1")):
@@ -155,10 +155,10 @@ def test_a_cursor_can_not_be_used_by_its_own_converter(server: FakeServer) -> No
     connection.close()
 
 
-def test_python_s_own_errors_are_raised_where_sqlite3_raises_them(connection: Connection) -> None:
-    def fails(kind: type[Exception], pep: type[raftsql.Error], work: Any, *given: Any) -> None:
+def test_raises_same_builtin_errors_as_sqlite3(connection: Connection) -> None:
+    def fails(kind: type[Exception], pep: type[raftsql.Error], work: Any, *args: Any) -> None:
         with pytest.raises(kind) as caught:
-            work(*given)
+            work(*args)
         assert isinstance(caught.value, pep)
 
     wrong, data = raftsql.ProgrammingError, raftsql.DataError
@@ -175,14 +175,14 @@ def test_python_s_own_errors_are_raised_where_sqlite3_raises_them(connection: Co
     fails(UnicodeEncodeError, data, connection.execute, "SELECT ?", ("\ud800",))
 
 
-def test_one_statement_at_a_time(connection: Connection) -> None:
+def test_execute_rejects_multiple_statements(connection: Connection) -> None:
     for several in ("SELECT 1; SELECT 2", "SELECT 1; !", "SELECT 1; /* */ a"):
         with pytest.raises(raftsql.ProgrammingError, match="one statement at a time"):
             connection.execute(several)
     assert connection.execute("SELECT 1; -- and no more").fetchone() == (1,)
 
 
-def test_a_row_is_a_sequence_and_folds_the_letters_that_sqlite_folds(
+def test_row_is_sequence_with_sqlite_case_folding(
     connection: Connection,
 ) -> None:
     connection.row_factory = raftsql.Row
@@ -194,8 +194,8 @@ def test_a_row_is_a_sequence_and_folds_the_letters_that_sqlite_folds(
             row[missing]
 
 
-def test_a_subclass_that_forgets_its_base_is_told_so() -> None:
-    class Forgetful(Connection):
+def test_subclass_that_skips_base_init_raises_error() -> None:
+    class UninitializedConnection(Connection):
         def __init__(self) -> None:
             pass
 
@@ -203,7 +203,11 @@ def test_a_subclass_that_forgets_its_base_is_told_so() -> None:
         def __init__(self) -> None:
             pass
 
-    for use in (Forgetful().cursor, Forgetful().close, lambda: Forgetful().isolation_level):
+    for use in (
+        UninitializedConnection().cursor,
+        UninitializedConnection().close,
+        lambda: UninitializedConnection().isolation_level,
+    ):
         with pytest.raises(raftsql.ProgrammingError, match=r"Base Connection.__init__ not called"):
             use()
     with pytest.raises(raftsql.ProgrammingError, match=r"Base Cursor.__init__ not called"):
@@ -213,7 +217,7 @@ def test_a_subclass_that_forgets_its_base_is_told_so() -> None:
 @pytest.mark.parametrize(
     ("level", "begun"), [("", ["BEGIN "]), ("IMMEDIATE", ["BEGIN IMMEDIATE"]), (None, [])]
 )
-def test_a_trace_callback_is_told_of_each_statement(
+def test_trace_callback_receives_each_statement(
     server: FakeServer, table: Connection, level: str | None, begun: list[str]
 ) -> None:
     connection = connect(server.url, isolation_level=level)
@@ -231,18 +235,18 @@ def test_a_trace_callback_is_told_of_each_statement(
     connection.close()
 
 
-def test_what_needs_this_process_or_its_files_is_refused_with_a_reason(
+def test_in_process_features_raise_not_supported(
     connection: Connection,
 ) -> None:
     for name in ("create_function", "set_authorizer", "backup", "blobopen", "serialize"):
-        with pytest.raises(raftsql.NotSupportedError, match="runs on other machines"):
+        with pytest.raises(raftsql.NotSupportedError, match="not supported"):
             getattr(connection, name)("x", 1, len)
     connection.close()
     with pytest.raises(raftsql.ProgrammingError, match="closed database"):
         connection.create_function("x", 1, len)
 
 
-def test_a_connection_tells_the_nodes_limits_and_lowers_two_of_them(table: Connection) -> None:
+def test_reports_server_limits_and_can_lower_two(table: Connection) -> None:
     assert {limit: table.getlimit(limit) for limit in LIMITS} == LIMITS == limits_of_nodes
     parameters, length = raftsql.SQLITE_LIMIT_VARIABLE_NUMBER, raftsql.SQLITE_LIMIT_SQL_LENGTH
     assert table.setlimit(parameters, 1) == LIMITS[parameters]
@@ -257,22 +261,22 @@ def test_a_connection_tells_the_nodes_limits_and_lowers_two_of_them(table: Conne
     assert table.setlimit(length, -1) == 11
     assert table.setlimit(length, 1 << 30) == 11
     assert table.getlimit(length) == LIMITS[length]
-    with pytest.raises(raftsql.NotSupportedError, match="the same for all clients"):
+    with pytest.raises(raftsql.NotSupportedError, match="cannot be changed"):
         table.setlimit(raftsql.SQLITE_LIMIT_COLUMN, 5)
     with pytest.raises(raftsql.ProgrammingError, match="out of bounds"):
         table.getlimit(12)
 
 
-def test_a_connection_remembers_the_cache_that_was_suggested(connection: Connection) -> None:
-    ask = "PRAGMA cache_size"
-    assert connection.execute(ask).fetchone() == (-2000,)
+def test_remembers_suggested_cache_size(connection: Connection) -> None:
+    request = "PRAGMA cache_size"
+    assert connection.execute(request).fetchone() == (-2000,)
     assert connection.execute("PRAGMA cache_size = -4096").fetchone() is None
-    assert connection.execute(ask).fetchone() == (-4096,)
+    assert connection.execute(request).fetchone() == (-4096,)
     assert connection.execute("PRAGMA cache_size = much; ").fetchone() is None
-    assert connection.execute(ask).fetchone() == (0,)
+    assert connection.execute(request).fetchone() == (0,)
 
 
-def test_a_timestamp_converter_takes_any_number_of_digits() -> None:
+def test_timestamp_converter_accepts_any_precision() -> None:
     convert = raftsql.converters["TIMESTAMP"]
     assert convert(b"2012-04-04 15:06:00.456") == datetime.datetime(2012, 4, 4, 15, 6, 0, 456000)
 
@@ -281,7 +285,7 @@ FOREVER = "WITH RECURSIVE c(x) AS (VALUES(1) UNION ALL SELECT x + 1 FROM c) SELE
 
 
 @pytest.mark.e2e
-def test_another_thread_interrupts_a_statement(nodes: Nodes) -> None:
+def test_another_thread_can_interrupt_statement(nodes: Nodes) -> None:
     connection = connect(nodes.url, autocommit=True, check_same_thread=False)
     ended: list[BaseException] = []
 
@@ -294,19 +298,19 @@ def test_another_thread_interrupts_a_statement(nodes: Nodes) -> None:
     thread = threading.Thread(target=work)
     thread.start()
 
-    def strikes() -> bool:
-        connection.interrupt()  # Before the statement has begun it does nothing, as in sqlite3.
+    def try_interrupt() -> bool:
+        connection.interrupt()  # As in sqlite3, this has no effect until the statement starts.
         thread.join(0.05)
         return not thread.is_alive()
 
-    until(strikes, "the end of the statement", 20)
+    wait_until(try_interrupt, "the end of the statement", 20)
     assert isinstance(ended[0], raftsql.QueryCancelled)
     assert connection.execute("SELECT 1").fetchone() == (1,)
     connection.close()
 
 
 @pytest.mark.e2e
-def test_a_dump_makes_the_same_database_in_a_file(nodes: Nodes) -> None:
+def test_iterdump_recreates_database(nodes: Nodes) -> None:
     connection = connect(nodes.url, autocommit=True)
     script = """
         CREATE TABLE dumped(id INTEGER PRIMARY KEY AUTOINCREMENT, held BLOB);
@@ -328,7 +332,7 @@ def test_a_dump_makes_the_same_database_in_a_file(nodes: Nodes) -> None:
 
 
 @pytest.mark.e2e
-def test_an_error_that_ends_the_transaction_ends_it_here_too(nodes: Nodes) -> None:
+def test_error_that_rolls_back_on_server_ends_client_transaction(nodes: Nodes) -> None:
     connection = connect(nodes.url)
     connection.execute("CREATE TABLE once(a UNIQUE)")
     insert = "INSERT OR ROLLBACK INTO once VALUES(1)"
@@ -342,15 +346,17 @@ def test_an_error_that_ends_the_transaction_ends_it_here_too(nodes: Nodes) -> No
     with suppress(ZeroDivisionError), connection.transaction():
         with pytest.raises(raftsql.IntegrityError):
             connection.execute(insert)
-        with pytest.raises(raftsql.OperationalError, match="nothing of it happened"):
-            connection.execute("INSERT INTO once VALUES(2)")  # It would be outside of the block.
+        with pytest.raises(raftsql.OperationalError, match="none of it was applied"):
+            connection.execute(
+                "INSERT INTO once VALUES(2)"
+            )  # This would run outside the transaction.
         raise ZeroDivisionError
     connection.execute("DROP TABLE once")
     connection.close()
 
 
 @pytest.mark.e2e
-def test_half_of_a_transaction_is_not_committed_after_a_statement_that_ran_too_long(
+def test_statement_timeout_does_not_commit_partial_transaction(
     nodes: Nodes,
 ) -> None:
     endless = "WITH RECURSIVE x(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM x) "
@@ -375,14 +381,14 @@ def test_half_of_a_transaction_is_not_committed_after_a_statement_that_ran_too_l
     connection.close()
 
 
-def test_a_traceback_ends_in_the_call_that_the_program_made(table: Connection) -> None:
+def test_traceback_ends_at_application_call(table: Connection) -> None:
     def rows() -> Iterator[tuple[int]]:
         yield (1,)
         table.execute("nonsense")
 
-    def names(work: Any, *given: Any) -> list[str]:
+    def names(work: Any, *args: Any) -> list[str]:
         with pytest.raises(raftsql.Error) as caught:
-            work(*given)
+            work(*args)
         return [frame.name for frame in traceback.extract_tb(caught.tb)][1:]
 
     table.autocommit = True
@@ -390,4 +396,4 @@ def test_a_traceback_ends_in_the_call_that_the_program_made(table: Connection) -
     assert names(table.cursor().execute, "SELECT ?", (object(),)) == ["execute"]
     assert names(table.execute, "SELECT nothing") == ["execute", "execute"]
     through = names(table.executemany, "INSERT INTO t(a) VALUES(?)", rows())
-    assert through[-1] == "rows", "a frame of the program stays"
+    assert through[-1] == "rows", "application frames must be kept"

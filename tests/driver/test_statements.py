@@ -1,4 +1,4 @@
-"""What the driver sees in a statement's text."""
+"""Client-side classification and splitting of SQL statements."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from raftsql_common.frames import Settings
 from raftsql_driver import statements
 from raftsql_driver.errors import NotSupportedError, ProgrammingError
-from raftsql_driver.statements import Control, split, traits_of, with_setting
+from raftsql_driver.statements import Control, split, statement_traits, with_setting
 
 
 @pytest.mark.parametrize(
@@ -33,8 +33,8 @@ from raftsql_driver.statements import Control, split, traits_of, with_setting
         'WITH "insert" AS (SELECT replace(1, 2, 3)) SELECT [delete] FROM `update`',
     ],
 )
-def test_what_surely_reads_may_be_sent_twice(sql: str) -> None:
-    assert traits_of(sql).reads
+def test_definite_reads_are_retryable(sql: str) -> None:
+    assert statement_traits(sql).reads
 
 
 @pytest.mark.parametrize(
@@ -56,8 +56,8 @@ def test_what_surely_reads_may_be_sent_twice(sql: str) -> None:
         "'SELECT 1'",
     ],
 )
-def test_everything_else_is_protected(sql: str) -> None:
-    assert not traits_of(sql).reads
+def test_other_statements_are_treated_as_writes(sql: str) -> None:
+    assert not statement_traits(sql).reads
 
 
 @pytest.mark.parametrize(
@@ -96,8 +96,8 @@ def test_everything_else_is_protected(sql: str) -> None:
         ("PRAGMA foreign_keys =", Control.NONE, ""),
     ],
 )
-def test_control_of_transactions_is_seen(sql: str, control: Control, argument: str) -> None:
-    text = traits_of(sql)
+def test_recognizes_transaction_control(sql: str, control: Control, argument: str) -> None:
+    text = statement_traits(sql)
     assert (text.control, text.argument) == (control, argument)
 
 
@@ -112,12 +112,12 @@ def test_control_of_transactions_is_seen(sql: str, control: Control, argument: s
         ("PRAGMA cache_size = -2048", "cache_size", "-2048"),
     ],
 )
-def test_settings_of_the_connection_are_seen(sql: str, name: str, value: str | None) -> None:
-    text = traits_of(sql)
+def test_recognizes_connection_settings(sql: str, name: str, value: str | None) -> None:
+    text = statement_traits(sql)
     assert (text.control, text.argument, text.value) == (Control.SETTING, name, value)
 
 
-def test_settings_are_switched_one_by_one() -> None:
+def test_settings_change_independently() -> None:
     assert with_setting(1, "foreign_keys", "off") == 0
     assert with_setting(1, "recursive_triggers", "1") == 5
     assert with_setting(5, "foreign_keys", "nonsense") == 4
@@ -143,13 +143,13 @@ def test_settings_are_switched_one_by_one() -> None:
         "maybe",
     ],
 )
-def test_a_setting_is_on_where_sqlite_has_it_on(value: str) -> None:
+def test_boolean_settings_parse_like_sqlite(value: str) -> None:
     sql = f"PRAGMA foreign_keys = {value}"
     with closing(sqlite3.connect(":memory:")) as sqlite:
         for before in (0, 1):
             sqlite.execute(f"PRAGMA foreign_keys = {before}")
             sqlite.execute(sql)
-            text = traits_of(sql)
+            text = statement_traits(sql)
             assert text.value is not None
             after = with_setting(before, text.argument, text.value)
             assert (after & Settings.FOREIGN_KEYS,) == sqlite.execute(
@@ -157,13 +157,13 @@ def test_a_setting_is_on_where_sqlite_has_it_on(value: str) -> None:
             ).fetchone()
 
 
-def test_rows_are_counted_for_changes_alone() -> None:
+def test_only_dml_counts_rows() -> None:
     counting = ["INSERT", "UPDATE", "DELETE", "REPLACE", "WITH x AS (SELECT 1) DELETE FROM t"]
-    assert all(traits_of(word).counts for word in counting)
-    assert not any(traits_of(word).counts for word in ["CREATE", "SELECT", "DROP", "PRAGMA"])
+    assert all(statement_traits(word).counts for word in counting)
+    assert not any(statement_traits(word).counts for word in ["CREATE", "SELECT", "DROP", "PRAGMA"])
 
 
-def test_a_script_is_split_where_sqlite_would() -> None:
+def test_splits_script_like_sqlite() -> None:
     script = """
         CREATE TABLE t(a); -- one; two
         INSERT INTO t VALUES(';');
@@ -172,7 +172,7 @@ def test_a_script_is_split_where_sqlite_would() -> None:
         END;
         /* ; */ SELECT 1
     """
-    assert [traits_of(sql).keyword for sql in split(script)] == [
+    assert [statement_traits(sql).keyword for sql in split(script)] == [
         "CREATE",
         "INSERT",
         "CREATE",
@@ -180,73 +180,75 @@ def test_a_script_is_split_where_sqlite_would() -> None:
     ]
 
 
-def test_a_script_of_nothing_has_no_statements() -> None:
+def test_empty_script_has_no_statements() -> None:
     assert split(" ; -- nothing\n ;; /* at all */") == []
 
 
 @given(st.text(alphabet=" \n;'\"-/*ABEGINCOMMITSELECT()=[]`", max_size=40))
-def test_any_text_has_an_answer(sql: str) -> None:
+def test_classifies_arbitrary_text(sql: str) -> None:
     if len(split(sql)) <= 1:
-        traits_of(sql)
+        statement_traits(sql)
 
 
 @pytest.mark.parametrize("sql", ["\\d t", "@foo", "1", "(SELECT 1)", "-- x\n;$y"])
-def test_what_begins_with_no_word_is_the_servers_to_judge(sql: str) -> None:
-    """Taken for nothing at all, it would be answered as done."""
-    assert traits_of(sql).keyword
+def test_text_without_leading_keyword_is_sent_to_server(sql: str) -> None:
+    """If the driver treated this text as empty, it would report success."""
+    assert statement_traits(sql).keyword
 
 
 @pytest.mark.parametrize("sql", ["", " ;; ", "-- only a comment", "/* and another"])
-def test_nothing_at_all_is_seen_as_nothing(sql: str) -> None:
-    assert traits_of(sql).keyword == ""
+def test_recognizes_empty_statement(sql: str) -> None:
+    assert statement_traits(sql).keyword == ""
 
 
 TRIGGER = "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT 1;"
-PIECES = st.sampled_from(
+FRAGMENTS = st.sampled_from(
     [TRIGGER, " END;", "EXPLAIN ", "SELECT 1", *";;'\"`[] xé\n", "--", "/*", "*/", "''"]
 )
 
 
-def asked_at_each_semicolon(script: str) -> list[str]:
-    """The same, by asking SQLite far more often."""
+def reference_split(script: str) -> list[str]:
+    """Split a script by calling SQLite at every semicolon, as a reference implementation."""
     statements, start = [], 0
     for end, letter in enumerate(script, 1):
         if letter == ";" and complete_statement(script[start:end]):
             statements.append(script[start:end])
             start = end
     statements.append(script[start:])
-    # To SQLite "/*" at the very end is no comment, but "/*" and a space is one.
-    return [sql.strip() for sql in statements if traits_of(sql).keyword]
+    # SQLite treats a trailing "/*" as a comment only if a space follows it.
+    return [sql.strip() for sql in statements if statement_traits(sql).keyword]
 
 
 @pytest.mark.parametrize(
     "tail", ["for update", "FOR UPDATE OF t", 'For Update OF "a b", main.[c]', "FOR\nUPDATE -- now"]
 )
-def test_a_query_takes_the_writer_whichever_tables_it_names(tail: str) -> None:
-    text = traits_of(f"SELECT a FROM t {tail}")
+def test_for_update_acquires_write_lock_for_any_tables(tail: str) -> None:
+    text = statement_traits(f"SELECT a FROM t {tail}")
     assert (text.locks, text.end) == (True, len("SELECT a FROM t "))
 
 
 @pytest.mark.parametrize("tail", ["OF t WHERE a", ") AS t"])
-def test_a_lock_within_a_query_is_the_servers_to_judge(tail: str) -> None:
-    assert not traits_of(f"SELECT a FROM (SELECT a FROM t FOR UPDATE {tail}").locks
+def test_nested_lock_clause_is_sent_to_server(tail: str) -> None:
+    assert not statement_traits(f"SELECT a FROM (SELECT a FROM t FOR UPDATE {tail}").locks
 
 
 @pytest.mark.parametrize("tail", ["NOWAIT", "OF t SKIP LOCKED"])
-def test_a_wish_for_locks_of_rows_is_told_what_is_there_instead(tail: str) -> None:
-    with pytest.raises(NotSupportedError, match=r"timeout=.*RETURNING"):
-        traits_of(f"SELECT a FROM t FOR UPDATE {tail}")
+def test_unsupported_row_lock_error_suggests_alternative(tail: str) -> None:
+    with pytest.raises(NotSupportedError, match=r"RETURNING"):
+        statement_traits(f"SELECT a FROM t FOR UPDATE {tail}")
 
 
-@given(st.lists(PIECES, max_size=30).map("".join))
+@given(st.lists(FRAGMENTS, max_size=30).map("".join))
 @example(f"EXPLAIN ]{TRIGGER}{TRIGGER}")
-def test_semicolons_in_texts_and_comments_need_not_be_asked_about(script: str) -> None:
-    asked = asked_at_each_semicolon(script)
-    assert all(sql.rstrip("; \n") in whole for sql, whole in zip(split(script), asked, strict=True))
+def test_split_matches_reference_implementation(script: str) -> None:
+    expected = reference_split(script)
+    assert all(
+        sql.rstrip("; \n") in whole for sql, whole in zip(split(script), expected, strict=True)
+    )
 
 
-def test_a_text_with_very_many_semicolons_is_split_at_once() -> None:
-    """SQLite, asked at each of them, would read a megabyte eighty thousand times: half a minute."""
+def test_splitting_many_semicolons_is_not_quadratic() -> None:
+    """Calling SQLite at each semicolon would scan a megabyte 80,000 times."""
     script = f"INSERT INTO t VALUES('{'color: red; ' * 200_000}'); SELECT 1"
     assert [len(sql) for sql in split(script)] == [len(script) - len(" SELECT 1"), 8]
 
@@ -255,15 +257,15 @@ def test_a_text_with_very_many_semicolons_is_split_at_once() -> None:
     ("before", "many", "behind"),
     [("BEGIN", "/**/", "x"), ("PRAGMA a", " ", "!"), ("PRAGMA a(", " ", ""), ("WITH", "[", "")],
 )
-def test_a_long_text_is_looked_at_at_once(before: str, many: str, behind: str) -> None:
-    """Some of these took for ever, and a node's console looks at what strangers send."""
-    assert traits_of(f"{before}{many * 100_000}{behind}").control is Control.NONE
+def test_classifying_long_statement_does_not_hang(before: str, many: str, behind: str) -> None:
+    """The console classifies untrusted input, so no input may cause excessive backtracking."""
+    assert statement_traits(f"{before}{many * 100_000}{behind}").control is Control.NONE
 
 
-def test_long_statements_are_not_remembered() -> None:
+def test_long_statements_are_not_cached() -> None:
     kept = statements.cached_traits.cache_info().currsize
-    long = f"SELECT '{'x' * statements.CACHED_LENGTH_MAX}'"
-    assert traits_of(long).reads
+    long = f"SELECT '{'x' * statements.MAX_CACHED_LENGTH}'"
+    assert statement_traits(long).reads
     assert statements.cached_traits.cache_info().currsize == kept
 
 
@@ -281,15 +283,15 @@ def test_long_statements_are_not_remembered() -> None:
     ],
     ids=lambda text: text[:30],
 )
-def test_a_long_text_is_read_once(text: str) -> None:
-    """Nodes classify the texts of their HTTP clients too, and would stand still for hours."""
+def test_long_statement_is_scanned_once(text: str) -> None:
+    """Nodes classify statements from HTTP clients, so quadratic time would block a node."""
     began = process_time()
     with suppress(ProgrammingError):
-        traits_of(text)
+        statement_traits(text)
     assert process_time() - began < 5
 
 
-def test_a_trigger_ends_behind_its_end() -> None:
+def test_trigger_statement_ends_after_end_keyword() -> None:
     trigger = (
         "CREATE TRIGGER a AFTER INSERT ON t BEGIN SELECT 1; "
         "SELECT CASE 1 WHEN 1 THEN 2 END; /* ; */ END"

@@ -1,4 +1,4 @@
-"""The spans of a connection, against a cluster that fails when it is told to."""
+"""The driver's OpenTelemetry spans, tested against the fake cluster."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from raftsql_common import frames as f
 from raftsql_driver.connection import Connection, connect
 from raftsql_driver.errors import OutcomeUnknown
-from raftsql_driver.tracing import TEXT_MAX, caption
+from raftsql_driver.tracing import MAX_TEXT_LENGTH, summarize
 from tests.driver.fake import FakeServer
-from tests.operations.spans import names, of_the_program
+from tests.support.tracing import application_spans, span_names
 
 
 @pytest.fixture
 def spans() -> InMemorySpanExporter:
-    return of_the_program()
+    return application_spans()
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def shown(span: ReadableSpan) -> dict[str, Any]:
     return dict(span.attributes or {})
 
 
-def test_a_write_that_is_sent_again_is_one_span(
+def test_retried_write_is_one_span(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
     server.faults.refuse.append(f.ErrorResponse(0, f.ErrorCode.OVERLOADED, "later"))
@@ -54,7 +54,7 @@ def test_a_write_that_is_sent_again_is_one_span(
     assert "error.type" not in shown(span)
 
 
-def test_an_unknown_outcome_is_named(
+def test_span_records_unknown_outcome(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
     server.faults.drop_answers = -1
@@ -63,7 +63,7 @@ def test_an_unknown_outcome_is_named(
     assert shown(only(spans))["error.type"] == "OutcomeUnknown"
 
 
-def test_rows_of_one_statement_are_a_batch(traced: Connection, spans: InMemorySpanExporter) -> None:
+def test_executemany_span_is_batch(traced: Connection, spans: InMemorySpanExporter) -> None:
     traced.executemany("INSERT INTO t VALUES (?, ?)", [(n, "secret") for n in range(12_000)])
     found = shown(only(spans))
     assert found["db.operation.batch.size"] == 12_000
@@ -71,7 +71,7 @@ def test_rows_of_one_statement_are_a_batch(traced: Connection, spans: InMemorySp
     assert found["db.query.text"] == "INSERT INTO t VALUES (?, ?)"
 
 
-def test_a_script_is_one_span(traced: Connection, spans: InMemorySpanExporter) -> None:
+def test_script_is_one_span(traced: Connection, spans: InMemorySpanExporter) -> None:
     traced.executescript("INSERT INTO t VALUES (1, 'a'); DELETE FROM t WHERE a = 1;")
     span = only(spans)
     assert span.name == "INSERT t; DELETE t"
@@ -80,7 +80,7 @@ def test_a_script_is_one_span(traced: Connection, spans: InMemorySpanExporter) -
     assert shown(span)["db.operation.batch.size"] == 2
 
 
-def test_how_much_of_a_statement_is_shown_is_for_the_program_to_say(
+def test_statement_detail_is_configurable(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
     texts = {}
@@ -98,26 +98,26 @@ def test_how_much_of_a_statement_is_shown_is_for_the_program_to_say(
     }
 
 
-def test_a_transaction_of_plain_commits_is_told_with_its_end(
+def test_implicit_transaction_span_records_outcome(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
     with connect(server.url, tracing="on") as connection:
         connection.execute("INSERT INTO t VALUES (1, 'x')")
         connection.rollback()
-    assert names(list(spans.get_finished_spans())) == ["transaction", "INSERT t", "ROLLBACK"]
+    assert span_names(list(spans.get_finished_spans())) == ["transaction", "INSERT t", "ROLLBACK"]
     whole = next(s for s in spans.get_finished_spans() if s.name == "transaction")
     assert shown(whole)["raftsql.outcome"] == "rolled back"
     connection.close()
 
 
-def test_what_asks_no_node_is_no_span(traced: Connection, spans: InMemorySpanExporter) -> None:
+def test_local_operation_creates_no_span(traced: Connection, spans: InMemorySpanExporter) -> None:
     traced.execute("PRAGMA foreign_keys")
     traced.execute("BEGIN")
     traced.execute("COMMIT")
     assert spans.get_finished_spans() == ()
 
 
-def test_sqlalchemy_takes_the_option_in_its_url(
+def test_sqlalchemy_accepts_tracing_option_in_url(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
     sqlalchemy = pytest.importorskip("sqlalchemy")
@@ -125,7 +125,7 @@ def test_sqlalchemy_takes_the_option_in_its_url(
     with engine.connect() as connection:
         connection.execute(sqlalchemy.text("SELECT a FROM t")).all()
     engine.dispose()
-    assert "SELECT t" in names(list(spans.get_finished_spans()))
+    assert "SELECT t" in span_names(list(spans.get_finished_spans()))
 
 
 def _program(text: str) -> subprocess.CompletedProcess[str]:
@@ -134,7 +134,8 @@ def _program(text: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_without_the_extra_the_option_says_what_to_install() -> None:
+@pytest.mark.e2e
+def test_missing_extra_error_says_what_to_install() -> None:
     done = _program(
         "import sys; sys.modules['opentelemetry'] = None\n"
         "import raftsql\n"
@@ -144,7 +145,8 @@ def test_without_the_extra_the_option_says_what_to_install() -> None:
     assert "InterfaceError" in done.stderr
 
 
-def test_the_library_is_loaded_only_for_tracing() -> None:
+@pytest.mark.e2e
+def test_opentelemetry_is_imported_only_for_tracing() -> None:
     done = _program(
         "import sys, raftsql, raftsql.server.serve, raftsql_driver.connection, raftsql_driver.connection_async\n"  # noqa: E501
         "import raftsql.server.web, raftsql_driver.transport, raftsql_shell.prompt\n"
@@ -169,8 +171,8 @@ MASKED = [
 
 
 @pytest.mark.parametrize(("sql", "masked"), MASKED)
-def test_values_in_the_text_become_question_marks(sql: str, masked: str) -> None:
-    assert caption(sql).masked == masked
+def test_literals_are_masked(sql: str, masked: str) -> None:
+    assert summarize(sql).masked == masked
 
 
 SUMMARIES = [
@@ -190,11 +192,11 @@ SUMMARIES = [
 
 
 @pytest.mark.parametrize(("sql", "summary"), SUMMARIES)
-def test_a_summary_names_what_is_done_to_what(sql: str, summary: str) -> None:
-    assert caption(sql).summary == summary
+def test_summary_contains_operation_and_tables(sql: str, summary: str) -> None:
+    assert summarize(sql).summary == summary
 
 
-def test_a_long_statement_is_cut_before_it_is_looked_at_and_hides_its_values_still() -> None:
-    found = caption("INSERT INTO t VALUES ('" + "secret" * TEXT_MAX + "')")
+def test_long_statement_is_truncated_and_still_masked() -> None:
+    found = summarize("INSERT INTO t VALUES ('" + "secret" * MAX_TEXT_LENGTH + "')")
     assert found.masked == "INSERT INTO t VALUES (?"
     assert found.summary == "INSERT t"

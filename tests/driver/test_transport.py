@@ -1,5 +1,7 @@
-"""Streams that the calling threads drive: one reads for all, and no Ctrl-C, fork or end of the
-program leaves anything behind."""
+"""Blocking streams, where one calling thread reads responses for all threads.
+
+The tests also cover cleanup after Ctrl-C, fork() and interpreter exit.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +26,13 @@ from raftsql_driver import cluster as raftsql_driver_cluster
 from raftsql_driver.connection import connect
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
-from raftsql_driver.generators import Lost, Pause
+from raftsql_driver.steps import Lost, Pause
 from raftsql_driver.transport import open_stream
 from tests.driver.fake import FakeServer
 
 
 def script(server: FakeServer, text: str, *, code: int = 0) -> str:
-    """Run a program of its own against the server."""
+    """Run Python code in a subprocess that connects to the server."""
     program = "import os, sys, raftsql\nurl = sys.argv[1]\n" + textwrap.dedent(text)
     command = [sys.executable, "-X", "faulthandler", "-c", program, server.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -39,7 +41,8 @@ def script(server: FakeServer, text: str, *, code: int = 0) -> str:
     return done.stdout
 
 
-def test_a_program_of_one_thread_stays_one(server: FakeServer) -> None:
+@pytest.mark.e2e
+def test_driver_starts_no_threads(server: FakeServer) -> None:
     out = script(
         server,
         """
@@ -53,10 +56,10 @@ def test_a_program_of_one_thread_stays_one(server: FakeServer) -> None:
     assert out == "1 1\n"
 
 
-def test_an_interrupt_is_heard_that_came_as_the_thread_fell_asleep(server: FakeServer) -> None:
+def test_handles_interrupt_just_before_thread_blocks(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     server.faults.slow_s = 60.0
-    # It sets a flag, and does not wake a waiting thread.
+    # The interrupt sets a flag but does not wake a blocked thread.
     threading.Timer(0.1, _thread.interrupt_main).start()
     began = time.monotonic()
     with pytest.raises(KeyboardInterrupt):
@@ -65,7 +68,7 @@ def test_an_interrupt_is_heard_that_came_as_the_thread_fell_asleep(server: FakeS
     connection.close()
 
 
-def test_the_pause_of_a_thread_ends_when_a_leader_is_heard_of(server: FakeServer) -> None:
+def test_pause_ends_when_leader_is_announced(server: FakeServer) -> None:
     with connect(server.url) as connection:
         cluster = connection._cluster
         pausing = threading.Thread(target=cluster.pause, args=(Pause(600),))
@@ -75,8 +78,8 @@ def test_the_pause_of_a_thread_ends_when_a_leader_is_heard_of(server: FakeServer
         assert not pausing.is_alive()
 
 
-def test_one_thread_reads_for_others_and_leaves_it_to_the_next(server: FakeServer) -> None:
-    """The first one is answered first, while the others still wait."""
+def test_reader_thread_hands_over_to_next_waiter(server: FakeServer) -> None:
+    """The first thread receives its response while the others are still waiting."""
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
     holder = connect(server.url)
@@ -99,10 +102,10 @@ def test_one_thread_reads_for_others_and_leaves_it_to_the_next(server: FakeServe
     connection.close()
 
 
-def test_no_thread_takes_an_answer_for_which_another_one_waits_at_the_socket(
+def test_thread_does_not_consume_response_of_thread_blocked_on_socket(
     server: FakeServer,
 ) -> None:
-    """The kernel would not wake that one, and it would wait for nothing."""
+    """Otherwise, the kernel would never wake the blocked thread."""
     connection = connect(server.url, autocommit=True)
     (stream,) = connection._cluster.streams.values()
     takers = []
@@ -120,7 +123,7 @@ def test_no_thread_takes_an_answer_for_which_another_one_waits_at_the_socket(
     connection.close()
 
 
-def test_threads_that_are_answered_together_ask_together(server: FakeServer) -> None:
+def test_threads_woken_together_batch_next_requests(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     (stream,) = connection._cluster.streams.values()
     messages = []
@@ -128,21 +131,21 @@ def test_threads_that_are_answered_together_ask_together(server: FakeServer) -> 
     stream.next_message = lambda: messages.append(len(stream._waiting)) or whole()  # type: ignore
     barrier = threading.Barrier(16)
 
-    def ask(_: int) -> None:
+    def request(_: int) -> None:
         barrier.wait()
         for _ in range(50):
             connection.execute("SELECT 1")
 
     with ThreadPoolExecutor(16) as threads:
-        list(threads.map(ask, range(16)))
+        list(threads.map(request, range(16)))
     assert sum(messages) >= 16 * 50
     assert len(messages) < 16 * 50 * 0.7, "most left alone"
     connection.close()
 
 
-@pytest.mark.long
-def test_a_large_value_travels_while_other_threads_ask(server: FakeServer) -> None:
-    """It is longer than all windows and buffers on its way, in both directions."""
+@pytest.mark.slow
+def test_sends_large_value_while_other_threads_query(server: FakeServer) -> None:
+    """The value exceeds every window and buffer in both directions."""
     connection = connect(server.url, autocommit=True)
     value = os.urandom(1 << 20) * 24
     with ThreadPoolExecutor(4) as threads:
@@ -154,8 +157,8 @@ def test_a_large_value_travels_while_other_threads_ask(server: FakeServer) -> No
 
 
 @contextmanager
-def handled(handler: Any, seconds: float) -> Iterator[None]:
-    """Run a handler of a signal after so many seconds."""
+def signal_after(handler: Any, seconds: float) -> Iterator[None]:
+    """Run a signal handler after `seconds`."""
     before = signal.signal(signal.SIGALRM, handler)
     signal.setitimer(signal.ITIMER_REAL, seconds)
     try:
@@ -165,19 +168,19 @@ def handled(handler: Any, seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
-@pytest.mark.long
-def test_the_handler_of_a_signal_may_ask_while_its_thread_waits(server: FakeServer) -> None:
+@pytest.mark.slow
+def test_signal_handler_can_query_while_thread_waits(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     seen = []
     server.faults.slow_s = 0.4
-    with handled(lambda *_: seen.append(connection.execute("SELECT 2").fetchone()), 0.2):
+    with signal_after(lambda *_: seen.append(connection.execute("SELECT 2").fetchone()), 0.2):
         assert connection.execute("SELECT 1").fetchone() == (1,)
     assert seen == [(2,)]
     connection.close()
 
 
-def test_what_interrupts_a_thread_amid_a_message_can_only_roll_back(server: FakeServer) -> None:
-    """The collector runs finalizers at any moment: to wait there would be to wait for ever."""
+def test_reentrant_call_during_message_can_only_roll_back(server: FakeServer) -> None:
+    """The garbage collector can run a finalizer at any point, where blocking would deadlock."""
     connection = connect(server.url, isolation_level="SERIALIZABLE", check_same_thread=False)
     connection.execute("CREATE TABLE t(a)")
     forgotten = [connect(server.url, isolation_level="SERIALIZABLE")]
@@ -205,7 +208,7 @@ def test_what_interrupts_a_thread_amid_a_message_can_only_roll_back(server: Fake
     other.close()
 
 
-def test_rows_that_are_forgotten_amid_a_message_are_released_at_the_node(
+def test_rows_collected_during_message_are_released(
     server: FakeServer,
 ) -> None:
     connection = connect(server.url, autocommit=True)
@@ -213,10 +216,8 @@ def test_rows_that_are_forgotten_amid_a_message_are_released_at_the_node(
         "WITH RECURSIVE n AS (SELECT 1 AS i UNION ALL SELECT 2 FROM n LIMIT 9000) SELECT i FROM n"
     )
     forgotten = [connection.execute(many)]
-    forgotten[0].fetchmany(
-        1500
-    )  # The next page is asked for ahead, and comes with the next answer.
-    while not forgotten[0]._unread.prefetched.ticket.done():  # type: ignore[union-attr]
+    forgotten[0].fetchmany(1500)  # The prefetched page arrives with the next response.
+    while not forgotten[0]._remaining.prefetched.ticket.done():  # type: ignore[union-attr]
         connection.execute("SELECT 1")
     (stream,) = connection._cluster.streams.values()
     stream.on_leader = lambda _: forgotten.clear()
@@ -228,12 +229,12 @@ def test_rows_that_are_forgotten_amid_a_message_are_released_at_the_node(
     connection.close()
 
 
-def test_a_node_that_went_away_while_no_thread_called_costs_nothing(server: FakeServer) -> None:
+def test_recovers_from_node_failure_while_idle(server: FakeServer) -> None:
     connection = connect(server.url)
     connection.execute("CREATE TABLE t(a)")
     (stream,) = connection._cluster.streams.values()
     server.break_streams()
-    stream.heard_at -= 60.0
+    stream.last_response_at -= 60.0
     connection.execute("INSERT INTO t VALUES(1)")
     connection.commit()
     assert stream.closed
@@ -241,7 +242,7 @@ def test_a_node_that_went_away_while_no_thread_called_costs_nothing(server: Fake
     connection.close()
 
 
-def test_an_interrupt_while_a_stream_closes_leaves_the_node_in_use(server: FakeServer) -> None:
+def test_interrupt_during_stream_close_keeps_node_usable(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True, timeout=3)
     (stream,) = connection._cluster.streams.values()
     forget = stream.on_close
@@ -258,14 +259,14 @@ def test_an_interrupt_while_a_stream_closes_leaves_the_node_in_use(server: FakeS
     connection.close()
 
 
-def test_a_silent_address_is_given_up() -> None:
+def test_connect_times_out_on_unresponsive_address() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = parse(f"127.0.0.1:{silent.getsockname()[1]}")
-        with pytest.raises(Unavailable, match=r"within 0\.3 s"):
+        with pytest.raises(Unavailable, match=r"after 0\.3 s"):
             open_stream(address.nodes[0], address, 0.3)
 
 
-def test_a_grpc_server_of_another_kind_is_named(unused_tcp_port: int) -> None:
+def test_reports_unrelated_grpc_server(unused_tcp_port: int) -> None:
     import grpc
 
     other = grpc.server(ThreadPoolExecutor(1))
@@ -276,14 +277,15 @@ def test_a_grpc_server_of_another_kind_is_named(unused_tcp_port: int) -> None:
     other.stop(0)
 
 
-def test_connections_of_all_threads_share_the_stream(server: FakeServer) -> None:
+def test_threads_share_one_stream(server: FakeServer) -> None:
     connections = [connect(server.url) for _ in range(5)]
     assert server.connections == 1
     for connection in connections:
         connection.close()
 
 
-def test_a_forked_child_makes_streams_of_its_own(server: FakeServer) -> None:
+@pytest.mark.e2e
+def test_forked_child_opens_own_streams(server: FakeServer) -> None:
     out = script(
         server,
         """
@@ -306,10 +308,11 @@ def test_a_forked_child_makes_streams_of_its_own(server: FakeServer) -> None:
     assert out == "(15,)\n"
 
 
-def test_a_forked_child_leaves_the_session_of_a_replaced_cluster_to_its_parent(
+@pytest.mark.e2e
+def test_forked_child_does_not_reuse_session_of_replaced_cluster(
     three: FakeServer,
 ) -> None:
-    """One node of three answers for another cluster: older connections go on with the other two."""
+    """One of three nodes belongs to another cluster. Older connections keep using the other two."""
     out = script(
         three,
         """
@@ -328,7 +331,8 @@ def test_a_forked_child_leaves_the_session_of_a_replaced_cluster_to_its_parent(
     assert out == "(2,)\n"
 
 
-def test_a_transaction_stays_the_parents_after_a_fork(server: FakeServer) -> None:
+@pytest.mark.e2e
+def test_transaction_stays_with_parent_after_fork(server: FakeServer) -> None:
     out = script(
         server,
         """
@@ -350,7 +354,8 @@ def test_a_transaction_stays_the_parents_after_a_fork(server: FakeServer) -> Non
     assert out == "TransactionLost\n(0,)\n"
 
 
-def test_a_transaction_that_has_sent_nothing_goes_on_in_each_process(server: FakeServer) -> None:
+@pytest.mark.e2e
+def test_unsent_transaction_continues_in_both_processes_after_fork(server: FakeServer) -> None:
     out = script(
         server,
         """
@@ -369,7 +374,8 @@ def test_a_transaction_that_has_sent_nothing_goes_on_in_each_process(server: Fak
     assert out == "(2,)\n"
 
 
-def test_a_full_pool_has_room_again_in_a_forked_child(server: FakeServer) -> None:
+@pytest.mark.e2e
+def test_full_pool_is_reset_in_forked_child(server: FakeServer) -> None:
     out = script(
         server,
         """
@@ -390,21 +396,25 @@ def test_a_full_pool_has_room_again_in_a_forked_child(server: FakeServer) -> Non
         """,
     )
     in_use = sorted(line.split()[3] for line in out.splitlines())
-    assert in_use == ["0", "1", "2"], "the kept one in the parent; none and two in the child"
+    assert in_use == ["0", "1", "2"], (
+        "expected one connection in the parent, and zero then two in the child"
+    )
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("end", ["connection.close()", "pass", "sys.exit(3)"])
-def test_a_program_ends_quietly_whether_it_closes_or_not(server: FakeServer, end: str) -> None:
+def test_exits_silently_with_or_without_close(server: FakeServer, end: str) -> None:
     text = "connection = raftsql.connect(url)\nconnection.execute('SELECT 1')\n" + end
     script(server, text, code=3 if "exit" in end else 0)
 
 
-def test_what_a_program_writes_at_its_very_end_arrives(server: FakeServer) -> None:
+@pytest.mark.e2e
+def test_commit_in_atexit_handler_is_applied(server: FakeServer) -> None:
     script(
         server,
         """
         import atexit
-        atexit.register(lambda: connection.commit())  # Before the driver is loaded: runs last.
+        atexit.register(lambda: connection.commit())  # Registered first, so it runs last.
         connection = raftsql.connect(url, timeout=5)
         connection.execute("CREATE TABLE t(a)")
         """,
@@ -412,7 +422,8 @@ def test_what_a_program_writes_at_its_very_end_arrives(server: FakeServer) -> No
     assert server.query("SELECT * FROM t") == []
 
 
-def test_a_blocking_program_loads_neither_grpc_nor_asyncio_nor_a_server(
+@pytest.mark.e2e
+def test_blocking_driver_does_not_import_grpc_asyncio_or_server(
     server: FakeServer,
 ) -> None:
     out = script(
@@ -430,7 +441,8 @@ def test_a_blocking_program_loads_neither_grpc_nor_asyncio_nor_a_server(
     assert out == "[]\n[]\n"
 
 
-def test_a_child_of_multiprocessing_works(server: FakeServer, tmp_path: Any) -> None:
+@pytest.mark.e2e
+def test_works_in_multiprocessing_child(server: FakeServer, tmp_path: Any) -> None:
     program = tmp_path / "program.py"
     program.write_text(
         textwrap.dedent(
@@ -461,7 +473,7 @@ def test_a_child_of_multiprocessing_works(server: FakeServer, tmp_path: Any) -> 
     assert (done.stdout, done.stderr) == ("(12,)\n", "")
 
 
-def test_threads_that_meet_a_silent_node_wait_for_it_together(
+def test_threads_wait_concurrently_for_unresponsive_node(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raftsql_driver_cluster, "HANDSHAKE_S", 0.5)
@@ -471,12 +483,12 @@ def test_threads_that_meet_a_silent_node_wait_for_it_together(
         cluster.state.routes.nodes.append(node)
         barrier = threading.Barrier(4)
 
-        def ask(_: int) -> object:
+        def request(_: int) -> object:
             barrier.wait()
             return cluster.open(node, time.monotonic() + 20)
 
         with ThreadPoolExecutor(4) as threads:
-            outcomes = list(threads.map(ask, range(4)))
+            outcomes = list(threads.map(request, range(4)))
         assert all(isinstance(each, Lost) for each in outcomes)
         silent.accept()[0].close()
         silent.setblocking(False)

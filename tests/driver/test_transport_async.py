@@ -1,5 +1,4 @@
-"""Streams of an event loop: what waits travels together, within bounds; what is lost is told
-apart."""
+"""Asyncio streams: request batching, size limits and reporting of lost requests."""
 
 from __future__ import annotations
 
@@ -13,8 +12,8 @@ from raftsql_common import frames as f
 from raftsql_driver import protocol
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
-from raftsql_driver.generators import Lost
-from raftsql_driver.transport_async import READS_MAX, WRITES_MAX, AsyncStream, open_stream
+from raftsql_driver.steps import Lost
+from raftsql_driver.transport_async import MAX_READ_BATCH, MAX_WRITE_BATCH, AsyncStream, open_stream
 from tests.driver.fake import FakeServer, Node
 
 
@@ -22,7 +21,7 @@ async def opened(server: FakeServer) -> AsyncStream:
     return await open_stream(server.nodes[0].address, parse(server.url), 10.0)
 
 
-def question(number: int, size_bytes: int = 0) -> f.Run:
+def make_request(number: int, size_bytes: int = 0) -> f.Run:
     body = f.encode(f.Statement("SELECT length(?)", ["x" * size_bytes]))
     return f.Run(number, f.Work.EXECUTE, body)
 
@@ -31,17 +30,17 @@ def future() -> asyncio.Future[Any]:
     return asyncio.get_running_loop().create_future()
 
 
-async def test_answers_find_their_requests(server: FakeServer) -> None:
+async def test_responses_are_matched_to_requests(server: FakeServer) -> None:
     stream = await opened(server)
     tickets = [future() for _ in range(50)]
     for number, ticket in enumerate(tickets):
-        stream.submit(question(number, number), ticket)
+        stream.submit(make_request(number, number), ticket)
     pages = await asyncio.gather(*tickets)
     assert [f.decode_rows(page.rows) for page in pages] == [[[number]] for number in range(50)]
     await stream.close()
 
 
-async def test_rows_of_a_cancelled_request_are_released(server: FakeServer) -> None:
+async def test_rows_of_canceled_request_are_released(server: FakeServer) -> None:
     stream = await opened(server)
     ticket = future()
     body = f.encode(f.Statement("SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3", []))
@@ -49,13 +48,13 @@ async def test_rows_of_a_cancelled_request_are_released(server: FakeServer) -> N
     ticket.cancel()
     for number in (2, 3):
         other = future()
-        stream.submit(question(number), other)
+        stream.submit(make_request(number), other)
         await other
     assert server.seen["Release"] == 1
     await stream.close()
 
 
-async def test_a_message_is_closed_when_it_is_long_enough(server: FakeServer) -> None:
+async def test_batch_is_split_at_message_size_limit(server: FakeServer) -> None:
     stream = await opened(server)
     half = f.MESSAGE_BYTES // 2 - 100
 
@@ -66,22 +65,26 @@ async def test_a_message_is_closed_when_it_is_long_enough(server: FakeServer) ->
             found.append(len(f.decode_client_frames(stream.next_message()[4:])))
         return found
 
-    assert lengths([question(number, half) for number in range(5)]) == [2, 2, 1]
-    assert lengths([question(1), question(2, f.MAX_BATCH_BYTES), question(3)]) == [1, 1, 1]
-    assert lengths([question(number) for number in range(5000)]) == [5000]
+    assert lengths([make_request(number, half) for number in range(5)]) == [2, 2, 1]
+    assert lengths([make_request(1), make_request(2, f.MAX_BATCH_BYTES), make_request(3)]) == [
+        1,
+        1,
+        1,
+    ]
+    assert lengths([make_request(number) for number in range(5000)]) == [5000]
     await stream.close()
 
 
-@pytest.mark.parametrize(("session", "most"), [(0, READS_MAX), (1, WRITES_MAX)])
-async def test_the_first_of_a_crowd_leave_while_the_rest_still_asks(
+@pytest.mark.parametrize(("session", "most"), [(0, MAX_READ_BATCH), (1, MAX_WRITE_BATCH)])
+async def test_first_requests_are_sent_while_others_are_being_queued(
     server: FakeServer, session: int, most: int
 ) -> None:
-    """A write among them lets more wait, since it costs the cluster a batch."""
+    """Batches that contain a write can be larger, because each one costs a Raft round."""
     stream = await opened(server)
     tickets = [future() for _ in range(most + 3)]
     waiting = []
     for number, ticket in enumerate(tickets):
-        run = question(number)
+        run = make_request(number)
         run.session, run.sequence = session, number + 1
         stream.submit(run, ticket)
         waiting.append(len(stream._waiting))
@@ -90,43 +93,45 @@ async def test_the_first_of_a_crowd_leave_while_the_rest_still_asks(
     await stream.close()
 
 
-@pytest.mark.long
-async def test_requests_wait_together_while_a_long_one_finds_no_room(server: FakeServer) -> None:
+@pytest.mark.slow
+async def test_requests_are_batched_while_large_message_is_blocked(server: FakeServer) -> None:
     stream = await opened(server)
-    tickets = [future() for _ in range(3 * READS_MAX)]
-    stream.submit(question(0, 32 << 20), tickets[0])
+    tickets = [future() for _ in range(3 * MAX_READ_BATCH)]
+    stream.submit(make_request(0, 32 << 20), tickets[0])
     stream.flush()
     for number, ticket in enumerate(tickets[1:], 1):
-        stream.submit(question(number), ticket)
+        stream.submit(make_request(number), ticket)
     assert len(stream._waiting) == len(tickets) - 1
     await asyncio.gather(*tickets)
     await stream.close()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", ["there", "back"])
-async def test_a_node_is_not_left_while_a_long_message_travels_slowly(
+async def test_slow_large_message_does_not_mark_node_unresponsive(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, slow: str
 ) -> None:
-    """Else a large value could never pass a slow line, however often it is tried."""
-    monkeypatch.setattr(protocol, "SILENCE_S", 0.05)
-    monkeypatch.setattr("raftsql_driver.transport_async.SILENCE_S", 0.05)
+    """Otherwise, a large value could never be sent over a slow link."""
+    monkeypatch.setattr(protocol, "PROBE_AFTER_S", 0.05)
+    monkeypatch.setattr("raftsql_driver.transport_async.PROBE_AFTER_S", 0.05)
     over = asyncio.Event()
 
-    async def carry(way: str, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+    async def forward(
+        direction: str, source: asyncio.StreamReader, target: asyncio.StreamWriter
+    ) -> None:
         while data := await source.read(1 << 18):
-            if way == slow:
-                await asyncio.sleep(0.02)  # 12 MiB a second: a second and more for the value.
+            if direction == slow:
+                await asyncio.sleep(0.02)  # At 12 MiB/s, the value takes over a second.
             target.write(data)
         target.close()
         await target.wait_closed()
 
-    async def line(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def slow_proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         far = await asyncio.open_connection("127.0.0.1", server.nodes[0].port)
-        await asyncio.gather(carry("there", reader, far[1]), carry("back", far[0], writer))
+        await asyncio.gather(forward("there", reader, far[1]), forward("back", far[0], writer))
         over.set()
 
-    async with await asyncio.start_server(line, "127.0.0.1", 0) as proxy:
+    async with await asyncio.start_server(slow_proxy, "127.0.0.1", 0) as proxy:
         port = proxy.sockets[0].getsockname()[1]
         stream = await open_stream(f"127.0.0.1:{port}", parse(server.url), 10.0)
         text = "SELECT ?" if slow == "back" else "SELECT length(?)"
@@ -138,39 +143,39 @@ async def test_a_node_is_not_left_while_a_long_message_travels_slowly(
         await over.wait()
 
 
-async def test_a_long_message_may_arrive_late_though_it_was_written(
+async def test_tolerates_late_delivery_of_large_message(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stream = await opened(server)
     monkeypatch.setattr(Node, "take", lambda *_: None)
     ticket = future()
-    stream.submit(question(1, 1 << 20), ticket)
+    stream.submit(make_request(1, 1 << 20), ticket)
     stream.flush()
     looks = 0
     while not stream.closed:
-        stream.on_silence()
+        stream.on_unresponsive()
         looks += 1
-    assert looks > (1 << 20) / protocol.SLOW_BYTES_S / protocol.SILENCE_S
+    assert looks > (1 << 20) / protocol.MIN_BYTES_PER_SECOND / protocol.PROBE_AFTER_S
     assert type(await ticket) is Lost
 
 
-async def test_one_frame_may_be_longer_than_a_message(server: FakeServer) -> None:
+async def test_single_frame_can_exceed_batch_size(server: FakeServer) -> None:
     stream = await opened(server)
     ticket = future()
-    stream.submit(question(1, 8 << 20), ticket)
+    stream.submit(make_request(1, 8 << 20), ticket)
     assert f.decode_rows((await ticket).rows) == [[8 << 20]]
     await stream.close()
 
 
-async def test_what_was_never_sent_is_told_from_what_may_have_arrived(server: FakeServer) -> None:
+async def test_distinguishes_unsent_from_possibly_delivered_requests(server: FakeServer) -> None:
     stream = await opened(server)
     server.faults.slow_s = 10.0
     sent, unsent, after = future(), future(), future()
-    stream.submit(question(1), sent)
+    stream.submit(make_request(1), sent)
     await asyncio.sleep(0.05)
-    stream.submit(question(2), unsent)
+    stream.submit(make_request(2), unsent)
     await stream.close("on purpose")
-    stream.submit(question(3), after)
+    stream.submit(make_request(3), after)
     assert [ticket.result() for ticket in (sent, unsent, after)] == [
         Lost("on purpose", sent=True),
         Lost("on purpose", sent=False),
@@ -178,13 +183,13 @@ async def test_what_was_never_sent_is_told_from_what_may_have_arrived(server: Fa
     ]
 
 
-async def test_a_stream_that_the_node_ends_says_who_and_why(server: FakeServer) -> None:
+async def test_stream_closed_by_node_reports_node_and_reason(server: FakeServer) -> None:
     stream = await opened(server)
     closed: list[Any] = []
     stream.on_close = closed.append
     ticket = future()
     server.faults.slow_s = 10.0
-    stream.submit(question(1), ticket)
+    stream.submit(make_request(1), ticket)
     await asyncio.sleep(0.05)
     server.kill(1)
     lost = await ticket
@@ -194,7 +199,7 @@ async def test_a_stream_that_the_node_ends_says_who_and_why(server: FakeServer) 
     server.revive(1)
 
 
-async def test_news_about_the_leader_reaches_the_cluster(server: FakeServer) -> None:
+async def test_leader_announcement_reaches_cluster(server: FakeServer) -> None:
     stream = await opened(server)
     news = future()
     stream.on_leader = news.set_result
@@ -203,16 +208,16 @@ async def test_news_about_the_leader_reaches_the_cluster(server: FakeServer) -> 
     await stream.close()
 
 
-async def test_a_silent_address_is_given_up() -> None:
+async def test_connect_times_out_on_unresponsive_address() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
         address = parse(f"127.0.0.1:{silent.getsockname()[1]}")
-        with pytest.raises(Unavailable, match=r"within 0\.3 s"):
+        with pytest.raises(Unavailable, match=r"after 0\.3 s"):
             await open_stream(address.nodes[0], address, 0.3)
 
 
-async def test_a_grpc_server_of_another_kind_is_named(unused_tcp_port: int) -> None:
+async def test_reports_unrelated_grpc_server(unused_tcp_port: int) -> None:
     import grpc
 
     other = grpc.aio.server()
@@ -223,6 +228,6 @@ async def test_a_grpc_server_of_another_kind_is_named(unused_tcp_port: int) -> N
     await other.stop(0)
 
 
-async def test_a_certificate_that_is_not_there_is_named() -> None:
+async def test_error_names_missing_certificate() -> None:
     with pytest.raises(InterfaceError, match="no-such-file"):
         await open_stream("127.0.0.1:1", parse("", {"sslrootcert": "/no-such-file"}), 10.0)

@@ -9,13 +9,15 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.e2e
+
 pytest.importorskip("mypy")
 
 ROOT = Path(__file__).parents[2]
 SOUND = """
 import asyncio
 from collections.abc import Iterator
-from typing import assert_type
+from typing import Any, assert_type
 
 import raftsql
 
@@ -31,7 +33,7 @@ def write(url: str | None = None) -> int:
         connection.row_factory = raftsql.dict_row
         with connection.transaction("IMMEDIATE"):
             cursor = connection.executemany("INSERT INTO t VALUES(:a)", [{"a": 1}])
-        assert_type(connection.examine("SELECT 1"), raftsql.Verdict)
+        assert_type(connection.validate("SELECT 1"), raftsql.ValidationResult)
         assert_type(connection.node, str)
         assert_type(connection.node_id, int | None)
         assert_type(connection.transaction_lost, bool)
@@ -57,7 +59,19 @@ async def tasks() -> None:
             cursor = await connection.execute("SELECT 1", consistency="stale")
         async for row in cursor:
             print(row)
-        (await connection.examine("SELECT 1")).detail.upper()
+        (await connection.validate("SELECT 1")).detail.upper()
+
+
+def typed_rows() -> None:
+    assert_type(raftsql.connect().execute("SELECT 1").fetchone(), Any)
+    cursor = raftsql.connect(row_factory=raftsql.dict_row).execute("SELECT 1")
+    assert_type(cursor.fetchone(), dict[str, Any] | None)
+    assert_type(cursor.fetchall(), list[dict[str, Any]])
+
+
+async def typed_async_rows() -> None:
+    async with raftsql.connect_async(row_factory=raftsql.Row) as connection:
+        assert_type(await connection.execute_fetchall("SELECT 1"), list[raftsql.Row])
 
 
 def pooled() -> None:
@@ -76,7 +90,7 @@ connection = raftsql.connect()
 raftsql.connect(timeot=5)
 connection.execute(b"SELECT 1")
 connection.execute("SELECT 1", 5)
-connection.execute("SELECT 1", consistency=2)
+connection.execute("SELECT 1", consistency="strong")
 connection.commit("now")
 connection.nonsense()
 raftsql.nonsense()
@@ -85,7 +99,7 @@ raftsql.AsyncConnection.connect().execute("SELECT 1")
 
 
 def checked(folder: Path, program: str) -> str:
-    """What mypy says of a program, with the settings and the cache of `make form`."""
+    """What mypy says of a program, with the settings and the cache of `make typecheck`."""
     file = folder / "program.py"
     file.write_text(program)
     done = subprocess.run(

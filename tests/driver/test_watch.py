@@ -1,4 +1,4 @@
-"""Watching tables, with real nodes: every change once, through any of them."""
+"""Watching tables on real nodes: each change is delivered once, through any node."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from typing import Any
 import pytest
 
 import raftsql
-from tests.nodes import PROGRAM, Cluster, Nodes
-from tests.nodes import raftsql as program
+from tests.support.nodes import PROGRAM, Cluster, Nodes
+from tests.support.nodes import raftsql as program
+
+pytestmark = pytest.mark.e2e
 
 PERSON = "CREATE TABLE person(id INTEGER PRIMARY KEY, name, age)"
 
@@ -30,7 +32,7 @@ def row(number: int, name: Any, age: Any = None) -> dict[str, Any]:
     return {"id": number, "name": name, "age": age}
 
 
-def test_changes_come_by_transactions_from_the_call_on(connection: raftsql.Connection) -> None:
+def test_delivers_later_changes_grouped_by_transaction(connection: raftsql.Connection) -> None:
     connection.execute("INSERT INTO person VALUES (1, 'ann', 30)")
     watch = connection.watch("Person")
     with connection.transaction():
@@ -48,7 +50,7 @@ def test_changes_come_by_transactions_from_the_call_on(connection: raftsql.Conne
     assert next(again) == [("delete", "person", row(2, b"\0"), None)]
 
 
-def test_other_tables_and_columns_are_not_told(connection: raftsql.Connection) -> None:
+def test_omits_other_tables_and_columns(connection: raftsql.Connection) -> None:
     watch = connection.watch("person", columns=["age"])
     connection.execute("CREATE TABLE other(a)")
     connection.execute("INSERT INTO other VALUES (1)")
@@ -59,7 +61,7 @@ def test_other_tables_and_columns_are_not_told(connection: raftsql.Connection) -
     assert next(watch) == [("update", "person", {"age": 30}, {"age": 31})]
 
 
-def test_a_copy_begins_with_the_position_of_a_snapshot(connection: raftsql.Connection) -> None:
+def test_resumes_from_snapshot_position(connection: raftsql.Connection) -> None:
     with pytest.raises(raftsql.ChangesLost, match=r"read the tables again"):
         next(connection.watch("person", since=""))
     with connection.transaction():
@@ -71,7 +73,7 @@ def test_a_copy_begins_with_the_position_of_a_snapshot(connection: raftsql.Conne
     ]
 
 
-def test_a_position_that_can_not_be_continued_from_is_refused(
+def test_rejects_position_that_cannot_be_resumed(
     connection: raftsql.Connection,
 ) -> None:
     position = connection.watch("person").position
@@ -81,13 +83,13 @@ def test_a_position_that_can_not_be_continued_from_is_refused(
         ("deadbeef-1", raftsql.ChangesLost, "another cluster"),
         (f"{history}-999999999", raftsql.ChangesLost, "ahead of the log"),
         (f"{history}-1", raftsql.ChangesLost, "no longer available"),
-        ("17", raftsql.ProgrammingError, "'17' is no position"),
+        ("17", raftsql.ProgrammingError, "invalid position"),
     ):
         with pytest.raises(error, match=what):
             next(connection.watch("person", since=since))
 
 
-def test_a_table_that_does_not_exist_is_refused(connection: raftsql.Connection) -> None:
+def test_rejects_unknown_table(connection: raftsql.Connection) -> None:
     connection.execute("CREATE VIEW seen AS SELECT * FROM person")
     connection.execute("CREATE VIEW broken AS SELECT * FROM nowhere")
     connection.execute("CREATE TABLE made(a, twice AS (a * 2))")
@@ -103,7 +105,7 @@ def test_a_table_that_does_not_exist_is_refused(connection: raftsql.Connection) 
         connection.watch("person", columns=["nme"])
 
 
-def test_a_watched_table_may_be_altered_dropped_and_renamed(
+def test_watched_table_can_be_altered_dropped_and_renamed(
     connection: raftsql.Connection,
 ) -> None:
     watch = connection.watch("person")
@@ -118,12 +120,14 @@ def test_a_watched_table_may_be_altered_dropped_and_renamed(
         next(watch)
     connection.execute("CREATE TABLE new_person(id INTEGER PRIMARY KEY)")
     connection.execute("INSERT INTO new_person SELECT id FROM people")
-    connection.execute("ALTER TABLE new_person RENAME TO person")  # As tools rebuild a table.
+    connection.execute(
+        "ALTER TABLE new_person RENAME TO person"
+    )  # Migration tools rebuild tables this way.
     with pytest.raises(raftsql.ChangesLost, match=r"person, entry .* created with rows"):
         next(watch)
 
 
-def test_a_transaction_with_too_many_changes_is_told_as_such(
+def test_oversized_transaction_raises_changes_lost(
     connection: raftsql.Connection,
 ) -> None:
     watch = connection.watch("person")
@@ -136,7 +140,7 @@ def test_a_transaction_with_too_many_changes_is_told_as_such(
     assert connection.execute("SELECT count(*) FROM person").fetchall() == [(200_000,)]
 
 
-async def test_tasks_watch_too(connection: raftsql.Connection, nodes: Nodes) -> None:
+async def test_async_watch(connection: raftsql.Connection, nodes: Nodes) -> None:
     async with raftsql.connect_async(nodes.url) as listener:
         watch = listener.watch("person")
         await watch.begin()
@@ -146,7 +150,7 @@ async def test_tasks_watch_too(connection: raftsql.Connection, nodes: Nodes) -> 
         assert await following == [("insert", "person", None, row(1, None))]
 
 
-def test_the_program_prints_a_line_for_each_transaction(
+def test_watch_command_prints_one_line_per_transaction(
     connection: raftsql.Connection, nodes: Nodes
 ) -> None:
     position = connection.watch("person").position
@@ -163,8 +167,8 @@ def test_the_program_prints_a_line_for_each_transaction(
     assert (refused.returncode, refused.stderr) == (1, "raftsql watch: no such table: missing\n")
 
 
-def test_after_a_restore_the_tables_have_to_be_read_again(cluster: Cluster, tmp_path: Path) -> None:
-    node = cluster.founder()
+def test_restore_raises_changes_lost(cluster: Cluster, tmp_path: Path) -> None:
+    node = cluster.bootstrap()
     backup = tmp_path / "other.db"
     with sqlite3.connect(backup) as file:
         file.execute(PERSON)
@@ -180,8 +184,8 @@ def test_after_a_restore_the_tables_have_to_be_read_again(cluster: Cluster, tmp_
         assert next(later) == [("insert", "person", None, row(7, None))]
 
 
-def test_a_watch_goes_on_at_another_node(cluster: Cluster) -> None:
-    cluster.of(3)
+def test_watch_resumes_on_another_node(cluster: Cluster) -> None:
+    cluster.start_nodes(3)
     with raftsql.connect(cluster.url, autocommit=True) as connection:
         connection.execute(PERSON)
         watch = connection.watch("person")

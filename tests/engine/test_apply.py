@@ -14,7 +14,7 @@ from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.sql import commands
 from raftsql.sql.commands import CommandKind, Counters, Done, ErrorCode, Failed, Settings
 from tests.engine.conftest import Harness
-from tests.marks import sample
+from tests.support.marks import sample
 
 
 def test_insert_returns_row_count_and_rowid(harness: Any) -> None:

@@ -247,7 +247,7 @@ run = st.tuples(
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
 @given(runs=st.lists(run, max_size=8), acknowledges=st.booleans())
 def test_batching_does_not_change_generated_workload(

@@ -16,8 +16,8 @@ from raftsql.raft.messages import Position
 from raftsql.replica.compaction import Compactor
 from tests.engine.conftest import store_position
 from tests.engine.power_loss import PowerDisk, PowerVFS
-from tests.marks import sample
-from tests.readers import Readers
+from tests.support.marks import sample
+from tests.support.readers import Readers
 
 
 class Node:

@@ -17,7 +17,7 @@ from raftsql.engine.fingerprint import fingerprint as compute_fingerprint
 from raftsql.engine.reader import Reader
 from raftsql.engine.seeded_random import SeededRandom
 from raftsql.sql.commands import Failed
-from tests.marks import sample
+from tests.support.marks import sample
 
 CLOCK_MS = 1_700_000_000_123
 

@@ -129,7 +129,7 @@ def calls(directory: Path) -> int:
     return disk.calls
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(300)  # The test applies the log once for each disk write.
 def test_process_crash_at_any_write_loses_no_applied_entry(
     tmp_path: Path, replayed: list[State]
@@ -144,7 +144,7 @@ def test_process_crash_at_any_write_loses_no_applied_entry(
         check(path, replayed, at_least=returned)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", ["nothing", "some"])
 def test_power_loss_at_any_write_leaves_consistent_state(
     tmp_path: Path, replayed: list[State], kept: str
@@ -167,7 +167,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_fault_at_any_write_stops_machine_or_is_harmless(
     tmp_path: Path, replayed: list[State], fault: str

@@ -93,7 +93,7 @@ def test_matrix_has_enough_cases() -> None:
     assert len({case.sql for case in CASES}) >= 150
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_every_statement_has_same_effect_on_three_replicas(tmp_path: Path) -> None:
     log = Log()
     for case in CASES:
@@ -189,7 +189,7 @@ statements = st.one_of(
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
 @given(texts=st.lists(statements, min_size=3, max_size=20))
 def test_generated_statements_have_same_effect_on_replicas(

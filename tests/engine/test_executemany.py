@@ -366,7 +366,7 @@ def expected_rows(steps: Sequence[Any]) -> Iterator[list[Any]]:
     connection.close()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

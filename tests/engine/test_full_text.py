@@ -21,7 +21,7 @@ from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result
 from tests.engine.conftest import Harness, Log
 from tests.engine.test_transaction import ON, Pair, pair
-from tests.marks import sample
+from tests.support.marks import sample
 
 __all__ = ["pair"]
 

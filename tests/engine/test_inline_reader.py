@@ -17,7 +17,7 @@ from raftsql.replica.requests import Read
 from raftsql.sql.commands import Failed, Parameters
 from raftsql_common.frames import decode_rows
 from tests.engine.conftest import Harness
-from tests.readers import Outcome
+from tests.support.readers import Outcome
 
 
 @pytest.fixture

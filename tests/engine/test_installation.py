@@ -18,8 +18,8 @@ from raftsql.engine import system_tables
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.restore import finish_install, install
 from raftsql.engine.snapshot import Disk
-from tests.copies import take_snapshot
-from tests.operations.nodes import rows
+from tests.support.admin_cluster import query_file
+from tests.support.snapshots import take_snapshot
 
 
 class PowerLoss(Exception):
@@ -188,7 +188,9 @@ def test_old_database_is_kept_despite_power_loss(directory: Path, tmp_path: Path
             for name, data in names.items():
                 (surviving / name).write_bytes(data)
             outcomes.add(value := value_after_restart(surviving))
-            kept = [rows(path, "SELECT value FROM t") for path in surviving.glob("replaced-*.db")]
+            kept = [
+                query_file(path, "SELECT value FROM t") for path in surviving.glob("replaced-*.db")
+            ]
             assert kept == ([[("old",)]] if value == "new" else [])
     assert outcomes == {"old", "new"}
 

@@ -16,11 +16,11 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.reader import Page
 from raftsql.engine.snapshot import Disk
 from raftsql.sql.commands import CommandKind
-from tests.copies import checked, take_snapshot
 from tests.engine.conftest import Log
 from tests.engine.faulty_disk import FaultyDisk
-from tests.marks import sample
-from tests.readers import Readers
+from tests.support.marks import sample
+from tests.support.readers import Readers
+from tests.support.snapshots import take_snapshot, validate_snapshot
 
 QUERY = "SELECT count(*), total(length(b)), total(c), group_concat(substr(b, 1, 8)) FROM t"
 
@@ -98,7 +98,7 @@ def checksum(path: Path, vfs: str) -> Any:
 def copy(path: Path, vfs: str) -> Any:
     target = path.with_name("copy")
     take_snapshot(path, target, Disk(), vfs=vfs)
-    checked(target)
+    validate_snapshot(target)
     return checksum(target, "")
 
 

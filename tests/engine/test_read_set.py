@@ -16,8 +16,8 @@ from raftsql.engine.reader import ConnectionCounters, Page
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Failed, Settings, Statement
 from tests.engine.conftest import Harness, execute, timeout_after
-from tests.marks import sample
-from tests.readers import Readers
+from tests.support.marks import sample
+from tests.support.readers import Readers
 
 ON = Settings.FOREIGN_KEYS
 

@@ -20,7 +20,7 @@ from raftsql.engine.reader import (
 from raftsql.sql.commands import Column, ErrorCode, Failed
 from raftsql_common.frames import decode_rows
 from tests.engine.conftest import Harness
-from tests.readers import Readers
+from tests.support.readers import Readers
 
 
 def open_cursor(count: int, blob: int = 10) -> LocalCursor:

@@ -29,7 +29,7 @@ from raftsql.sql.commands import (
     Parameters,
 )
 from tests.engine.conftest import store_position
-from tests.readers import Readers, Rejected
+from tests.support.readers import Readers, Rejected
 
 SMALL = 10
 MANY = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) SELECT i FROM n"

@@ -21,7 +21,7 @@ from raftsql.replica.requests import Read
 from raftsql.replica.worker_pool import ReadSnapshot
 from raftsql.sql.commands import Done, Failed, Settings
 from tests.engine.conftest import Harness, execute
-from tests.readers import Outcome, Readers
+from tests.support.readers import Outcome, Readers
 
 TABLES = ("a", "b")
 COLUMNS = ("p", "q", "r")

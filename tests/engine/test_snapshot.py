@@ -14,8 +14,8 @@ from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica.compaction import Compactor
-from tests.copies import checked, digest, take_snapshot
 from tests.engine.conftest import Harness, store_position
+from tests.support.snapshots import digest, take_snapshot, validate_snapshot
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_copy_reflects_state_at_start_despite_writes(
     meta = snapshot.copy(tmp_path / "database", tmp_path / "copy", Disk(), write)
     assert steps > 5
     assert meta == SnapshotMeta(Position(index=500, term=2), b"one, two, three")
-    assert checked(tmp_path / "copy") == meta
+    assert validate_snapshot(tmp_path / "copy") == meta
     assert not checksum.compare(
         compute_checksum(snapshot.open_immutable(tmp_path / "copy")), before
     )
@@ -67,7 +67,7 @@ def test_copy_reflects_state_at_start_despite_writes(
 def test_copy_needs_no_wal(tmp_path: Path, writer: apsw.Connection) -> None:
     take_snapshot(tmp_path / "database", tmp_path / "copy", Disk())
     assert [path.name for path in tmp_path.glob("copy*")] == ["copy"]
-    meta = checked(tmp_path / "copy")
+    meta = validate_snapshot(tmp_path / "copy")
     assert meta.last == Position(index=500, term=2)
     connection = apsw.Connection(str(tmp_path / "copy"))
     assert connection.pragma("journal_mode") == "delete"

@@ -11,7 +11,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.snapshot import Disk
-from tests.copies import take_snapshot
+from tests.support.snapshots import take_snapshot
 
 
 def create_corrupted(path: Path) -> None:

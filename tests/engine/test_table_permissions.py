@@ -13,7 +13,7 @@ from raftsql.sql.access import Access, AddUser, Grant, Role, User
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, of_user
 from raftsql_common.frames import decode_rows
 from tests.engine.conftest import Harness, store_position
-from tests.readers import Readers
+from tests.support.readers import Readers
 
 
 def test_grants_follow_schema_changes(tmp_path: Path) -> None:

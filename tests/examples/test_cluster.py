@@ -14,9 +14,9 @@ from benchmarks.ports import free_port
 pytest.importorskip("sqlalchemy")
 
 from tests.examples.conftest import Start
-from tests.nodes import raftsql, until
+from tests.support.nodes import raftsql, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def first_line(process: subprocess.Popen[str], pattern: str) -> str:
@@ -71,7 +71,7 @@ def test_web_example_serves_until_interrupted(start: Start) -> None:
     process = start("web", "--port", str(port))
     url = first_line(process, r"raftsql://\S+")
     page = f"http://127.0.0.1:{port}/"
-    until(lambda: process.poll() is not None or is_serving(page), "the page")
+    wait_until(lambda: process.poll() is not None or is_serving(page), "the page")
     process.send_signal(signal.SIGINT)
     output, _ = process.communicate(timeout=30)
     assert process.returncode == 0, output

@@ -17,7 +17,9 @@ from typing import Any
 import pytest
 
 import raftsql
-from tests.nodes import Nodes, end, launch, until
+from tests.support.nodes import Nodes, kill_all, launch, wait_until
+
+pytestmark = pytest.mark.e2e
 
 SECONDS = 8.0
 READ = "SELECT * FROM stock ORDER BY id"
@@ -54,7 +56,7 @@ def run(seed: int, directory: Path) -> str:
                 if time.monotonic() > next_kill:
                     next_kill = time.monotonic() + rng.uniform(0.2, 2.0)
                     if rng.random() < 0.6:
-                        end([copier])
+                        kill_all([copier])
                         copier = launch(command, directory / "copier.log")
                         kills[0] += 1
                     elif all(nodes.processes[number].poll() is None for number in (1, 2, 3)):
@@ -64,10 +66,10 @@ def run(seed: int, directory: Path) -> str:
                             nodes.start(leader)
                             kills[1] += 1
             rows = connection.execute(READ).fetchall()
-            until(lambda: copied_rows(file) == rows, f"a copy equal to {len(rows)} rows")
+            wait_until(lambda: copied_rows(file) == rows, f"a copy equal to {len(rows)} rows")
         finally:
             if copier is not None:
-                end([copier])
+                kill_all([copier])
             connection.close()
     log = (directory / "copier.log").read_text()
     assert "Traceback" not in log, log
@@ -87,7 +89,7 @@ def copied_rows(file: Path) -> list[Any]:
     return []
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_copy_survives_leader_and_copier_crashes(tmp_path: Path) -> None:
     run(1, tmp_path)
 

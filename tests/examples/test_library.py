@@ -19,9 +19,9 @@ pytest.importorskip("gunicorn")
 
 import raftsql
 from tests.examples.conftest import Start
-from tests.nodes import BOUND_SECONDS, Cluster, until
+from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 class Browser:
@@ -58,10 +58,10 @@ def is_serving(port: int) -> bool:
 
 
 def test_requests_succeed_during_failover(cluster: Cluster, start: Start) -> None:
-    cluster.of(3)
+    cluster.start_nodes(3)
     port = free_port()
     start("library", "--port", str(port), url=cluster.url)
-    until(lambda: is_serving(port), "the first page")
+    wait_until(lambda: is_serving(port), "the first page")
     in_progress = Event()
 
     def reader(name: str) -> list[int]:
@@ -82,7 +82,7 @@ def test_requests_succeed_during_failover(cluster: Cluster, start: Start) -> Non
     with ThreadPoolExecutor() as pool:
         readers = [pool.submit(reader, name) for name in ("Ada", "Barbara", "Grace")]
         librarian_future = pool.submit(librarian)
-        assert in_progress.wait(BOUND_SECONDS)
+        assert in_progress.wait(WAIT_TIMEOUT_SECONDS)
         cluster.leader().kill()
         statuses = [status for future in readers for status in future.result()]
         assert set(librarian_future.result()) == {200}

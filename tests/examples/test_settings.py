@@ -9,16 +9,16 @@ import pytest
 
 from examples.settings import Settings, prefer_node
 from tests.examples.conftest import Start
-from tests.nodes import Cluster
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
+from tests.support.nodes import Cluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def test_bookmark_is_honored_on_every_node_during_failover(
     cluster: Cluster,
 ) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     writer = Settings(cluster.url)
     writer.create()
     readers = [Settings(prefer_node(cluster.url, number)) for number in range(3)]
@@ -35,7 +35,7 @@ def test_bookmark_is_honored_on_every_node_during_failover(
 def test_compare_and_swap_loses_no_update_during_failover(
     cluster: Cluster,
 ) -> None:
-    cluster.of(3)
+    cluster.start_nodes(3)
     first = Settings(cluster.url)
     first.create()
     first.put("counter", "0")
@@ -60,7 +60,7 @@ def test_compare_and_swap_loses_no_update_during_failover(
     assert setting.value == "60"
 
 
-def test_watch_delivers_each_change_once_in_order(nodes: Nodes) -> None:
+def test_watch_delivers_each_change_once_in_order(nodes: AdminCluster) -> None:
     writer, watcher = Settings(nodes.url), Settings(nodes.url)
     writer.create()
     changes = watcher.watch()
@@ -69,7 +69,7 @@ def test_watch_delivers_each_change_once_in_order(nodes: Nodes) -> None:
     assert list(islice(changes, len(written))) == written
 
 
-def test_get_command_accepts_bookmark_from_set_command(nodes: Nodes, start: Start) -> None:
+def test_get_command_accepts_bookmark_from_set_command(nodes: AdminCluster, start: Start) -> None:
     bookmark, _ = start("settings", "set", "limit", "20", url=nodes.url).communicate(timeout=30)
     assert bookmark.startswith("raftsql:1:"), bookmark
     flags = ["get", "limit", "--bookmark", bookmark.strip()]

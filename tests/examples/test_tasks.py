@@ -10,8 +10,8 @@ import pytest
 import raftsql
 from examples import tasks
 from tests.examples.conftest import Start
-from tests.nodes import Cluster, until
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
+from tests.support.nodes import Cluster, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -19,7 +19,7 @@ TASKS = 60
 
 
 @pytest.fixture
-def queue(nodes: Nodes) -> Iterator[raftsql.Connection]:
+def queue(nodes: AdminCluster) -> Iterator[raftsql.Connection]:
     """An empty queue."""
     connection = raftsql.connect(nodes.url, autocommit=True)
     connection.executescript(tasks.SCHEMA)
@@ -58,11 +58,11 @@ def test_concurrent_workers_claim_distinct_tasks(queue: raftsql.Connection) -> N
     assert sorted(claimed_ids) == list(range(1, TASKS + 1))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_tasks_complete_once_despite_worker_and_leader_crashes(
     cluster: Cluster, start: Start
 ) -> None:
-    cluster.of(3)
+    cluster.start_nodes(3)
     flags = ["--tasks", str(TASKS), "--workers", "3", "--kills", "2", "--lease", "1"]
     process = start("tasks", *flags, url=cluster.url)
     with raftsql.connect(cluster.url, autocommit=True) as connection:
@@ -75,7 +75,7 @@ def test_tasks_complete_once_despite_worker_and_leader_crashes(
             assert isinstance(count, int)
             return count
 
-        until(lambda: done() > 5, "some tasks done")
+        wait_until(lambda: done() > 5, "some tasks done")
         cluster.leader().kill()
         output, _ = process.communicate(timeout=90)
         assert process.returncode == 0, output

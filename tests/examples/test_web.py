@@ -18,10 +18,10 @@ pytest.importorskip("sqlalchemy")
 
 import raftsql
 from tests.examples.conftest import Start
-from tests.nodes import BOUND_SECONDS, Cluster, until
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
+from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def send(port: int, method: str, path: str, body: Any = None) -> tuple[int, Any]:
@@ -43,10 +43,10 @@ def is_serving(port: int) -> bool:
 
 
 def test_bookings_match_responses_during_failover(cluster: Cluster, start: Start) -> None:
-    cluster.of(3)
+    cluster.start_nodes(3)
     port = free_port()
     start("web", "--port", str(port), url=cluster.url)
-    until(lambda: is_serving(port), "the first page")
+    wait_until(lambda: is_serving(port), "the first page")
     in_progress = Event()
 
     def visitor(name: str) -> list[tuple[int, list[int]]]:
@@ -63,7 +63,7 @@ def test_bookings_match_responses_during_failover(cluster: Cluster, start: Start
 
     with ThreadPoolExecutor() as pool:
         visitors = {name: pool.submit(visitor, name) for name in ("Ada", "Barbara", "Grace")}
-        assert in_progress.wait(BOUND_SECONDS)
+        assert in_progress.wait(WAIT_TIMEOUT_SECONDS)
         cluster.leader().kill()
         results = {name: future.result() for name, future in visitors.items()}
 
@@ -84,10 +84,10 @@ def test_bookings_match_responses_during_failover(cluster: Cluster, start: Start
     assert count == (statuses[201],), "a booking was stored twice"
 
 
-def test_rejected_booking_changes_nothing(nodes: Nodes, start: Start) -> None:
+def test_rejected_booking_changes_nothing(nodes: AdminCluster, start: Start) -> None:
     port = free_port()
     start("web", "--port", str(port), url=nodes.url)
-    until(lambda: is_serving(port), "the first page")
+    wait_until(lambda: is_serving(port), "the first page")
     assert send(port, "POST", "/bookings", {"name": "Ada", "seats": [7, 8]})[0] == 201
     for seats in ([8, 9], [101]):
         status, response = send(port, "POST", "/bookings", {"name": "Grace", "seats": seats})

@@ -17,7 +17,7 @@ from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.faults.network import Link, bridge, halves, one_way, ring
 from tests.faults.nodes import FaultyNodes
-from tests.nodes import ask
+from tests.support.nodes import call_admin
 
 ADMIN_S: Final = 8.0
 SETTLE_S: Final = 6.0
@@ -340,7 +340,7 @@ def _admin(scene: Scene, method: str, request: Any) -> bool:
         return False
     address = scene.nodes.addresses[leader - 1]
     with suppress(CommandError):
-        ask(address, method, request, ADMIN_S)
+        call_admin(address, method, request, ADMIN_S)
         return True
     return False
 

@@ -13,7 +13,7 @@ from tests.faults.networks import network
 from tests.faults.planted import PLANTED
 from tests.faults.report import write
 from tests.faults.run import Outcome, Run
-from tests.simulator.replicas.mutants import must_make_sense
+from tests.simulator.replicas.injected_bugs import must_make_sense
 
 SECONDS: Final = 12.0
 SEEDS_MAX: Final = 24

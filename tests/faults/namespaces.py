@@ -16,7 +16,7 @@ from typing import Final
 
 from tests.faults.detour import DEVICE, Detour, inside
 from tests.faults.network import Link
-from tests.interfaces import changing
+from tests.support.network_lock import changing_network
 
 COMMAND_S: Final = 10.0
 TRY_S: Final = 2.0
@@ -56,7 +56,7 @@ class Namespaces:
         try:
             run("ip", "netns", "add", self._hub)
             run("ip", "-n", self._hub, "-batch", "-", text=_BRIDGE)
-            with changing():
+            with changing_network():
                 run("ip", "-batch", "-", text=self._way())
             run("ip", "-n", self._hub, "link", "set", "clients", "master", "bridge", "up")
             self._add(1)
@@ -171,7 +171,7 @@ class Namespaces:
     def close(self) -> None:
         self._detour.close()
         # The interface goes now, and not when the kernel comes round to it.
-        with changing(), suppress(OSError, subprocess.TimeoutExpired):
+        with changing_network(), suppress(OSError, subprocess.TimeoutExpired):
             run("ip", "link", "del", self._clients)
         for space in (*self._spaces.values(), self._hub):
             with suppress(OSError, subprocess.TimeoutExpired):

@@ -15,7 +15,7 @@ from tests.faults.knobs import Knobs
 from tests.faults.lives import Lives, What
 from tests.faults.network import Link, Network
 from tests.faults.node import DIARY
-from tests.nodes import Nodes, launch
+from tests.support.nodes import Nodes, launch
 
 WAIT_S: Final = 60.0
 """How long a healed node may take to be as far as the others."""
@@ -48,7 +48,7 @@ class FaultyNodes(Nodes):
 
     def place(self, number: int) -> Path:
         """Where the node's own things of this suite are."""
-        return self.folder / f"faults{number}"
+        return self.directory / f"faults{number}"
 
     def last_words(self, number: int) -> str:
         """Why it stopped, if it stopped by itself; else the last line it said."""
@@ -73,7 +73,7 @@ class FaultyNodes(Nodes):
             command += ["--join", ",".join(self.addresses[:number])]
         environment = {**os.environ, **self.network.environment(number)}
         self.lives.note(number, What.STARTED)
-        log = self.folder / f"node{number}.log"
+        log = self.directory / f"node{number}.log"
         self.processes[number] = launch(
             self.network.wrap(number, command), log, environment, PROJECT
         )
@@ -142,7 +142,7 @@ class FaultyNodes(Nodes):
                     found = max(found, (int(told["term"]), number))
         return found[1]
 
-    def wait_until_level(self) -> None:
+    def wait_until_caught_up(self) -> None:
         """Until all members are up, know one leader and have applied the same."""
         give_up_at = time.monotonic() + WAIT_S
         told: list[dict[str, Any]] = []

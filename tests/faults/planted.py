@@ -16,8 +16,8 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from tests.simulator.mutants import MUTANTS as CORE
-from tests.simulator.replicas.mutants import planted as in_replica
+from tests.simulator.injected_bugs import MUTANTS as CORE
+from tests.simulator.replicas.injected_bugs import planted as in_replica
 
 LATE_S: Final = 0.1
 LEASE_FAULTS: Final = ("slow leader clock", "paused leader")
@@ -138,7 +138,8 @@ def _clocks_of_their_own() -> None:
 
 
 def _randomness_of_their_own() -> None:
-    from raftsql.engine.connection import PinnedEnvironment, SeededRandom
+    from raftsql.engine.connection import PinnedEnvironment
+    from raftsql.engine.seeded_random import SeededRandom
 
     PinnedEnvironment.draw = lambda self: SeededRandom(secrets.randbits(64))  # type: ignore[method-assign]
 

@@ -24,7 +24,7 @@ from tests.faults.nodes import FaultyNodes
 from tests.faults.schedule import Strike, plan
 from tests.faults.workloads import WORKLOADS
 from tests.faults.workloads.workload import Reached, Workload
-from tests.nodes import ask
+from tests.support.nodes import call_admin
 
 END_S: Final = 90.0
 """How long clients may take to end once all is healed: patient ones wait for a minute."""
@@ -127,7 +127,7 @@ class Run:
                 workload.stopped = True
             async with asyncio.timeout(END_S):
                 await asyncio.gather(*clients)
-            await asyncio.to_thread(nodes.wait_until_level)
+            await asyncio.to_thread(nodes.wait_until_caught_up)
             for workload in outcome.workloads:
                 await workload.finish(connection)
         except HOPELESS as error:
@@ -240,7 +240,7 @@ def different(nodes: FaultyNodes) -> list[Violation]:
     problem = "nobody answered"
     for number in nodes.members * VERIFY_TRIES:
         try:
-            report = ask(nodes.addresses[number - 1], "Verify", request, VERIFY_S + 5)
+            report = call_admin(nodes.addresses[number - 1], "Verify", request, VERIFY_S + 5)
         except CommandError as error:
             problem = str(error)
             continue

@@ -13,9 +13,10 @@ from tests.faults.network import halves
 from tests.faults.networks import network
 from tests.faults.nodes import FaultyNodes
 
+pytestmark = pytest.mark.e2e
 
-@pytest.mark.e2e
-@pytest.mark.long
+
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_the_writer_is_free_soon_after_its_client_was_cut_off() -> None:
     with network() as net:

@@ -149,6 +149,7 @@ except apsw.FullError:
 """
 
 
+@pytest.mark.e2e
 def test_sqlite_loses_what_was_not_synced_and_is_sound_afterwards(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     command = [sys.executable, "-c", WRITER, str(tmp_path)]

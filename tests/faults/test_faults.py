@@ -16,7 +16,7 @@ from tests.faults.report import text, write
 from tests.faults.run import Run
 from tests.faults.schedule import plan
 from tests.faults.workloads import WORKLOADS
-from tests.raft.acting import leading
+from tests.raft.helpers import leading
 
 SECONDS = 12.0
 SEED = 35
@@ -24,7 +24,7 @@ SEED = 35
 
 
 @pytest.mark.e2e
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_every_promise_is_kept_under_mixed_faults(tmp_path: Path) -> None:
     with network() as net:
@@ -39,7 +39,7 @@ def test_every_promise_is_kept_under_mixed_faults(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_planted_bug_is_found_and_told_by_a_short_story() -> None:
     # A busy machine does less in a seed's time, and then needs more of them.
@@ -51,7 +51,7 @@ def test_a_planted_bug_is_found_and_told_by_a_short_story() -> None:
 
 
 @pytest.mark.e2e
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("bug", ["lease-without-end", "lease-ignores-pauses"])
 def test_finds_injected_lease_bug_with_default_reads(bug: str) -> None:
@@ -66,7 +66,7 @@ def test_a_leader_under_a_planted_bug_of_reads_leads_on_without_a_quorum(
     monkeypatch.setattr(Leader, "tick", Leader.tick)  # It is put back at the end.
     _never_give_up()
     cluster = leading(1, 2, 3)
-    cluster.advance(5_000, asleep=(2, 3))
+    cluster.advance(5_000, paused=(2, 3))
     assert isinstance(cluster[1].role, Leader)
 
 

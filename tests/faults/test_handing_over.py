@@ -8,14 +8,15 @@ import time
 import pytest
 
 import raftsql
-from raftsql.net.admin_service import TRANSFER_SECONDS_MAX
+from raftsql.net.admin_service import MAX_TRANSFER_SECONDS
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
-from tests.nodes import Nodes, ask
+from tests.support.nodes import Nodes, call_admin
+
+pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.e2e
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_target_that_sleeps_does_not_keep_writes_waiting() -> None:
     with Nodes(3) as nodes, raftsql.connect(nodes.url, autocommit=True) as connection:
@@ -26,9 +27,9 @@ def test_a_target_that_sleeps_does_not_keep_writes_waiting() -> None:
         request, address = admin_pb2.TransferRequest(node=target), nodes.addresses[leader - 1]
         began = time.monotonic()
         try:
-            with pytest.raises(CommandError, match="did not take over"):
-                ask(address, "Transfer", request, 2 * TRANSFER_SECONDS_MAX)
-            assert time.monotonic() - began < TRANSFER_SECONDS_MAX - 1
+            with pytest.raises(CommandError, match="leadership transfer"):
+                call_admin(address, "Transfer", request, 2 * MAX_TRANSFER_SECONDS)
+            assert time.monotonic() - began < MAX_TRANSFER_SECONDS - 1
             connection.execute("INSERT INTO t VALUES (1)")
         finally:
             nodes.processes[target].send_signal(signal.SIGCONT)

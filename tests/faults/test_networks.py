@@ -159,6 +159,7 @@ def said(namespaces: Namespaces, patience: float = PATIENCE_S) -> str:
     return run(*namespaces.wrap(1, command)).strip()
 
 
+@pytest.mark.e2e
 def test_a_packet_passes_between_namespaces_unless_its_way_is_cut(
     namespaces: Namespaces, listener: Any
 ) -> None:
@@ -173,6 +174,7 @@ def test_a_packet_passes_between_namespaces_unless_its_way_is_cut(
     assert said(namespaces) != "silence"
 
 
+@pytest.mark.e2e
 def test_a_packet_takes_a_detour_while_its_way_is_slow(
     namespaces: Namespaces, listener: Any
 ) -> None:
@@ -182,6 +184,7 @@ def test_a_packet_takes_a_detour_while_its_way_is_slow(
     assert said(namespaces) != "silence"
 
 
+@pytest.mark.e2e
 def test_all_packets_may_be_lost(namespaces: Namespaces, listener: Any) -> None:
     namespaces.lose(100)
     assert said(namespaces, SILENCE_S) == "silence"
@@ -189,6 +192,7 @@ def test_all_packets_may_be_lost(namespaces: Namespaces, listener: Any) -> None:
     assert said(namespaces) != "silence"
 
 
+@pytest.mark.e2e
 def test_nothing_of_a_network_is_left_behind(namespaces: Namespaces) -> None:
     names = namespaces.wrap(1, [])[3]
     assert names in run("ip", "netns")

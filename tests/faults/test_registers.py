@@ -11,7 +11,7 @@ from tests.driver.exactly_once.ledger import Fate
 from tests.faults.checkers import registers
 from tests.faults.checkers.registers import is_linearizable, shortest, violations
 from tests.faults.history import NEVER_ENDED, Operation
-from tests.marks import sample
+from tests.support.marks import sample
 
 
 def done(
@@ -77,7 +77,7 @@ def _has_an_order(left: list[Operation], value: Any = None) -> bool:
     return False
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_doubtful_writes_that_were_never_seen_change_no_verdict() -> None:
     right = 0
     for seed in range(2_000):

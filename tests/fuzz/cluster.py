@@ -13,10 +13,10 @@ from typing import Final
 
 import raftsql as driver
 from raftsql.engine import chunks
-from tests import nodes as real_nodes
-from tests.forks import ForkServer
 from tests.fuzz.grammar import Grammar
-from tests.nodes import Nodes, raftsql
+from tests.support import nodes as real_nodes
+from tests.support.fork_server import ForkServer
+from tests.support.nodes import Nodes, raftsql
 
 STATEMENTS: Final = 500
 """The number of statements in a round."""
@@ -39,7 +39,7 @@ class ForkedNodes(Nodes):
     """A cluster whose nodes start quickly, by forking from preloaded processes."""
 
     def start(self, number: int) -> None:
-        real_nodes.forks = FORKS[number - 1]
+        real_nodes.fork_server = FORKS[number - 1]
         super().start(number)
 
 
@@ -51,7 +51,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     by_age = [1, 2, 3]
     """The node numbers, with the longest-running node first."""
     with (
-        ForkedNodes(len(FORKS), folder=directory / "nodes") as nodes,
+        ForkedNodes(len(FORKS), directory=directory / "nodes") as nodes,
         driver.connect(nodes.url, autocommit=True, timeout=60) as connection,
     ):
         connection.execute(f"PRAGMA statement_timeout = {STATEMENT_TIMEOUT_MS}")

@@ -28,7 +28,7 @@ from raftsql_common.tokens import quoted
 from tests.engine.conftest import Harness, rows
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.replicas import MAX_CHECKS, admitted
-from tests.readers import Readers
+from tests.support.readers import Readers
 
 STATEMENTS: Final = 90
 ATTEMPTS: Final = 250

@@ -14,12 +14,14 @@ from benchmarks.ports import free_ports
 from tests.http.client import SECONDS, Client, execute
 from tests.support.nodes import Nodes
 
+pytestmark = pytest.mark.e2e
+
 
 class HttpNodes(Nodes):
     """A cluster in which every node serves SQL over HTTP."""
 
     def __init__(self, folder: Path, count: int) -> None:
-        super().__init__(count, folder=folder)
+        super().__init__(count, directory=folder)
         self.clients = [Client(f"127.0.0.1:{port}") for port in free_ports(count)]
 
     def start(self, number: int) -> None:

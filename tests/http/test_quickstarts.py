@@ -69,14 +69,14 @@ def test_example_writes_expected_row(kind: str, tmp_path: Path) -> None:
     _write(directory / language.file, program.replace(ADDRESS, address))
     node = Node(tmp_path / "node", "--http", address, "--http-sql").start()
     try:
-        node.serves()
+        node.wait_until_ready()
         client = Client(address)
         client.query("CREATE TABLE book(id INTEGER PRIMARY KEY, title TEXT, price REAL)")
         result = _run(language.run, directory)
         assert result.returncode == 0, result.stderr
         assert client.rows("SELECT title, price FROM book") == [["Kindred", 8.0]]
     finally:
-        node.end()
+        node.close()
 
 
 def _write(file: Path, program: str) -> None:

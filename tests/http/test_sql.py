@@ -36,10 +36,10 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
     directory = tmp_path_factory.mktemp("http") / "node"
     node = Node(directory, "--http", address, "--http-sql").start()
     try:
-        node.serves()
+        node.wait_until_ready()
         yield Client(address)
     finally:
-        node.end()
+        node.close()
 
 
 @pytest.fixture
@@ -53,6 +53,7 @@ def client(served: Client) -> Client:
 # Plain JSON.
 
 
+@pytest.mark.e2e
 def test_query_returns_rows_or_changes(client: Client) -> None:
     values = [LARGEST, SMALLEST, 1.5, None, "é\0", {"blob": "AAE="}]
     added = client.query("INSERT INTO t(x) VALUES (?), (?), (?), (?), (?), (?)", *values)
@@ -63,6 +64,7 @@ def test_query_returns_rows_or_changes(client: Client) -> None:
     assert client.post("/query", body)[1]["rows"] == [[2]]
 
 
+@pytest.mark.e2e
 def test_list_runs_as_one_transaction(client: Client) -> None:
     def run_list(*texts: str) -> Any:
         return client.post("/query", [{"sql": text} for text in texts])
@@ -79,6 +81,7 @@ def test_list_runs_as_one_transaction(client: Client) -> None:
     client.query("DROP TABLE u")
 
 
+@pytest.mark.e2e
 def test_large_result_is_complete_or_rejected(client: Client) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) "
     actual = client.rows(numbers.format(30_000) + "SELECT i, 'abc' FROM n")
@@ -89,6 +92,7 @@ def test_large_result_is_complete_or_rejected(client: Client) -> None:
     assert client.rejected("/query", endless) == (413, "RESULT_TOO_LARGE")
 
 
+@pytest.mark.e2e
 def test_idempotency_key_applies_write_once(client: Client) -> None:
     """A retry gets the original result, even if the statement would now fail."""
     insert = "INSERT INTO t VALUES (?, ?) RETURNING id"
@@ -106,6 +110,7 @@ def test_idempotency_key_applies_write_once(client: Client) -> None:
     assert client.rejected("/query", pragma, idempotency_key="c") == (400, "BAD_REQUEST")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("body", "status", "code"),
     [
@@ -133,6 +138,7 @@ def test_error_has_status_code_and_message(
 # Hrana.
 
 
+@pytest.mark.e2e
 def test_values_keep_type_and_precision(client: Client) -> None:
     values = [LARGEST, SMALLEST, 1.5, 2.0, None, "é\0"]
     sql = f"SELECT {', '.join('?' * len(values))}, 9e999, x'deadbeef'"
@@ -167,6 +173,7 @@ def test_parameter_numbering_matches_sqlite(sql: str) -> None:
     assert [name[1:] or None for name in numbered_parameters(sql)] == named
 
 
+@pytest.mark.e2e
 def test_named_arguments_match_with_or_without_prefix(client: Client) -> None:
     named = [
         {"name": "a", "value": {"type": "text", "value": "one"}},
@@ -179,6 +186,7 @@ def test_named_arguments_match_with_or_without_prefix(client: Client) -> None:
     assert ":c" in rejected["message"]
 
 
+@pytest.mark.e2e
 def test_batch_runs_steps_whose_conditions_hold(client: Client) -> None:
     def step(sql: str, kind: str = "", number: int = 0) -> Any:
         return {"stmt": {"sql": sql}} | (
@@ -205,6 +213,7 @@ def test_batch_runs_steps_whose_conditions_hold(client: Client) -> None:
     assert result["step_results"][6]["rows"] == [[{"type": "integer", "value": "0"}]]
 
 
+@pytest.mark.e2e
 def test_sequence_stops_at_first_error(client: Client) -> None:
     texts = "INSERT INTO t VALUES (1, 1); INSERT INTO nowhere VALUES (1); DELETE FROM t;"
     _, (failed, done) = client.pipeline(
@@ -214,6 +223,7 @@ def test_sequence_stops_at_first_error(client: Client) -> None:
     assert client.rows("SELECT id FROM t") == [[1]]
 
 
+@pytest.mark.e2e
 def test_describe_does_not_execute_statement(client: Client) -> None:
     _, (read, write, wrong) = client.pipeline(
         {"type": "describe", "sql": "SELECT id, 1 FROM t WHERE id = :id OR ?; -- so"},
@@ -234,6 +244,7 @@ def test_describe_does_not_execute_statement(client: Client) -> None:
     assert wrong["code"] == "SQLITE_ERROR"
 
 
+@pytest.mark.e2e
 def test_describes_write_with_blob_literal(client: Client) -> None:
     _, (write,) = client.pipeline({"type": "describe", "sql": "UPDATE t SET x = x'ff'"})
     assert not write["result"]["is_readonly"]
@@ -242,6 +253,7 @@ def test_describes_write_with_blob_literal(client: Client) -> None:
 COUNTERS = "SELECT last_insert_rowid(), changes(), total_changes()"
 
 
+@pytest.mark.e2e
 def test_baton_continues_transaction(client: Client) -> None:
     first, _ = client.pipeline(execute("BEGIN"), execute("INSERT INTO t VALUES (1, 1)"))
     assert first is not None
@@ -261,6 +273,7 @@ def test_baton_continues_transaction(client: Client) -> None:
     assert rows(counters) == [["1", "1", "1"]]
 
 
+@pytest.mark.e2e
 def test_baton_preserves_connection_counters(client: Client) -> None:
     for number in (1, 2, 3):
         insert = execute("INSERT INTO t(id) VALUES (?)", number)
@@ -272,6 +285,7 @@ def test_baton_preserves_connection_counters(client: Client) -> None:
     assert rows(counters) == [["3", "3", "4"]]
 
 
+@pytest.mark.e2e
 def test_rejects_invalid_baton_before_executing(client: Client) -> None:
     insert = execute("INSERT INTO t(x) VALUES (?)", None)
     for last, status in (("1", 200), ("x", 400)):
@@ -280,6 +294,7 @@ def test_rejects_invalid_baton_before_executing(client: Client) -> None:
     assert client.rows("SELECT count(*) FROM t") == [[1]]
 
 
+@pytest.mark.e2e
 def test_stream_continues_with_stateless_baton(client: Client) -> None:
     baton = None
     for number in range(3):
@@ -333,6 +348,7 @@ def blog(served: Client) -> Client:
     return served
 
 
+@pytest.mark.e2e
 def test_prisma_db_push_fails_instead_of_deleting_child_rows(blog: Client) -> None:
     errors = []
     for sql in PRISMA_DB_PUSH:  # Prisma closes the stream after each statement.
@@ -346,12 +362,14 @@ def test_prisma_db_push_fails_instead_of_deleting_child_rows(blog: Client) -> No
     assert errors == [('DROP TABLE "User"', "SQLITE_CONSTRAINT")]
 
 
+@pytest.mark.e2e
 def test_prisma_migration_on_one_stream_keeps_child_rows(blog: Client) -> None:
     blog.pipeline(*map(execute, PRISMA_DB_PUSH), CLOSE)
     assert blog.rows("SELECT * FROM Post") == [[1]]
     assert blog.rows("SELECT * FROM User") == [[1, "a", "x"]]
 
 
+@pytest.mark.e2e
 def test_stream_remembers_explicit_foreign_keys(blog: Client) -> None:
     baton, _ = blog.pipeline(execute("PRAGMA foreign_keys = ON"))
     assert blog.post("/query", [{"sql": "DROP TABLE User"}])[0] != 200
@@ -360,18 +378,21 @@ def test_stream_remembers_explicit_foreign_keys(blog: Client) -> None:
     assert blog.rows("SELECT * FROM Post") == []
 
 
+@pytest.mark.e2e
 def test_closing_a_stream_rolls_back(client: Client) -> None:
     baton, _ = client.pipeline(execute("BEGIN"), execute("INSERT INTO t VALUES (1, 1)"))
     assert client.pipeline(CLOSE, baton=baton) == (None, [CLOSE])
     assert client.rows("SELECT * FROM t") == []
 
 
+@pytest.mark.e2e
 def test_baton_of_another_node_names_that_node(client: Client) -> None:
     _, actual = client.post("/v2/pipeline", {"baton": "9.abc", "requests": []})
     assert actual["code"] == "STREAM_NOT_FOUND"
     assert "node 9" in actual["error"]
 
 
+@pytest.mark.e2e
 def test_stored_sql_lives_in_stream_until_closed(client: Client) -> None:
     stored = {"type": "store_sql", "sql_id": 1, "sql": "SELECT 42"}
     by_number = {"type": "execute", "stmt": {"sql_id": 1}}
@@ -384,6 +405,7 @@ def test_stored_sql_lives_in_stream_until_closed(client: Client) -> None:
     assert client.pipeline(long)[1][0]["code"] == "SQL_STORE_FULL"
 
 
+@pytest.mark.e2e
 def test_cursor_streams_one_row_per_line(client: Client) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000)"
     steps = [
@@ -415,6 +437,7 @@ def batch(condition: Any) -> Any:
     return {"type": "batch", "batch": {"steps": [{"stmt": INSERT["stmt"], "condition": condition}]}}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "requests",
     [
@@ -488,6 +511,7 @@ def mutated_request(rng: random.Random) -> tuple[str, bytes]:
     return path, bytes(text)
 
 
+@pytest.mark.e2e
 def test_mutated_requests_get_well_formed_responses(client: Client) -> None:
     connection = http.client.HTTPConnection(client.address, timeout=60)
     for seed in range(FUZZ_REQUESTS):
@@ -506,6 +530,7 @@ def test_mutated_requests_get_well_formed_responses(client: Client) -> None:
     assert client.rows("SELECT 1") == [[1]]
 
 
+@pytest.mark.e2e
 def test_rejects_oversized_body(client: Client) -> None:
     host, _, port = client.address.rpartition(":")
     for length in (f"content-length: {1 << 30}", "transfer-encoding: chunked"):
@@ -520,6 +545,7 @@ def test_rejects_oversized_body(client: Client) -> None:
     assert client.rows("SELECT 1") == [[1]]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "headers",
     [
@@ -532,6 +558,7 @@ def test_rejects_cross_site_requests(client: Client, headers: dict[str, str]) ->
     assert client.rows("SELECT * FROM t") == []
 
 
+@pytest.mark.e2e
 def test_openapi_describes_endpoints_and_responses(client: Client) -> None:
     actual = json.loads(client.send("/openapi.json")[1])
     for path, methods in actual["paths"].items():
@@ -550,12 +577,14 @@ def test_openapi_describes_endpoints_and_responses(client: Client) -> None:
         assert response.keys() >= set(schemas[name].get("required", ()))
 
 
+@pytest.mark.e2e
 def test_index_lists_endpoints(client: Client) -> None:
     status, content = client.send("/")
     assert (status, b"POST /query" in content) == (200, True)
     assert [client.send(path)[0] for path in ("/v2", "/v3", "/v3-protobuf")] == [200, 200, 404]
 
 
+@pytest.mark.e2e
 def test_stream_remembers_statement_timeout(served: Client) -> None:
     baton, _ = served.pipeline(execute("PRAGMA statement_timeout = 600000"))
     _, (shown, _) = served.pipeline(execute("PRAGMA statement_timeout"), CLOSE, baton=baton)

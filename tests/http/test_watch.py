@@ -14,18 +14,20 @@ from benchmarks.ports import free_port
 from tests.http.client import SECONDS, Client
 from tests.support.nodes import Node
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture
 def client(tmp_path: Path) -> Iterator[Client]:
     address = f"127.0.0.1:{free_port()}"
     node = Node(tmp_path / "node", "--http", address, "--http-sql").start()
     try:
-        node.serves()
+        node.wait_until_ready()
         client = Client(address)
         client.query("CREATE TABLE t(id INTEGER PRIMARY KEY, x)")
         yield client
     finally:
-        node.end()
+        node.close()
 
 
 @contextmanager

@@ -20,18 +20,18 @@ from raftsql.sql.admission import StatementCache
 from raftsql.sql.commands import Done, Failed, SessionOpened, decode_result
 from raftsql_common import frames
 from raftsql_common.frames import Run, Statement, Work, encode
-from tests.calling import without_users
-from tests.replica.stage import Stage
+from tests.replica.harness import ReplicaHarness
+from tests.support.grpc_calls import without_users
 
 
 class FakeReadExecutor:
     """A read executor that fetches pages synchronously."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: ReplicaHarness) -> None:
         self.stage = stage
 
     def next_page(self, rest: ServerCursor, read: Any) -> None:
-        page = self.stage.world.readers.next_page(rest)
+        page = self.stage.io.readers.next_page(rest)
         assert isinstance(page, Page)
         read.reply.page(page, 0, 0)
 
@@ -39,11 +39,11 @@ class FakeReadExecutor:
 class FakeReplicaLoop:
     """The parts of `ReplicaLoop` that a stream uses."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: ReplicaHarness) -> None:
         self.stage = stage
         self.replica = stage.replica
         self.node = stage.node
-        self.machine = stage.world.machine
+        self.machine = stage.io.machine
         self.timeout_policy = TimeoutPolicy()
         self.read_executor = FakeReadExecutor(stage)
         path = self.machine.path
@@ -63,7 +63,7 @@ class FakeReplicaLoop:
 class FakeClientService:
     """The parts of `ClientService` that a stream uses. Forwarded frames are only recorded."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: ReplicaHarness) -> None:
         self.replica_loop = FakeReplicaLoop(stage)
         self.admission = Admission(StatementCache())
         self.request_metrics = RequestMetrics()
@@ -89,7 +89,7 @@ class FakeClientService:
 class StreamHarness:
     """One client connected to one node."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: ReplicaHarness) -> None:
         self.stage = stage
         self.service = FakeClientService(stage)
         self.stream = ClientStream(self.service)  # type: ignore[arg-type]
@@ -145,8 +145,8 @@ def raw(*batch: list[Any]) -> bytes:
     return msgspec.msgpack.encode(list(batch))
 
 
-def single_node_stage(directory: Path) -> Stage:
+def single_node_stage(directory: Path) -> ReplicaHarness:
     """Return the leader of a single-node cluster that has a table `t`."""
-    stage = Stage(directory, 1).lead()
+    stage = ReplicaHarness(directory, 1).lead()
     stage.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
     return stage

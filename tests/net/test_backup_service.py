@@ -14,13 +14,13 @@ from raftsql.engine.checksum import Checksum, TableChecksum
 from raftsql.engine.snapshot import new_digest
 from raftsql.net import backup_service
 from raftsql.net.backup_service import BackupError, Backups, NodeChecksum, comparison_report
-from tests.operations.nodes import rows
-from tests.operations.solo import Solo
+from tests.support.admin_cluster import query_file
+from tests.support.single_node import SingleNode
 
 
 @pytest.fixture
-async def solo(tmp_path: Path) -> AsyncIterator[Solo]:
-    async with Solo(tmp_path / "data") as solo:
+async def solo(tmp_path: Path) -> AsyncIterator[SingleNode]:
+    async with SingleNode(tmp_path / "data") as solo:
         await solo.sql("CREATE TABLE t(a)")
         await solo.sql(
             "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n "
@@ -29,17 +29,17 @@ async def solo(tmp_path: Path) -> AsyncIterator[Solo]:
         yield solo
 
 
-def copies(solo: Solo) -> list[Path]:
+def copies(solo: SingleNode) -> list[Path]:
     return list(solo.replica_loop.stores.datadir.directory.glob("backup-*"))
 
 
-async def until_copies_removed(solo: Solo) -> None:
+async def until_copies_removed(solo: SingleNode) -> None:
     async with asyncio.timeout(10):
         while copies(solo):  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
 
-async def test_streams_file_followed_by_its_digest(solo: Solo, tmp_path: Path) -> None:
+async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: Path) -> None:
     parts = [part async for part in Backups(solo.replica_loop).stream(stale=False)]
     content = b"".join(part.data for part in parts)
     digest = new_digest()
@@ -51,11 +51,11 @@ async def test_streams_file_followed_by_its_digest(solo: Solo, tmp_path: Path) -
     assert all(part.size_bytes == len(content) for part in parts if part.data)
     path = tmp_path / "b.db"
     path.write_bytes(content)
-    assert rows(path, "SELECT count(*) FROM t") == [(3000,)]
+    assert query_file(path, "SELECT count(*) FROM t") == [(3000,)]
     await until_copies_removed(solo)
 
 
-async def test_abandoned_backup_releases_its_resources(solo: Solo) -> None:
+async def test_abandoned_backup_releases_its_resources(solo: SingleNode) -> None:
     backups = Backups(solo.replica_loop)
     stream = backups.stream(stale=True)
     assert await anext(stream)
@@ -66,7 +66,7 @@ async def test_abandoned_backup_releases_its_resources(solo: Solo) -> None:
 
 
 async def test_replacing_database_cancels_backup(
-    solo: Solo, monkeypatch: pytest.MonkeyPatch
+    solo: SingleNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_service, "PROGRESS_SECONDS", 0.01)
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 0)  # The copy never finishes.
@@ -84,7 +84,7 @@ async def _drain(stream: Any) -> None:
         pass
 
 
-async def test_limits_concurrent_backups(solo: Solo) -> None:
+async def test_limits_concurrent_backups(solo: SingleNode) -> None:
     backups = Backups(solo.replica_loop)
     streams = [backups.stream(stale=True) for _ in range(backup_service.MAX_BACKUPS)]
     for stream in streams:
@@ -96,7 +96,7 @@ async def test_limits_concurrent_backups(solo: Solo) -> None:
     assert await anext(backups.stream(stale=True))
 
 
-async def test_removes_leftover_copies_at_startup(solo: Solo) -> None:
+async def test_removes_leftover_copies_at_startup(solo: SingleNode) -> None:
     leftover = solo.replica_loop.stores.datadir.directory / "backup-7.copy"
     leftover.write_bytes(b"half a copy")
     Backups(solo.replica_loop)

@@ -42,8 +42,8 @@ from raftsql_common.frames import (
     encode,
 )
 from tests.net.stream_harness import StreamHarness, decode_response, raw, single_node_stage
-from tests.replica.stage import Stage, command
-from tests.replica.test_reading import reply_to_reads
+from tests.replica.harness import ReplicaHarness, command
+from tests.replica.test_reads import reply_to_reads
 
 NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 25000)"
 
@@ -52,17 +52,17 @@ NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT
 def harness(tmp_path: Path) -> Iterator[StreamHarness]:
     stage = single_node_stage(tmp_path)
     yield StreamHarness(stage)
-    stage.world.close()
+    stage.io.close()
 
 
 @pytest.fixture
 def follower(tmp_path: Path) -> Iterator[StreamHarness]:
-    stage = Stage(tmp_path, 3).lead()
-    stage.lose_lead(leader=3)
+    stage = ReplicaHarness(tmp_path, 3).lead()
+    stage.lose_leadership(leader=3)
     harness = StreamHarness(stage)
     harness.service.leader = "n3:1"
     yield harness
-    stage.world.close()
+    stage.io.close()
 
 
 def test_write_then_read(harness: StreamHarness) -> None:
@@ -243,11 +243,11 @@ def test_rejects_unknown_enum_value_from_newer_client(
 
 
 def test_duplicate_request_id_does_not_affect_first_request(harness: StreamHarness) -> None:
-    harness.stage.world.readers_wait = True
+    harness.stage.io.readers_paused = True
     first, second = harness.run("SELECT 1"), harness.run("SELECT 2")
     second.id = first.id
     harness.send(first, second)
-    harness.stage.world.finish_queries()
+    harness.stage.io.finish_queries()
     received = harness.received()
     assert [decode_response(f) for f in received] == [[[1]]]
     assert not harness.stream.requests
@@ -255,7 +255,7 @@ def test_duplicate_request_id_does_not_affect_first_request(harness: StreamHarne
 
 def test_limits_open_requests(harness: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(open_requests, "MAX_OPEN_REQUESTS", 2)
-    harness.stage.world.readers_wait = True
+    harness.stage.io.readers_paused = True
     harness.send(*[harness.run("SELECT 1") for _ in range(2)])
     rejected = harness.request(harness.run("SELECT 1"))
     assert rejected.error_code == ErrorCode.OVERLOADED
@@ -278,26 +278,26 @@ def test_sends_large_result_in_pages(harness: StreamHarness) -> None:
         page = harness.request(Fetch(harness.next_id(), page.cursor))
         rows += frames.decode_rows(page.rows)
     assert rows == [[i] for i in range(1, 25_001)]
-    assert harness.stage.world.readers.holds == 0
+    assert harness.stage.io.readers.holds == 0
 
 
 def test_cursor_closes_on_release_or_idle_timeout(harness: StreamHarness) -> None:
     for _ in range(2):
         page = harness.request(harness.run(f"{NUMBERS} SELECT i FROM n"))
-        assert harness.stage.world.readers.holds == 1
+        assert harness.stage.io.readers.holds == 1
         if page.cursor == 1:
             harness.send(Release(page.cursor))
         else:
             harness.stage.advance(cursors.MAX_CURSOR_IDLE_MS + 1)
             harness.stream.expire(harness.stage.now)
-        assert harness.stage.world.readers.holds == 0
+        assert harness.stage.io.readers.holds == 0
         assert (
             harness.request(Fetch(harness.next_id(), page.cursor)).error_code
             == ErrorCode.CURSOR_CLOSED
         )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_cursor_expires_at_max_age(harness: StreamHarness) -> None:
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
     page = harness.request(harness.run(endless))
@@ -308,7 +308,7 @@ def test_cursor_expires_at_max_age(harness: StreamHarness) -> None:
         assert page.cursor
     harness.stage.advance(1_000)
     harness.stream.expire(harness.stage.now)
-    assert harness.stage.world.readers.holds == 0
+    assert harness.stage.io.readers.holds == 0
     assert (
         harness.request(Fetch(harness.next_id(), page.cursor)).error_code == ErrorCode.CURSOR_CLOSED
     )
@@ -318,19 +318,19 @@ def test_disconnect_closes_cursors_and_transactions(harness: StreamHarness) -> N
     harness.request(harness.run(f"{NUMBERS} SELECT i FROM n"))
     harness.execute("SELECT 1", transaction=1, begin=Begin.DEFERRED)
     harness.execute("INSERT INTO t (y) VALUES (1)", transaction=2, begin=Begin.IMMEDIATE)
-    assert harness.stage.world.readers.holds == 2
+    assert harness.stage.io.readers.holds == 2
     harness.stream.close()
-    assert harness.stage.world.readers.holds == 0
+    assert harness.stage.io.readers.holds == 0
     assert not harness.stage.replica.scheduler.transactions
     assert harness.stage.rows("SELECT y FROM t") == []
 
 
 def test_closes_cursor_of_read_that_finishes_after_disconnect(harness: StreamHarness) -> None:
-    harness.stage.world.readers_wait = True
+    harness.stage.io.readers_paused = True
     harness.send(harness.run(f"{NUMBERS} SELECT i FROM n"))
     harness.stream.close()
-    harness.stage.world.finish_queries()
-    assert harness.stage.world.readers.holds == 0
+    harness.stage.io.finish_queries()
+    assert harness.stage.io.readers.holds == 0
 
 
 def test_disconnect_cancels_read_waiting_for_bookmark(harness: StreamHarness) -> None:
@@ -375,7 +375,7 @@ def test_follower_forwards_writes_and_transactions(follower: StreamHarness) -> N
 def test_follower_forwards_default_reads_during_a_long_replay(follower: StreamHarness) -> None:
     stage, forwarded = follower.stage, follower.service.forwarded
     index = stage.node.log.last.index + 1
-    stage.world.database_waits = True
+    stage.io.database_paused = True
     stage.replicate(command(index, stage.node.term, "CREATE TABLE slow (x)"))
     waiting = follower.run("SELECT 1")
     session = follower.run("SELECT 2", consistency=Consistency.SESSION, token=index)
@@ -393,7 +393,7 @@ def test_follower_forwards_default_reads_during_a_long_replay(follower: StreamHa
     assert forwarded == [retry]
     assert follower.execute("SELECT 3", consistency=Consistency.STALE) == [[3]]
 
-    stage.world.database_waits = False
+    stage.io.database_paused = False
     stage.settle()
     assert [decode_response(item) for item in follower.received()] == [[[2]]]
     follower.send(follower.run("SELECT 1"))
@@ -437,16 +437,16 @@ def test_forwards_retry_of_commit_with_unknown_outcome(
     stage = follower.stage
     stage.lead()
     session = stage.session()
-    stage.world.sent.clear()
+    stage.io.sent.clear()
     follower.execute("CREATE TABLE t (x)")
     follower.execute("INSERT INTO t VALUES (1)", transaction=3, begin=Begin.IMMEDIATE)
-    stage.world.database_waits = True
+    stage.io.database_paused = True
     commit = Commit(90, 3, session, 1)
     follower.stream.receive([commit])
-    stage.world.database_waits = False
-    stage.world.finish_jobs()
+    stage.io.database_paused = False
+    stage.io.finish_jobs()
     stage.pump()  # The commit is now in the log and in flight to the followers.
-    stage.lose_lead()
+    stage.lose_leadership()
     (unknown,) = follower.received()
     assert unknown.error_code == ErrorCode.OUTCOME_UNKNOWN
     follower.stream.receive([Commit(91, 3, session, 1)])
@@ -541,8 +541,8 @@ def test_relayed_page_that_overflows_queue_fails_without_disconnect(
 def test_validate_returns_status_of_statement(harness: StreamHarness) -> None:
     texts = ["SELECT 1", "INSERT INTO t VALUES (random())", "ATTACH 'x' AS y"]
     statuses = [harness.request(Validate(harness.next_id(), text)).status for text in texts]
-    assert statuses == ["pure", "pinned", "refused"]
-    assert harness.request(Validate(harness.next_id(), texts[1], strict=True)).status == "refused"
+    assert statuses == ["pure", "pinned", "rejected"]
+    assert harness.request(Validate(harness.next_id(), texts[1], strict=True)).status == "rejected"
 
 
 async def test_long_request_keeps_its_order(harness: StreamHarness) -> None:
@@ -588,7 +588,7 @@ EVE = User(2, "eve", b"", 1, Role.WRITE)
 REA = User(3, "rea", b"", 1, Role.READ)
 
 
-def logged_in(user: User, stage: Stage) -> StreamHarness:
+def logged_in(user: User, stage: ReplicaHarness) -> StreamHarness:
     """Return a client that is authenticated as `user`."""
     harness = StreamHarness(stage)
     access = Access({item.name: item for item in (ANN, EVE, REA)})
@@ -621,7 +621,7 @@ def test_cannot_hijack_session_that_is_being_opened(tmp_path: Path) -> None:
         "the session is hidden from others"
     )
     assert ann.execute("SELECT y FROM t") == [["ann"]]
-    stage.world.close()
+    stage.io.close()
 
 
 @pytest.mark.parametrize("commits", [False, True])
@@ -642,7 +642,7 @@ def test_session_of_another_user_is_reported_as_unknown(tmp_path: Path, commits:
         assert decode_response(ann.request(Commit(91, 1))) == Done(-1, 0), (
             "the transaction stays open"
         )
-    stage.world.close()
+    stage.io.close()
 
 
 @pytest.mark.parametrize(
@@ -658,7 +658,7 @@ def test_read_only_user_cannot_block_writers(tmp_path: Path, begin: Begin, sql: 
     ann, rea = logged_in(ANN, stage), logged_in(REA, stage)
     rea.execute(sql, transaction=7, begin=begin)
     assert ann.execute("INSERT INTO t (y) VALUES ('ann')") == Done(1, 1)
-    stage.world.close()
+    stage.io.close()
 
 
 def test_rejects_write_of_read_only_user_in_transaction(tmp_path: Path) -> None:
@@ -667,7 +667,7 @@ def test_rejects_write_of_read_only_user_in_transaction(tmp_path: Path) -> None:
     response = logged_in(REA, stage).execute(insert, transaction=7, begin=Begin.DEFERRED)
     assert isinstance(response, ErrorResponse)
     assert "permission denied" in response.message
-    stage.world.close()
+    stage.io.close()
 
 
 def test_rejects_script_of_read_only_user(tmp_path: Path) -> None:
@@ -678,7 +678,7 @@ def test_rejects_script_of_read_only_user(tmp_path: Path) -> None:
         harness = logged_in(user, stage)
         run = Run(harness.next_id(), Work.SCRIPT, encode(script))
         assert isinstance(decode_response(harness.request(run)), kind)
-    stage.world.close()
+    stage.io.close()
 
 
 def test_write_of_read_only_user_never_reaches_writer(tmp_path: Path) -> None:
@@ -686,7 +686,7 @@ def test_write_of_read_only_user_never_reaches_writer(tmp_path: Path) -> None:
     response = logged_in(REA, stage).execute("INSERT INTO t (y) SELECT 'rea'")
     assert isinstance(response, ErrorResponse)
     assert response.error_code == ErrorCode.PERMISSION_DENIED
-    stage.world.close()
+    stage.io.close()
 
 
 def test_new_leader_defers_user_whose_grant_it_may_not_have_applied(tmp_path: Path) -> None:
@@ -704,7 +704,7 @@ def test_new_leader_defers_user_whose_grant_it_may_not_have_applied(tmp_path: Pa
     assert "permission denied" in identity.write_denial(run)
     replica.leads = False
     assert not identity.write_denial(run), "only the leader denies writes"
-    stage.world.close()
+    stage.io.close()
 
 
 def test_new_leader_accepts_sessions_opened_in_earlier_terms(tmp_path: Path) -> None:
@@ -722,7 +722,7 @@ def test_new_leader_accepts_sessions_opened_in_earlier_terms(tmp_path: Path) -> 
     for session in (6, 7, 8):
         with pytest.raises(RequestError, match="not open yet"):
             identity.may_use_session(Run(1, 1, b"", session=session))
-    stage.world.close()
+    stage.io.close()
 
 
 def test_limits_session_retention(tmp_path: Path) -> None:
@@ -732,8 +732,8 @@ def test_limits_session_retention(tmp_path: Path) -> None:
         opened = decode_response(
             harness.request(OpenSession(harness.next_id(), b"ann%d" % requested, requested))
         )
-        assert stage.world.machine.sessions.clients[opened.session].keep_ms == kept
-    stage.world.close()
+        assert stage.io.machine.sessions.clients[opened.session].keep_ms == kept
+    stage.io.close()
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 from tests.net.fake_nodes import DIALER, serving_nodes
-from tests.operations.solo import Solo
+from tests.support.single_node import SingleNode
 
 
 def me(node: int, *, cluster: int = 1, address: str = "h:1") -> NodeInfo:
@@ -67,22 +67,22 @@ async def served(
 
 
 @pytest.fixture
-async def pair(tmp_path: Path) -> AsyncIterator[tuple[Solo, Solo, str]]:
+async def pair(tmp_path: Path) -> AsyncIterator[tuple[SingleNode, SingleNode, str]]:
     async with (
-        Solo(tmp_path / "one") as one,
-        Solo(tmp_path / "two") as two,
+        SingleNode(tmp_path / "one") as one,
+        SingleNode(tmp_path / "two") as two,
         served(one.replica_loop) as (_, address),
     ):
         yield one, two, address
 
 
-def held(solo: Solo, tmp_path: Path, size: int = 3_000_000) -> Restore:
+def held(solo: SingleNode, tmp_path: Path, size: int = 3_000_000) -> Restore:
     path = tmp_path / "file"
     path.write_bytes((bytes(range(251)) * (size // 251 + 1))[:size])
-    return solo.bring_in(path)
+    return solo.upload(path)
 
 
-async def test_fetches_whole_file(pair: tuple[Solo, Solo, str], tmp_path: Path) -> None:
+async def test_fetches_whole_file(pair: tuple[SingleNode, SingleNode, str], tmp_path: Path) -> None:
     one, two, address = pair
     restore = held(one, tmp_path)
     await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, restore)
@@ -92,7 +92,7 @@ async def test_fetches_whole_file(pair: tuple[Solo, Solo, str], tmp_path: Path) 
 
 
 async def test_resumes_partial_transfer(
-    pair: tuple[Solo, Solo, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[SingleNode, SingleNode, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two, address = pair
     restore = held(one, tmp_path)
@@ -114,7 +114,10 @@ async def test_resumes_partial_transfer(
 
 @pytest.mark.parametrize("same", [True, False])
 async def test_resumes_with_disk_space_for_only_one_file(
-    pair: tuple[Solo, Solo, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, same: bool
+    pair: tuple[SingleNode, SingleNode, str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    same: bool,
 ) -> None:
     """Received bytes are not counted twice, and another file's partial download is discarded."""
     one, two, address = pair
@@ -134,14 +137,14 @@ async def test_resumes_with_disk_space_for_only_one_file(
     assert file_store.held(restore) is not None
 
 
-async def test_fetch_of_missing_file_fails(pair: tuple[Solo, Solo, str]) -> None:
+async def test_fetch_of_missing_file_fails(pair: tuple[SingleNode, SingleNode, str]) -> None:
     _, two, address = pair
     with pytest.raises(FileMissing, match="does not have the file"):
         await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, Restore(b"x" * 32, 10))
 
 
 async def test_rejects_node_of_another_cluster(
-    pair: tuple[Solo, Solo, str], tmp_path: Path
+    pair: tuple[SingleNode, SingleNode, str], tmp_path: Path
 ) -> None:
     one, two, address = pair
     restore = held(one, tmp_path, 100)
@@ -154,7 +157,7 @@ async def test_rejects_node_of_another_cluster(
 
 
 async def test_stopped_node_is_unreachable(
-    pair: tuple[Solo, Solo, str], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[SingleNode, SingleNode, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, two, _ = pair
     monkeypatch.setattr(net_file_transfer, "MAX_FETCH_FAILURES", 1)
@@ -170,11 +173,11 @@ async def test_stopped_node_is_unreachable(
 
 
 async def test_removed_node_has_no_repair_status(tmp_path: Path) -> None:
-    async with Solo(tmp_path / "data") as solo:
+    async with SingleNode(tmp_path / "data") as solo:
         assert await FileTransfer(me(1), solo.replica_loop).repair_status(7, 1) is None
 
 
-async def test_transfers_checksum(pair: tuple[Solo, Solo, str]) -> None:
+async def test_transfers_checksum(pair: tuple[SingleNode, SingleNode, str]) -> None:
     one, two, address = pair
     await one.sql("CREATE TABLE t(a)")
     index, _ = await one.propose(CommandKind.VERIFY, b"")
@@ -189,7 +192,7 @@ async def test_transfers_checksum(pair: tuple[Solo, Solo, str]) -> None:
 
 
 async def test_fetches_snapshot_only_if_it_includes_requested_index(
-    pair: tuple[Solo, Solo, str],
+    pair: tuple[SingleNode, SingleNode, str],
 ) -> None:
     one, two, address = pair
     await one.sql("CREATE TABLE t(a)")
@@ -202,9 +205,9 @@ async def test_fetches_snapshot_only_if_it_includes_requested_index(
         await client.snapshot(1, applied + 1, address)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_chunk_timeout_does_not_limit_snapshot_creation(
-    pair: tuple[Solo, Solo, str], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[SingleNode, SingleNode, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two, address = pair
 
@@ -220,9 +223,9 @@ async def test_chunk_timeout_does_not_limit_snapshot_creation(
     assert taken.last.index == one.replica_loop.node.log.applied
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_creates_one_snapshot_at_a_time_after_caller_cancels(
-    pair: tuple[Solo, Solo, str], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[SingleNode, SingleNode, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, two, address = pair
     copying, resume = threading.Event(), threading.Event()
@@ -250,8 +253,8 @@ async def test_creates_one_snapshot_at_a_time_after_caller_cancels(
 
 
 async def test_removes_leftover_snapshot_at_startup(tmp_path: Path) -> None:
-    async with Solo(tmp_path / "data") as solo:
+    async with SingleNode(tmp_path / "data") as solo:
         abandoned = solo.replica_loop.installer.snapshots.place("copy")
         abandoned.touch()
-    async with Solo(tmp_path / "data"):
+    async with SingleNode(tmp_path / "data"):
         assert not abandoned.exists()

@@ -415,7 +415,7 @@ async def test_forwards_cursor_release(start: Start) -> None:
     assert release == frames.Release(12)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_splits_queued_requests_at_message_size_limit(
     start: Start,
 ) -> None:

@@ -116,7 +116,7 @@ async def test_long_request_keeps_its_order(tmp_path: Path) -> None:
         await cluster.close()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_reports_internal_error_without_its_details(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

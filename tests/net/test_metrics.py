@@ -16,7 +16,7 @@ from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Many, Statement, Work, encode
 from raftsql_common import frames
 from tests.net.stream_harness import StreamHarness, single_node_stage
-from tests.replica.stage import Stage
+from tests.replica.harness import ReplicaHarness
 
 QUERY = Read("SELECT 1", None, None)  # type: ignore[arg-type]
 
@@ -25,7 +25,7 @@ QUERY = Read("SELECT 1", None, None)  # type: ignore[arg-type]
 def harness(tmp_path: Path) -> Iterator[StreamHarness]:
     stage = single_node_stage(tmp_path)
     yield StreamHarness(stage)
-    stage.world.close()
+    stage.io.close()
 
 
 CLIENT = named_client("reports\n", "ipv4:10.0.0.9:5123")
@@ -62,8 +62,8 @@ def test_counts_invalid_statements_separately(harness: StreamHarness) -> None:
 
 
 def test_counts_forwarded_requests(tmp_path: Path) -> None:
-    stage = Stage(tmp_path, 3).lead()
-    stage.lose_lead(leader=3)
+    stage = ReplicaHarness(tmp_path, 3).lead()
+    stage.lose_leadership(leader=3)
     harness = StreamHarness(stage)
     harness.service.leader = "n3:1"
     harness.send(harness.run("DELETE FROM t"))
@@ -71,7 +71,7 @@ def test_counts_forwarded_requests(tmp_path: Path) -> None:
     late = frames.ErrorResponse(run.id, frames.ErrorCode.TIMEOUT, "late", "")
     harness.stream.relay(run.id, late, None)  # type: ignore[arg-type]
     assert counts(harness.service.request_metrics) == {("FORWARDED", "REJECTED"): 1}
-    stage.world.close()
+    stage.io.close()
 
 
 def slow(request: Any, kind: Kind = Kind.WRITE) -> RequestMetrics:

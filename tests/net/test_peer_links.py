@@ -350,7 +350,7 @@ async def test_queue_limit_applies_to_votes() -> None:
     await links.close()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_delivers_largest_entry_between_other_messages(
     stalled: tuple[Node, StalledPeer, PeerLinks],
 ) -> None:
@@ -383,7 +383,7 @@ async def test_backs_off_if_stream_keeps_breaking() -> None:
     assert all(seconds >= pause for seconds, pause in zip(waited, pauses, strict=True))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_reports_peer_that_vanishes_without_closing_its_connection() -> None:
     one, two = pair()
     await two.start()

@@ -25,9 +25,9 @@ from raftsql.replica.file_store import FileStore
 from raftsql.sql.classify import Mode
 from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto import admin_pb2
-from tests.copies import digest, page_checksum
 from tests.net.fake_nodes import DIALER
-from tests.operations.solo import Solo
+from tests.support.single_node import SingleNode
+from tests.support.snapshots import digest, page_checksum
 
 ME = NodeInfo(
     cluster=1, node=1, identity="solo", fingerprint="", address="127.0.0.1:1", dialer=DIALER
@@ -45,14 +45,14 @@ def source_file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-async def solo(tmp_path: Path) -> AsyncIterator[Solo]:
-    async with Solo(tmp_path / "data") as solo:
+async def solo(tmp_path: Path) -> AsyncIterator[SingleNode]:
+    async with SingleNode(tmp_path / "data") as solo:
         await solo.sql("CREATE TABLE t(a)")
         await solo.sql("INSERT INTO t VALUES ('old')")
         yield solo
 
 
-def restores(solo: Solo) -> Restores:
+def restores(solo: SingleNode) -> Restores:
     return Restores(solo.replica_loop, FileTransfer(ME, solo.replica_loop), Mode.PINNED)
 
 
@@ -70,14 +70,14 @@ async def run(restores: Restores, parts: AsyncIterator[Any]) -> admin_pb2.Restor
     return [progress async for progress in restores.run(parts)][-1]
 
 
-async def until_files_removed(solo: Solo) -> None:
+async def until_files_removed(solo: SingleNode) -> None:
     directory = solo.replica_loop.stores.datadir.directory
     async with asyncio.timeout(10):
         while [*directory.glob("restores/*"), *directory.glob("*-restoring")]:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
 
-async def test_restore_replaces_database(solo: Solo, source_file: Path) -> None:
+async def test_restore_replaces_database(solo: SingleNode, source_file: Path) -> None:
     done = await run(restores(solo), parts_of(source_file, digest=digest(source_file)))
     assert done.index == solo.replica_loop.machine.applied.index
     assert done.received_bytes == 8192
@@ -85,7 +85,7 @@ async def test_restore_replaces_database(solo: Solo, source_file: Path) -> None:
 
 
 async def test_distributes_file_to_member_that_joins_meanwhile(
-    solo: Solo, source_file: Path
+    solo: SingleNode, source_file: Path
 ) -> None:
     transfer = FileTransfer(ME, solo.replica_loop)
     members, contacted = {2: "two"}, []
@@ -122,7 +122,7 @@ SHAPES = {
 
 @pytest.mark.parametrize("script", SHAPES.values(), ids=SHAPES)
 async def test_restores_every_file_format_and_allows_writes(
-    solo: Solo, tmp_path: Path, script: str
+    solo: SingleNode, tmp_path: Path, script: str
 ) -> None:
     path = tmp_path / "shaped.db"
     with closing(sqlite3.connect(path)) as connection:
@@ -139,7 +139,7 @@ async def test_restores_every_file_format_and_allows_writes(
     assert await solo.rows("SELECT count(*) FROM t") == [[before + 1]]
 
 
-async def test_rejected_file_changes_nothing(solo: Solo, tmp_path: Path) -> None:
+async def test_rejected_file_changes_nothing(solo: SingleNode, tmp_path: Path) -> None:
     noise = tmp_path / "noise"
     noise.write_bytes(b"no database at all")
     before = solo.replica_loop.node.log.last
@@ -151,19 +151,19 @@ async def test_rejected_file_changes_nothing(solo: Solo, tmp_path: Path) -> None
     await until_files_removed(solo)
 
 
-async def test_rejects_file_with_wrong_digest(solo: Solo, source_file: Path) -> None:
+async def test_rejects_file_with_wrong_digest(solo: SingleNode, source_file: Path) -> None:
     with pytest.raises(RestoreRejected, match="digest"):
         await run(restores(solo), parts_of(source_file, digest=b"\x00" * 32))
     await until_files_removed(solo)
 
 
-async def test_rejects_incomplete_upload(solo: Solo) -> None:
+async def test_rejects_incomplete_upload(solo: SingleNode) -> None:
     with pytest.raises(RestoreRejected, match="last part"):
         await run(restores(solo), sent(admin_pb2.RestorePart(data=b"half")))
     await until_files_removed(solo)
 
 
-async def test_idle_upload_times_out(solo: Solo, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_upload_times_out(solo: SingleNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restore_service, "PART_SECONDS", 0.01)
 
     async def idle() -> AsyncIterator[Any]:
@@ -175,14 +175,14 @@ async def test_idle_upload_times_out(solo: Solo, monkeypatch: pytest.MonkeyPatch
     await until_files_removed(solo)
 
 
-async def test_limits_part_size(solo: Solo) -> None:
+async def test_limits_part_size(solo: SingleNode) -> None:
     huge = admin_pb2.RestorePart(data=bytes(restore_service.MAX_PART_BYTES + 1))
     with pytest.raises(RestoreRejected, match="too large"):
         await run(restores(solo), sent(huge))
 
 
 async def test_rejects_upload_if_disk_is_full(
-    solo: Solo, source_file: Path, monkeypatch: pytest.MonkeyPatch
+    solo: SingleNode, source_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftsql.replica.file_store.SPARE_BYTES", 1 << 60)
     with pytest.raises(RestoreRejected, match="free"):
@@ -191,7 +191,7 @@ async def test_rejects_upload_if_disk_is_full(
     assert await solo.rows("SELECT a FROM t") == [["old"]]
 
 
-async def test_allows_one_restore_at_a_time(solo: Solo, source_file: Path) -> None:
+async def test_allows_one_restore_at_a_time(solo: SingleNode, source_file: Path) -> None:
     service = restores(solo)
     with pytest.raises(RestoreRejected):
         await run(service, sent(admin_pb2.RestorePart(data=b"x")))
@@ -204,7 +204,7 @@ async def test_allows_one_restore_at_a_time(solo: Solo, source_file: Path) -> No
 
 
 async def test_cleans_up_before_next_restore_begins(
-    solo: Solo, source_file: Path, monkeypatch: pytest.MonkeyPatch
+    solo: SingleNode, source_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = restores(solo)
     leftovers = service.run(parts_of(source_file))
@@ -226,8 +226,10 @@ async def test_cleans_up_before_next_restore_begins(
     assert (await run(service, parts_of(source_file))).index
 
 
-@pytest.mark.long
-async def test_adds_checksum_to_every_page_of_plain_sqlite_file(solo: Solo, tmp_path: Path) -> None:
+@pytest.mark.slow
+async def test_adds_checksum_to_every_page_of_plain_sqlite_file(
+    solo: SingleNode, tmp_path: Path
+) -> None:
     """A page without a checksum would be unreadable, and would stop the node long after the
     restore."""
     path = tmp_path / "large.db"
@@ -251,7 +253,7 @@ async def test_adds_checksum_to_every_page_of_plain_sqlite_file(solo: Solo, tmp_
     assert wrong == []
 
 
-async def started(solo: Solo, source_file: Path) -> tuple[Restores, threading.Event]:
+async def started(solo: SingleNode, source_file: Path) -> tuple[Restores, threading.Event]:
     """Start a restore and disconnect its client. The entry isn't applied until the event is set."""
     free, first = threading.Event(), restores(solo)
     solo.replica_loop.database.submit(lambda: free.wait(20), short=False)
@@ -267,7 +269,7 @@ async def started(solo: Solo, source_file: Path) -> tuple[Restores, threading.Ev
 
 
 async def test_second_restore_of_same_file_waits_for_first_to_be_applied(
-    solo: Solo, source_file: Path
+    solo: SingleNode, source_file: Path
 ) -> None:
     """Otherwise the first entry would consume the file that the second entry refers to."""
     _, free = await started(solo, source_file)
@@ -282,7 +284,7 @@ async def test_second_restore_of_same_file_waits_for_first_to_be_applied(
 
 
 async def test_pending_restore_blocks_others_after_client_disconnects(
-    solo: Solo, source_file: Path
+    solo: SingleNode, source_file: Path
 ) -> None:
     first, free = await started(solo, source_file)
     with pytest.raises(RestoreRejected, match="another restore"):

@@ -29,16 +29,16 @@ from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_proto import peers_pb2 as wire
 from tests.net.test_file_transfer import me, served
-from tests.operations.nodes import rows
-from tests.operations.solo import Solo
 from tests.replica.running import until
+from tests.support.admin_cluster import query_file
+from tests.support.single_node import SingleNode
 
 
 @dataclass
 class LeaderAndFollower:
     """A leader with a database and a new, empty node, connected in both directions."""
 
-    leader: Solo
+    leader: SingleNode
     follower: ReplicaLoop
     sender: FileTransfer
     receiver: FileTransfer
@@ -74,7 +74,7 @@ class LeaderAndFollower:
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LeaderAndFollower]:
     monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 0.0)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(Solo(tmp_path / "leader"))
+        leader = await stack.enter_async_context(SingleNode(tmp_path / "leader"))
         await leader.sql("CREATE TABLE t(v)")
         await leader.sql("INSERT INTO t VALUES (41)")
         files = Files()
@@ -98,7 +98,7 @@ async def test_follower_installs_snapshot(pair: LeaderAndFollower) -> None:
     pair.sender.send_snapshot(2)
     await pair.installed()
     assert pair.follower.machine.applied.index == applied
-    assert rows(pair.follower.stores.database, "SELECT v FROM t") == [(41,)]
+    assert query_file(pair.follower.stores.database, "SELECT v FROM t") == [(41,)]
     await pair.sent()
     assert (pair.metrics.snapshots_sent, pair.metrics.snapshots_taken) == (1, 1)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftsql.net.tls import WARNING_DAYS, Certificates, expiry_warning, valid_until
-from tests.security.authority import Authority
+from tests.support.certificates import Authority
 
 NOW = datetime(2026, 11, 21, tzinfo=UTC)
 

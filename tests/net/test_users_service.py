@@ -39,9 +39,9 @@ from raftsql_proto.users_pb2 import (
     RevokePermission,
 )
 from raftsql_shell.messages import to_dict
-from tests.copies import take_backup
 from tests.net.fake_nodes import DIALER
-from tests.operations.solo import Solo
+from tests.support.single_node import SingleNode
+from tests.support.snapshots import take_backup
 
 PASSWORD = "a word of some length"
 ADMIN = AddUser(password=PASSWORD, role="ROLE_ADMIN")
@@ -56,7 +56,7 @@ class UsersNode:
     """A single-node cluster with an authenticator and a Users service."""
 
     def __init__(self, directory: Path) -> None:
-        self.solo = Solo(directory)
+        self.solo = SingleNode(directory)
         self.authenticator = Authenticator(Audit())
         self.authenticator.attach(lambda: self.solo.replica_loop.machine.access)
         self.users = UsersService(self.authenticator)
@@ -305,7 +305,7 @@ async def test_open_transaction_does_not_block_first_user(
 async def test_accepts_only_names_of_tables_and_views(
     tmp_path: Path, name: str, error: str | None
 ) -> None:
-    async with Solo(tmp_path / "node") as solo:
+    async with SingleNode(tmp_path / "node") as solo:
         for sql in (
             "CREATE TABLE Orders(what)",
             "CREATE VIEW sold AS SELECT what FROM Orders",

@@ -1,4 +1,4 @@
-"""Clients that write and read while something is done to the cluster, and keep what they see."""
+"""Background clients that write and read during an operation, and record any errors."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from collections.abc import Callable
 from typing import Any
 
 import raftsql
-from tests.operations.beside import Beside
+from tests.operations.background import BackgroundThreads
 
 WRITERS = 4
 PAUSE_SECONDS = 0.02
-"""Between the statements of a client: a load without pauses takes every core from other tests."""
+"""Pause between a client's statements. Without it, the load would starve other tests of CPU."""
 
 
-class Load(Beside):
-    """Writers, each with a connection of its own; every error they see is kept."""
+class Load(BackgroundThreads):
+    """Several writers and one reader, each with its own connection."""
 
     def __init__(self, url: str) -> None:
         super().__init__()
@@ -29,16 +29,16 @@ class Load(Beside):
     def __enter__(self) -> Load:
         with raftsql.connect(self._url, autocommit=True) as connection:
             connection.execute("CREATE TABLE item(writer, number, PRIMARY KEY (writer, number))")
-        self._begin()
+        self._start()
         return self
 
-    def is_all_there(self, connection: Any) -> None:
-        """Nobody has met an error, and what was acknowledged is there, once."""
+    def assert_complete(self, connection: Any) -> None:
+        """Assert that no client got an error and that each acknowledged row exists once."""
         assert not self.errors, self.errors
-        counted = connection.execute(
+        counts = connection.execute(
             "SELECT writer, count(*), max(number) FROM item GROUP BY writer ORDER BY writer"
         ).fetchall()
-        assert counted == [(n, count, count - 1) for n, count in enumerate(self.written)]
+        assert counts == [(n, count, count - 1) for n, count in enumerate(self.written)]
 
     def _write(self, number: int) -> None:
         try:
@@ -61,12 +61,12 @@ class Load(Beside):
         except Exception as error:
             self.errors.append(f"reader: {type(error).__name__}: {error}")
 
-    def goes_on(self, wait_until: Callable[[Callable[[], bool], str], object]) -> None:
-        """Wait until everybody has got further, or one has failed."""
+    def wait_for_progress(self, wait_until: Callable[[Callable[[], bool], str], object]) -> None:
+        """Wait until every client has completed another statement, or one has failed."""
         before, read = list(self.written), self.read
 
-        def further() -> bool:
+        def has_progressed() -> bool:
             ahead = all(now > then for now, then in zip(self.written, before, strict=True))
             return bool(self.errors) or (ahead and self.read > read)
 
-        wait_until(further, "every client to get further")
+        wait_until(has_progressed, "every client to make progress")

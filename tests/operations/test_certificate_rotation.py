@@ -1,4 +1,4 @@
-"""Certificates and their CA are replaced under load, as docs/operations/deployment.md says."""
+"""Rotation of certificates and the CA under load, following docs/operations/certificates.md."""
 
 from __future__ import annotations
 
@@ -7,41 +7,43 @@ import shutil
 import signal
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import raftsql as driver
-from tests.nodes import Node, until
 from tests.operations.load import Load
-from tests.operations.nodes import FAST
 from tests.operations.page import Operator, block
-from tests.security.authority import Authority
-from tests.security.secured import OFFSET, pair_of_ports
+from tests.support.admin_cluster import FAST
+from tests.support.certificates import Authority
+from tests.support.nodes import Node, wait_until
+from tests.support.secure_cluster import OFFSET, free_port_pair
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 
-ROTATION = "Certificate rotation"
+ROTATION = "certificates.md"
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 
 class Machine(Node):
-    """A node whose certificate lies in a folder of its own, and an operator before it."""
+    """A node with its own certificate directory, on which the documented commands can be run."""
 
-    def __init__(self, folder: Path, authority: Authority) -> None:
-        address = f"127.0.0.1:{pair_of_ports()}"
+    def __init__(self, directory: Path, authority: Authority) -> None:
+        address = f"127.0.0.1:{free_port_pair()}"
         url = f"raftsql://{address}/?sslrootcert={authority.certificate}"
-        super().__init__(folder, address=address, url=url)
-        self.etc = folder.with_name(folder.name + "-etc")
+        super().__init__(directory, address=address, url=url)
+        self.etc = directory.with_name(directory.name + "-etc")
         self.etc.mkdir()
-        self.give(authority, "node")
+        self.install_certificate(authority, "node")
         shutil.copy(authority.certificate, self.etc / "ca.crt")
         self._operator = Operator(
-            folder.with_name(folder.name + "-operator"), {"/etc/raftsql": str(self.etc)}, self._ctl
+            directory.with_name(directory.name + "-operator"),
+            {"/etc/raftsql": str(self.etc)},
+            self._systemctl,
         )
 
-    def settle(self, addresses: list[str]) -> None:
+    def configure(self, addresses: list[str]) -> None:
         etc = self.etc
         self.flags = [
             *FAST, "--join", ",".join(addresses), "--bootstrap-expect", str(len(addresses)),
@@ -49,38 +51,34 @@ class Machine(Node):
             "--tls-ca", str(etc / "ca.crt"),
         ]  # fmt: skip
 
-    def give(self, authority: Authority, name: str) -> None:
-        """Put a certificate and its key on the machine."""
-        certificate, key = authority.sign(f"{self.folder.name}-{name}")
+    def install_certificate(self, authority: Authority, name: str) -> None:
+        """Install a certificate and key signed by `authority`."""
+        certificate, key = authority.sign(f"{self.directory.name}-{name}")
         shutil.copy(certificate, self.etc / f"{name}.crt")
         shutil.copy(key, self.etc / f"{name}.key")
 
-    def _ctl(self, verb: str) -> None:
+    def _systemctl(self, verb: str) -> None:
         assert verb == "reload"
         assert self.process is not None
-        heard = self.says().count("the settings were read again")
+        reloads = self.output().count("reloaded the settings")
         os.kill(self.process.pid, signal.SIGHUP)
-        until(lambda: self.says().count("the settings were read again") > heard, "the news")
+        wait_until(lambda: self.output().count("reloaded the settings") > reloads, "the reload")
 
-    def follows(self, first: str) -> None:
-        self._operator.follows(block(ROTATION, first))
+    def run_documented(self, prefix: str) -> None:
+        self._operator.run_all(block(ROTATION, prefix))
 
-    def shown(self, offset: int = 0) -> bytes:
-        """The certificate that a new connection is shown, as it is on the wire."""
+    def presented_certificate(self, offset: int = 0) -> bytes:
+        """Return the certificate that the node presents to a new connection, in DER format."""
         port = int(self.address.rpartition(":")[2]) + offset
         return ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(("127.0.0.1", port), timeout=10))
 
     @property
-    def own(self) -> bytes:
+    def installed_certificate(self) -> bytes:
         return ssl.PEM_cert_to_DER_cert((self.etc / "node.crt").read_text())
 
 
 def url(machines: list[Machine], ca: Path) -> str:
     return f"raftsql://{','.join(m.address for m in machines)}/?sslrootcert={ca}"
-
-
-def wait_until(done: Callable[[], bool], what: str) -> None:
-    until(done, what)
 
 
 @pytest.fixture
@@ -90,77 +88,74 @@ def authority(tmp_path: Path) -> Authority:
 
 @pytest.fixture
 def machines(tmp_path: Path, authority: Authority) -> Iterator[list[Machine]]:
-    made = [Machine(tmp_path / f"node{number}", authority) for number in (1, 2, 3)]
+    created = [Machine(tmp_path / f"node{number}", authority) for number in (1, 2, 3)]
     try:
-        for machine in made:
-            machine.settle([one.address for one in made])
+        for machine in created:
+            machine.configure([peer.address for peer in created])
             machine.start()
-        for machine in made:
+        for machine in created:
             machine.wait_for(lambda s: sum(m["voter"] for m in s["members"]) == 3, "three voters")
-        yield made
+        yield created
     finally:
-        for machine in made:
-            machine.end()
+        for machine in created:
+            machine.close()
 
 
-def test_certificates_are_replaced_under_load(
-    machines: list[Machine], authority: Authority
-) -> None:
+def test_rotates_certificates_under_load(machines: list[Machine], authority: Authority) -> None:
     with Load(url(machines, authority.certificate)) as load:
-        load.goes_on(wait_until)
+        load.wait_for_progress(wait_until)
         for machine in machines:
-            before = machine.own
-            machine.give(authority, "new")
-            machine.follows("mv /etc/raftsql/new.key")
-            said = f"the certificate in {machine.etc / 'node.crt'} was replaced"
+            before = machine.installed_certificate
+            machine.install_certificate(authority, "new")
+            machine.run_documented("mv /etc/raftsql/new.key")
+            message = f"reloaded the TLS certificate from {machine.etc / 'node.crt'}"
             # Once for clients, and once for peers.
-            until(lambda it=machine, text=said: it.says().count(text) == 2, "its word")  # type: ignore[misc]
-            assert machine.shown() == machine.own != before
-            load.goes_on(wait_until)
+            wait_until(lambda it=machine, text=message: it.output().count(text) == 2, "the reload")  # type: ignore[misc]
+            assert machine.presented_certificate() == machine.installed_certificate != before
+            load.wait_for_progress(wait_until)
         for machine in machines:
-            _restarted(machine)
-            load.goes_on(wait_until)
+            restart(machine)
+            load.wait_for_progress(wait_until)
     assert load.errors == []
 
 
-def test_the_authority_is_replaced_under_load(
+def test_rotates_ca_under_load(
     machines: list[Machine], authority: Authority, tmp_path: Path
 ) -> None:
-    following = Authority(tmp_path, "new-ca")
+    new_authority = Authority(tmp_path, "new-ca")
     trusted = tmp_path / "clients-ca.crt"
-    trusted.write_text(authority.certificate.read_text() + following.certificate.read_text())
+    trusted.write_text(authority.certificate.read_text() + new_authority.certificate.read_text())
     with Load(url(machines, trusted)) as load:
-        load.goes_on(wait_until)
+        load.wait_for_progress(wait_until)
         for machine in machines:
-            shutil.copy(following.certificate, machine.etc / "new-ca.crt")
-            machine.follows("cat /etc/raftsql/new-ca.crt")
+            shutil.copy(new_authority.certificate, machine.etc / "new-ca.crt")
+            machine.run_documented("cat /etc/raftsql/new-ca.crt")
         for machine in machines:
-            machine.give(following, "new")
-            machine.follows("mv /etc/raftsql/new.key")
-            # Every connection anew, in the middle of it: old and new certificates trust each other.
-            _restarted(machine)
-            load.goes_on(wait_until)
+            machine.install_certificate(new_authority, "new")
+            machine.run_documented("mv /etc/raftsql/new.key")
+            # A restart forces new handshakes between nodes with old and new certificates.
+            restart(machine)
+            load.wait_for_progress(wait_until)
         for machine in machines:
-            machine.follows("mv /etc/raftsql/new-ca.crt")
-            assert (machine.etc / "ca.crt").read_bytes() == following.certificate.read_bytes()
+            machine.run_documented("mv /etc/raftsql/new-ca.crt")
+            assert (machine.etc / "ca.crt").read_bytes() == new_authority.certificate.read_bytes()
         for machine in machines:
-            _restarted(machine)
-            load.goes_on(wait_until)
+            restart(machine)
+            load.wait_for_progress(wait_until)
     assert load.errors == []
     with pytest.raises(driver.Unavailable):
         driver.connect(url(machines, authority.certificate), connect_timeout=3)
-    with driver.connect(url(machines, following.certificate)) as connection:
-        load.is_all_there(connection)
+    with driver.connect(url(machines, new_authority.certificate)) as connection:
+        load.assert_complete(connection)
 
 
-def test_the_port_of_the_peers_lets_in_only_the_new_authority(
+def test_peer_port_accepts_only_currently_trusted_cas(
     machines: list[Machine], authority: Authority, tmp_path: Path
 ) -> None:
-    """Whoever of the nodes was first to see the new file."""
     machine, port = machines[0], int(machines[0].address.rpartition(":")[2]) + OFFSET
 
-    def lets_in(of: Authority) -> bool:
-        certificate, key = of.sign("caller")
+    def is_accepted(issuer: Authority) -> bool:
+        certificate, key = issuer.sign("caller")
         context = ssl.create_default_context(cadata=(machine.etc / "node-ca.crt").read_text())
         context.set_alpn_protocols(["h2"])
         context.load_cert_chain(certificate, key)
@@ -173,20 +168,20 @@ def test_the_port_of_the_peers_lets_in_only_the_new_authority(
                 return False
 
     shutil.copy(authority.certificate, machine.etc / "node-ca.crt")
-    following = Authority(tmp_path, "new-ca")
-    assert lets_in(authority)
-    assert not lets_in(following)
-    shutil.copy(following.certificate, machine.etc / "new-ca.crt")
-    machine.follows("cat /etc/raftsql/new-ca.crt")
-    assert lets_in(authority)
-    assert lets_in(following)
-    machine.follows("mv /etc/raftsql/new-ca.crt")
-    assert lets_in(following)
-    assert not lets_in(authority)
+    new_authority = Authority(tmp_path, "new-ca")
+    assert is_accepted(authority)
+    assert not is_accepted(new_authority)
+    shutil.copy(new_authority.certificate, machine.etc / "new-ca.crt")
+    machine.run_documented("cat /etc/raftsql/new-ca.crt")
+    assert is_accepted(authority)
+    assert is_accepted(new_authority)
+    machine.run_documented("mv /etc/raftsql/new-ca.crt")
+    assert is_accepted(new_authority)
+    assert not is_accepted(authority)
 
 
-def _restarted(machine: Machine) -> None:
-    ended = machine.says().count(" serves on ")
+def restart(machine: Machine) -> None:
+    starts = machine.output().count(" is serving on ")
     assert machine.stop() == 0
     machine.start()
-    until(lambda: machine.says().count(" serves on ") > ended, "it to serve again")
+    wait_until(lambda: machine.output().count(" is serving on ") > starts, "the node to restart")

@@ -1,4 +1,4 @@
-"""One wrong clock does not move the log's, and what all clocks did wrong an operator sets right."""
+"""The log clock ignores one skewed wall clock, and an operator can reset it if it runs ahead."""
 
 from __future__ import annotations
 
@@ -9,53 +9,53 @@ from typing import Any
 
 import pytest
 
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
 TEN_YEARS = 10 * 365 * 86_400
 
 
-class Skewed(Nodes):
+class SkewedCluster(AdminCluster):
     """Nodes whose wall clocks can be set."""
 
-    program = (sys.executable, "-m", "tests.operations.skewed")
+    program = (sys.executable, "-m", "tests.operations.skewed_node")
 
     def set_clock(self, number: int, seconds: int) -> None:
         self.data(number).with_suffix(".skew").write_text(str(seconds))
 
 
 def years_ahead(connection: Any) -> float:
-    """How far the log's clock is ahead, by that of the test."""
+    """Return the number of years by which the log clock is ahead of the real time."""
     connection.execute("INSERT INTO t(x) VALUES (?)", [0])
     sql = "SELECT (unixepoch(at) - ?) / 31536000.0 FROM t ORDER BY rowid DESC LIMIT 1"
 
-    found = connection.execute(sql, [int(time.time())]).fetchone()
-    return round(found[0], 2)
+    row = connection.execute(sql, [int(time.time())]).fetchone()
+    return round(row[0], 2)
 
 
-def test_a_leaders_clock_that_jumps_moves_no_timestamp(tmp_path: Path) -> None:
-    with Skewed(tmp_path / "nodes", 3) as nodes:
+def test_leader_clock_jump_does_not_affect_timestamps(tmp_path: Path) -> None:
+    with SkewedCluster(tmp_path / "nodes", 3) as nodes:
         connection = nodes.connect()
         connection.execute("CREATE TABLE t(x, at DEFAULT CURRENT_TIMESTAMP)")
         leader = nodes.leader()
         nodes.set_clock(leader, TEN_YEARS)
         assert years_ahead(connection) == 0
         assert "clock is 315360000 s ahead of the other nodes'" in nodes.log(leader)
-        # A node that starts with a wrong clock, and leads at once, has heard the others too.
+        # A node that starts with a skewed clock and soon becomes the leader is corrected too.
         nodes.set_clock(leader, 0)
         other = nodes.follower()
         nodes.set_clock(other, TEN_YEARS)
         nodes.stop(other)
         nodes.start(other)
-        nodes.wait_until_level(other)
+        nodes.wait_until_caught_up(other)
         assert nodes.run("transfer", str(other)).code == 0
         nodes.wait_until(lambda: nodes.leader() == other, "the node with the wrong clock to lead")
         assert years_ahead(connection) == 0
 
 
-def test_an_operator_sets_the_logs_clock_back(tmp_path: Path) -> None:
-    with Skewed(tmp_path / "nodes", 1) as nodes:
+def test_operator_can_reset_log_clock(tmp_path: Path) -> None:
+    with SkewedCluster(tmp_path / "nodes", 1) as nodes:
         connection = nodes.connect()
         connection.execute("CREATE TABLE t(x, at DEFAULT CURRENT_TIMESTAMP)")
         nodes.set_clock(1, TEN_YEARS)

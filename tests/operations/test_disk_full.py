@@ -1,7 +1,7 @@
-"""A disk that fills under a node: it stops with a clear word, the others go on, and it returns.
+"""A node whose disk fills up exits with a clear error, and can be restarted once there is space.
 
-Once with a small file system in memory, where one may be mounted; and once with a limit on the size
-of the node's files, which the kernel answers in the same places.
+Most tests mount a small tmpfs, which requires root. One uses RLIMIT_FSIZE instead, which makes the
+same system calls fail.
 """
 
 from __future__ import annotations
@@ -17,73 +17,75 @@ from typing import Any
 import pytest
 
 import raftsql
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
+
+pytestmark = pytest.mark.e2e
 
 DISK_BYTES = 192 << 20
-"""Room for ROWS_MAX rows in the database, its WAL and the journal, once the disk is free again."""
+"""Size of the file system: enough for MAX_ROWS rows in the database, the WAL and the journal."""
 ROW_BYTES = 20_000
-ROWS_MAX = 2_000
+MAX_ROWS = 2_000
 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    place = tmp_path / "nodes" / "node3"
-    place.mkdir(parents=True)
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "raftsql-test", str(place)]
+    directory = tmp_path / "nodes" / "node3"
+    directory.mkdir(parents=True)
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "raftsql-test", str(directory)]
     if os.geteuid() != 0 or subprocess.run(mount, capture_output=True, check=False).returncode:
-        pytest.skip("a small file system can't be mounted here")
-    yield place
-    subprocess.run(["umount", "-l", str(place)], check=True)
+        pytest.skip("cannot mount a tmpfs")
+    yield directory
+    subprocess.run(["umount", "-l", str(directory)], check=True)
 
 
-def filled(nodes: Nodes, connection: Any, *words: str) -> int:
-    """Write until node 3 gives up, with one of these words; how many rows were acknowledged."""
+def fill_disk(nodes: AdminCluster, connection: Any, *words: str) -> int:
+    """Write until node 3 exits with one of `words` in its error. Return the number of rows."""
     number, victim = 0, nodes.processes[3]
     while " CRITICAL " not in nodes.log(3):
         connection.execute("INSERT INTO item VALUES (?, ?)", (number, b"x" * ROW_BYTES))
         number += 1
-        assert number < ROWS_MAX, f"the disk never filled:\n{nodes.log(3)[-2000:]}"
+        assert number < MAX_ROWS, f"the disk never filled:\n{nodes.log(3)[-2000:]}"
     assert victim.wait(30) == 1
-    said = nodes.log(3).strip().splitlines()[-1]
-    assert said.startswith("raftsql serve: ")
-    assert any(word in said for word in words), said
+    last_line = nodes.log(3).strip().splitlines()[-1]
+    assert last_line.startswith("raftsql serve: ")
+    assert any(word in last_line for word in words), last_line
     return number
 
 
-def goes_on(connection: Any, number: int) -> None:
-    """The others serve, and what was acknowledged is there."""
+def assert_writable(connection: Any, number: int) -> None:
+    """Assert that the cluster accepts writes and still has the `number` acknowledged rows."""
     for more in range(20):
         connection.execute("INSERT INTO item VALUES (?, ?)", (number + more, b"y"))
     assert connection.execute("SELECT count(*) FROM item").fetchone() == (number + 20,)
 
 
-def returns(nodes: Nodes) -> None:
-    """The same command line brings it back, and it holds the same as the others."""
+def restart_and_verify(nodes: AdminCluster) -> None:
+    """Restart node 3, and assert that it becomes identical to the others."""
     nodes.start(3)
     nodes.wait_until(lambda: nodes.status(3).get("ready"), "the node to be ready again")
-    nodes.wait_until_level(3)
+    nodes.wait_until_caught_up(3)
     report = nodes.verify()
     assert report["equal"]
     assert report["complete"]
 
 
-def test_a_node_whose_disk_fills_stops_in_words_and_returns_when_there_is_room(
+def test_node_exits_when_disk_is_full_and_rejoins_after_cleanup(
     small_disk: Path,
 ) -> None:
-    with Nodes(small_disk.parent, 3) as nodes, nodes.connect() as connection:
+    with AdminCluster(small_disk.parent, 3) as nodes, nodes.connect() as connection:
         connection.execute("CREATE TABLE item(number INTEGER PRIMARY KEY, content)")
         filler = small_disk / "other-data"
-        room = os.statvfs(small_disk)
-        filler.write_bytes(bytes(room.f_bavail * room.f_frsize - (1 << 20)))
-        number = filled(nodes, connection, f"The disk of {small_disk} is full")
-        assert "make room, and start this node again" in nodes.log(3)
-        goes_on(connection, number)
+        stats = os.statvfs(small_disk)
+        filler.write_bytes(bytes(stats.f_bavail * stats.f_frsize - (1 << 20)))
+        number = fill_disk(nodes, connection, f"The disk of {small_disk} is full")
+        assert "Free some space, and restart the node" in nodes.log(3)
+        assert_writable(connection, number)
         filler.unlink()
-        returns(nodes)
+        restart_and_verify(nodes)
 
 
-def refusal(connection: Any, sql: str) -> str:
-    """Run a statement, and return why it was refused."""
+def error_message(connection: Any, sql: str) -> str:
+    """Run a statement, and return its error message, or "" if it succeeds."""
     try:
         connection.execute(sql)
     except raftsql.OperationalError as error:
@@ -91,26 +93,28 @@ def refusal(connection: Any, sql: str) -> str:
     return ""
 
 
-def test_writes_are_refused_before_all_disks_are_full(small_disk: Path) -> None:
+def test_rejects_writes_when_disks_are_almost_full(small_disk: Path) -> None:
     with (
-        Nodes(small_disk, 3) as nodes,
+        AdminCluster(small_disk, 3) as nodes,
         nodes.connect() as connection,
     ):
         connection.execute("CREATE TABLE item(number INTEGER PRIMARY KEY, content)")
         filler = small_disk / "other-data"
-        room = os.statvfs(small_disk)
-        filler.write_bytes(bytes(room.f_bavail * room.f_frsize - (5 << 20)))
+        stats = os.statvfs(small_disk)
+        filler.write_bytes(bytes(stats.f_bavail * stats.f_frsize - (5 << 20)))
         nodes.wait_until(lambda: nodes.log(nodes.leader()).count("almost full"), "a warning")
         insert = "INSERT INTO item(content) VALUES ('more')"
-        refused: str = nodes.wait_until(lambda: refusal(connection, insert), "a refusal")
-        assert "free_bytes_min" in refused
+        message: str = nodes.wait_until(
+            lambda: error_message(connection, insert), "a rejected write"
+        )
+        assert "min_free_bytes" in message
         connection.execute("BEGIN")
-        assert refusal(connection, insert) == refused
+        assert error_message(connection, insert) == message
         connection.execute("DELETE FROM item")
         connection.execute("COMMIT")
         assert connection.execute("SELECT count(*) FROM item").fetchone() == (0,)
         filler.unlink()
-        nodes.wait_until(lambda: not refusal(connection, insert), "writes to go on")
+        nodes.wait_until(lambda: not error_message(connection, insert), "writes to resume")
 
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
@@ -121,30 +125,28 @@ def test_statement_that_would_fill_the_disk_fails(small_disk: Path) -> None:
         f"{ENDLESS} INSERT INTO item(content) SELECT zeroblob(1000) FROM n",
         f"{ENDLESS} INSERT INTO item(content) SELECT zeroblob(100000) FROM n",
     ]
-    with Nodes(small_disk, 1) as nodes, nodes.connect() as connection:
+    with AdminCluster(small_disk, 1) as nodes, nodes.connect() as connection:
         connection.execute("CREATE TABLE item(number INTEGER PRIMARY KEY, content)")
         for sql in statements:
-            with pytest.raises(raftsql.OperationalError, match="free_bytes_min") as caught:
+            with pytest.raises(raftsql.OperationalError, match="min_free_bytes") as caught:
                 connection.execute(sql)
             assert caught.value.sqlite_errorname == "SQLITE_FULL"
             assert connection.execute("SELECT count(*) FROM item").fetchone() == (0,)
             nodes.wait_until(
                 lambda: shutil.disk_usage(small_disk).free > DISK_BYTES * 0.75, "the WAL to shrink"
             )
-        goes_on(connection, 0)
+        assert_writable(connection, 0)
 
 
 @pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
-def test_a_node_whose_files_may_not_grow_stops_in_words_and_returns(
-    tmp_path: Path, leads: bool
-) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes, nodes.connect() as connection:
+def test_node_exits_at_file_size_limit_and_rejoins(tmp_path: Path, leads: bool) -> None:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes, nodes.connect() as connection:
         if leads != (nodes.leader() == 3):
             assert nodes.run("transfer", *(["3"] if leads else [])).code == 0
         connection.execute("CREATE TABLE item(number INTEGER PRIMARY KEY, content)")
         limit = (2 << 20, resource.RLIM_INFINITY)
         resource.prlimit(nodes.processes[3].pid, resource.RLIMIT_FSIZE, limit)
-        # SQLite calls that an I/O error; the journal's error names it.
-        number = filled(nodes, connection, "disk I/O error", "is full")
-        goes_on(connection, number)
-        returns(nodes)
+        # SQLite reports an I/O error, and the journal reports a full disk. Either may come first.
+        number = fill_disk(nodes, connection, "disk I/O error", "is full")
+        assert_writable(connection, number)
+        restart_and_verify(nodes)

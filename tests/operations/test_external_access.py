@@ -11,42 +11,42 @@ from pathlib import Path
 import pytest
 
 import raftsql
-from tests.operations.nodes import Nodes, rows
 from tests.operations.test_repair import dispute, is_repaired
+from tests.support.admin_cluster import AdminCluster, query_file
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
 COUNT = "SELECT count(*) FROM t"
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
+def nodes(tmp_path: Path) -> Iterator[AdminCluster]:
     """A single node with one row, after a checkpoint."""
-    with Nodes(tmp_path / "nodes", 1) as started:
+    with AdminCluster(tmp_path / "nodes", 1) as started:
         execute(started, "CREATE TABLE t(x)")
         insert(started)
         assert started.run("snapshot").code == 0
         yield started
 
 
-def database(nodes: Nodes, number: int = 1) -> Path:
+def database(nodes: AdminCluster, number: int = 1) -> Path:
     return nodes.data(number) / "database.db"
 
 
-def execute(nodes: Nodes, sql: str, *, autocommit: bool = True) -> list[tuple[int]]:
+def execute(nodes: AdminCluster, sql: str, *, autocommit: bool = True) -> list[tuple[int]]:
     with closing(raftsql.connect(nodes.url, autocommit=autocommit, timeout=40.0)) as connection:
         result = [tuple(row) for row in connection.execute(sql)]
         connection.commit()
         return result
 
 
-def insert(nodes: Nodes, *, autocommit: bool = True) -> None:
+def insert(nodes: AdminCluster, *, autocommit: bool = True) -> None:
     execute(nodes, "INSERT INTO t VALUES (randomblob(20000))", autocommit=autocommit)
 
 
-def assert_healthy(nodes: Nodes, count: int) -> None:
+def assert_healthy(nodes: AdminCluster, count: int) -> None:
     """Check the row count, and read every page of the database."""
-    nodes.wait_until(lambda: nodes.processes[1].poll() or nodes.status(1).get("ready"), "a start")
+    nodes.wait_until(lambda: nodes.processes[1].poll() or nodes.status(1).get("ready"), "startup")
     assert nodes.processes[1].poll() is None, nodes.log(1)
     assert execute(nodes, COUNT) == [(count,)]
     assert nodes.run("verify").code == 0
@@ -54,25 +54,27 @@ def assert_healthy(nodes: Nodes, count: int) -> None:
 
 def assert_external_read_keeps_wal(path: Path) -> None:
     """Unless the node holds its lock, the external connection deletes the WAL when it closes."""
-    assert rows(path, "SELECT name FROM sqlite_schema")
+    assert query_file(path, "SELECT name FROM sqlite_schema")
     assert path.with_name("database.db-wal").exists()
 
 
-@pytest.mark.parametrize("end", [Nodes.stop, Nodes.kill], ids=["stopped", "crashed"])
-def test_node_starts_after_external_read(nodes: Nodes, end: Callable[[Nodes, int], None]) -> None:
+@pytest.mark.parametrize("end", [AdminCluster.stop, AdminCluster.kill], ids=["stopped", "crashed"])
+def test_node_starts_after_external_read(
+    nodes: AdminCluster, end: Callable[[AdminCluster, int], None]
+) -> None:
     for count in (2, 3):
         insert(nodes)
         end(nodes, 1)
-        assert rows(database(nodes), COUNT) == [(count,)]
-        assert rows(database(nodes), COUNT) == [(count,)]
+        assert query_file(database(nodes), COUNT) == [(count,)]
+        assert query_file(database(nodes), COUNT) == [(count,)]
         nodes.start(1)
         assert_healthy(nodes, count)
 
 
-def test_node_starts_while_external_reader_is_connected(nodes: Nodes) -> None:
+def test_node_starts_while_external_reader_is_connected(nodes: AdminCluster) -> None:
     insert(nodes)
     nodes.kill(1)
-    rows(database(nodes), COUNT)
+    query_file(database(nodes), COUNT)
     with closing(sqlite3.connect(database(nodes))) as external:
         external.execute(COUNT).fetchall()
         nodes.start(1)
@@ -83,7 +85,7 @@ def test_node_starts_while_external_reader_is_connected(nodes: Nodes) -> None:
     assert_healthy(nodes, 3)
 
 
-def test_running_node_keeps_its_file_lock(nodes: Nodes, tmp_path: Path) -> None:
+def test_running_node_keeps_its_file_lock(nodes: AdminCluster, tmp_path: Path) -> None:
     backup = str(tmp_path / "backup.db")
     execute(nodes, "VACUUM")
     assert_external_read_keeps_wal(database(nodes))
@@ -94,7 +96,9 @@ def test_running_node_keeps_its_file_lock(nodes: Nodes, tmp_path: Path) -> None:
     assert_healthy(nodes, 2)
 
 
-def test_external_reader_may_stay_connected_during_restore(nodes: Nodes, tmp_path: Path) -> None:
+def test_external_reader_may_stay_connected_during_restore(
+    nodes: AdminCluster, tmp_path: Path
+) -> None:
     assert nodes.run("backup", tmp_path / "backup.db").code == 0
     with closing(sqlite3.connect(database(nodes))) as external:
         external.execute(COUNT).fetchall()
@@ -105,7 +109,7 @@ def test_external_reader_may_stay_connected_during_restore(nodes: Nodes, tmp_pat
 
 
 def test_node_that_waits_for_repair_keeps_its_file_lock(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         corrupt, waiting, stopped = dispute(nodes)
         assert_external_read_keeps_wal(database(nodes, waiting))
         nodes.start(stopped)
@@ -113,7 +117,7 @@ def test_node_that_waits_for_repair_keeps_its_file_lock(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("autocommit", [True, False], ids=["autocommit", "transaction"])
-def test_write_waits_for_external_write_lock(nodes: Nodes, autocommit: bool) -> None:
+def test_write_waits_for_external_write_lock(nodes: AdminCluster, autocommit: bool) -> None:
     with closing(raftsql.connect(nodes.url, autocommit=autocommit, timeout=40.0)) as connection:
 
         def write() -> None:
@@ -132,7 +136,7 @@ def test_write_waits_for_external_write_lock(nodes: Nodes, autocommit: bool) -> 
     assert_healthy(nodes, 3)
 
 
-def test_node_starts_and_stops_despite_external_write_lock(nodes: Nodes) -> None:
+def test_node_starts_and_stops_despite_external_write_lock(nodes: AdminCluster) -> None:
     with closing(sqlite3.connect(database(nodes))) as external:
         external.execute("BEGIN IMMEDIATE")
         nodes.stop(1)

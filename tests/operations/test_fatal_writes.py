@@ -15,28 +15,28 @@ import pytest
 import raftsql
 from raftsql_proto import database_pb2
 from raftsql_proto.database_pb2_grpc import DatabaseStub
-from tests.operations.crashing import INSTANT_CRASH, SLOW_CRASH
-from tests.operations.nodes import Nodes
+from tests.operations.crashing_node import INSTANT_CRASH, SLOW_CRASH
+from tests.support.admin_cluster import AdminCluster
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
 EIGHT_MILLION_NULLS = "CAST(x'EB00800000' || zeroblob(8388608) AS BLOB)"
 
 PATHS = ", ".join(["'$[#-1]'"] * 999)
 
 HANG = f"INSERT INTO t SELECT length(json_extract({EIGHT_MILLION_NULLS}, {PATHS}))"
-"""Spends minutes in a single step of SQLite."""
+"""A statement that spends minutes in one SQLite instruction, so it cannot be interrupted."""
 
 
-class CrashingNodes(Nodes):
-    program = (sys.executable, "-m", "tests.operations.crashing")
+class CrashingNodes(AdminCluster):
+    program = (sys.executable, "-m", "tests.operations.crashing_node")
 
     @contextmanager
     def supervised(self) -> Iterator[list[int]]:
         """Restart nodes that crash, as systemd does. Yields the list of crashed nodes."""
         crashed: list[int] = []
         done = threading.Event()
-        running = [number for number, each in self.processes.items() if each.poll() is None]
+        running = [number for number, item in self.processes.items() if item.poll() is None]
 
         def supervise() -> None:
             while not done.wait(0.05):
@@ -64,7 +64,7 @@ def nodes(tmp_path: Path) -> Iterator[CrashingNodes]:
         yield nodes
 
 
-def assert_only_next_write_is_applied(nodes: Nodes) -> None:
+def assert_only_next_write_is_applied(nodes: AdminCluster) -> None:
     with closing(raftsql.connect(nodes.url, autocommit=True, timeout=60.0)) as connection:
         connection.execute("INSERT INTO t VALUES ('next')")
         assert connection.execute("DELETE FROM t RETURNING x").fetchall() == [("next",)]
@@ -81,11 +81,11 @@ def test_leader_restarts_itself_after_write_that_cannot_be_interrupted(
                 connection.execute(HANG)
         assert_only_next_write_is_applied(nodes)
         nodes.wait_until(
-            lambda: sum(nodes.log(n).count("serves on") for n in (1, 2, 3)) == 3 + count,  # noqa: B023
+            lambda: sum(nodes.log(n).count("is serving on") for n in (1, 2, 3)) == 3 + count,  # noqa: B023
             "exactly one restart",
         )
         assert nodes.processes[leader].poll() is None
-        nodes.wait_until_level(leader)
+        nodes.wait_until_caught_up(leader)
 
 
 def test_write_that_crashes_leader_is_not_carried_to_every_leader(nodes: CrashingNodes) -> None:
@@ -117,19 +117,19 @@ def test_acknowledged_write_survives_repeated_kills_during_replay(tmp_path: Path
         "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500000)"
         " SELECT count(printf('%.*c', 400 + i % 2, 'a')) FROM n"
     )
-    with Nodes(tmp_path / "nodes", 1) as nodes:
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
         nodes.connect().execute("CREATE TABLE t(x)")
         nodes.stop(1)
-        old_files = [shutil.copy(each, tmp_path) for each in nodes.data(1).glob("database.db*")]
+        old_files = [shutil.copy(item, tmp_path) for item in nodes.data(1).glob("database.db*")]
         nodes.start(1)
         nodes.leader()
         nodes.connect().execute(slow)
         nodes.kill(1)
         # A power failure loses the database's commits that were not synced. The journal has them.
-        for each in nodes.data(1).glob("database.db*"):
-            each.unlink()
-        for each in old_files:
-            shutil.copy(each, nodes.data(1))
+        for item in nodes.data(1).glob("database.db*"):
+            item.unlink()
+        for item in old_files:
+            shutil.copy(item, nodes.data(1))
         for _ in range(2):
             nodes.start(1)
             nodes.wait_until(lambda: nodes.status(1).get("applying_seconds"), "the replay")

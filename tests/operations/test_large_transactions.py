@@ -1,4 +1,4 @@
-"""Transactions that need several log entries: through the driver, over three real nodes."""
+"""Transactions that span several log entries, on three real nodes."""
 
 from __future__ import annotations
 
@@ -10,16 +10,18 @@ from typing import Any
 import pytest
 
 import raftsql
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
+
+pytestmark = pytest.mark.e2e
 
 ROWS = 150_000
-"""Enough for several chunks."""
+"""A row count that needs several chunks."""
 INSERT = "INSERT INTO t VALUES (?, ?)"
 
 
 @pytest.fixture
-def three(tmp_path: Path) -> Iterator[Nodes]:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def own_nodes(tmp_path: Path) -> Iterator[AdminCluster]:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         yield nodes
 
 
@@ -27,15 +29,17 @@ def rows(first: int, count: int) -> Iterator[tuple[int, str]]:
     return ((number, f"name {number}") for number in range(first, first + count))
 
 
-def held(nodes: Nodes, number: int) -> Any:
-    """What a node itself has."""
-    with raftsql.connect(f"raftsql://{nodes.addresses[number - 1]}", autocommit=True) as one:
+def local_summary(nodes: AdminCluster, number: int) -> Any:
+    """Return a summary of the table, read from one node's local replica."""
+    with raftsql.connect(f"raftsql://{nodes.addresses[number - 1]}", autocommit=True) as connection:
         sql = "SELECT count(*), sum(a), count(DISTINCT b) FROM t"
-        return one.execute(sql, consistency="stale").fetchone()
+        return connection.execute(sql, consistency="stale").fetchone()
 
 
-def test_many_rows_in_a_transaction_reach_all_nodes_even_one_that_dies(three: Nodes) -> None:
-    with raftsql.connect(three.url, timeout=60) as connection:
+def test_large_transaction_reaches_all_nodes_despite_follower_crash(
+    own_nodes: AdminCluster,
+) -> None:
+    with raftsql.connect(own_nodes.url, timeout=60) as connection:
         connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
         connection.commit()
         connection.executemany(INSERT, rows(0, ROWS))
@@ -47,17 +51,21 @@ def test_many_rows_in_a_transaction_reach_all_nodes_even_one_that_dies(three: No
         assert caught.value.row == 15_000
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (ROWS + 15_000,)
         connection.commit()
-        follower = three.follower()
-        three.kill(follower)
-        three.start(follower)
+        follower = own_nodes.follower()
+        own_nodes.kill(follower)
+        own_nodes.start(follower)
         total = ROWS + 15_000
-        assert held(three, three.leader()) == (total, total * (total - 1) // 2, total)
-        for number in three.processes:
-            three.wait_until_level(number)
-            assert held(three, number) == held(three, three.leader())
+        assert local_summary(own_nodes, own_nodes.leader()) == (
+            total,
+            total * (total - 1) // 2,
+            total,
+        )
+        for number in own_nodes.processes:
+            own_nodes.wait_until_caught_up(number)
+            assert local_summary(own_nodes, number) == local_summary(own_nodes, own_nodes.leader())
 
 
-def test_many_rows_of_a_transaction_that_is_rolled_back_leave_nothing(nodes: Nodes) -> None:
+def test_rollback_discards_large_transaction(nodes: AdminCluster) -> None:
     with raftsql.connect(nodes.url, timeout=60) as connection:
         connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
         connection.commit()
@@ -67,10 +75,10 @@ def test_many_rows_of_a_transaction_that_is_rolled_back_leave_nothing(nodes: Nod
         connection.rollback()
         connection.executemany(INSERT, rows(0, 10))
         connection.commit()
-        assert held(nodes, nodes.leader()) == (10, 45, 10)
+        assert local_summary(nodes, nodes.leader()) == (10, 45, 10)
 
 
-def test_autocommit_executemany_is_atomic_and_keeps_counters(nodes: Nodes) -> None:
+def test_autocommit_executemany_is_atomic_and_keeps_counters(nodes: AdminCluster) -> None:
     with raftsql.connect(nodes.url, autocommit=True, timeout=60) as connection:
         connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
         with pytest.raises(raftsql.IntegrityError):
@@ -81,23 +89,25 @@ def test_autocommit_executemany_is_atomic_and_keeps_counters(nodes: Nodes) -> No
         assert connection.execute(counters).fetchone() == (15_000, 14_999, 1, 15_000)
 
 
-def test_autocommit_executemany_is_applied_once_if_leader_is_killed(three: Nodes) -> None:
+def test_autocommit_executemany_is_applied_once_if_leader_is_killed(
+    own_nodes: AdminCluster,
+) -> None:
     slow_insert = "INSERT INTO t VALUES (?, length(hex(zeroblob(length(?) * 1000))))"
-    leader = three.leader()
-    with raftsql.connect(three.url, autocommit=True, timeout=60) as connection:
+    leader = own_nodes.leader()
+    with raftsql.connect(own_nodes.url, autocommit=True, timeout=60) as connection:
         connection.execute("CREATE TABLE t(a, b)")
         with ThreadPoolExecutor(1) as pool:
             load = pool.submit(connection.executemany, slow_insert, rows(0, 50_000))
-            three.wait_until(
-                lambda: three.status(leader).get("writer_held_by"), "the load's transaction"
+            own_nodes.wait_until(
+                lambda: own_nodes.status(leader).get("write_lock_holder"), "the load's transaction"
             )
-            three.kill(leader)
+            own_nodes.kill(leader)
             assert load.result().rowcount == 50_000
         counts = connection.execute("SELECT count(*), count(DISTINCT a) FROM t").fetchone()
         assert counts == (50_000, 50_000)
 
 
-def test_executemany_counts_no_rows_if_transaction_was_rolled_back(nodes: Nodes) -> None:
+def test_executemany_counts_no_rows_if_transaction_was_rolled_back(nodes: AdminCluster) -> None:
     with raftsql.connect(nodes.url, timeout=60) as connection:
         connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY ON CONFLICT ROLLBACK, b)")
         cursor = connection.cursor()

@@ -17,14 +17,16 @@ import pytest
 
 import raftsql
 from raftsql.cli.main import main
-from raftsql.net.restore_service import PART_BYTES_MAX
+from raftsql.net.restore_service import MAX_PART_BYTES
 from raftsql_driver.conninfo import parse
 from raftsql_shell import admin
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.channels import open_channel
 from raftsql_shell.output import CommandError
-from tests.nodes import BOUND_SECONDS, Cluster, Nodes, until
-from tests.security.secured import Secured
+from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, Nodes, wait_until
+from tests.support.secure_cluster import Secured
+
+pytestmark = pytest.mark.e2e
 
 FORWARDED = "localhost:1"
 UNRESOLVABLE = "node.invalid:4001"
@@ -115,7 +117,7 @@ def test_relayed_restore_reports_rejection_and_can_be_cancelled(follower: int) -
 
     def stalled_chunks() -> Iterator[bytes]:
         yield chunk
-        cancelled.wait(BOUND_SECONDS)
+        cancelled.wait(WAIT_TIMEOUT_SECONDS)
 
     cancelled = Event()
     with closing(client.restore(stalled_chunks())) as stalled:
@@ -123,15 +125,15 @@ def test_relayed_restore_reports_rejection_and_can_be_cancelled(follower: int) -
         with pytest.raises(CommandError, match="another restore"):
             problems()
     cancelled.set()
-    assert until(problems_unless_busy, "the leader to accept another restore")
+    assert wait_until(problems_unless_busy, "the leader to accept another restore")
 
 
 def test_relayed_restore_reports_rejection_during_upload(follower: int) -> None:
     """The rejection races with the follower's next write, so the test repeats it."""
-    chunks = [bytes(PART_BYTES_MAX)] * 20
+    chunks = [bytes(MAX_PART_BYTES)] * 20
     chunks[2] += b"too large"
     for _ in range(20):
-        with pytest.raises(CommandError, match=str(PART_BYTES_MAX)):
+        with pytest.raises(CommandError, match=str(MAX_PART_BYTES)):
             list(AdminClient(parse(FORWARDED)).restore(iter(chunks)))
 
 
@@ -141,8 +143,8 @@ def test_other_commands(follower: int, run: Run, tmp_path: Path) -> None:
     assert run("verify")["equal"]
     assert run("unlock") == {"rolled_back": None}
     assert run("clock")["now_ms"]
-    assert "dropped_upto" in run("snapshot")
-    assert len(run("add", str(follower))) == 3
+    assert "compacted_index" in run("snapshot")
+    assert len(run("promote", str(follower))) == 3
     assert run("backup", str(tmp_path / "copy.db"), "--node", str(follower))["index"]
     assert run("transfer", str(follower)) == {"leader": follower}
 
@@ -156,7 +158,7 @@ def test_ignores_other_cluster_at_advertised_addresses(
     nodes: Nodes, cluster: Cluster, run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Through a tunnel, an advertised loopback address may belong to a cluster on this machine."""
-    local, number = cluster.founder(), follower_of(nodes)
+    local, number = cluster.bootstrap(), follower_of(nodes)
     leader = nodes.status(number)["leader"]
     forward_port(monkeypatch, nodes.addresses[number - 1], others=local.address)
     run("restore", make_database(tmp_path / "new.db"), "--yes")
@@ -192,8 +194,8 @@ def test_backup_and_restore_with_tls_and_users(
 ) -> None:
     secured = Secured(tmp_path, 2)
     try:
-        secured.start().people()
-        (follower,) = (node for node in secured.nodes if not node.leads())
+        secured.start().with_users()
+        (follower,) = (node for node in secured.nodes if not node.is_leader())
         forward_port(monkeypatch, follower.address)
         url = follower.url.replace(follower.address, FORWARDED)
         run("restore", make_database(tmp_path / "new.db"), "--yes", url=url)

@@ -1,4 +1,4 @@
-"""A node whose rows differ, or that can't apply an entry, repairs itself; with real processes."""
+"""Automatic repair of a node that has diverged or cannot apply an entry, with real processes."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import pytest
 import raftsql
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql_proto import admin_pb2
-from tests.nodes import ask
-from tests.nodes import raftsql as run_raftsql
-from tests.operations.nodes import Nodes, changed, rows
+from tests.support.admin_cluster import AdminCluster, modify_offline, query_file
+from tests.support.nodes import call_admin
+from tests.support.nodes import raftsql as run_raftsql
 
-pytestmark = pytest.mark.timeout(150)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
 
 def load(connection: Any) -> None:
@@ -26,17 +26,17 @@ def load(connection: Any) -> None:
     connection.executemany("INSERT INTO account VALUES (?, ?)", [(n, 100) for n in range(200)])
 
 
-def spoil(nodes: Nodes, odd: int, sql: str) -> None:
-    """Change a node's rows behind the cluster's back."""
-    nodes.wait_until_level(odd)
-    nodes.stop(odd)
-    changed(nodes.data(odd), sql)
-    nodes.start(odd)
-    nodes.wait_until_level(odd)
+def diverge(nodes: AdminCluster, diverged: int, sql: str) -> None:
+    """Make a node diverge by modifying its database while it is stopped."""
+    nodes.wait_until_caught_up(diverged)
+    nodes.stop(diverged)
+    modify_offline(nodes.data(diverged), sql)
+    nodes.start(diverged)
+    nodes.wait_until_caught_up(diverged)
 
 
-def transfer(nodes: Nodes, where: str) -> int:
-    """A transaction whose count of rows tells whether the nodes agree."""
+def update_balances(nodes: AdminCluster, where: str) -> int:
+    """Run a transaction whose row count reveals divergence, and return that count."""
     connection = raftsql.connect(nodes.url, timeout=40.0)
     try:
         count = connection.execute(f"UPDATE account SET balance = balance + 1 WHERE {where}")
@@ -47,15 +47,15 @@ def transfer(nodes: Nodes, where: str) -> int:
 
 
 @contextmanager
-def written(nodes: Nodes) -> Iterator[list[int]]:
-    """Rows that another client writes one after the other, and reads, all the time."""
+def background_writes(nodes: AdminCluster) -> Iterator[list[int]]:
+    """Insert rows in the background, and check after each insert that all of them are visible."""
     done: list[int] = []
     wrong: list[Any] = []
-    ended = threading.Event()
+    stop = threading.Event()
 
     def write() -> None:
         connection = raftsql.connect(nodes.url, autocommit=True, timeout=40.0)
-        while not ended.is_set():
+        while not stop.is_set():
             number = 1_000 + len(done)
             connection.execute("INSERT INTO account VALUES (?, 7)", [number])
             done.append(number)
@@ -72,56 +72,56 @@ def written(nodes: Nodes) -> Iterator[list[int]]:
         before = len(done)
         nodes.wait_until(lambda: len(done) > before + 5, "more writes")
     finally:
-        ended.set()
+        stop.set()
         thread.join(60)
     assert not wrong
 
 
-def is_repaired(nodes: Nodes, number: int) -> bool:
+def is_repaired(nodes: AdminCluster, number: int) -> bool:
     status = nodes.status(number)
     return "with a healthy database" in nodes.log(number) and status.get("ready") is True
 
 
-def test_a_follower_that_differs_repairs_itself_under_load(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def test_diverged_follower_repairs_itself_under_load(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
-        odd = nodes.follower()
-        spoil(nodes, odd, "DELETE FROM account WHERE id = 77")
-        with written(nodes):
-            assert transfer(nodes, "id < 100") == 100
-            nodes.wait_until(lambda: is_repaired(nodes, odd), "the repair")
-        nodes.wait_until_level(odd)
+        diverged = nodes.follower()
+        diverge(nodes, diverged, "DELETE FROM account WHERE id = 77")
+        with background_writes(nodes):
+            assert update_balances(nodes, "id < 100") == 100
+            nodes.wait_until(lambda: is_repaired(nodes, diverged), "the repair")
+        nodes.wait_until_caught_up(diverged)
         report = nodes.verify()
         assert (report["equal"], report["complete"]) == (True, True)
-        assert nodes.processes[odd].poll() is None
+        assert nodes.processes[diverged].poll() is None
 
 
-def test_a_leader_that_differs_from_the_majority_hands_over_and_repairs_itself(
+def test_diverged_leader_steps_down_and_repairs_itself(
     tmp_path: Path,
 ) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
-        odd = nodes.follower()
-        spoil(nodes, odd, "DELETE FROM account WHERE id = 77")
-        assert nodes.run("transfer", str(odd)).code == 0
-        nodes.wait_until(lambda: nodes.leader() == odd, "the odd node to lead")
-        transfer(nodes, "id < 100")
-        nodes.wait_until(lambda: is_repaired(nodes, odd), "the repair")
-        assert nodes.leader() != odd
-        nodes.wait_until_level(odd)
+        diverged = nodes.follower()
+        diverge(nodes, diverged, "DELETE FROM account WHERE id = 77")
+        assert nodes.run("transfer", str(diverged)).code == 0
+        nodes.wait_until(lambda: nodes.leader() == diverged, "the diverged node to lead")
+        update_balances(nodes, "id < 100")
+        nodes.wait_until(lambda: is_repaired(nodes, diverged), "the repair")
+        assert nodes.leader() != diverged
+        nodes.wait_until_caught_up(diverged)
         connection = nodes.connect()
-        # Nothing of the majority's rows is lost, and the transaction ran on them.
-        found = connection.execute("SELECT count(*), sum(balance) FROM account").fetchone()
-        assert tuple(found) == (200, 200 * 100 + 100)
+        # The majority's rows are intact, and the transaction was applied to them.
+        result = connection.execute("SELECT count(*), sum(balance) FROM account").fetchone()
+        assert tuple(result) == (200, 200 * 100 + 100)
         report = nodes.verify()
         assert (report["equal"], report["complete"]) == (True, True)
 
 
 def test_acknowledged_write_that_fails_on_majority_is_not_discarded(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
         corrupt = nodes.follower()
-        spoil(nodes, corrupt, "DELETE FROM account WHERE id = 77")
+        diverge(nodes, corrupt, "DELETE FROM account WHERE id = 77")
         assert nodes.run("transfer", str(corrupt)).code == 0
         nodes.wait_until(lambda: nodes.leader() == corrupt, "the corrupt node to lead")
         with closing(raftsql.connect(nodes.url, timeout=40.0)) as connection:
@@ -129,7 +129,7 @@ def test_acknowledged_write_that_fails_on_majority_is_not_discarded(tmp_path: Pa
             connection.commit()
 
         def waits(number: int) -> bool:
-            return "It waits" in str(nodes.status(number).get("repairs"))
+            return "is blocked" in str(nodes.status(number).get("repair_reason"))
 
         nodes.wait_until(lambda: "can't be applied" in nodes.log(corrupt % 3 + 1), "the conflict")
         nodes.wait_until(lambda: all(map(waits, (1, 2, 3))), "all nodes to wait")
@@ -143,8 +143,8 @@ def test_acknowledged_write_that_fails_on_majority_is_not_discarded(tmp_path: Pa
         assert done.returncode == 0, done.stderr
         nodes.start(corrupt)
         nodes.wait_until(lambda: nodes.status(corrupt).get("ready"), "the recovered node")
-        found = nodes.connect().execute("SELECT balance FROM account WHERE id = 77")
-        assert found.fetchall() == [(1,)]
+        result = nodes.connect().execute("SELECT balance FROM account WHERE id = 77")
+        assert result.fetchall() == [(1,)]
 
 
 class Dispute(NamedTuple):
@@ -155,21 +155,23 @@ class Dispute(NamedTuple):
     stopped: int
 
 
-def dispute(nodes: Nodes) -> Dispute:
+def dispute(nodes: AdminCluster) -> Dispute:
     """Commit a transaction on a leader that has lost rows, while one healthy voter is stopped."""
     load(nodes.connect())
     corrupt = nodes.follower()
     waiting, stopped = sorted({1, 2, 3} - {corrupt})
-    spoil(nodes, corrupt, "DELETE FROM account WHERE id >= 10")
+    diverge(nodes, corrupt, "DELETE FROM account WHERE id >= 10")
     assert nodes.run("transfer", str(corrupt)).code == 0
     nodes.wait_until(lambda: nodes.leader() == corrupt, "the corrupt node to lead")
     nodes.stop(stopped)
-    assert transfer(nodes, "true") == 10
-    nodes.wait_until(lambda: "It waits" in str(nodes.status(waiting).get("repairs")), "the wait")
+    assert update_balances(nodes, "true") == 10
+    nodes.wait_until(
+        lambda: "is blocked" in str(nodes.status(waiting).get("repair_reason")), "a blocked repair"
+    )
     return Dispute(corrupt, waiting, stopped)
 
 
-def stored_accounts(nodes: Nodes, number: int) -> tuple[int, int]:
+def stored_accounts(nodes: AdminCluster, number: int) -> tuple[int, int]:
     """Return the number of accounts and their total balance in one node's database."""
     path = nodes.data(number) / "database.db"
     with closing(open_connection(path, ConnectionKind.READER)) as connection:
@@ -178,33 +180,34 @@ def stored_accounts(nodes: Nodes, number: int) -> tuple[int, int]:
 
 
 def test_repair_waits_for_missing_voter_instead_of_trusting_leader(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         corrupt, waiting, stopped = dispute(nodes)
         for _ in range(5):  # The majority has to agree on each of these again.
-            transfer(nodes, "true")
-        metrics = ask(nodes.addresses[waiting - 1], "Metrics", admin_pb2.MetricsRequest())["text"]
-        assert "raftsql_repair_awaits_majority 1.0" in metrics.splitlines()
+            update_balances(nodes, "true")
+        request = admin_pb2.MetricsRequest()
+        metrics = call_admin(nodes.addresses[waiting - 1], "Metrics", request)["text"]
+        assert "raftsql_repair_waiting_for_majority 1.0" in metrics.splitlines()
         nodes.start(stopped)
         nodes.wait_until(lambda: is_repaired(nodes, corrupt), "the repair")
         for number in (1, 2, 3):
-            nodes.wait_until_level(number)
+            nodes.wait_until_caught_up(number)
             assert stored_accounts(nodes, number) == (200, 200 * 106)
         (replaced,) = nodes.data(corrupt).glob("replaced-*.db")
-        assert rows(replaced, "SELECT count(*) FROM account") == [(10,)]
+        assert query_file(replaced, "SELECT count(*) FROM account") == [(10,)]
 
 
 def test_operator_can_keep_leader_by_removing_other_voters(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         leader, waiting, stopped = dispute(nodes)
         for number in (stopped, waiting):
             removed = nodes.run("remove", str(number), url=nodes.addresses[leader - 1])
             assert removed.code == 0, removed.err
         nodes.stop(waiting)
-        assert transfer(nodes, "true") == 10
+        assert update_balances(nodes, "true") == 10
 
 
 def test_waiting_node_continues_after_operator_recovers_it(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         corrupt, waiting, _ = dispute(nodes)
         nodes.stop(waiting)
         nodes.stop(corrupt)
@@ -217,21 +220,21 @@ def test_waiting_node_continues_after_operator_recovers_it(tmp_path: Path) -> No
         assert stored_accounts(nodes, waiting) == (200, 200 * 101)
 
 
-def test_verify_repairs_the_nodes_that_differ_from_the_majority(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def test_verify_repairs_node_that_differs_from_majority(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
-        odd = nodes.follower()
-        spoil(nodes, odd, "UPDATE account SET balance = 101 WHERE id = 77")
-        assert nodes.run("transfer", str(odd)).code == 0
-        nodes.wait_until(lambda: nodes.leader() == odd, "the odd node to lead")
+        diverged = nodes.follower()
+        diverge(nodes, diverged, "UPDATE account SET balance = 101 WHERE id = 77")
+        assert nodes.run("transfer", str(diverged)).code == 0
+        nodes.wait_until(lambda: nodes.leader() == diverged, "the diverged node to lead")
         report = nodes.verify()
-        assert (report["equal"], report["repaired"]) == (False, [odd])
-        nodes.wait_until(lambda: is_repaired(nodes, odd), "the repair")
-        nodes.wait_until_level(odd)
+        assert (report["equal"], report["repaired"]) == (False, [diverged])
+        nodes.wait_until(lambda: is_repaired(nodes, diverged), "the repair")
+        nodes.wait_until_caught_up(diverged)
         assert nodes.verify()["equal"]
 
 
-class WithLearners(Nodes):
+class WithLearners(AdminCluster):
     """A cluster in which every node after the first joins as a permanent learner."""
 
     def command(self, number: int) -> list[str]:
@@ -241,58 +244,56 @@ class WithLearners(Nodes):
 def test_verify_repairs_learners_that_differ_from_only_voter(tmp_path: Path) -> None:
     with WithLearners(tmp_path / "nodes", 1) as nodes:
         load(nodes.connect())
-        learners = [nodes.grow(), nodes.grow()]
+        learners = [nodes.add_node(), nodes.add_node()]
         for learner in learners:
-            spoil(nodes, learner, "DELETE FROM account WHERE id >= 10")
+            diverge(nodes, learner, "DELETE FROM account WHERE id >= 10")
         assert nodes.verify()["repaired"] == [2, 3]
         for learner in learners:
             nodes.wait_until(partial(is_repaired, nodes, learner), "the repair")
             assert stored_accounts(nodes, learner) == (200, 200 * 100)
 
 
-def test_nodes_are_compared_and_repaired_without_a_command(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3, "--verify-every-seconds", "4") as nodes:
+def test_periodic_verification_repairs_diverged_node(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 3, "--verify-interval-seconds", "4") as nodes:
         load(nodes.connect())
-        odd = nodes.follower()
-        nodes.wait_until(lambda: nodes.status(nodes.leader()).get("verified"), "a comparison")
-        spoil(nodes, odd, "UPDATE account SET balance = 101 WHERE id = 77")
-        with written(nodes):
-            nodes.wait_until(lambda: is_repaired(nodes, odd), "the repair")
+        diverged = nodes.follower()
+        nodes.wait_until(lambda: nodes.status(nodes.leader()).get("last_verify"), "a comparison")
+        diverge(nodes, diverged, "UPDATE account SET balance = 101 WHERE id = 77")
+        with background_writes(nodes):
+            nodes.wait_until(lambda: is_repaired(nodes, diverged), "the repair")
         connection = nodes.connect()
         count = "SELECT count(*) FROM account WHERE balance = 100"
         assert connection.execute(count).fetchone() == (200,)
 
         def equal() -> bool:
-            verified = nodes.status(nodes.leader()).get("verified") or {}
+            verified = nodes.status(nodes.leader()).get("last_verify") or {}
             return bool(verified.get("equal") and verified.get("complete"))
 
-        nodes.wait_until(equal, "an equal comparison")
+        nodes.wait_until(equal, "a successful verification")
 
 
-class OneUnlucky(Nodes):
-    """Three nodes, of which the last can't apply what has the mark."""
+class FailingApplyCluster(AdminCluster):
+    """A cluster in which node 3 fails to apply marked entries."""
 
     def command(self, number: int) -> list[str]:
         command = super().command(number)
         if number == 3:
-            command[command.index("raftsql")] = "tests.operations.unlucky"
+            command[command.index("raftsql")] = "tests.operations.failing_apply_node"
         return command
 
 
-@pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
-def test_a_node_that_cant_apply_an_entry_takes_the_others_state(
-    tmp_path: Path, leads: bool
-) -> None:
-    with OneUnlucky(tmp_path / "nodes", 3) as nodes:
+@pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
+def test_node_that_cannot_apply_entry_repairs_itself(tmp_path: Path, leads: bool) -> None:
+    with FailingApplyCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
         if nodes.leader() == 3 and not leads:
             nodes.run("transfer", "1")
         elif nodes.leader() != 3 and leads:
             nodes.run("transfer", "3")
-        nodes.wait_until(lambda: (nodes.leader() == 3) is leads, "the right leader")
-        with written(nodes):
+        nodes.wait_until(lambda: (nodes.leader() == 3) is leads, "the leadership transfer")
+        with background_writes(nodes):
             connection = nodes.connect()
-            connection.execute("UPDATE account SET balance = 8 /* unlucky */ WHERE id = 5")
+            connection.execute("UPDATE account SET balance = 8 /* fail to apply */ WHERE id = 5")
             nodes.wait_until(lambda: is_repaired(nodes, 3), "the repair")
-        nodes.wait_until_level(3)
+        nodes.wait_until_caught_up(3)
         assert nodes.verify()["equal"]

@@ -1,4 +1,4 @@
-"""Restores that meet dead, late and restarted nodes; with real processes."""
+"""Restores during which nodes crash, restart or join, with real processes."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import send
 from raftsql_shell.output import CommandError
-from tests.nodes import typed
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
+from tests.support.nodes import shell_command
 
-pytestmark = pytest.mark.timeout(110)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(110)]
 
 
-def made(path: Path, rows: int, mark: str) -> Path:
-    """A file of about `adapted_rows` kilobytes that says which one it is."""
+def create_database(path: Path, rows: int, mark: str) -> Path:
+    """Create a database of about `rows` kilobytes, with `mark` in a table to identify it."""
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE big(id INTEGER PRIMARY KEY, filling BLOB)")
         connection.execute("CREATE TABLE mark(text)")
         connection.execute("INSERT INTO mark VALUES (?)", (mark,))
-        chance = random.Random(mark)
+        rng = random.Random(mark)
         connection.executemany(
-            "INSERT INTO big(filling) VALUES (?)", ((chance.randbytes(1000),) for _ in range(rows))
+            "INSERT INTO big(filling) VALUES (?)", ((rng.randbytes(1000),) for _ in range(rows))
         )
         connection.commit()
     return path
 
 
-def restoring(nodes: Nodes, path: Path) -> subprocess.Popen[str]:
-    command = [*typed(), "restore", str(path), "--yes", "--json"]
+def start_restore(nodes: AdminCluster, path: Path) -> subprocess.Popen[str]:
+    command = [*shell_command(), "restore", str(path), "--yes", "--json"]
     return subprocess.Popen(
         [*command, "--url", nodes.url],
         stdout=subprocess.PIPE,
@@ -50,102 +50,104 @@ def restoring(nodes: Nodes, path: Path) -> subprocess.Popen[str]:
     )
 
 
-def ended(process: subprocess.Popen[str]) -> tuple[int, dict[str, Any], str]:
+def wait_for_result(process: subprocess.Popen[str]) -> tuple[int, dict[str, Any], str]:
     out, err = process.communicate(timeout=60)
     return process.returncode, json.loads(out) if out else {}, err
 
 
-def mark(nodes: Nodes) -> Any:
+def mark(nodes: AdminCluster) -> Any:
     return nodes.connect().execute("SELECT text FROM mark").fetchone()[0]
 
 
-def equal(nodes: Nodes) -> bool:
+def replicas_equal(nodes: AdminCluster) -> bool:
     report = nodes.verify()
     return bool(report["equal"] and report["complete"])
 
 
-@pytest.mark.long
-def test_a_follower_killed_while_it_takes_the_file_in_follows_when_it_is_back(
+@pytest.mark.slow
+def test_follower_killed_during_file_transfer_catches_up(
     tmp_path: Path,
 ) -> None:
-    path = made(tmp_path / "f.db", 4000, "new")
-    # So slow that the file takes two seconds to each follower.
-    with Nodes(tmp_path / "nodes", 3, "--restore-bytes-per-second", "4000000") as nodes:
+    path = create_database(tmp_path / "f.db", 4000, "new")
+    # At this rate, sending the file to both followers takes two seconds.
+    with AdminCluster(tmp_path / "nodes", 3, "--restore-bytes-per-second", "4000000") as nodes:
         nodes.connect().execute("CREATE TABLE old(a)")
-        odd = nodes.follower()
-        process = restoring(nodes, path)
+        follower = nodes.follower()
+        process = start_restore(nodes, path)
         nodes.wait_until(
-            lambda: bool(list(nodes.data(odd).glob("restores/*.part"))), "the file to be on its way"
+            lambda: bool(list(nodes.data(follower).glob("restores/*.part"))),
+            "the transfer to start",
         )
-        nodes.kill(odd)
-        code, told, err = ended(process)
+        nodes.kill(follower)
+        code, report, err = wait_for_result(process)
         assert code == 0, err
-        assert told["absent"] == [odd]
+        assert report["unreachable"] == [follower]
         assert mark(nodes) == "new"
-        nodes.start(odd)
-        nodes.wait_until_level(odd)
-        assert equal(nodes)
+        nodes.start(follower)
+        nodes.wait_until_caught_up(follower)
+        assert replicas_equal(nodes)
 
 
-def test_a_follower_that_was_down_all_the_while_takes_a_snapshot_instead(tmp_path: Path) -> None:
-    """The file has become the others' database, and is nowhere any more."""
-    path = made(tmp_path / "f.db", 500, "new")
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def test_follower_that_missed_restore_installs_snapshot(tmp_path: Path) -> None:
+    """The restore file no longer exists, because it has become the other nodes' database."""
+    path = create_database(tmp_path / "f.db", 500, "new")
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         connection = nodes.connect()
         connection.execute("CREATE TABLE old(a)")
-        odd = nodes.follower()
-        nodes.kill(odd)
-        code, told, err = ended(restoring(nodes, path))
+        follower = nodes.follower()
+        nodes.kill(follower)
+        code, report, err = wait_for_result(start_restore(nodes, path))
         assert code == 0, err
-        assert told["absent"] == [odd]
+        assert report["unreachable"] == [follower]
         connection.execute("INSERT INTO mark VALUES ('and a write after it')")
-        nodes.start(odd)
-        nodes.wait_until_level(odd)
-        assert "takes the place of a restore" in nodes.log(odd)
-        assert equal(nodes)
+        nodes.start(follower)
+        nodes.wait_until_caught_up(follower)
+        assert "instead of a restore" in nodes.log(follower)
+        assert replicas_equal(nodes)
 
 
-def test_a_node_that_joins_later_gets_through_the_restore_in_the_log(tmp_path: Path) -> None:
-    path = made(tmp_path / "f.db", 500, "new")
-    with Nodes(tmp_path / "nodes", 1) as nodes:
+def test_node_that_joins_after_restore_catches_up(tmp_path: Path) -> None:
+    path = create_database(tmp_path / "f.db", 500, "new")
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
         nodes.connect().execute("CREATE TABLE old(a)")
-        assert ended(restoring(nodes, path))[0] == 0
+        assert wait_for_result(start_restore(nodes, path))[0] == 0
         nodes.kill(1)
         nodes.start(1)
-        late = nodes.grow()
-        nodes.wait_until(lambda: nodes.status(late).get("applied_index", 0) > 0, "it to join")
-        nodes.wait_until_level(late)
-        assert "takes the place of a restore" in nodes.log(late)
+        late = nodes.add_node()
+        nodes.wait_until(lambda: nodes.status(late).get("applied_index", 0) > 0, "the node to join")
+        nodes.wait_until_caught_up(late)
+        assert "instead of a restore" in nodes.log(late)
         report = nodes.verify()
         assert len(report["nodes"]) == 2
         assert report["equal"]
         assert report["complete"]
 
 
-def test_a_node_has_no_vote_before_it_has_the_restored_file(tmp_path: Path) -> None:
-    """An operator who sees voters takes the old nodes away, and the file with them."""
-    path = made(tmp_path / "f.db", 3_000, "new")
-    with Nodes(tmp_path / "nodes", 1, "--ship-bytes-per-second", "1000000") as nodes:
-        assert ended(restoring(nodes, path))[0] == 0
-        late = nodes.grow()
+def test_learner_is_not_promoted_before_it_has_restored_data(tmp_path: Path) -> None:
+    """Otherwise an operator could remove the old nodes, which have the only copy of the data."""
+    path = create_database(tmp_path / "f.db", 3_000, "new")
+    with AdminCluster(tmp_path / "nodes", 1, "--snapshot-bytes-per-second", "1000000") as nodes:
+        assert wait_for_result(start_restore(nodes, path))[0] == 0
+        late = nodes.add_node()
 
         def waiting() -> list[bool]:
             members = nodes.status(1)["members"]
-            told = nodes.status(late)  # Asked last: so it waited already when the leader answered.
-            if not (told.get("waits_for") or "").startswith("the file that entry"):
+            # Query the learner second, so that it was still waiting when the leader responded.
+            report = nodes.status(late)
+            if not (report.get("waiting_for") or "").startswith("the restore file for entry"):
                 return []
-            assert told["waits_for"] in told["unready_because"]
+            assert report["waiting_for"] in report["unready_reason"]
             return [member["voter"] for member in members]
 
-        assert nodes.wait_until(waiting, "it to wait for the file") in ([True], [True, False])
+        assert nodes.wait_until(waiting, "the learner to need the file") in ([True], [True, False])
         nodes.wait_for_leader(voters=2)
-        assert nodes.status(late)["waits_for"] is None
+        assert nodes.status(late)["waiting_for"] is None
         assert mark(nodes) == "new"
 
 
-def test_without_a_majority_to_hold_the_file_nothing_is_restored(tmp_path: Path) -> None:
-    path = made(tmp_path / "f.db", 10, "new")
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def test_restore_fails_without_majority(tmp_path: Path) -> None:
+    path = create_database(tmp_path / "f.db", 10, "new")
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         connection = nodes.connect()
         connection.execute("CREATE TABLE mark(text)")
         connection.execute("INSERT INTO mark VALUES ('old')")
@@ -153,58 +155,56 @@ def test_without_a_majority_to_hold_the_file_nothing_is_restored(tmp_path: Path)
         others = {1, 2, 3} - {leader}
         for number in others:
             nodes.kill(number)
-        code, _, err = ended(restoring(nodes, path))
+        code, _, err = wait_for_result(start_restore(nodes, path))
         assert code != 0
         assert "restored" in err or "leader" in err
         for number in others:
             nodes.start(number)
-            nodes.wait_until_level(number)
+            nodes.wait_until_caught_up(number)
         assert mark(nodes) == "old"
-        assert equal(nodes)
+        assert replicas_equal(nodes)
 
 
-def test_a_leader_that_can_commit_nothing_more_ends_the_restore(tmp_path: Path) -> None:
-    path = made(tmp_path / "f.db", 10, "new")
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def test_restore_fails_if_leader_cannot_commit(tmp_path: Path) -> None:
+    path = create_database(tmp_path / "f.db", 10, "new")
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         leader = nodes.leader()
         address = nodes.status(leader)["address"]
         writer = nodes.connect()
         writer.execute("CREATE TABLE mark(text)")
         with closing(raftsql.connect(address, autocommit=True, timeout=1.0)) as connection:
 
-            def write_on() -> None:
+            def write_forever() -> None:
                 while True:
                     connection.execute("INSERT INTO mark VALUES ('more')")
 
             def write() -> None:
                 with pytest.raises(raftsql.Error):
-                    write_on()
+                    write_forever()
 
-            def left_over() -> bool:
+            def has_unapplied_entries() -> bool:
                 status = nodes.status(leader)
                 return bool(status["last_index"] > status["applied_index"])
 
-            # One is under way when the others die: a moment later the leader takes none any more.
+            # A write must be in flight when the followers die, because the leader soon steps down.
             writing = Thread(target=write)
             writing.start()
             for number in {1, 2, 3} - {leader}:
                 nodes.kill(number)
-            nodes.wait_until(left_over, "an entry that is not committed")
+            nodes.wait_until(has_unapplied_entries, "an entry that is not committed")
             with path.open("rb") as file, pytest.raises(CommandError, match="lead"):
                 send(AdminClient(parse(address)), file)
             writing.join()
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_nodes_killed_at_any_moment_of_restores_converge_on_one_of_the_files(
-    tmp_path: Path, seed: int
-) -> None:
-    chance = random.Random(seed)
-    files = {name: made(tmp_path / f"{name}.db", 1500, name) for name in ("one", "two")}
-    with Nodes(tmp_path / "nodes", 3) as nodes:
-        code, _, err = ended(restoring(nodes, files["one"]))
+def test_nodes_killed_during_restore_converge(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    files = {name: create_database(tmp_path / f"{name}.db", 1500, name) for name in ("one", "two")}
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
+        code, _, err = wait_for_result(start_restore(nodes, files["one"]))
         assert code == 0, err
-        process = restoring(nodes, files["two"])
+        process = start_restore(nodes, files["two"])
         nodes.wait_until(
             lambda: (
                 any(list(nodes.data(n).glob("restores/incoming.part")) for n in (1, 2, 3))
@@ -212,25 +212,25 @@ def test_nodes_killed_at_any_moment_of_restores_converge_on_one_of_the_files(
             ),
             "the restore to begin",
         )
-        victims = chance.sample([1, 2, 3], chance.choice([1, 2, 3]))
+        victims = rng.sample([1, 2, 3], rng.choice([1, 2, 3]))
         for victim in victims:
-            time.sleep(chance.random() * 0.15)
+            time.sleep(rng.random() * 0.15)
             nodes.kill(victim)
         for victim in victims:
             nodes.start(victim)
-        code, _, _ = ended(process)
+        code, _, _ = wait_for_result(process)
         nodes.leader()
         for number in (1, 2, 3):
-            nodes.wait_until_level(number)
+            nodes.wait_until_caught_up(number)
         assert mark(nodes) in (("two",) if code == 0 else ("one", "two"))
-        assert equal(nodes)
+        assert replicas_equal(nodes)
 
 
-def test_a_backup_whose_client_goes_leaves_nothing_behind(tmp_path: Path) -> None:
-    path = made(tmp_path / "f.db", 20000, "new")
-    with Nodes(tmp_path / "nodes", 1) as nodes:
-        assert ended(restoring(nodes, path))[0] == 0
-        command = [*typed(), "backup", str(tmp_path / "b.db"), "--url", nodes.url]
+def test_interrupted_backup_leaves_no_files(tmp_path: Path) -> None:
+    path = create_database(tmp_path / "f.db", 20000, "new")
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
+        assert wait_for_result(start_restore(nodes, path))[0] == 0
+        command = [*shell_command(), "backup", str(tmp_path / "b.db"), "--url", nodes.url]
         process = subprocess.Popen(command, stderr=subprocess.PIPE, stdin=subprocess.DEVNULL)
         nodes.wait_until(
             lambda: bool(list(nodes.data(1).glob("backup-*.copy"))) or process.poll() is not None,
@@ -240,6 +240,6 @@ def test_a_backup_whose_client_goes_leaves_nothing_behind(tmp_path: Path) -> Non
         process.communicate(timeout=15)
         nodes.wait_until(lambda: not list(nodes.data(1).glob("backup-*")), "the copy to be removed")
         left = sorted(p.name for p in tmp_path.iterdir())
-        assert left == ["f.db", "nodes"], "something of the backup was left"
-        # And the moment it held was let go: the WAL can be emptied.
+        assert left == ["f.db", "nodes"], "the interrupted backup left a file behind"
+        # The interrupted backup must not block the next one.
         assert nodes.run("backup", tmp_path / "c.db").code == 0

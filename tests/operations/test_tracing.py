@@ -1,4 +1,4 @@
-"""One trace from a program's statement to the database of the node that applied it."""
+"""A single trace follows a statement from the application to the node that applies it."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ import raftsql
 from raftsql_common import frames
 from raftsql_common.traces import joined
 from raftsql_driver.connection_async import AsyncConnection
-from tests.nodes import answer
-from tests.operations.spans import cluster, names, of_the_program, url
+from tests.support.nodes import send_request
+from tests.support.tracing import application_spans, cluster, span_names, url
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 
 class Tree:
@@ -33,12 +33,14 @@ class Tree:
         return found
 
     def children(self, parent: ReadableSpan) -> list[ReadableSpan]:
-        me = parent.get_span_context()
-        assert me is not None
-        return [s for s in self.spans if s.parent is not None and s.parent.span_id == me.span_id]
+        context = parent.get_span_context()
+        assert context is not None
+        return [
+            s for s in self.spans if s.parent is not None and s.parent.span_id == context.span_id
+        ]
 
     def path(self, name: str) -> list[str]:
-        """The names from the outermost span to this one."""
+        """Return the span names from the root span down to the span called `name`."""
         by_id = {span.context.span_id: span for span in self.spans if span.context is not None}
         span: ReadableSpan | None = self.only(name)
         found: list[str] = []
@@ -48,28 +50,28 @@ class Tree:
         return found
 
 
-def shown(span: ReadableSpan, name: str) -> Any:
+def attribute(span: ReadableSpan, name: str) -> Any:
     return dict(span.attributes or {}).get(name)
 
 
-async def test_a_write_is_one_trace_from_the_driver_to_apply(tmp_path: Path) -> None:
-    spans = of_the_program()
-    async with cluster(tmp_path, spans) as hosts:
-        connection = await AsyncConnection.connect(url(hosts[0]), autocommit=True)
+async def test_write_is_one_trace_from_driver_to_apply(tmp_path: Path) -> None:
+    spans = application_spans()
+    async with cluster(tmp_path, spans) as servers:
+        connection = await AsyncConnection.connect(url(servers[0]), autocommit=True)
         await connection.execute("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
         spans.clear()
         await connection.execute("INSERT INTO t VALUES (?, 'secret')", [7])
         await connection.close()
     tree = Tree(spans.get_finished_spans())
     assert tree.path("apply") == ["INSERT t", "raftsql write", "apply"]
-    assert names(tree.children(tree.only("raftsql write"))) == ["queue", "replicate", "apply"]
+    assert span_names(tree.children(tree.only("raftsql write"))) == ["queue", "replicate", "apply"]
     driver, server = tree.only("INSERT t"), tree.only("raftsql write")
     assert (driver.kind, server.kind) == (SpanKind.CLIENT, SpanKind.SERVER)
-    assert shown(driver, "db.system.name") == "raftsql"
-    assert shown(driver, "db.query.text") == "INSERT INTO t VALUES (?, ?)"
-    assert shown(driver, "db.collection.name") == "t"
-    assert shown(driver, "server.address") == "127.0.0.1"
-    assert (shown(server, "raftsql.node"), shown(server, "raftsql.outcome")) == (1, "done")
+    assert attribute(driver, "db.system.name") == "raftsql"
+    assert attribute(driver, "db.query.text") == "INSERT INTO t VALUES (?, ?)"
+    assert attribute(driver, "db.collection.name") == "t"
+    assert attribute(driver, "server.address") == "127.0.0.1"
+    assert (attribute(server, "raftsql.node"), attribute(server, "raftsql.outcome")) == (1, "done")
     assert len({span.context.trace_id for span in tree.spans if span.context}) == 1
     parts = sorted(tree.children(server), key=lambda span: span.start_time or 0)
     assert parts[0].start_time == server.start_time
@@ -77,39 +79,39 @@ async def test_a_write_is_one_trace_from_the_driver_to_apply(tmp_path: Path) -> 
     assert all(a.end_time == b.start_time for a, b in pairwise(parts))
 
 
-async def test_what_a_follower_passes_on_is_a_span_at_both_nodes(tmp_path: Path) -> None:
-    spans = of_the_program()
+async def test_forwarded_write_has_span_on_follower_and_leader(tmp_path: Path) -> None:
+    spans = application_spans()
     trace_id = "4bf92f3577b34da6a3ce929d0e0e4736"
     body = frames.encode(frames.Statement("CREATE TABLE t (x)"))
     run = frames.Run(1, 1, body, trace=joined(f"00-{trace_id}-00f067aa0ba902b7-01", "vendor=1"))
-    async with cluster(tmp_path, spans) as hosts:
-        asked = hosts[2]
-        await asyncio.to_thread(answer, asked.settings.advertise, run)
-        assert asked.replica_loop is not None
-        follower = asked.replica_loop.node.id
+    async with cluster(tmp_path, spans) as servers:
+        server = servers[2]
+        await asyncio.to_thread(send_request, server.settings.advertise, run)
+        assert server.replica_loop is not None
+        follower = server.replica_loop.node.id
     tree = Tree(spans.get_finished_spans())
     assert tree.path("apply") == ["raftsql forwarded", "raftsql write", "apply"]
     assert {f"{span.context.trace_id:032x}" for span in tree.spans if span.context} == {trace_id}
-    assert shown(tree.only("raftsql forwarded"), "raftsql.node") == follower != 1
-    assert shown(tree.only("raftsql write"), "raftsql.node") == 1
+    assert attribute(tree.only("raftsql forwarded"), "raftsql.node") == follower != 1
+    assert attribute(tree.only("raftsql write"), "raftsql.node") == 1
     assert tree.only("raftsql write").context.trace_state == {"vendor": "1"}  # type: ignore[union-attr]
 
 
-async def test_a_read_shows_its_read_index_and_its_query(tmp_path: Path) -> None:
-    spans = of_the_program()
-    async with cluster(tmp_path, spans) as hosts:
-        connection = await AsyncConnection.connect(url(hosts[1]), autocommit=True)
+async def test_read_has_read_index_and_query_spans(tmp_path: Path) -> None:
+    spans = application_spans()
+    async with cluster(tmp_path, spans) as servers:
+        connection = await AsyncConnection.connect(url(servers[1]), autocommit=True)
         await (await connection.execute("SELECT 1")).fetchall()
         await connection.close()
     tree = Tree(spans.get_finished_spans())
     assert tree.path("query") == ["SELECT", "raftsql read", "query"]
-    assert names(tree.children(tree.only("raftsql read"))) == ["read index", "wait", "query"]
+    assert span_names(tree.children(tree.only("raftsql read"))) == ["read index", "wait", "query"]
 
 
-async def test_a_transaction_is_one_span_over_its_statements(tmp_path: Path) -> None:
-    spans = of_the_program()
-    async with cluster(tmp_path, spans, count=1) as hosts:
-        connection = await AsyncConnection.connect(url(hosts[0]), autocommit=True)
+async def test_transaction_span_contains_its_statements(tmp_path: Path) -> None:
+    spans = application_spans()
+    async with cluster(tmp_path, spans, count=1) as servers:
+        connection = await AsyncConnection.connect(url(servers[0]), autocommit=True)
         await connection.execute("CREATE TABLE t (x)")
         spans.clear()
         async with connection.transaction():
@@ -117,19 +119,19 @@ async def test_a_transaction_is_one_span_over_its_statements(tmp_path: Path) -> 
             await (await connection.execute("SELECT x FROM t")).fetchall()
         await connection.close()
     tree = Tree(spans.get_finished_spans())
-    whole = tree.only("transaction")
-    assert names(tree.children(whole)) == ["INSERT t", "SELECT t", "COMMIT"]
-    assert shown(whole, "raftsql.outcome") == "committed"
+    transaction_span = tree.only("transaction")
+    assert span_names(tree.children(transaction_span)) == ["INSERT t", "SELECT t", "COMMIT"]
+    assert attribute(transaction_span, "raftsql.outcome") == "committed"
     assert tree.path("apply") == ["transaction", "COMMIT", "raftsql commit", "apply"]
     (server,) = tree.children(tree.only("INSERT t"))
-    assert names(tree.children(server)) == ["wait", "query"]
+    assert span_names(tree.children(server)) == ["wait", "query"]
 
 
-async def test_a_statement_belongs_to_the_span_that_the_program_opened(tmp_path: Path) -> None:
-    spans = of_the_program()
-    tracer = trace.get_tracer("the program")
-    async with cluster(tmp_path, None, count=1) as hosts:
-        connection = await AsyncConnection.connect(url(hosts[0]), autocommit=True)
+async def test_statement_is_child_of_application_span(tmp_path: Path) -> None:
+    spans = application_spans()
+    tracer = trace.get_tracer("application")
+    async with cluster(tmp_path, None, count=1) as servers:
+        connection = await AsyncConnection.connect(url(servers[0]), autocommit=True)
         with tracer.start_as_current_span("order"):
             await connection.execute("CREATE TABLE t (x)")
             async with connection.transaction():
@@ -145,10 +147,10 @@ async def test_a_statement_belongs_to_the_span_that_the_program_opened(tmp_path:
     assert link.context.span_id == tree.only("transaction").context.span_id  # type: ignore[union-attr]
 
 
-async def test_an_error_is_told_by_its_name_and_not_by_its_text(tmp_path: Path) -> None:
-    spans = of_the_program()
-    async with cluster(tmp_path, spans, count=1) as hosts:
-        connection = await AsyncConnection.connect(url(hosts[0]), autocommit=True)
+async def test_span_records_error_code_but_not_message(tmp_path: Path) -> None:
+    spans = application_spans()
+    async with cluster(tmp_path, spans, count=1) as servers:
+        connection = await AsyncConnection.connect(url(servers[0]), autocommit=True)
         await connection.execute("CREATE TABLE t (x INTEGER PRIMARY KEY)")
         await connection.execute("INSERT INTO t VALUES (?)", [7])
         spans.clear()
@@ -158,23 +160,23 @@ async def test_an_error_is_told_by_its_name_and_not_by_its_text(tmp_path: Path) 
     tree = Tree(spans.get_finished_spans())
     driver, server = tree.only("INSERT t"), tree.only("raftsql write")
     assert driver.status.status_code is server.status.status_code is StatusCode.ERROR
-    assert shown(driver, "error.type") == "SQLITE_CONSTRAINT_PRIMARYKEY"
+    assert attribute(driver, "error.type") == "SQLITE_CONSTRAINT_PRIMARYKEY"
     assert not driver.status.description
     assert not driver.events
-    assert shown(server, "raftsql.outcome") == "failed"
+    assert attribute(server, "raftsql.outcome") == "failed"
 
 
-async def test_a_slow_statement_in_the_log_names_its_program_and_its_trace(
+async def test_slow_statement_log_includes_application_and_trace_id(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    spans = of_the_program()
-    async with cluster(tmp_path, spans, count=1) as hosts:
-        own = {"autocommit": True, "application_name": "orders"}
-        connection = await AsyncConnection.connect(url(hosts[0]), **own)
-        hosts[0].clients.request_metrics._slow_us = 0
+    spans = application_spans()
+    async with cluster(tmp_path, spans, count=1) as servers:
+        options = {"autocommit": True, "application_name": "orders"}
+        connection = await AsyncConnection.connect(url(servers[0]), **options)
+        servers[0].clients.request_metrics._slow_us = 0
         await connection.execute("CREATE TABLE slow (x)")
         await connection.close()
-    (record,) = [r for r in caplog.records if r.getMessage() == "slow: CREATE TABLE slow (x)"]
+    (record,) = [r for r in caplog.records if r.getMessage().startswith("slow statement: CREATE")]
     about = record.about  # type: ignore[attr-defined]
     assert about["client"] == "orders"
     assert about["peer"].startswith("ipv4:127.0.0.1:")
@@ -182,10 +184,10 @@ async def test_a_slow_statement_in_the_log_names_its_program_and_its_trace(
     assert about["trace_id"] == f"{driver.context.trace_id:032x}"  # type: ignore[union-attr]
 
 
-async def test_a_node_records_nothing_for_a_client_that_does_not(tmp_path: Path) -> None:
-    spans = of_the_program()
-    async with cluster(tmp_path, spans, count=1) as hosts:
-        off = url(hosts[0]).partition("?")[0]
+async def test_records_no_spans_for_client_without_tracing(tmp_path: Path) -> None:
+    spans = application_spans()
+    async with cluster(tmp_path, spans, count=1) as servers:
+        off = url(servers[0]).partition("?")[0]
         connection = await AsyncConnection.connect(off, autocommit=True)
         await connection.execute("CREATE TABLE t (x)")
         await connection.execute("SELECT x FROM t")

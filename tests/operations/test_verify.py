@@ -1,4 +1,4 @@
-"""`raftsql verify` names what differs, where; with real processes."""
+"""`raftsql verify` reports which tables differ on which nodes, with real processes."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from raftsql.server.logs import TO_BE_REPLACED
-from tests.operations.nodes import Nodes, changed, damage_table
+from raftsql.server.logs import NEEDS_REPLACEMENT
+from tests.support.admin_cluster import AdminCluster, corrupt_table, modify_offline
 
-pytestmark = pytest.mark.timeout(100)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(100)]
 
 
 def load(connection: Any) -> None:
@@ -20,112 +20,112 @@ def load(connection: Any) -> None:
     connection.executemany("INSERT INTO account VALUES (?, ?)", [(n, 100) for n in range(500)])
 
 
-def test_a_row_changed_behind_the_clusters_back_is_named_with_its_table_and_node(
+def test_reports_table_and_node_of_modified_row(
     tmp_path: Path,
 ) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
-        odd = nodes.follower()
-        nodes.wait_until_level(odd)
-        nodes.stop(odd)
-        changed(nodes.data(odd), "UPDATE account SET balance = 101 WHERE id = 77")
-        nodes.start(odd)
-        nodes.wait_until_level(odd)
-        done = nodes.run("verify")
-        assert done.code == 1, done.err
-        assert f"table account differs on node {odd}" in done.out
-        assert "other" not in done.out
-        assert "DIFFER; those that differ from the majority repair themselves" in done.out
-        told = nodes.status(nodes.leader())["verified"]
-        assert not told["equal"]
-        assert told["differences"] == [{"table": "account", "nodes": [odd]}]
-        nodes.wait_until(lambda: "with a healthy database" in nodes.log(odd), "the repair")
-        nodes.wait_until_level(odd)
+        follower = nodes.follower()
+        nodes.wait_until_caught_up(follower)
+        nodes.stop(follower)
+        modify_offline(nodes.data(follower), "UPDATE account SET balance = 101 WHERE id = 77")
+        nodes.start(follower)
+        nodes.wait_until_caught_up(follower)
+        result = nodes.run("verify")
+        assert result.code == 1, result.err
+        assert f"table account differs on node {follower}" in result.out
+        assert "other" not in result.out
+        assert "DIFFER; those that disagree with the majority" in result.out
+        reported = nodes.status(nodes.leader())["last_verify"]
+        assert not reported["equal"]
+        assert reported["differences"] == [{"table": "account", "nodes": [follower]}]
+        nodes.wait_until(lambda: "with a healthy database" in nodes.log(follower), "the repair")
+        nodes.wait_until_caught_up(follower)
         assert nodes.verify()["equal"]
 
 
-def test_a_node_that_differs_is_replaced_by_the_documented_commands(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def test_diverged_node_can_be_replaced(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
-        odd = nodes.follower()
-        nodes.wait_until_level(odd)
-        nodes.stop(odd)
-        changed(nodes.data(odd), "DELETE FROM account WHERE id < 10")
-        nodes.start(odd)
-        nodes.wait_until_level(odd)
+        follower = nodes.follower()
+        nodes.wait_until_caught_up(follower)
+        nodes.stop(follower)
+        modify_offline(nodes.data(follower), "DELETE FROM account WHERE id < 10")
+        nodes.start(follower)
+        nodes.wait_until_caught_up(follower)
         (difference,) = nodes.verify()["differences"]
         assert nodes.run("remove", str(difference["nodes"][0])).code == 0
-        nodes.stop(odd)
-        anew = nodes.grow()
+        nodes.stop(follower)
+        new_node = nodes.add_node()
         nodes.wait_until(
-            lambda: len([m for m in nodes.status(anew).get("members", []) if m["voter"]]) == 3,
-            "the new node to get its vote",
+            lambda: len([m for m in nodes.status(new_node).get("members", []) if m["voter"]]) == 3,
+            "the new node to become a voter",
         )
-        nodes.wait_until_level(anew)
+        nodes.wait_until_caught_up(new_node)
         report = nodes.verify()
         assert report["equal"]
         assert report["complete"]
 
 
-def test_a_node_that_does_not_answer_is_named_and_the_others_compared(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def test_reports_unreachable_node_and_compares_others(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
-        gone = nodes.follower()
-        nodes.kill(gone)
-        done = nodes.run("verify")
-        assert done.code == 3
-        assert "could not be asked" in done.out
+        killed = nodes.follower()
+        nodes.kill(killed)
+        result = nodes.run("verify")
+        assert result.code == 3
+        assert "could not be checked" in result.out
         report = nodes.verify()
         assert report["equal"]
         assert not report["complete"]
         problems = {node["node_id"]: node["problem"] for node in report["nodes"]}
-        assert [node for node, problem in problems.items() if problem] == [gone]
+        assert [node for node, problem in problems.items() if problem] == [killed]
 
 
-def test_without_a_leader_nothing_is_said_to_differ(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 2) as nodes:
+def test_reports_no_difference_without_leader(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 2) as nodes:
         nodes.kill(nodes.leader())
-        done = nodes.run("verify", "--timeout", "1")
-        assert (done.code, done.out) == (3, "")
-        assert "is a majority of the voters up?" in done.err
+        result = nodes.run("verify", "--timeout", "1")
+        assert (result.code, result.out) == (3, "")
+        assert "a majority of the voters is up" in result.err
 
 
-def test_a_damaged_page_is_told_and_the_node_stops(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 3) as nodes:
+def test_reports_corrupted_page_and_stops_node(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
-        odd = nodes.follower()
-        nodes.wait_until_level(odd)
-        nodes.stop(odd)
-        damage_table(nodes.data(odd), "account")
-        nodes.start(odd)
-        nodes.wait_until_level(odd)
+        follower = nodes.follower()
+        nodes.wait_until_caught_up(follower)
+        nodes.stop(follower)
+        corrupt_table(nodes.data(follower), "account")
+        nodes.start(follower)
+        nodes.wait_until_caught_up(follower)
         report = nodes.verify()
-        told = {node["node_id"]: node["problem"] for node in report["nodes"]}
-        assert "database.db: " in told[odd]
-        assert report["damaged"] == [odd]
+        reported = {node["node_id"]: node["problem"] for node in report["nodes"]}
+        assert "database.db: " in reported[follower]
+        assert report["corrupted"] == [follower]
         assert not report["equal"]
         assert not report["complete"]
         assert report["differences"] == []
-        assert nodes.processes[odd].wait(30) == TO_BE_REPLACED
+        assert nodes.processes[follower].wait(30) == NEEDS_REPLACEMENT
 
 
-def test_a_leader_that_finds_its_own_page_damaged_says_so_before_it_stops(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 1) as nodes:
+def test_leader_reports_own_corruption_before_exiting(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
         load(nodes.connect())
         nodes.stop(1)
-        damage_table(nodes.data(1), "account")
+        corrupt_table(nodes.data(1), "account")
         nodes.start(1)
         nodes.leader()
-        done = nodes.run("verify")
-        assert done.code == 1
-        assert "node 1 is DAMAGED" in done.out
-        assert nodes.processes[1].wait(30) == TO_BE_REPLACED
+        result = nodes.run("verify")
+        assert result.code == 1
+        assert "node 1 is CORRUPTED" in result.out
+        assert nodes.processes[1].wait(30) == NEEDS_REPLACEMENT
 
 
-def test_a_cluster_is_equal_to_itself_and_to_its_backup(nodes: Nodes, tmp_path: Path) -> None:
+def test_cluster_matches_its_backup(nodes: AdminCluster, tmp_path: Path) -> None:
     load(nodes.connect())
     backup = tmp_path / "b.db.gz"
     assert nodes.run("backup", backup, "--gzip").code == 0
-    done = nodes.run("verify", "--json", "--file", backup)
-    assert done.code == 0, done.err
-    assert json.loads(done.out)["tables"]["account"]["rows"] == 500
+    result = nodes.run("verify", "--json", "--file", backup)
+    assert result.code == 0, result.err
+    assert json.loads(result.out)["tables"]["account"]["rows"] == 500

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.security.secured import Secured
+from tests.support.secure_cluster import Secured
 
 
 @pytest.fixture(scope="module")

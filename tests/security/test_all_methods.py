@@ -18,8 +18,8 @@ from grpc_health.v1 import health_pb2
 from raftsql_proto import admin_pb2, database_pb2, peers_pb2, users_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_proto.users_pb2_grpc import UsersStub
-from tests import nodes
-from tests.security.secured import OFFSET, Secured
+from tests.support import nodes
+from tests.support.secure_cluster import OFFSET, Secured
 
 pytestmark = pytest.mark.e2e
 
@@ -100,7 +100,7 @@ def state(secured: Secured) -> Any:
     with secured.connect("root") as root:
         rows = [root.execute(f"SELECT * FROM {t}").fetchall() for t in ("orders", "secrets")]
     url = secured.url(secured.port, "root")
-    users = nodes.ask(url, "List", users_pb2.ListRequest())
+    users = nodes.call_admin(url, "List", users_pb2.ListRequest())
     members = [m["node_id"] for m in secured.nodes[0].status()["members"]]
     return rows, users, members
 

@@ -18,8 +18,8 @@ import pytest
 
 import raftsql as driver
 from raftsql_proto import admin_pb2
-from tests.nodes import ask, raftsql
-from tests.security.secured import Secured
+from tests.support.nodes import call_admin, raftsql
+from tests.support.secure_cluster import Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -131,7 +131,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 
 def verified(secured: Secured) -> Any:
     url = secured.url(secured.port, "root")
-    return ask(url, "Verify", admin_pb2.VerifyRequest(), 60.0)
+    return call_admin(url, "Verify", admin_pb2.VerifyRequest(), 60.0)
 
 
 def contents(secured: Secured) -> Any:

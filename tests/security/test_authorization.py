@@ -21,9 +21,9 @@ import raftsql as driver
 from benchmarks.ports import free_port
 from raftsql.console.app import CSRF_HEADER
 from raftsql_proto import admin_pb2
-from tests.nodes import Cluster, Node, raftsql, until
+from tests.support.nodes import Cluster, Node, raftsql, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 PASSWORD = "long-password"
 BOSS = [("authorization", "Basic " + base64.b64encode(f"boss:{PASSWORD}".encode()).decode())]
@@ -36,12 +36,12 @@ def as_root(node: Node) -> str:
 
 
 def command(node: Node, *arguments: str) -> None:
-    done = raftsql(*arguments, "--url", as_root(node), typed=f"{PASSWORD}\n")
+    done = raftsql(*arguments, "--url", as_root(node), stdin=f"{PASSWORD}\n")
     assert done.returncode == 0, done.stderr
 
 
 def node_with_data(cluster: Cluster, megabytes: int, *flags: str) -> Node:
-    node = cluster.founder(*flags)
+    node = cluster.bootstrap(*flags)
     command(node, "user", "add", "root", "--role", "admin")
     with driver.connect(as_root(node), autocommit=True) as root:
         root.execute("CREATE TABLE private(data)")
@@ -61,7 +61,7 @@ def accepts_connections(address: str) -> bool:
 
 
 def entry_points_open_to_anonymous(node: Node, http_address: str) -> list[str]:
-    until(lambda: accepts_connections(http_address), "the HTTP port")
+    wait_until(lambda: accepts_connections(http_address), "the HTTP port")
     open_paths = []
     with grpc.insecure_channel(node.address) as channel:
         for method in (
@@ -106,9 +106,9 @@ def test_node_waiting_for_its_snapshot_rejects_anonymous_clients(cluster: Cluste
     command(leader, "snapshot")
     http_address, flags = http_flags()
     joining = cluster.node("--join", leader.address, *flags).start()
-    until(lambda: "led by" in joining.says(), "contact with the leader")
+    wait_until(lambda: "led by" in joining.output(), "contact with the leader")
     assert entry_points_open_to_anonymous(joining, http_address) == []
-    assert "installed a snapshot" not in joining.says()
+    assert "installed a snapshot" not in joining.output()
 
 
 class OpenBackup:
@@ -153,7 +153,7 @@ def test_former_administrator_loses_open_calls(
     node = node_with_data(cluster, 16)
     command(node, "user", "add", "boss", "--role", "admin")
     waiting = OpenBackup(channel_to(node), BOSS)
-    until(lambda: '"user": "boss"' in node.says(), "the login")
+    wait_until(lambda: '"user": "boss"' in node.output(), "the login")
     streaming = OpenBackup(channel_to(node), BOSS)
     streaming.send_request()
     assert any(part.data for part in streaming.call)
@@ -170,9 +170,9 @@ def test_former_administrator_loses_open_calls(
 def test_leader_audits_a_forwarded_call_as_its_user(cluster: Cluster) -> None:
     leader = node_with_data(cluster, 0)
     follower = cluster.node("--join", leader.address).start()
-    until(lambda: "node 2 is now a voter" in follower.says(), "a second voter")
+    wait_until(lambda: "node 2 is now a voter" in follower.output(), "a second voter")
     command(follower, "verify")
-    (record,) = (line for line in leader.says().splitlines() if '"event": "verify"' in line)
+    (record,) = (line for line in leader.output().splitlines() if '"event": "verify"' in line)
     assert '"user": "root"' in record
 
 
@@ -180,7 +180,7 @@ REMOTE_CLIENT = """
 import sys
 from pathlib import Path
 from subprocess import Popen, run, PIPE
-from tests.nodes import Cluster, PROGRAM
+from tests.support.nodes import Cluster, PROGRAM
 
 def shell(text):
     run(text, shell=True, check=True)
@@ -199,14 +199,14 @@ shell(" ".join(enter) + " sh -c 'ip address add 192.0.2.2/24 dev far && ip link 
 Path("/proc/sys/net/ipv4/ip_nonlocal_bind").write_text("1")
 cluster = Cluster(Path(sys.argv[1]))
 try:
-    leader = cluster.node("--insecure", address="192.0.2.1:4001").start().serves()
+    leader = cluster.node("--insecure", address="192.0.2.1:4001").start().wait_until_ready()
     follower = cluster.node("--insecure", "--join", leader.address, address="192.0.2.1:4002")
     follower.start().wait_for(lambda status: status["role"] == "follower", "a follower")
     add_root(leader.address, *enter)
     add_root(follower.address, *enter)
     add_root(follower.address)
 finally:
-    cluster.end()
+    cluster.close()
     remote.communicate()
 """
 """A script that runs two nodes in one network namespace, and their client in another."""

@@ -14,11 +14,11 @@ from raftsql.net.secret import new_secret
 from raftsql.net.tls import CertificateFileError, Certificates
 from raftsql.server.node import load_tls
 from raftsql.server.settings import ServeSettings, SettingsError, check, requires_login
-from tests import nodes
-from tests.nodes import Nodes
-from tests.nodes import raftsql as run_raftsql
-from tests.security.authority import Authority
-from tests.security.secured import Secured
+from tests.support import nodes
+from tests.support.certificates import Authority
+from tests.support.nodes import Nodes
+from tests.support.nodes import raftsql as run_raftsql
+from tests.support.secure_cluster import Secured
 
 
 def presented_certificate(port: int) -> bytes:
@@ -46,7 +46,7 @@ def test_rotates_certificate_without_restart(tmp_path: Path) -> None:
         )
         with secured.connect("root") as after:
             assert after.execute("SELECT what FROM secrets").fetchall() == [("hidden",)]
-        assert "cannot reload the TLS certificate" in secured.nodes[0].says()
+        assert "cannot reload the TLS certificate" in secured.nodes[0].output()
     finally:
         secured.stop()
 
@@ -57,7 +57,7 @@ def test_driver_trusts_only_configured_ca(secured: Secured) -> None:
     for options in ({"sslrootcert": str(other)}, {"sslrootcert": "", "sslmode": "verify-full"}):
         with pytest.raises(raftsql.Unavailable):
             raftsql.connect(f"raftsql://127.0.0.1:{secured.port}/", connect_timeout=3, **options)
-    with pytest.raises(raftsql.Unavailable, match="if the node uses TLS, name its CA"):
+    with pytest.raises(raftsql.Unavailable, match="if the node uses TLS"):
         raftsql.connect(f"raftsql://127.0.0.1:{secured.port}/?sslmode=disable", connect_timeout=3)
     with pytest.raises(raftsql.InterfaceError, match="nowhere"):
         raftsql.connect(f"raftsql://127.0.0.1:{secured.port}/?sslrootcert=/nowhere")
@@ -104,9 +104,9 @@ def test_client_ca_requires_client_certificates(tmp_path: Path) -> None:
                 return False
             return True
 
-        from tests.nodes import until
+        from tests.support.nodes import wait_until
 
-        until(lambda: connects(sslcert=str(certificate), sslkey=str(key)), "the node")
+        wait_until(lambda: connects(sslcert=str(certificate), sslkey=str(key)), "the node")
         assert not connects()
         assert not connects(sslcert=str(stranger), sslkey=str(stranger_key))
         assert node.process is not None
@@ -182,4 +182,4 @@ def test_tls_client_of_plain_node_is_told_to_turn_tls_off(nodes: Nodes, command:
     """The node's port also accepts TLS, but only from other nodes."""
     done = run_raftsql(*command, f"raftsql://{nodes.advertised()[0]}/?sslmode=verify-full")
     assert done.returncode != 0
-    assert "leave sslrootcert" in done.stderr or "does not use TLS" in done.stderr
+    assert "remove sslrootcert" in done.stderr or "does not use TLS" in done.stderr

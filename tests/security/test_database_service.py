@@ -10,7 +10,7 @@ import pytest
 
 from raftsql_proto import users_pb2
 from tests.database.client import Client, Failure, basic, failure
-from tests.security.secured import PASSWORDS, Secured
+from tests.support.secure_cluster import PASSWORDS, Secured
 
 pytestmark = pytest.mark.e2e
 

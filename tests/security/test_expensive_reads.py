@@ -12,8 +12,8 @@ import pytest
 
 import raftsql
 from benchmarks.usage import family
-from tests.nodes import until
-from tests.security.secured import Secured
+from tests.support.nodes import wait_until
+from tests.support.secure_cluster import Secured
 
 pytestmark = pytest.mark.e2e
 
@@ -69,7 +69,7 @@ def test_slow_queries_time_out_and_their_workers_are_stopped(cluster: Secured) -
         reads = [threads.submit(read, cluster, "root", sql, 1) for sql in SLOW_QUERIES]
     assert [type(future.exception()) for future in reads] == [raftsql.TimedOut] * len(reads)
     assert read(cluster, "eva", NUMBERS.format("LIMIT 20000"), timeout=5) == [(20_000,)]
-    until(lambda: not is_busy(workers_of(cluster)), "the end of all queries", 10)
+    wait_until(lambda: not is_busy(workers_of(cluster)), "the end of all queries", 10)
 
 
 def test_query_that_exceeds_memory_limit_fails(cluster: Secured) -> None:
@@ -105,7 +105,7 @@ def test_stuck_worker_exits_with_killed_node(cluster: Secured) -> None:
     """This test kills the node, so it must be the last one in the module."""
     with ThreadPoolExecutor(1) as thread:
         thread.submit(read, cluster, "eva", SLOW_STEP, 2)
-        until(lambda: is_busy(workers_of(cluster)[1:]), "a query")
+        wait_until(lambda: is_busy(workers_of(cluster)[1:]), "a query")
         workers = workers_of(cluster)
         cluster.nodes[0].kill()
-        until(lambda: set(map(state_of, workers)) == {"Z"}, "the exit of all workers", 10)
+        wait_until(lambda: set(map(state_of, workers)) == {"Z"}, "the exit of all workers", 10)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 import raftsql as driver
-from tests.nodes import Cluster, Node, raftsql, until
+from tests.support.nodes import Cluster, Node, raftsql, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 PASSWORD = "root's own word"
 
@@ -15,7 +15,7 @@ PASSWORD = "root's own word"
 def add_root(address: str) -> tuple[int, str]:
     """Create the first user through a node. Return the command's exit code and output."""
     arguments = ("user", "add", "root", "--role", "admin", "--url", address)
-    done = raftsql(*arguments, typed=f"{PASSWORD}\n")
+    done = raftsql(*arguments, stdin=f"{PASSWORD}\n")
     return done.returncode, done.stdout + done.stderr
 
 
@@ -33,12 +33,14 @@ def can_connect(node: Node, *, as_root: bool) -> bool:
 def assert_requires_login(nodes: list[Node]) -> None:
     for node in nodes:
         # The node rejects anonymous clients once it has applied the first user.
-        until(lambda it=node: not can_connect(it, as_root=False), "authentication to be required")  # type: ignore[misc]
+        wait_until(
+            lambda it=node: not can_connect(it, as_root=False), "authentication to be required"
+        )  # type: ignore[misc]
         assert can_connect(node, as_root=True)
 
 
 def test_creates_first_user_through_follower(cluster: Cluster) -> None:
-    nodes = cluster.of(3)
+    nodes = cluster.start_nodes(3)
     follower = next(node for node in nodes if node is not cluster.leader())
     assert can_connect(follower, as_root=False)
     assert add_root(follower.address) == (0, "")
@@ -51,9 +53,9 @@ def test_auth_on_requires_creating_first_user_on_leader(
     """With --auth on, the leader doesn't trust a follower's claim that the client is local."""
     # The status requires a login here, so the test watches the nodes' logs instead.
     first = cluster.node("--auth", "on", "--node-id", "1").start()
-    until(lambda: "is leader" in first.says(), "a leader")
+    wait_until(lambda: "is leader" in first.output(), "a leader")
     second = cluster.node("--auth", "on", "--join", first.address).start()
-    until(lambda: "node 2 is now a voter" in second.says(), "a second voter")
+    wait_until(lambda: "node 2 is now a voter" in second.output(), "a second voter")
     code, output = add_root(second.address)
     assert code == 1
     assert f"on the leader's machine ({first.address})" in output
@@ -67,11 +69,11 @@ def test_warns_about_users_without_tls_on_non_loopback_address(cluster: Cluster)
     port = plain.address.rpartition(":")[2]
     plain.flags += ["--listen", f"0.0.0.0:{port}", "--advertise", plain.address]
     for node in (plain, local):
-        node.start().serves()
+        node.start().wait_until_ready()
         assert add_root(node.address) == (0, "")
         assert_requires_login([node])
     warning = "this cluster has users but does not use TLS"
-    until(lambda: warning in plain.says(), "the warning")
-    assert f"the network of 0.0.0.0:{port}" in plain.says()
-    assert plain.says().count(warning) == 1
-    assert warning not in local.says()
+    wait_until(lambda: warning in plain.output(), "the warning")
+    assert f"the network of 0.0.0.0:{port}" in plain.output()
+    assert plain.output().count(warning) == 1
+    assert warning not in local.output()

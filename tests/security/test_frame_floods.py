@@ -14,11 +14,11 @@ import pytest
 
 from benchmarks import usage
 from raftsql_common import frames
-from tests.nodes import Cluster, Node, until
-from tests.raw_client import RawClient, greeting, message
-from tests.security.secured import Secured
+from tests.support.nodes import Cluster, Node, wait_until
+from tests.support.raw_client import RawClient, greeting, message
+from tests.support.secure_cluster import Secured
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 
 FLOOD_SECONDS = 3.0
 """Twice the longest election timeout."""
@@ -54,8 +54,8 @@ def target(
     with ExitStack() as stack:
         if request.param == "plain":
             cluster = Cluster(directory)
-            stack.callback(cluster.end)
-            yield Target(cluster.of(3))
+            stack.callback(cluster.close)
+            yield Target(cluster.start_nodes(3))
         else:
             secured = Secured(directory, 3)
             stack.callback(secured.stop)
@@ -67,7 +67,9 @@ def target(
 @contextmanager
 def unharmed_leader(target: Target, growth_mb: int) -> Iterator[Node]:
     """Yield the leader, and check afterwards that it is still the leader in the same term."""
-    leader = until(lambda: next((node for node in target.nodes if node.leads()), None), "a leader")
+    leader = wait_until(
+        lambda: next((node for node in target.nodes if node.is_leader()), None), "a leader"
+    )
     assert leader.process is not None
     pid, term = leader.process.pid, leader.status()["term"]
     usage.forget_peaks([pid])
@@ -79,7 +81,7 @@ def unharmed_leader(target: Target, growth_mb: int) -> Iterator[Node]:
         client.send(frames.Validate(1, "SELECT 1"))
         assert isinstance(client.response(1), frames.ValidationResult)
     assert usage.peak_mb(pid) - before < growth_mb
-    assert "Traceback" not in leader.says()
+    assert "Traceback" not in leader.output()
 
 
 def repeat(attack: Callable[[], None], threads: int) -> None:

@@ -26,12 +26,12 @@ import raftsql
 from benchmarks import usage
 from raftsql.net.dialer import host_and_port
 from raftsql_proto import users_pb2
-from tests import raw_http2 as http2
-from tests.nodes import Node, until
-from tests.raw_http2 import END_HEADERS, END_STREAM, frame
-from tests.security.secured import Secured
+from tests.support import raw_http2 as http2
+from tests.support.nodes import Node, wait_until
+from tests.support.raw_http2 import END_HEADERS, END_STREAM, frame
+from tests.support.secure_cluster import Secured
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 
 FLOOD_SECONDS = 1.6
 """Longer than the longest election timeout."""
@@ -88,19 +88,21 @@ def leader(target: Target) -> Iterator[Node]:
     network = next(NETWORKS)
     target.sources = cycle([(f"127.0.{network}.{host}", 0) for host in range(1, 5)])
     nodes = target.cluster.nodes
-    leader = until(lambda: next((node for node in nodes if node.leads()), None), "a leader")
+    leader = wait_until(
+        lambda: next((node for node in nodes if node.is_leader()), None), "a leader"
+    )
     assert leader.process is not None
     pid, term = leader.process.pid, leader.status()["term"]
     usage.forget_peaks([pid])
     resident_mb, log_bytes, log_offset = (
         usage.resident_mb(pid),
         target.log_bytes(),
-        len(leader.says()),
+        len(leader.output()),
     )
     yield leader
-    assert [until(node.status, "a status")["term"] for node in nodes] == [term] * 3
+    assert [wait_until(node.status, "a status")["term"] for node in nodes] == [term] * 3
     assert usage.peak_mb(pid) - resident_mb < MAX_GROWTH_MB
-    assert "Traceback" not in leader.says()[log_offset:]
+    assert "Traceback" not in leader.output()[log_offset:]
     assert target.log_bytes() - log_bytes < MAX_LOG_BYTES
 
 
@@ -128,7 +130,7 @@ def check_serves_clients(target: Target, node: Node) -> None:
     status."""
     with raftsql.connect(node.url, autocommit=True, timeout=30, connect_timeout=30) as root:
         root.execute("INSERT INTO orders(what) VALUES ('during a flood')")
-    until(node.status, "a status", seconds=20)
+    wait_until(node.status, "a status", seconds=20)
 
 
 # Each flood returns the bytes that follow the preface and one ordinary call.
@@ -345,7 +347,7 @@ def test_connection_flood(target: Target, leader: Node, kind: str) -> None:
     follower = next(node for node in target.cluster.nodes if node is not leader)
     follower.stop()
     with connection_flood(target, leader.address, b"" if kind == "idle" else http2.client_hello()):
-        follower.start().serves()
+        follower.start().wait_until_ready()
         check_serves_clients(target, follower)
         target.cluster.change("eva", port=host_and_port(follower.address)[1], grant=READ_PRICES)
         check_serves_clients(target, leader)

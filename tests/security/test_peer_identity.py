@@ -11,18 +11,18 @@ import pytest
 
 import raftsql as driver
 from raftsql.net.dialer import host_and_port
-from tests.nodes import Cluster, until
-from tests.security.authority import Authority
-from tests.security.secured import Secured
+from tests.support.certificates import Authority
+from tests.support.nodes import Cluster, wait_until
+from tests.support.secure_cluster import Secured
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("uses_tls", [False, True], ids=["plain", "tls"])
 def test_impostor_on_port_of_stopped_node_learns_nothing(
     cluster: Cluster, tmp_path: Path, uses_tls: bool
 ) -> None:
-    leader, _, stopped = cluster.of(3)
+    leader, _, stopped = cluster.start_nodes(3)
     stopped.kill()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*Authority(tmp_path, "impostors").sign("impostor"))
@@ -61,11 +61,13 @@ def test_expired_peer_certificate_is_reported_and_can_be_renewed(tmp_path: Path)
         second.start()
 
         def warns(*words: str) -> bool:
-            lines = first.says().splitlines()
+            lines = first.output().splitlines()
             return any(all(word in line for word in ("expired", *words)) for line in lines)
 
-        until(lambda: warns("WARNING", "rejected the certificate"), "a warning as a server", 20)
-        until(lambda: warns("cannot verify the certificate"), "a warning as a client", 20)
+        wait_until(
+            lambda: warns("WARNING", "rejected the certificate"), "a warning as a server", 20
+        )
+        wait_until(lambda: warns("cannot verify the certificate"), "a warning as a client", 20)
         secured.peers.sign("peer2")  # No restart: both directions must use the new files.
         with secured.connect("") as connection:
             connection.execute("CREATE TABLE needs_both_nodes(a)")

@@ -8,8 +8,8 @@ import grpc
 import pytest
 
 from raftsql_proto import peers_pb2
-from tests.nodes import Cluster, raftsql, status_of, until
-from tests.security.secured import OFFSET, Secured
+from tests.support.nodes import Cluster, raftsql, status_of, wait_until
+from tests.support.secure_cluster import OFFSET, Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -18,15 +18,15 @@ def test_node_with_different_secret_cannot_join(tmp_path: Path) -> None:
     """A node that joined would receive all data, and could act on behalf of any user."""
     cluster = Cluster(tmp_path)
     try:
-        founder = cluster.founder()
+        founder = cluster.bootstrap()
         secret = tmp_path / "another"
         secret.write_text("a secret that someone has made up for it")
         intruder = cluster.node("--join", founder.address, "--secret-file", str(secret)).start()
-        assert intruder.ended() != 0
-        assert "different cluster secret" in intruder.says()
+        assert intruder.wait_for_exit() != 0
+        assert "different cluster secret" in intruder.output()
         assert len(founder.status()["members"]) == 1
     finally:
-        cluster.end()
+        cluster.close()
 
 
 def test_rotates_secret_with_rolling_restarts(tmp_path: Path) -> None:
@@ -35,7 +35,7 @@ def test_rotates_secret_with_rolling_restarts(tmp_path: Path) -> None:
     secret.write_text(old)
     cluster = Cluster(tmp_path)
     try:
-        nodes = cluster.of(2, "--secret-file", str(secret))
+        nodes = cluster.start_nodes(2, "--secret-file", str(secret))
 
         def admin(password: str) -> str:
             return cluster.url.replace("//", f"//root:{password}@")
@@ -45,16 +45,18 @@ def test_rotates_secret_with_rolling_restarts(tmp_path: Path) -> None:
             for node in nodes:
                 node.stop()
                 node.start()
-                until(lambda: status_of(admin(password)).get("leader"), "a leader for both nodes")
+                wait_until(
+                    lambda: status_of(admin(password)).get("leader"), "a leader for both nodes"
+                )
 
-        raftsql("user", "add", "root", "--role", "admin", "--url", cluster.url, typed="old word\n")
+        raftsql("user", "add", "root", "--role", "admin", "--url", cluster.url, stdin="old word\n")
         change_to(old, new, password="old%20word")
         change_to(new, old, password="old%20word")
-        raftsql("user", "passwd", "root", "--url", admin("old%20word"), typed="new word\n")
+        raftsql("user", "passwd", "root", "--url", admin("old%20word"), stdin="new word\n")
         change_to(new, password="new%20word")
         assert len(status_of(admin("new%20word"))["members"]) == 2
     finally:
-        cluster.end()
+        cluster.close()
 
 
 def test_peer_certificate_without_secret_cannot_join(secured: Secured) -> None:

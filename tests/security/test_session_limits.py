@@ -8,8 +8,8 @@ import sys
 import pytest
 
 import raftsql as driver
-from tests.nodes import until
-from tests.security.secured import Secured
+from tests.support.nodes import wait_until
+from tests.support.secure_cluster import Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -44,4 +44,4 @@ def test_application_closes_its_session_on_exit(secured: Secured) -> None:
         assert running.stdout is not None
         assert running.stdout.readline() == b"written\n"
         assert sessions(secured) == before + 1
-    until(lambda: sessions(secured) == before, "the end of the session")
+    wait_until(lambda: sessions(secured) == before, "the end of the session")

@@ -11,8 +11,8 @@ from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError
-from tests.nodes import raftsql, until
-from tests.security.secured import PASSWORDS, Secured
+from tests.support.nodes import raftsql, wait_until
+from tests.support.secure_cluster import PASSWORDS, Secured
 
 pytestmark = pytest.mark.e2e
 
@@ -21,7 +21,7 @@ def user_command(
     secured: Secured, *arguments: str, stdin: str = "", user: str = "root"
 ) -> tuple[int, str]:
     """Run `raftsql user` with the given input. Return its exit code and output."""
-    done = raftsql("user", *arguments, "--url", secured.url(secured.port, user), typed=stdin)
+    done = raftsql("user", *arguments, "--url", secured.url(secured.port, user), stdin=stdin)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -117,7 +117,7 @@ def test_reopens_audit_log_on_sighup(secured: Secured) -> None:
     moved = path.rename(path.with_suffix(".old"))
     assert node.process is not None
     node.process.send_signal(signal.SIGHUP)
-    until(path.exists, "a new audit log")
+    wait_until(path.exists, "a new audit log")
     raftsql("status", "--url", secured.url(secured.port, "root"))
     last = json.loads(path.read_text().splitlines()[-1])
     assert (last["event"], last["user"], last["outcome"]) == ("login", "root", "done")
@@ -125,4 +125,4 @@ def test_reopens_audit_log_on_sighup(secured: Secured) -> None:
 
 
 def test_data_directory_is_private_to_owner(secured: Secured) -> None:
-    assert secured.nodes[0].folder.stat().st_mode & 0o077 == 0
+    assert secured.nodes[0].directory.stat().st_mode & 0o077 == 0

@@ -10,7 +10,7 @@ import pytest
 import raftsql
 from raftsql_proto import users_pb2
 from raftsql_shell.output import CommandError
-from tests.security.secured import PASSWORDS, Secured
+from tests.support.secure_cluster import PASSWORDS, Secured
 
 pytestmark = pytest.mark.e2e
 
@@ -170,7 +170,7 @@ def test_logs_contain_no_passwords_or_tokens(secured: Secured) -> None:
     with pytest.raises(raftsql.AuthenticationFailed):
         secured.connect("root", "almost root's own word")
     audit = secured.audit().read_text()
-    everything = audit + secured.nodes[0].says() + json.dumps(secured.nodes[0].status())
+    everything = audit + secured.nodes[0].output() + json.dumps(secured.nodes[0].status())
     for secret in [*PASSWORDS.values(), "almost root's own word", "rt1."]:
         assert secret not in everything
     events = [json.loads(line) for line in audit.splitlines()]

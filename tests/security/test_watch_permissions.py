@@ -12,7 +12,7 @@ import pytest
 
 import raftsql
 from raftsql_proto import users_pb2
-from tests.security.secured import Secured
+from tests.support.secure_cluster import Secured
 
 pytestmark = pytest.mark.e2e
 

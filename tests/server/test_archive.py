@@ -46,8 +46,8 @@ from raftsql.sql.commands import (
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
 from tests.engine.conftest import logged_write
-from tests.marks import sample
-from tests.operations.solo import Solo
+from tests.support.marks import sample
+from tests.support.single_node import SingleNode
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -64,9 +64,9 @@ def checksum_of(path: Path) -> Checksum:
 class ArchivedCluster:
     """A single-node cluster whose archiver is driven step by step by the test."""
 
-    def __init__(self, solo: Solo, folder: Path) -> None:
+    def __init__(self, solo: SingleNode, folder: Path) -> None:
         self.solo = solo
-        self.folder = folder
+        self.directory = folder
         self.location = folder / "archive"
         self.checksums: dict[int, Checksum] = {}
         # Shared by all archivers. Separate instances would use the same temporary file names.
@@ -103,7 +103,7 @@ class ArchivedCluster:
 
     def rebuilt(self, entry: int) -> Checksum:
         """Rebuild the database at `entry` from the archive, and return its checksum."""
-        path = self.folder / "rebuilt.db"
+        path = self.directory / "rebuilt.db"
         listing = self.archive()
         listing.build(listing.point_after_entry(entry), path)
         return checksum_of(path)
@@ -114,7 +114,7 @@ class ArchivedCluster:
 
 @pytest.fixture
 async def archived(tmp_path: Path) -> AsyncIterator[ArchivedCluster]:
-    async with Solo(tmp_path / "data") as solo:
+    async with SingleNode(tmp_path / "data") as solo:
         archived = ArchivedCluster(solo, tmp_path)
         await archived.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b, c DEFAULT CURRENT_TIMESTAMP)")
         yield archived
@@ -160,7 +160,7 @@ async def random_write(archived: ArchivedCluster, rng: random.Random) -> int:
             return await archived.sql("INSERT INTO t(b) VALUES (random())")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_restores_any_entry_exactly(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -431,7 +431,7 @@ async def test_takes_base_backup_after_restore(archived: ArchivedCluster, tmp_pa
     entries = await fill(archived)
     with closing(sqlite3.connect(tmp_path / "other.db")) as other:
         other.execute("CREATE TABLE other(x)")
-    restore = archived.solo.bring_in(tmp_path / "other.db")
+    restore = archived.solo.upload(tmp_path / "other.db")
     restored, _ = await archived.solo.restore(restore)
     between = await archived.sql("INSERT INTO other VALUES (1)")
     later = await archived.sql("INSERT INTO other VALUES (2)")
@@ -539,7 +539,7 @@ async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedC
     (archived.location / archive.segment_file_name(other, 0)).write_bytes(
         archive.encode_archive_segment(other)
     )
-    listing, path = archived.archive(), archived.folder / "rebuilt.db"
+    listing, path = archived.archive(), archived.directory / "rebuilt.db"
     point = listing.point_at_time(clock_ms)
     assert point.entry == other.last.index
     listing.build(point, path)
@@ -549,7 +549,7 @@ async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedC
     assert archived.rebuilt(before.entry) == archived.checksums[before.entry]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_backs_off_after_failed_base_backup(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -596,7 +596,7 @@ async def test_branch_into_another_file_system(
     """A mounted volume is an existing empty directory that a file cannot be renamed into."""
     entries = await fill(archived)
     archived.rebuilt(entries[-1])
-    backup, folder = archived.folder / "rebuilt.db", archived.folder / "volume"
+    backup, folder = archived.directory / "rebuilt.db", archived.directory / "volume"
     remove_internals(backup)
     folder.mkdir()
     rename = os.rename
@@ -636,7 +636,7 @@ async def test_time_lookup_handles_clock_going_backward(archived: ArchivedCluste
         assert listing.point_at_time(now + at).entry == first + offset, at
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["list_files", "put"])
 def test_shutdown_does_not_wait_for_hung_destination(tmp_path: Path, call: str) -> None:
     begun, free = threading.Event(), threading.Event()
@@ -651,7 +651,7 @@ def test_shutdown_does_not_wait_for_hung_destination(tmp_path: Path, call: str) 
     setattr(HangingDirectory, call, hang)
 
     async def stopped() -> None:
-        async with Solo(tmp_path / "data") as solo:
+        async with SingleNode(tmp_path / "data") as solo:
             await solo.sql("CREATE TABLE t(a)")
             archived = ArchivedCluster(solo, tmp_path)
             running = asyncio.create_task(

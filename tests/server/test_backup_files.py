@@ -29,8 +29,8 @@ from raftsql.server.backup_files import (
     split_url,
     temporary_file,
 )
-from tests.operations.nodes import Nodes, damage_table
-from tests.operations.objects import object_store
+from tests.support.admin_cluster import AdminCluster, corrupt_table
+from tests.support.object_store import object_store
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def test_missing_file_raises_os_error(location: Destination, tmp_path: Path) -> 
         location.get("missing.db", tmp_path / "back")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_uploads_large_file_in_parts(store: dict[str, bytes], tmp_path: Path) -> None:
     file, download = tmp_path / "file", tmp_path / "back"
     file.write_bytes(bytes(range(256)) * 100_000)
@@ -128,11 +128,12 @@ def test_rejects_unknown_url_scheme() -> None:
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.e2e
 def test_backs_up_to_and_restores_from_object_store(
     store: dict[str, bytes], tmp_path: Path
 ) -> None:
     url = "s3://bucket/daily/b.db.gz"
-    with Nodes(tmp_path / "nodes", 1) as nodes:
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
         connection = nodes.connect()
         connection.execute("CREATE TABLE t(a)")
         connection.execute("INSERT INTO t VALUES ('kept')")
@@ -151,13 +152,14 @@ def test_backs_up_to_and_restores_from_object_store(
         assert connection.execute("SELECT a FROM t").fetchall() == [("kept",)]
 
 
+@pytest.mark.e2e
 def test_backup_of_corrupted_database_fails(tmp_path: Path) -> None:
-    with Nodes(tmp_path / "nodes", 1) as nodes:
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
         connection = nodes.connect()
         connection.execute("CREATE TABLE t(a)")
         connection.executemany("INSERT INTO t VALUES (?)", [("x" * 900,) for _ in range(100)])
         nodes.stop(1)
-        damage_table(nodes.data(1), "t")
+        corrupt_table(nodes.data(1), "t")
         nodes.start(1)
         nodes.leader()
         result = nodes.run("backup", tmp_path / "b.db")
@@ -267,6 +269,7 @@ def test_truncated_file_raises_known_decompression_error(method: str) -> None:
         file.read()
 
 
+@pytest.mark.e2e
 def test_missing_zstd_package_error_names_the_extra() -> None:
     program = (
         "import sys; sys.modules['backports.zstd'] = sys.modules['compression.zstd'] = None\n"

@@ -19,8 +19,8 @@ import raftsql as client
 from benchmarks import usage
 from raftsql_common import frames
 from raftsql_common.frames import CloseReason
-from tests.nodes import Cluster, Node
-from tests.raw_client import RawClient, greeting, message
+from tests.support.nodes import Cluster, Node
+from tests.support.raw_client import RawClient, greeting, message
 
 pytestmark = pytest.mark.e2e
 
@@ -29,11 +29,11 @@ pytestmark = pytest.mark.e2e
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """A node that all tests in this module share. No test may leave it unusable."""
     cluster = Cluster(tmp_path_factory.mktemp("bad"))
-    first = cluster.founder()
+    first = cluster.bootstrap()
     with client.connect(first.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
     yield first
-    cluster.end()
+    cluster.close()
 
 
 @contextmanager
@@ -45,8 +45,8 @@ def other_clients_work(node: Node) -> Iterator[None]:
         connection.execute("INSERT INTO t (y) VALUES (2)")
         assert connection.execute("SELECT 1").fetchall() == [(1,)]
     assert node.process is not None
-    assert node.process.poll() is None, node.says()
-    assert "Traceback" not in node.says(), node.says()
+    assert node.process.poll() is None, node.output()
+    assert "Traceback" not in node.output(), node.output()
 
 
 class BlockedTime:

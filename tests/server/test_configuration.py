@@ -118,9 +118,7 @@ def test_rejects_same_address_for_http_and_listen() -> None:
 
 
 def test_reference_table_is_up_to_date() -> None:
-    assert table() in (ROOT / "docs/reference/configuration.md").read_text(), (
-        "run make configuration"
-    )
+    assert table() in (ROOT / "docs/reference/configuration.md").read_text(), "run make generate"
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda s: s.name)

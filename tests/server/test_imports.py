@@ -9,6 +9,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.e2e
+
 NEEDED = {
     "apsw", "crc32c", "cryptography", "google", "grpc", "grpc_health", "msgspec", "re2",
     "raftsql", "raftsql_driver", "raftsql_proto", "raftsql_common", "typing_extensions",

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.nodes import Cluster, until
+from tests.support.nodes import Cluster, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -14,8 +14,8 @@ ONE_HOUR_LEASE = ("--lease-ms", "3600000", "--election-timeout-ms", "3600000")
 
 
 def test_leader_uses_the_shorter_lease_of_a_follower(cluster: Cluster) -> None:
-    leader = cluster.founder(*ONE_HOUR_LEASE)
-    follower = cluster.node("--join", leader.address).start().serves()
+    leader = cluster.bootstrap(*ONE_HOUR_LEASE)
+    follower = cluster.node("--join", leader.address).start().wait_until_ready()
     leader.wait_for(lambda s: sum(m["voter"] for m in s["members"]) == 2, "two voters")
     leader.wait_for(lambda s: s["lease_valid"], "a lease")
     follower.pause()
@@ -27,24 +27,24 @@ def test_leader_uses_the_shorter_lease_of_a_follower(cluster: Cluster) -> None:
 def test_node_honors_its_previous_lease_after_restarting_with_a_shorter_one(
     cluster: Cluster,
 ) -> None:
-    node = cluster.founder(*ONE_HOUR_LEASE)
+    node = cluster.bootstrap(*ONE_HOUR_LEASE)
     node.kill()
     node.flags = []
 
     def has_started(times: int) -> bool:
-        return node.says().count("lease_ms") == times or node.leads()
+        return node.output().count("lease_ms") == times or node.is_leader()
 
     for starts in (1, 2):  # An interrupted wait doesn't count.
         node.start()
-        until(partial(has_started, starts), "the start")
-        assert not node.leads()
+        wait_until(partial(has_started, starts), "the start")
+        assert not node.is_leader()
         assert node.stop() == 0
 
 
 def test_node_waits_only_once_after_its_lease_is_lowered(cluster: Cluster) -> None:
-    node = cluster.founder("--lease-ms", "400")
+    node = cluster.bootstrap("--lease-ms", "400")
     node.flags = []
     for _ in range(2):
         node.kill()
-        node.start().serves()
-    assert node.says().count("lease_ms") == 1
+        node.start().wait_until_ready()
+    assert node.output().count("lease_ms") == 1

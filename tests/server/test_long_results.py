@@ -8,16 +8,16 @@ import pytest
 
 import raftsql as client
 from raftsql.replica.worker_pool import MAX_HELD
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 ROWS = 25_000
 ALL = "SELECT id, v FROM t ORDER BY id"
 
 
 @pytest.fixture
-def connection(nodes: Nodes) -> Iterator[client.Connection]:
+def connection(nodes: AdminCluster) -> Iterator[client.Connection]:
     opened = client.connect(nodes.url)
     opened.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, v INTEGER NOT NULL)")
     opened.executemany("INSERT INTO t (v) VALUES (?)", [(0,) for _ in range(ROWS)])

@@ -26,9 +26,9 @@ from raftsql.sql.commands import ErrorCode
 from raftsql.storage.files import Files
 from raftsql_proto import admin_pb2
 from raftsql_proto import peers_pb2 as wire
-from tests.calling import call_method
 from tests.net.fake_nodes import DIALER
 from tests.server.test_settings import parse_settings
+from tests.support.grpc_calls import call_method
 
 
 def create_server(directory: Path, *flags: str) -> NodeServer:

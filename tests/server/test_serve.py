@@ -21,8 +21,8 @@ import raftsql
 from raftsql.server.node import SERVICES
 from raftsql.server.serve import Systemd, reload
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError
-from tests.nodes import Node, until
 from tests.server.test_settings import parse_configuration, parse_settings
+from tests.support.nodes import Node, wait_until
 
 NO_NODE = "127.0.0.1:1"
 SERVING = health_pb2.HealthCheckResponse.SERVING
@@ -39,20 +39,22 @@ def health(address: str, service: str = "") -> int:
             return 0
 
 
+@pytest.mark.e2e
 def test_reports_all_services_as_serving(tmp_path: Path) -> None:
     node = Node(tmp_path / "node").start()
     try:
-        node.serves()
+        node.wait_until_ready()
         for service in ("", *SERVICES):
             assert health(node.address, service) == SERVING
     finally:
         node.stop()
 
 
+@pytest.mark.e2e
 def test_node_waiting_to_bootstrap_is_not_serving_and_stops_on_sigterm(tmp_path: Path) -> None:
     node = Node(tmp_path / "node", "--join", NO_NODE, "--bootstrap-expect", "2").start()
     try:
-        until(lambda: node.status(), "a status response")
+        wait_until(lambda: node.status(), "a status response")
         assert health(node.address) != SERVING
         assert node.process is not None
         node.process.send_signal(signal.SIGTERM)
@@ -61,10 +63,11 @@ def test_node_waiting_to_bootstrap_is_not_serving_and_stops_on_sigterm(tmp_path:
         node.stop()
 
 
+@pytest.mark.e2e
 def test_stops_cleanly_on_sigint(tmp_path: Path) -> None:
     node = Node(tmp_path / "node").start()
     try:
-        node.serves()
+        node.wait_until_ready()
         assert node.process is not None
         node.process.send_signal(signal.SIGINT)
         assert node.process.wait(15) == 0
@@ -72,10 +75,11 @@ def test_stops_cleanly_on_sigint(tmp_path: Path) -> None:
         node.stop()
 
 
+@pytest.mark.e2e
 def test_survives_more_connections_than_file_limit(tmp_path: Path) -> None:
     node = Node(tmp_path / "node").start()
     try:
-        node.serves()
+        node.wait_until_ready()
         assert node.process is not None
         soft, hard = resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE)
         assert soft == hard, "the node must raise its soft limit to the hard limit"
@@ -92,6 +96,7 @@ def test_survives_more_connections_than_file_limit(tmp_path: Path) -> None:
         node.stop()
 
 
+@pytest.mark.e2e
 def test_startup_failure_exits_with_code_1_without_traceback(tmp_path: Path) -> None:
     (tmp_path / "node").write_text("not a directory")
     node = Node(tmp_path / "node")
@@ -102,6 +107,7 @@ def test_startup_failure_exits_with_code_1_without_traceback(tmp_path: Path) -> 
     assert "Traceback" not in result.stderr
 
 
+@pytest.mark.e2e
 def test_notifies_systemd_when_ready_and_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,7 +119,7 @@ def test_notifies_systemd_when_ready_and_stopping(
         try:
             assert node.process is not None
             assert receiver.recv(100) == f"READY=1\nMAINPID={node.process.pid}".encode()
-            node.serves()
+            node.wait_until_ready()
             node.process.send_signal(signal.SIGTERM)
             assert receiver.recv(100) == b"STOPPING=1"
             assert node.process.wait(15) == 0
@@ -151,23 +157,24 @@ def test_reload_with_invalid_configuration_changes_nothing(
     assert "invalid TOML in node.toml" in caplog.text
 
 
+@pytest.mark.e2e
 def test_reloads_configuration_file_on_sighup(tmp_path: Path) -> None:
     file, archive = tmp_path / "node.toml", tmp_path / "archive"
     file.write_text("election_timeout_ms = 600\n")
     node = Node(tmp_path / "node", "--config", str(file)).start()
     try:
-        node.serves()
+        node.wait_until_ready()
         assert node.process is not None
         file.write_text(
             f'election_timeout_ms = 700\narchive_to = "{archive}"\nlog_format = "json"\n'
         )
         os.kill(node.process.pid, signal.SIGHUP)
-        until(lambda: '"message": "reloaded the settings' in node.says(), "the reload")
-        until(lambda: "require a restart: election_timeout_ms" in node.says(), "the warning")
-        until(lambda: node.status()["archive"] is not None, "the archive")
+        wait_until(lambda: '"message": "reloaded the settings' in node.output(), "the reload")
+        wait_until(lambda: "require a restart: election_timeout_ms" in node.output(), "the warning")
+        wait_until(lambda: node.status()["archive"] is not None, "the archive")
         file.write_text("election_timeout_ms = 600\n")
         os.kill(node.process.pid, signal.SIGHUP)
-        until(lambda: node.status()["archive"] is None, "the end of archiving")
+        wait_until(lambda: node.status()["archive"] is None, "the end of archiving")
     finally:
         node.stop()
 

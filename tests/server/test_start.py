@@ -11,7 +11,7 @@ import pytest
 
 import raftsql as client
 from benchmarks.ports import free_port
-from tests.nodes import Cluster, raftsql
+from tests.support.nodes import Cluster, raftsql
 
 pytestmark = pytest.mark.e2e
 
@@ -19,34 +19,35 @@ pytestmark = pytest.mark.e2e
 def test_single_node_survives_sigkill_and_restart(
     cluster: Cluster,
 ) -> None:
-    node = cluster.founder()
+    node = cluster.bootstrap()
     with client.connect(node.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t (x)")
         connection.execute("INSERT INTO t VALUES (1)")
     node.kill()
-    node.start().serves()
+    node.start().wait_until_ready()
     with client.connect(node.url, autocommit=True) as connection:
         assert connection.execute("SELECT x FROM t").fetchall() == [(1,)]
         connection.execute("INSERT INTO t VALUES (2)")
     assert node.stop() == 0
-    node.start().serves()
+    node.start().wait_until_ready()
     with client.connect(node.url) as connection:
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (2,)
 
 
 def test_rejects_copy_of_running_nodes_directory(cluster: Cluster) -> None:
     """If the copy had been recovered, the other members would follow it."""
-    node, copy = cluster.founder(), cluster.node(name="copy")
+    node, copy = cluster.bootstrap(), cluster.node(name="copy")
     with client.connect(node.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t (x)")
-        shutil.copytree(node.folder, copy.folder)
-        assert copy.start().ended() == 1
+        shutil.copytree(node.directory, copy.directory)
+        assert copy.start().wait_for_exit() == 1
         assert (
-            f"is a copy of the data directory of the node running at {node.address}" in copy.says()
+            f"is a copy of the data directory of the node running at {node.address}"
+            in copy.output()
         )
         connection.execute("INSERT INTO t VALUES (1)")
     node.kill()
-    copy.start().serves()  # With the original stopped, the copy counts as a node that has moved.
+    copy.start().wait_until_ready()  # With the original stopped, the copy counts as a node that has moved.
     assert copy.stop() == 0
 
 
@@ -57,11 +58,11 @@ def test_recovers_from_sigkill_during_first_start(
     node = cluster.node()
     for _ in range(6):
         node.start()
-        while not (node.folder / "identity").exists():
+        while not (node.directory / "identity").exists():
             assert node.process is not None
-            assert node.process.poll() is None, node.says()
+            assert node.process.poll() is None, node.output()
         node.kill()
-    node.start().serves()
+    node.start().wait_until_ready()
 
 
 @pytest.mark.parametrize(
@@ -100,9 +101,9 @@ def test_reports_port_in_use(tmp_path: Path) -> None:
 
 
 def test_reports_directory_in_use(cluster: Cluster) -> None:
-    node = cluster.founder()
+    node = cluster.bootstrap()
     result = raftsql(
-        "serve", "--data-dir", str(node.folder), "--listen", f"127.0.0.1:{free_port()}"
+        "serve", "--data-dir", str(node.directory), "--listen", f"127.0.0.1:{free_port()}"
     )
     assert result.returncode == 1
     assert "by another process" in result.stderr
@@ -110,10 +111,10 @@ def test_reports_directory_in_use(cluster: Cluster) -> None:
 
 
 def test_reports_directory_of_another_node(cluster: Cluster) -> None:
-    node = cluster.founder()
+    node = cluster.bootstrap()
     node.kill()
     result = raftsql(
-        "serve", "--data-dir", str(node.folder), "--listen", node.address, "--node-id", "7"
+        "serve", "--data-dir", str(node.directory), "--listen", node.address, "--node-id", "7"
     )
     assert result.returncode == 1
     assert "belongs to node 1, not to node 7" in result.stderr
@@ -146,7 +147,7 @@ def test_joining_node_reports_what_it_is_waiting_for(cluster: Cluster) -> None:
     status = node.wait_for(lambda s: unused_address in s["waiting_for"], "the join attempt")
     assert status["node_id"] is None
     assert status["members"] == []
-    assert unused_address in node.says()
+    assert unused_address in node.output()
     result = raftsql("status", "--json", "--url", node.url)
     assert result.returncode == 0
     assert unused_address in json.loads(result.stdout)["waiting_for"]
@@ -165,6 +166,6 @@ def test_status_reports_unreachable_node() -> None:
 def test_node_uses_settings_from_file_and_flags(cluster: Cluster, tmp_path: Path) -> None:
     config = tmp_path / "node.toml"
     config.write_text("priority = 3\nnode_id = 9\n")
-    node = cluster.founder("--config", str(config), "--node-id", "4")
+    node = cluster.bootstrap("--config", str(config), "--node-id", "4")
     (member,) = node.status()["members"]
     assert (member["node_id"], member["priority"]) == (4, 3)

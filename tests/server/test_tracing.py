@@ -23,7 +23,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from raftsql.server.settings import SettingsError
 from raftsql.server.tracing import close, create_provider
 from raftsql_common import frames
-from tests.nodes import Cluster, answer, until
+from tests.support.nodes import Cluster, send_request, wait_until
 
 NO_EXPORTER = {"OTEL_TRACES_EXPORTER": "none"}
 
@@ -54,7 +54,7 @@ def test_environment_overrides_default_resource_attributes(
     assert values == ("orders", "blue", "north")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_hung_collector_does_not_block_shutdown() -> None:
     hangs = threading.Event()
 
@@ -110,10 +110,10 @@ def collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Collector]:
 
 @pytest.mark.e2e
 def test_node_exports_spans_to_collector(cluster: Cluster, collector: Collector) -> None:
-    node = cluster.founder("--tracing")
+    node = cluster.bootstrap("--tracing")
     body = frames.encode(frames.Statement("CREATE TABLE t (x)"))
-    answer(node.address, frames.Run(1, 1, body, trace=f"00-{'ab' * 16}-{'cd' * 8}-01"))
+    send_request(node.address, frames.Run(1, 1, body, trace=f"00-{'ab' * 16}-{'cd' * 8}-01"))
     expected = {"raftsql write", "queue", "replicate", "apply"}
-    until(lambda: {span.name for span in collector.spans} >= expected, "the spans")
+    wait_until(lambda: {span.name for span in collector.spans} >= expected, "the spans")
     assert {span.trace_id.hex() for span in collector.spans} == {"ab" * 16}
     assert node.stop() == 0

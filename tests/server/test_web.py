@@ -26,9 +26,9 @@ from raftsql.server.status import failure, unready_reason
 from raftsql.server.web import HttpServer
 from raftsql.sql.commands import CommandKind
 from raftsql_proto import admin_pb2
-from tests.calling import call_method
 from tests.server.test_node import create_server, join_request, running, wait_until_leader
 from tests.server.test_settings import parse_settings
+from tests.support.grpc_calls import call_method
 
 
 async def fetch(address: str, path: str) -> tuple[int, str]:

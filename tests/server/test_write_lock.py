@@ -10,9 +10,9 @@ import pytest
 
 import raftsql as client
 from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
-from tests import slow_transaction
-from tests.nodes import Cluster, raftsql, until
-from tests.operations.nodes import Nodes
+from tests.support import slow_transaction
+from tests.support.admin_cluster import AdminCluster
+from tests.support.nodes import Cluster, raftsql, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.e2e
 def test_slow_transaction_times_out_when_it_blocks_others(
     cluster: Cluster,
 ) -> None:
-    nodes = cluster.of(3, "--transaction-timeout-ms", "1000")
+    nodes = cluster.start_nodes(3, "--transaction-timeout-ms", "1000")
     with client.connect(nodes[0].url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t(a)")
     errors: list[client.Error] = []
@@ -50,7 +50,7 @@ def test_slow_transaction_times_out_when_it_blocks_others(
 
 
 def test_run_transaction_does_not_retry_after_timeout(cluster: Cluster) -> None:
-    (node,) = cluster.of(1, *slow_transaction.FLAGS)
+    (node,) = cluster.start_nodes(1, *slow_transaction.FLAGS)
     stall = slow_transaction.Stall(node.url)
 
     def work(connection: client.Connection) -> None:
@@ -63,7 +63,7 @@ def test_run_transaction_does_not_retry_after_timeout(cluster: Cluster) -> None:
     assert stall.calls == 1
 
 
-def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: Nodes) -> None:
+def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: AdminCluster) -> None:
     leader = nodes.leader()
     url = f"raftsql://{nodes.addresses[leader - 1]}/"
     with client.connect(url, autocommit=True) as other, client.connect(url) as holder:
@@ -72,7 +72,7 @@ def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: Nodes) -> None
         waiting = threading.Thread(target=other.execute, args=("INSERT INTO t VALUES(2)",))
         waiting.start()
 
-        lock_holder = until(lambda: blocking_holder(nodes.status(leader)), "a blocked write")
+        lock_holder = wait_until(lambda: blocking_holder(nodes.status(leader)), "a blocked write")
         assert lock_holder is not None
         assert lock_holder["statement"] == "INSERT INTO t VALUES(?)"
         assert lock_holder["client"].startswith("raftsql-python at ipv4:127.0.0.1:")
@@ -92,7 +92,7 @@ def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: Nodes) -> None
         assert f"transaction {finished} does not hold" in again.stderr
 
 
-def test_fetching_rows_does_not_count_as_idle(nodes: Nodes) -> None:
+def test_fetching_rows_does_not_count_as_idle(nodes: AdminCluster) -> None:
     """The transaction writes while it reads, as in `for row in cursor: execute("UPDATE ...")`."""
     url = f"raftsql://{nodes.addresses[nodes.leader() - 1]}/"
     with client.connect(url, autocommit=True) as other, client.connect(url) as reader:
@@ -126,7 +126,7 @@ ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 
 
 @pytest.mark.parametrize("autocommit", [True, False])
-def test_statement_timeout_stops_endless_write(nodes: Nodes, autocommit: bool) -> None:
+def test_statement_timeout_stops_endless_write(nodes: AdminCluster, autocommit: bool) -> None:
     url = f"{nodes.url}?statement_timeout=0.3"
     with client.connect(url, autocommit=autocommit) as connection:
         connection.execute("CREATE TABLE t(a)")
@@ -137,7 +137,7 @@ def test_statement_timeout_stops_endless_write(nodes: Nodes, autocommit: bool) -
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (int(autocommit),)
 
 
-def test_statement_timeout_stops_endless_read(nodes: Nodes) -> None:
+def test_statement_timeout_stops_endless_read(nodes: AdminCluster) -> None:
     with client.connect(nodes.url, autocommit=True) as connection:
         assert connection.execute("PRAGMA statement_timeout = 1000").fetchone() == (1000,)
         with pytest.raises(client.TimedOut, match="statement_timeout_ms"):

@@ -18,7 +18,7 @@ from tests.driver import fake
 VALIDATION_RESULTS = {
     "random()": frames.ValidationResult(0, "write", "pinned", "random", 0, 6),
     "ATTACH": frames.ValidationResult(
-        0, "refused", "refused", "ATTACH is not allowed: a cluster has one database", 0, 6
+        0, "rejected", "rejected", "ATTACH is not allowed: a cluster has one database", 0, 6
     ),
 }
 
@@ -83,7 +83,7 @@ class Admin(AdminServicer):
             "leader_address": server.leader_address or None,
             "applied_index": 40 + server.extra_entries + self._number,
             "commit_index": 43 + server.extra_entries,
-            "write_lock_holder": server.held if is_leader else None,
+            "write_lock_holder": server.lock_holder if is_leader else None,
             "members": self.members(),
         }
         return to_message(admin_pb2.StatusResponse, status)
@@ -106,8 +106,8 @@ class Admin(AdminServicer):
         return admin_pb2.TransferResponse(leader=self._server.leader)
 
     async def Unlock(self, _: Any, context: Any) -> Any:
-        held, self._server.held = self._server.held, None
-        return admin_pb2.UnlockResponse(rolled_back=held)
+        holder, self._server.lock_holder = self._server.lock_holder, None
+        return admin_pb2.UnlockResponse(rolled_back=holder)
 
     async def Verify(self, _: Any, context: Any) -> Any:
         equal = not self._server.learners
@@ -206,7 +206,7 @@ class ShellServer(fake.FakeServer):
         self.hide_ports = False
         """Whether to report addresses as `nodeN`, which hides the ports that vary between runs."""
         self.learners: set[int] = set()
-        self.held: dict[str, Any] | None = {
+        self.lock_holder: dict[str, Any] | None = {
             "transaction": 12,
             "user": "ann",
             "client": "billing at 10.0.0.7",

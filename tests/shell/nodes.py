@@ -11,7 +11,7 @@ from typing import Any
 
 from benchmarks import usage
 from benchmarks.ports import free_ports, is_free
-from tests.nodes import BOUND_SECONDS, Cluster, status_of
+from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, status_of
 
 
 def short_ports(count: int) -> list[int]:
@@ -56,14 +56,14 @@ class Nodes:
 
     def wait_until_busy(self, address: str) -> None:
         """Wait until a node has used much more CPU time than the status requests account for."""
-        initial, deadline = self._cpu_seconds(address), time.monotonic() + BOUND_SECONDS
+        initial, deadline = self._cpu_seconds(address), time.monotonic() + WAIT_TIMEOUT_SECONDS
         while self._cpu_seconds(address) < initial + 0.3:
             assert time.monotonic() < deadline, "the node never became busy"
             self.status(address)
 
     def wait_until_idle(self, address: str) -> None:
         """Wait until a node's CPU usage drops below 5%."""
-        deadline = time.monotonic() + BOUND_SECONDS
+        deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
         while True:
             cpu_seconds, at = self._cpu_seconds(address), time.monotonic()
             for _ in range(2):
@@ -80,4 +80,4 @@ class Nodes:
         self._nodes[address].kill()
 
     def stop(self) -> None:
-        self._cluster.end()
+        self._cluster.close()

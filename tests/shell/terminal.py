@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pyte
 
-from tests import nodes
+from tests.support import nodes
 
 WAIT_S = float(os.environ.get("TERMINAL_WAIT_S", "50"))
 """Timeout for all waits. It is generous, because the machine may be under load."""
@@ -51,8 +51,8 @@ class Terminal:
     ) -> None:
         self._controller, device = os.openpty()
         fcntl.ioctl(device, termios.TIOCSWINSZ, struct.pack("HHHH", lines, columns, 0, 0))
-        assert nodes.forks is not None, "the fork server has not been started"
-        self._process = nodes.forks.start(
+        assert nodes.fork_server is not None, "the fork server has not been started"
+        self._process = nodes.fork_server.start(
             [sys.executable, "-m", program, *arguments],
             (device, device, device),
             {**os.environ, "TERM": "xterm-256color", "LESS": "-SRX", **(environment or {})},

@@ -21,9 +21,9 @@ from raftsql_driver.conninfo import parse
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
 from raftsql_shell.admin import AdminClient, Unreachable
-from tests.nodes import BOUND_SECONDS
-from tests.security.authority import Authority
 from tests.shell.fake import ShellServer
+from tests.support.certificates import Authority
+from tests.support.nodes import WAIT_TIMEOUT_SECONDS
 
 Serve = Callable[..., str]
 
@@ -40,7 +40,7 @@ class Service(AdminServicer):
         """Block until the client cancels the call."""
         context.add_callback(self.canceled.set)
         self.started.set()
-        self.canceled.wait(BOUND_SECONDS)
+        self.canceled.wait(WAIT_TIMEOUT_SECONDS)
         return admin_pb2.VerifyResponse()
 
 
@@ -160,21 +160,24 @@ def launch(*arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
 
 
+@pytest.mark.e2e
 def test_failed_handshake_prints_no_grpc_log_lines(serve: Serve, ca: Authority) -> None:
     with launch("status", "--url", f"{serve()}/?sslrootcert={ca.certificate}") as program:
-        _, errors = program.communicate(timeout=BOUND_SECONDS)
+        _, errors = program.communicate(timeout=WAIT_TIMEOUT_SECONDS)
     assert (program.returncode, errors.count("\n")) == (3, 1), errors
 
 
+@pytest.mark.e2e
 def test_ctrl_c_cancels_call(serve: Serve, service: Service) -> None:
     with launch("verify", "--url", serve()) as program:
-        assert service.started.wait(BOUND_SECONDS)
+        assert service.started.wait(WAIT_TIMEOUT_SECONDS)
         program.send_signal(signal.SIGINT)
-        _, errors = program.communicate(timeout=BOUND_SECONDS)
+        _, errors = program.communicate(timeout=WAIT_TIMEOUT_SECONDS)
     assert (program.returncode, errors) == (130, "")
-    assert service.canceled.wait(BOUND_SECONDS)
+    assert service.canceled.wait(WAIT_TIMEOUT_SECONDS)
 
 
+@pytest.mark.e2e
 def test_shell_imports_grpcio_only_for_admin_commands(server: ShellServer) -> None:
     program = f"""
 import sys

@@ -26,7 +26,7 @@ from raftsql_shell.formats import (
     truncate,
 )
 from raftsql_shell.statements import literal
-from tests.marks import sample
+from tests.support.marks import sample
 
 VALUES = st.one_of(
     st.none(),

@@ -88,7 +88,7 @@ def test_check_shows_validation_result_from_cluster(node: Nodes) -> None:
     result = run(node.url, "-c", ".check INSERT INTO t VALUES(random())")
     assert result.stdout.startswith("pinned")
     result = run(node.url, "-c", ".check ATTACH 'x' AS y")
-    assert result.stdout.startswith("refused")
+    assert result.stdout.startswith("rejected")
     assert "^^^^^^" in result.stdout
 
 
@@ -157,7 +157,7 @@ def test_statement_during_election_reaches_new_leader(three_nodes: Nodes) -> Non
 def test_verify_reports_identical_nodes(three_nodes: Nodes) -> None:
     result = run(three_nodes.url, "-c", "CREATE TABLE t(a)", "-c", ".verify", "-c", ".members")
     assert result.returncode == 0
-    assert "all nodes are identical" in result.stderr
+    assert "all nodes are equal" in result.stderr
     assert result.stdout.count("leader") == 1
 
 

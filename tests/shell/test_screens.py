@@ -74,7 +74,7 @@ def _completion(terminal: Terminal) -> Terminal:
 
 def _check(terminal: Terminal) -> Terminal:
     terminal.enter(".check INSERT INTO book(price) VALUES(abs(random() % 20))").see("^^^^^^")
-    return terminal.enter(".check ATTACH 'other.db' AS other").see("refused")
+    return terminal.enter(".check ATTACH 'other.db' AS other").see("rejected")
 
 
 def _status(terminal: Terminal) -> Terminal:

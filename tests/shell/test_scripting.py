@@ -14,8 +14,10 @@ from pathlib import Path
 import pytest
 
 from raftsql.cli.main import main
-from tests.nodes import typed
 from tests.shell.fake import ShellServer
+from tests.support.nodes import shell_command
+
+pytestmark = pytest.mark.e2e
 
 MANY = (
     "WITH RECURSIVE c(x) AS (VALUES(1) UNION ALL SELECT x + 1 FROM c LIMIT 300000) SELECT x FROM c"
@@ -197,9 +199,8 @@ def test_preserves_unicode_and_line_endings(server: ShellServer) -> None:
     assert result.stdout == "'日本 é\r\nmit Umlaut ü','0D0A'\n"
 
 
-@pytest.mark.e2e
 def test_closed_pipe_prints_no_traceback(server: ShellServer) -> None:
-    command = [*typed("raftsql"), server.url, "--format", "csv", "-c", MANY]
+    command = [*shell_command("raftsql"), server.url, "--format", "csv", "-c", MANY]
     shell = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert shell.stdout is not None
     assert shell.stderr is not None
@@ -210,10 +211,9 @@ def test_closed_pipe_prints_no_traceback(server: ShellServer) -> None:
     shell.stderr.close()
 
 
-@pytest.mark.e2e
 def test_interrupted_script_exits_with_130(server: ShellServer) -> None:
     server.faults.slow_s = 60.0
-    command = [*typed("raftsql"), server.url, "-c", "SELECT 'slow'"]
+    command = [*shell_command("raftsql"), server.url, "-c", "SELECT 'slow'"]
     shell = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     server.wait_for_sql("'slow'")
     shell.send_signal(signal.SIGINT)
@@ -237,9 +237,8 @@ def test_pipes_output_to_program(server: ShellServer, tmp_path: Path) -> None:
     assert path.read_text() == "a\nb\n"
 
 
-@pytest.mark.e2e
 def test_partially_read_pipe_ends_only_current_result(server: ShellServer) -> None:
-    command = [*typed("raftsql"), server.url]
+    command = [*shell_command("raftsql"), server.url]
     script = f".once |head -1\n{MANY};\n.headers off\nSELECT 'after';\n"
     result = subprocess.run(command, input=script.encode(), capture_output=True, check=False)
     assert (result.returncode, result.stdout) == (0, b"x\nafter\n")
@@ -260,7 +259,6 @@ MAX_MODULES = 330
 """Maximum number of modules that `raftsql -c` may load, including the interpreter's own."""
 
 
-@pytest.mark.e2e
 def test_single_statement_imports_few_modules(server: ShellServer) -> None:
     """Module counts don't depend on the machine. benchmarks/shell.py measures the startup time."""
     program = (
@@ -279,7 +277,6 @@ def test_rejects_invalid_utf8_in_c_option(server: ShellServer) -> None:
     assert (result.returncode, result.stdout, result.stderr) == (1, "", expected)
 
 
-@pytest.mark.e2e
 def test_handles_closed_standard_streams(server: ShellServer) -> None:
     shell = f"{sys.executable} -m raftsql '{server.url}'"
     for script, expected in (
@@ -299,12 +296,11 @@ def test_rejects_script_with_nul_character(server: ShellServer, tmp_path: Path) 
     assert "NUL character on line 2" in result.stderr
 
 
-@pytest.mark.e2e
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_full_disk_prints_error_without_traceback(server: ShellServer) -> None:
     with open("/dev/full", "w") as full:
         result = subprocess.run(
-            [*typed("raftsql"), server.url, "-c", "SELECT 1"],
+            [*shell_command("raftsql"), server.url, "-c", "SELECT 1"],
             stdout=full,
             stderr=subprocess.PIPE,
             check=False,
@@ -324,11 +320,10 @@ def test_carriage_return_does_not_end_comment(server: ShellServer, tmp_path: Pat
         assert (result.returncode, result.stdout) == (0, "a\n1\n")
 
 
-@pytest.mark.e2e
 def test_interrupt_while_connecting_prints_no_traceback() -> None:
     with socket.create_server(("127.0.0.1", 0)) as unresponsive:
         url = f"raftsql://127.0.0.1:{unresponsive.getsockname()[1]}/"
-        command = [*typed("raftsql"), url, "-c", "SELECT 1"]
+        command = [*shell_command("raftsql"), url, "-c", "SELECT 1"]
         shell = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         connection, _ = unresponsive.accept()
         shell.send_signal(signal.SIGINT)

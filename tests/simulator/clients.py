@@ -1,8 +1,8 @@
-"""Clients: each does one thing at a time, anywhere, and tells the oracle what it was told.
+"""Simulated clients, which send reads and writes and report the responses to the oracle.
 
-A write may be asked for many times under one sequence number: after a refusal, and, because it is
-deduplicated, after an unknown outcome too. It has certainly failed only when every asking was
-answered and none can still happen.
+A client runs one operation at a time. It may retry a write under the same sequence number after a
+rejection, and also after an unknown outcome, because the state machine deduplicates writes. A write
+has definitely failed only if every attempt got a response and none can still be applied.
 """
 
 from __future__ import annotations
@@ -10,55 +10,55 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftsql.raft.messages import NodeId
-from tests.simulator.machine import Machine, Write
+from tests.simulator.state_machine import StateMachine, Write
 from tests.simulator.timeline import MS
 
 if TYPE_CHECKING:
     from tests.simulator.cluster import Cluster
     from tests.simulator.process import Process
 
-PATIENCE_MS = 1500
-"""After so long a client takes the outcome as unknown."""
+CLIENT_TIMEOUT_MS = 1500
+"""Time after which a client treats the outcome of a request as unknown."""
 
 
 class Client:
-    """One client of the cluster."""
+    """A client that alternates between think time and a random read or write."""
 
-    def __init__(self, world: Cluster, number: int) -> None:
-        self.world = world
+    def __init__(self, sim: Cluster, number: int) -> None:
+        self.sim = sim
         self.number = number
         self.sequence = 0
-        self.favourite: NodeId = 0
-        """Where the leader was last heard to be."""
+        self.leader_hint: NodeId = 0
+        """The last known leader, or 0."""
 
     def begin(self) -> None:
-        """Think, then do the next thing."""
-        tired = 1 + self.world.values // 100  # So that no world drowns in work.
-        delay = self.world.chance.expovariate(1.0) * self.world.settings.think_ms * tired * MS
-        self.world.timeline.after(int(delay) + 1, self._act)
+        """Schedule the next operation after a random think time."""
+        slowdown = 1 + self.sim.values // 100  # Slow down over time to limit the work.
+        delay = self.sim.rng.expovariate(1.0) * self.sim.settings.think_ms * slowdown * MS
+        self.sim.timeline.after(int(delay) + 1, self._act)
 
     def _act(self) -> None:
-        world = self.world
-        if not world.busy:
+        sim = self.sim
+        if not sim.workload_running:
             return
-        if world.timeline.now < world.quiet_until:
+        if sim.timeline.now < sim.quiet_until:
             self.begin()
-        elif world.chance.random() < world.settings.reads:
+        elif sim.rng.random() < sim.settings.reads:
             self._read()
         else:
             self.sequence += 1
             WriteOperation(self, self._write(self.number, self.sequence)).begin()
 
     def _write(self, session: int, sequence: int) -> Write:
-        self.world.values += 1
-        key = self.world.chance.randrange(self.world.settings.keys)
-        return Write(session, sequence, key, self.world.values)
+        self.sim.values += 1
+        key = self.sim.rng.randrange(self.sim.settings.keys)
+        return Write(session, sequence, key, self.sim.values)
 
-    def write_beside(self, target: Process | None) -> None:
-        """One more write, in a session of its own, that this client does not wait for."""
-        self.world.sessions += 1
-        operation = WriteOperation(self, self._write(self.world.sessions, 1))
-        operation.beside = True
+    def write_in_background(self, target: Process | None) -> None:
+        """Start a write in a new session, without waiting for its result."""
+        self.sim.sessions += 1
+        operation = WriteOperation(self, self._write(self.sim.sessions, 1))
+        operation.background = True
         operation.begin_at(target)
 
     def _read(self) -> None:
@@ -66,190 +66,193 @@ class Client:
         if target is None:
             self.begin()
             return
-        world = self.world
-        lease = world.chance.random() < world.settings.lease_reads
-        key = world.chance.randrange(world.settings.keys)
-        target.input(ask_read, target, ReadOperation(self, key), lease)
+        sim = self.sim
+        lease = sim.rng.random() < sim.settings.lease_reads
+        key = sim.rng.randrange(sim.settings.keys)
+        target.input(submit_read, target, ReadOperation(self, key), lease)
 
     def target(self) -> Process | None:
-        """A node to talk to: often the leader, if one is known."""
-        world = self.world
-        if self.favourite and world.chance.random() < 0.7:
-            process = world.processes.get(self.favourite)
+        """Choose a node, preferring the last known leader. Return None if that node is down."""
+        sim = self.sim
+        if self.leader_hint and sim.rng.random() < 0.7:
+            process = sim.processes.get(self.leader_hint)
         else:
-            process = world.chance.choice(world.alive())
+            process = sim.rng.choice(sim.alive())
         if process is None or not process.up:
-            self.favourite = 0
+            self.leader_hint = 0
             return None
         return process
 
 
-def ask_read(process: Process, operation: ReadOperation, lease: bool) -> None:
-    """The node takes the request: from now on it must answer with what is known now."""
-    operation.floor = operation.client.world.oracle.begin_read(operation.key)
+def submit_read(process: Process, operation: ReadOperation, lease: bool) -> None:
+    """Submit a read, and record which writes it must observe."""
+    operation.min_length = operation.client.sim.oracle.begin_read(operation.key)
     process.read(operation, lease=lease)
 
 
 class ReadOperation:
     """A linearizable read of one key."""
 
-    __slots__ = ("beside", "client", "floor", "key", "over", "refusals")
+    __slots__ = ("background", "client", "min_length", "key", "finished", "rejections")
 
     def __init__(self, client: Client, key: int) -> None:
         self.client = client
         self.key = key
-        self.floor = 0
-        self.over = False
-        self.refusals = 0
-        self.beside = False
-        """Its client does not wait for it."""
-        client.world.timeline.after(PATIENCE_MS * MS, self._give_up)
+        self.min_length = 0
+        self.finished = False
+        self.rejections = 0
+        self.background = False
+        """Whether the client continues without waiting for this read."""
+        client.sim.timeline.after(CLIENT_TIMEOUT_MS * MS, self._time_out)
 
-    def answered(self, machine: Machine) -> None:
-        """The node answers; what it says must be right even if the client is gone."""
-        oracle = self.client.world.oracle
-        oracle.end_read(self.key, self.floor, machine.lists.get(self.key, ()))
-        self._end()
+    def completed(self, machine: StateMachine) -> None:
+        """Check the result of the read, even if the client has already timed out."""
+        oracle = self.client.sim.oracle
+        oracle.end_read(self.key, self.min_length, machine.lists.get(self.key, ()))
+        self._finish()
 
-    def refused(self, leader: NodeId) -> None:
-        """No leader could vouch for it."""
-        self.client.favourite = leader
-        self.refusals += 1
-        self._end()
+    def rejected(self, leader: NodeId) -> None:
+        """Handle a rejection, which means that no leader could confirm the read."""
+        self.client.leader_hint = leader
+        self.rejections += 1
+        self._finish()
 
-    def _give_up(self) -> None:
-        if not self.over:
-            self.client.favourite = 0
-            self._end()
+    def _time_out(self) -> None:
+        if not self.finished:
+            self.client.leader_hint = 0
+            self._finish()
 
-    def _end(self) -> None:
-        if not self.over:
-            self.over = True
-            if not self.beside:
+    def _finish(self) -> None:
+        if not self.finished:
+            self.finished = True
+            if not self.background:
                 self.client.begin()
 
 
 class WriteOperation:
-    """One write, until its client knows the outcome or gives up."""
+    """A write and its retries, until the client learns the outcome or gives up."""
 
-    __slots__ = ("beside", "client", "over", "pending", "tries", "uncertain", "write")
+    __slots__ = ("background", "client", "finished", "pending", "attempts", "uncertain", "write")
 
     def __init__(self, client: Client, write: Write) -> None:
         self.client = client
         self.write = write
         self.pending = 0
-        """Askings of which nothing was heard yet."""
+        """Number of attempts that have no response yet."""
         self.uncertain = False
-        """An asking may still happen although nobody waits for it."""
-        self.over = False
-        self.tries = 0
-        self.beside = False
-        """Its client does other things meanwhile."""
-        chance = client.world.chance
-        write.padding = chance.choice([0, 0, 10, 100])
+        """Whether an earlier attempt may have been applied, or may still be."""
+        self.finished = False
+        self.attempts = 0
+        self.background = False
+        """Whether the client continues without waiting for this write."""
+        rng = client.sim.rng
+        write.padding = rng.choice([0, 0, 10, 100])
 
     def begin(self) -> None:
-        """Ask for the first time."""
+        """Send the first attempt to any node."""
         self.begin_at(None)
 
     def begin_at(self, target: Process | None) -> None:
-        """Ask this node, or any, for the first time."""
-        self.client.world.oracle.invoked(self.write.key, self.write.value)
-        self._ask(target)
+        """Send the first attempt to `target`, or to any node if `target` is None."""
+        self.client.sim.oracle.invoked(self.write.key, self.write.value)
+        self._send(target)
 
-    def _ask(self, target: Process | None = None) -> None:
-        world = self.client.world
+    def _send(self, target: Process | None = None) -> None:
+        sim = self.client.sim
         target = target or self.client.target()
-        self.tries += 1
+        self.attempts += 1
         if target is None:
             self._retry()
             return
         self.pending += 1
-        asking = ReadIndexRequests(self)
-        target.input(target.write, asking)
-        world.timeline.after(PATIENCE_MS * MS, asking.give_up)
+        attempt = WriteAttempt(self)
+        target.input(target.write, attempt)
+        sim.timeline.after(CLIENT_TIMEOUT_MS * MS, attempt.time_out)
 
     def _retry(self) -> None:
-        """Ask again a bit later, or leave it."""
-        world = self.client.world
-        if self.over:
+        """Schedule another attempt, unless the attempts are used up or the workload has stopped."""
+        sim = self.client.sim
+        if self.finished:
             return
-        if self.tries < 8 and world.busy:
-            world.timeline.after(world.chance.randrange(1, 60) * MS, self._ask_again)
+        if self.attempts < 8 and sim.workload_running:
+            sim.timeline.after(sim.rng.randrange(1, 60) * MS, self._resend)
         else:
-            self._settle()
+            self._stop_retrying()
 
-    def _ask_again(self) -> None:
-        if not self.over:
-            self._ask()
+    def _resend(self) -> None:
+        if not self.finished:
+            self._send()
 
-    def _settle(self) -> None:
-        """No asking is to follow: if none can happen any more, it has failed."""
-        self._end()
+    def _stop_retrying(self) -> None:
+        """Finish the operation. Report a definite failure if no attempt can still be applied."""
+        self._finish()
         if self.pending == 0 and not self.uncertain:
-            self.client.world.oracle.certainly_failed(self.write.key, self.write.value)
+            self.client.sim.oracle.definitely_failed(self.write.key, self.write.value)
 
-    def _end(self) -> None:
-        if not self.over:
-            self.over = True
-            if not self.beside:
+    def _finish(self) -> None:
+        if not self.finished:
+            self.finished = True
+            if not self.background:
                 self.client.begin()
 
-    def heard(self, outcome: str, leader: NodeId, place: int | None) -> None:
-        """One asking was answered."""
+    def attempt_finished(self, outcome: str, leader: NodeId, position: int | None) -> None:
+        """Handle the outcome of one attempt."""
         self.pending -= 1
-        if outcome == "acked" and place is not None:
-            self.client.world.oracle.acked(self.write.key, self.write.value, place)
-            self.uncertain = True  # It has happened: whatever else comes, it did not fail.
-            self._end()
+        if outcome == "acked" and position is not None:
+            self.client.sim.oracle.acked(self.write.key, self.write.value, position)
+            self.uncertain = True  # The write was applied, so it must never be reported as failed.
+            self._finish()
             return
-        if outcome == "refused":
-            self.client.favourite = leader
+        if outcome == "rejected":
+            self.client.leader_hint = leader
         if outcome in ("unknown", "acked"):
             self.uncertain = True
-            if self.client.world.chance.random() < 0.5:
-                self._end()
+            if self.client.sim.rng.random() < 0.5:
+                self._finish()
                 return
         self._retry()
 
 
-class ReadIndexRequests:
-    """One asking of a write at one node; its end is told once."""
+class WriteAttempt:
+    """One attempt to send a write to a node. Its outcome is reported to the operation once."""
 
-    __slots__ = ("operation", "told")
+    __slots__ = ("operation", "reported")
 
     def __init__(self, operation: WriteOperation) -> None:
         self.operation = operation
-        self.told = False
+        self.reported = False
 
     def payload(self) -> bytes:
-        """What the log will hold."""
+        """Return the payload of the log entry."""
         return self.operation.write.encode()
 
-    def acked(self, place: int | None) -> None:
-        """Applied, at this place; None when a later request of this client already was."""
-        if self.told and place is not None:
+    def acked(self, position: int | None) -> None:
+        """Report that the write was applied at a list position.
+
+        The position is None if a later write of the same session had already been applied.
+        """
+        if self.reported and position is not None:
             write = self.operation.write
-            self.operation.client.world.oracle.acked(write.key, write.value, place)
-        self._tell("acked", 0, place)
+            self.operation.client.sim.oracle.acked(write.key, write.value, position)
+        self._report("acked", 0, position)
 
     def failed(self) -> None:
-        """Another entry was committed in its place."""
-        self._tell("failed", 0, None)
+        """Report that a different entry was committed at the write's index."""
+        self._report("failed", 0, None)
 
     def unknown(self) -> None:
-        """Nobody here will ever know."""
-        self._tell("unknown", 0, None)
+        """Report that the node can no longer determine the outcome."""
+        self._report("unknown", 0, None)
 
-    def refused(self, leader: NodeId) -> None:
-        """It was not taken."""
-        self._tell("refused", leader, None)
+    def rejected(self, leader: NodeId) -> None:
+        """Report that the node did not accept the write."""
+        self._report("rejected", leader, None)
 
-    def give_up(self) -> None:
-        """Nothing was heard for too long."""
-        self._tell("unknown", 0, None)
+    def time_out(self) -> None:
+        """Report an unknown outcome, unless a response has already arrived."""
+        self._report("unknown", 0, None)
 
-    def _tell(self, outcome: str, leader: NodeId, place: int | None) -> None:
-        if not self.told:
-            self.told = True
-            self.operation.heard(outcome, leader, place)
+    def _report(self, outcome: str, leader: NodeId, position: int | None) -> None:
+        if not self.reported:
+            self.reported = True
+            self.operation.attempt_finished(outcome, leader, position)

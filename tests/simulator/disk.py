@@ -1,8 +1,8 @@
-"""A node's journal in memory, at the level of a Save: what is durable, and what is on its way.
+"""An in-memory model of a node's journal, which tracks durable state and pending saves.
 
-PendingSaves become durable in the order they were given, each some time after it was given. A crash
-keeps any number of the first ones and a piece of the next: its term and vote, or those and some of
-its entries. Nothing that was durable is ever lost, and nothing is kept out of order.
+Saves become durable in the order in which they were issued, each after a delay. A crash keeps a
+prefix of the pending saves, and possibly part of the next one: its term and vote, and a prefix of
+its entries. The disk never loses durable data and never reorders saves.
 """
 
 from __future__ import annotations
@@ -23,99 +23,99 @@ class Disk:
 
     def __init__(self, state: HardState, entries: Sequence[Entry] = ()) -> None:
         self.on_loss: Callable[[Sequence[Entry]], None] = lambda lost: None
-        """Told of the durable entries that a truncation or a reset takes away."""
+        """Hook that receives the durable entries removed by a truncation or a reset."""
         self.state = state
         self.base = ORIGIN
         self.entries = list(entries)
-        """Entry base.index + 1 and those that follow it."""
+        """The durable entries, starting at index `base.index + 1`."""
         self.pending: deque[Save] = deque()
 
     @property
     def last(self) -> Position:
-        """Where the durable log ends."""
+        """The position of the last durable entry."""
         if not self.entries:
             return self.base
         return Position(self.entries[-1].index, self.entries[-1].term)
 
     def holds(self, position: Position) -> bool:
-        """Whether the durable log has this entry, or stands on it."""
+        """Return whether the position is in the durable log or is its base."""
         return self.term(position.index) == position.term
 
     def term(self, index: int) -> int | None:
-        """The term of a durable entry, or of the base."""
+        """Return the term of a durable entry or of the base, or None for any other index."""
         if index == self.base.index:
             return self.base.term
-        place = index - self.base.index - 1
-        return self.entries[place].term if 0 <= place < len(self.entries) else None
+        offset = index - self.base.index - 1
+        return self.entries[offset].term if 0 <= offset < len(self.entries) else None
 
     def runs(self) -> list[Position]:
-        """Where each term starts."""
+        """Return the position of the first entry of each term."""
         runs: list[Position] = []
         for entry in self.entries:
             if not runs or runs[-1].term != entry.term:
                 runs.append(Position(entry.index, entry.term))
         return runs
 
-    def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """What the core reads back: only ever what it was told is durable."""
-        assert self.base.index < first <= last, f"disk: {first}..{last} is compacted away"
-        place = first - self.base.index - 1
-        found = self.entries[place : place + last - first + 1]
-        assert len(found) == last - first + 1, f"disk: {first}..{last} is read but not durable"
+    def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
+        """Read entries for the Raft core, and check that all of them are durable."""
+        assert self.base.index < first <= last, f"disk: {first}..{last} was read after compaction"
+        offset = first - self.base.index - 1
+        entries = self.entries[offset : offset + last - first + 1]
+        assert len(entries) == last - first + 1, f"disk: {first}..{last} is read but not durable"
         size = 0
-        for count, entry in enumerate(found):
+        for count, entry in enumerate(entries):
             size += len(entry.payload)
-            if size > bytes_max and count:
-                return found[:count]
-        return found
+            if size > max_bytes and count:
+                return entries[:count]
+        return entries
 
     def finish(self) -> int:
-        """The oldest save on its way becomes durable; its number."""
+        """Make the oldest pending save durable, and return its number."""
         save = self.pending.popleft()
         self._write(save, len(save.entries))
         return save.number
 
-    def crash(self, chance: Random) -> None:
-        """The machine stops: some of what was on its way arrived."""
-        keep = chance.randrange(len(self.pending) + 1) if self.pending else 0
+    def crash(self, rng: Random) -> None:
+        """Simulate a power loss, which keeps a random prefix of the pending saves."""
+        keep = rng.randrange(len(self.pending) + 1) if self.pending else 0
         for _ in range(keep):
             self.finish()
-        if self.pending and chance.random() < 0.5:
+        if self.pending and rng.random() < 0.5:
             torn = self.pending[0]
-            self._write(torn, chance.randrange(len(torn.entries) + 1))
+            self._write(torn, rng.randrange(len(torn.entries) + 1))
         self.pending.clear()
 
     def reset(self, base: Position) -> None:
-        """Start the log anew after `base`, durably."""
+        """Discard the log, and durably restart it after `base`."""
         self.on_loss(self.entries[max(0, base.index - self.base.index) :])
         self.base, self.entries = base, []
 
-    def compact(self, upto: int) -> None:
-        """Forget the entries up to there."""
-        if upto > self.base.index:
-            place = upto - self.base.index
-            entry = self.entries[place - 1]
-            assert entry.index == upto
-            self.base = Position(upto, entry.term)
-            del self.entries[:place]
+    def compact(self, compact_index: int) -> None:
+        """Discard the entries up to and including `compact_index`."""
+        if compact_index > self.base.index:
+            offset = compact_index - self.base.index
+            entry = self.entries[offset - 1]
+            assert entry.index == compact_index
+            self.base = Position(compact_index, entry.term)
+            del self.entries[:offset]
 
     def _write(self, save: Save, count: int) -> None:
-        """State first, then the reset, then so many of the entries, replacing what is there."""
+        """Write the term and vote, the reset, and the first `count` entries, in that order."""
         if save.state is not None:
-            assert save.state.term >= self.state.term, "durable: a term never goes back"
+            assert save.state.term >= self.state.term, "durable: the term decreased"
             if save.state.term == self.state.term and self.state.vote:
-                assert save.state.vote == self.state.vote, "durable: a vote is never taken back"
+                assert save.state.vote == self.state.vote, "durable: the vote changed"
             self.state = save.state
         if save.reset is not None:
-            assert save.reset.index >= self.base.index, "durable: a base never goes back"
+            assert save.reset.index >= self.base.index, "durable: the base decreased"
             self.reset(save.reset)
         if not save.entries:
             return
         assert save.entries[-1].term <= self.state.term, (
-            "durable: a term is durable no later than its entries"
+            "durable: entries were saved before their term"
         )
-        place = bisect_left(self.entries, save.entries[0].index, key=lambda entry: entry.index)
-        assert self.base.index + place + 1 == save.entries[0].index, "durable: a gap in the log"
-        if place < len(self.entries):
-            self.on_loss(self.entries[place:])
-        self.entries[place:] = save.entries[:count]
+        offset = bisect_left(self.entries, save.entries[0].index, key=lambda entry: entry.index)
+        assert self.base.index + offset + 1 == save.entries[0].index, "durable: the log has a gap"
+        if offset < len(self.entries):
+            self.on_loss(self.entries[offset:])
+        self.entries[offset:] = save.entries[:count]

@@ -1,14 +1,15 @@
-"""A file system in memory that fails as disks do: for the storage tests and the simulator.
+"""An in-memory file system with fault injection, for the storage tests and the simulator.
 
-It keeps what programs see (the kernel's memory) apart from what is durable (the disk):
-- a write is seen at once and durable after `sync`; at a `crash` each write since then is kept,
-  dropped, cut after any byte, or kept in some of its sectors, as chance has it;
-- a name (created, renamed, removed) is durable after `sync_folder`; at a crash any of the changes
-  since then may be lost, in any order;
-- a failed `sync` forgets what was to be written: the program goes on seeing it, the disk never
-  gets it, and the next `sync` says all is well.
+The model separates the state that applications see (the page cache) from the durable state:
 
-`fail_at(n, fault)` makes the n-th call from now fail. Calls that change nothing count too.
+- A write is visible immediately and durable after `sync`. In a `crash`, each unsynced write is
+  randomly kept, dropped, truncated at any byte, or kept in only some of its sectors.
+- A directory change (create, rename, unlink) is durable after `sync_directory`. A crash may lose
+  any of the unsynced changes, regardless of their order.
+- A failed `sync` drops the dirty data, as Linux does. The data stays visible but never reaches the
+  disk, and the next `sync` succeeds.
+
+`fail_at(n, fault)` makes the nth call from now fail. Read-only calls are counted too.
 """
 
 from __future__ import annotations
@@ -26,22 +27,22 @@ SECTOR_BYTES = 512
 
 
 class Fault(Enum):
-    """What a call can be made to do."""
+    """A fault that can be injected into a file system call."""
 
-    EIO = "an I/O error before anything happened"
-    ENOSPC = "no space left, before anything happened"
-    SHORT_WRITE = "half of the data is written, then no space is left"
-    LOST_SYNC = "the sync fails and what was to be written is dropped"
-    POWER = "the machine stops here"
+    EIO = "the call fails with an I/O error and has no effect"
+    ENOSPC = "the call fails with a full disk and has no effect"
+    SHORT_WRITE = "half of the data is written, then the disk is full"
+    LOST_SYNC = "the sync fails and the dirty data is dropped"
+    POWER = "the machine loses power during the call"
 
 
 class PowerLoss(BaseException):
-    """The machine stopped in the middle of a call. Nobody below a test may catch it."""
+    """A simulated power loss during a call. Only test code may catch it."""
 
 
 @dataclass(slots=True)
 class Inode:
-    """A file's bytes as programs see them and as the disk has them."""
+    """The visible and the durable contents of a file."""
 
     seen: bytearray = field(default_factory=bytearray)
     disk: bytearray = field(default_factory=bytearray)
@@ -53,7 +54,7 @@ NameChanges = tuple[tuple[str, Inode | None], ...]
 
 
 class MemoryFile(File):
-    """An open file; it stays readable after its name is gone."""
+    """An open file, which stays readable after it is unlinked."""
 
     __slots__ = ("_files", "_generation", "inode")
 
@@ -102,7 +103,7 @@ class MemoryFile(File):
         return len(self.inode.seen)
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because an in-memory file holds no resources."""
 
     def _resize(self, size: int) -> None:
         _apply(self.inode.seen, (size, None))
@@ -114,7 +115,7 @@ class MemoryFile(File):
 
 
 class MemoryLock(File):
-    """A lock that a crash releases too."""
+    """A file lock that is released by `close` or by a crash."""
 
     __slots__ = ("_files", "_path")
 
@@ -126,21 +127,21 @@ class MemoryLock(File):
 
 
 class MemoryFiles(Files):
-    """The file system. `generation` grows at each crash; files opened before are dead then."""
+    """The file system. A crash increments `generation`, which invalidates all open files."""
 
     def __init__(self) -> None:
         self.seen: dict[str, Inode] = {}
         self.disk: dict[str, Inode] = {}
-        # Steps since the last sync of their folder: (folder, ((name, its inode or None), ...)).
+        # Unsynced directory changes, as (directory, ((name, inode or None), ...)).
         self.names_pending: list[tuple[str, NameChanges]] = []
-        self.folders: set[str] = set()
+        self.directories: set[str] = set()
         self.locked: set[str] = set()
         self.generation = 0
         self.calls = 0
         self.log: Callable[[str], None] | None = None
         self._faults: dict[int, Fault] = {}
 
-    # -- the calls of raftsql.storage.files.Files
+    # The interface of raftsql.storage.files.Files.
 
     def create(self, path: Path) -> MemoryFile:
         self.called("create")
@@ -153,25 +154,25 @@ class MemoryFiles(Files):
         return MemoryFile(self, self._inode(path))
 
     def exists(self, path: Path) -> bool:
-        return str(path) in self.seen or str(path) in self.folders
+        return str(path) in self.seen or str(path) in self.directories
 
-    def names(self, folder: Path) -> list[str]:
+    def names(self, directory: Path) -> list[str]:
         self.called("names")
-        prefix = f"{folder}/"
-        if str(folder) not in self.folders:
-            raise FileNotFoundError(errno.ENOENT, "no such folder", str(folder))
-        found = [name for name in (*self.seen, *self.folders) if name.startswith(prefix)]
-        return sorted({name[len(prefix) :].partition("/")[0] for name in found})
+        prefix = f"{directory}/"
+        if str(directory) not in self.directories:
+            raise FileNotFoundError(errno.ENOENT, "no such directory", str(directory))
+        matches = [name for name in (*self.seen, *self.directories) if name.startswith(prefix)]
+        return sorted({name[len(prefix) :].partition("/")[0] for name in matches})
 
-    def make_folder(self, path: Path) -> None:
-        self.called("make_folder")
-        self.folders.update(str(each) for each in (path, *path.parents))
+    def make_directory(self, path: Path) -> None:
+        self.called("make_directory")
+        self.directories.update(str(parent) for parent in (path, *path.parents))
 
     def rename(self, source: Path, target: Path) -> None:
         self.called("rename")
         inode = self._inode(source)
-        # One step, as the journal of a real file system has it: both names change or neither.
-        assert source.parent == target.parent, "the room renames within a folder"
+        # A rename is atomic, as in a journaling file system: both names change or neither does.
+        assert source.parent == target.parent, "renames across directories are not supported"
         changes = ((str(source), None), (str(target), inode))
         _rename(self.seen, changes)
         self.names_pending.append((str(target.parent), changes))
@@ -181,10 +182,10 @@ class MemoryFiles(Files):
         self._inode(path)
         self._name(path, None)
 
-    def sync_folder(self, path: Path) -> None:
-        fault = self.called("sync_folder")
+    def sync_directory(self, path: Path) -> None:
+        fault = self.called("sync_directory")
         if fault is Fault.LOST_SYNC:
-            raise OSError(errno.EIO, "sync of a folder failed (injected)")
+            raise OSError(errno.EIO, "directory sync failed (injected)")
         kept = []
         for change in self.names_pending:
             if change[0] == str(path):
@@ -202,42 +203,42 @@ class MemoryFiles(Files):
             self._name(path, Inode())
         return MemoryLock(self, str(path))
 
-    # -- what goes wrong
+    # Fault injection.
 
     def fail_at(self, call: int, fault: Fault) -> None:
-        """Make the `call`-th call from now (1 is the next one) fail as `fault` says."""
+        """Inject `fault` into a future call. If `call` is 1, the next call fails."""
         self._faults[self.calls + call] = fault
 
     def forget_faults(self) -> None:
-        """Let all later calls succeed."""
+        """Cancel all scheduled faults."""
         self._faults.clear()
 
-    def crash(self, chance: Random) -> None:
-        """Lose what was not synced, or keep any part of it, and release the locks."""
+    def crash(self, rng: Random) -> None:
+        """Simulate a power loss: drop a random part of the unsynced data, and release the locks."""
         self.generation += 1
         self.locked.clear()
         for inode in {id(i): i for i in (*self.seen.values(), *self.disk.values())}.values():
             for change in inode.pending:
-                _survive(inode.disk, change, chance)
+                _survive(inode.disk, change, rng)
             inode.pending.clear()
-        self._survive_names(chance)
+        self._survive_names(rng)
         self.seen = dict(self.disk)
         for inode in self.seen.values():
             inode.seen = bytearray(inode.disk)
 
     def flip(self, path: Path, offset: int, bit: int) -> None:
-        """Damage one bit of a file at rest."""
+        """Corrupt a file by flipping one bit, both on disk and in the cache."""
         inode = self._inode(path)
         for content in (inode.disk, inode.seen):
             if offset < len(content):
                 content[offset] ^= 1 << bit
 
     def content(self, path: Path) -> bytes:
-        """A file's bytes as programs see them, uncounted."""
+        """Return the visible contents of a file, without counting as a call."""
         return bytes(self._inode(path).seen)
 
     def called(self, name: str) -> Fault | None:
-        """Count a call and raise, or return, the fault that was planned for it."""
+        """Count a call. Raise its scheduled fault, or return it if the caller must handle it."""
         self.calls += 1
         if self.log is not None:
             self.log(name)
@@ -246,7 +247,7 @@ class MemoryFiles(Files):
             return None
         if fault is Fault.SHORT_WRITE and name != "write":
             fault = Fault.ENOSPC
-        if fault is Fault.LOST_SYNC and name not in ("sync", "sync_folder"):
+        if fault is Fault.LOST_SYNC and name not in ("sync", "sync_directory"):
             fault = Fault.EIO
         if fault is Fault.ENOSPC and name in ("read", "open", "names"):
             fault = Fault.EIO
@@ -258,14 +259,14 @@ class MemoryFiles(Files):
             raise PowerLoss
         return fault
 
-    def _survive_names(self, chance: Random) -> None:
-        """Lose changes of names: the latest ones, or any, but none that builds on a lost one."""
-        keep = chance.randint(0, len(self.names_pending))
-        any_order = chance.random() < 0.5
+    def _survive_names(self, rng: Random) -> None:
+        """Drop a suffix or a random subset of the directory changes, and their dependents."""
+        keep = rng.randint(0, len(self.names_pending))
+        any_order = rng.random() < 0.5
         lost: set[str] = set()
-        for place, (_, changes) in enumerate(self.names_pending):
+        for index, (_, changes) in enumerate(self.names_pending):
             names = {name for name, _ in changes}
-            kept = chance.random() < 0.5 if any_order else place < keep
+            kept = rng.random() < 0.5 if any_order else index < keep
             if kept and not names & lost:
                 _rename(self.disk, changes)
             else:
@@ -308,23 +309,23 @@ def _rename(names: dict[str, Inode], changes: NameChanges) -> None:
             names[name] = inode
 
 
-def _survive(content: bytearray, change: tuple[int, bytes | None], chance: Random) -> None:
-    """Let a change that was not synced reach the disk, or a part of it, or nothing."""
+def _survive(content: bytearray, change: tuple[int, bytes | None], rng: Random) -> None:
+    """Apply all, part or none of an unsynced change to the durable contents."""
     offset, data = change
-    fate = chance.randrange(4)
-    if fate == 0:
+    outcome = rng.randrange(4)
+    if outcome == 0:
         return
-    if fate == 1 or data is None:
+    if outcome == 1 or data is None:
         _apply(content, change)
-    elif fate == 2:
-        _put(content, offset, data[: chance.randint(0, len(data))])
+    elif outcome == 2:
+        _put(content, offset, data[: rng.randint(0, len(data))])
     else:
         for start, stop in _sectors(offset, len(data)):
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 _put(content, offset + start, data[start:stop])
 
 
 def _sectors(offset: int, size: int) -> list[tuple[int, int]]:
-    """Where the sectors of a disk cut a write of `size` bytes at `offset`."""
+    """Split a write at sector boundaries, and return ranges relative to its start."""
     cuts = list(range(SECTOR_BYTES - offset % SECTOR_BYTES, size, SECTOR_BYTES))
     return list(zip([0, *cuts], [*cuts, size], strict=True))

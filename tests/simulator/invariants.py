@@ -1,7 +1,7 @@
-"""What must be true after every step, whatever happened: the rules that make Raft right.
+"""The safety invariants of Raft, which the simulator checks after every step.
 
-Each check costs little because it only looks at what is new. The word before the colon of a
-violation names the rule, and the table of planted bugs shows which rule caught which.
+The checks are incremental: each one examines only what changed in the step. A violation message
+starts with the name of the invariant and a colon.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from raftsql.raft.messages import (
     Envelope,
     NodeId,
     Position,
-    VoteReply,
     VoteRequest,
+    VoteResponse,
 )
 from raftsql.raft.ready import Save
 
@@ -28,34 +28,32 @@ if TYPE_CHECKING:
 
 
 class Invariants:
-    """What the whole cluster has shown so far."""
+    """A checker that accumulates the elections, votes and log entries of all nodes."""
 
-    def __init__(self, founding: Entry) -> None:
+    def __init__(self, first_entry: Entry) -> None:
         self.processes: list[Process] = []
         self.leaders: dict[int, NodeId] = {}
-        """Who led each term."""
+        """The leader of each term."""
         self.votes: dict[tuple[NodeId, int], NodeId] = {}
-        """Whom each node said it voted for in each term."""
+        """The candidate that each node voted for, by (node, term)."""
         self.committed: list[Entry] = []
-        """The log of the cluster: entry i is at place i - 1, and never changes."""
+        """The committed log. The entry with index i is at offset i - 1 and never changes."""
         self.terms_committed = {1}
-        self.entries: dict[tuple[int, int], tuple[Entry, int | None]] = {(1, 1): (founding, 0)}
-        """Every entry ever appended, by index and term, and the term of the one before it."""
-        first = decode(founding.payload)
+        self.entries: dict[tuple[int, int], tuple[Entry, int | None]] = {(1, 1): (first_entry, 0)}
+        """Every appended entry and the term of its predecessor, by (index, term)."""
+        first = decode(first_entry.payload)
         self.memberships: dict[tuple[int, int], tuple[int, Membership]] = {(1, 1): (1, first)}
-        """The membership in force at each of them, and the index of its entry."""
-
-    # What a node has done.
+        """The index and value of the membership in effect at each entry, by (index, term)."""
 
     def after_input(self, process: Process) -> None:
-        """A node has taken one input: what it committed, it committed by this."""
+        """Check the entries that a node committed while it handled one input."""
         node = process.node
         if node is not None and node.log.committed > process.seen.committed:
             self._committed(process, process.seen.committed + 1, node.log.committed)
             process.seen.committed = node.log.committed
 
     def after_step(self, process: Process, envelopes: list[Envelope], save: Save | None) -> None:
-        """A node has taken inputs and handed out work."""
+        """Check a node's state, outgoing messages and save after a step."""
         node = process.node
         assert node is not None
         log, seen, term = node.log, process.seen, node.term
@@ -72,15 +70,15 @@ class Invariants:
         assert log.applied <= log.stored <= log.last.index, (
             f"pointers: applied {log.applied}, stored {log.stored}, last {log.last.index}"
         )
-        assert term >= seen.term, "monotonic: a term went back"
-        assert committed >= seen.committed, "monotonic: the commit index went back"
-        assert log.applied >= seen.applied, "monotonic: the applied index went back"
+        assert term >= seen.term, "monotonic: the term decreased"
+        assert committed >= seen.committed, "monotonic: the commit index decreased"
+        assert log.applied >= seen.applied, "monotonic: the applied index decreased"
         assert term > seen.term or not seen.vote or node.vote == seen.vote, (
-            f"monotonic: the vote of term {term} went from {seen.vote} to {node.vote}"
+            f"monotonic: the vote of term {term} changed from {seen.vote} to {node.vote}"
         )
         seen.term, seen.vote, seen.committed, seen.applied = term, node.vote, committed, log.applied
         for envelope in envelopes:
-            self._said(process, envelope)
+            self._check_message(process, envelope)
 
     def _appended(self, process: Process, save: Save) -> None:
         node, entries = process.node, save.entries
@@ -89,40 +87,40 @@ class Invariants:
             return
         before = node.log.term(entries[0].index - 1)
         for entry in entries:
-            place = (entry.index, entry.term)
-            known = self.entries.get(place)
+            position = (entry.index, entry.term)
+            known = self.entries.get(position)
             if known is None:
-                self.entries[place] = (entry, before)
+                self.entries[position] = (entry, before)
                 self._new_entry(entry, before)
             else:
-                same, known_before = known
-                assert same is entry or same == entry, (
-                    f"log matching: entry {entry.index} of term {entry.term} is two"
+                known_entry, known_before = known
+                assert known_entry is entry or known_entry == entry, (
+                    f"log matching: two different entries have index {entry.index} and term {entry.term}"
                 )
                 assert before is None or known_before is None or known_before == before, (
-                    f"log matching: before entry {entry.index} of term {entry.term} come an entry "
-                    f"of term {known_before} and one of term {before}"
+                    f"log matching: entry {entry.index} of term {entry.term} follows term "
+                    f"{known_before} in one log and term {before} in another"
                 )
             before = entry.term
-        index, in_force = self.memberships[entries[-1].index, entries[-1].term]
-        assert node.membership == in_force, (
-            f"membership: {process.id} does not have the one of entry {index} in its log in force"
+        index, expected = self.memberships[entries[-1].index, entries[-1].term]
+        assert node.membership == expected, (
+            f"membership: node {process.id} is not using its latest membership, from entry {index}"
         )
 
     def _new_entry(self, entry: Entry, before: int | None) -> None:
-        """A leader has appended an entry; a membership only when the one before is settled."""
-        assert before is not None, "a leader's log is all there"
+        """Record a new entry. If it changes the membership, check that the change is safe."""
+        assert before is not None, "log matching: a new entry has no known predecessor"
         index, membership = self.memberships[entry.index - 1, before]
         if entry.kind is EntryKind.MEMBERSHIP:
             assert index <= len(self.committed), (
-                f"membership: {entry.index} changes it while {index} is not committed"
+                f"membership: changed at {entry.index} before the change at {index} was committed"
             )
             assert entry.term in self.terms_committed, (
                 f"membership: changed at {entry.index} before term {entry.term} committed anything"
             )
             after = decode(entry.payload)
-            parted = set(membership.voters) ^ set(after.voters)
-            assert len(parted) <= 1, f"membership: {sorted(parted)} change at once"
+            changed = set(membership.voters) ^ set(after.voters)
+            assert len(changed) <= 1, f"membership: voters {sorted(changed)} changed in one entry"
             index, membership = entry.index, after
         self.memberships[entry.index, entry.term] = (index, membership)
 
@@ -131,7 +129,7 @@ class Invariants:
         assert node is not None
         other = self.leaders.setdefault(node.term, process.id)
         assert other == process.id, (
-            f"one leader a term: {other} and {process.id} both lead term {node.term}"
+            f"election safety: nodes {other} and {process.id} both lead term {node.term}"
         )
         if self.committed:
             newest = self.committed[-1]
@@ -143,12 +141,12 @@ class Invariants:
         self._check_leases(process, node.term)
 
     def _check_leases(self, process: Process, term: int) -> None:
-        """Nobody else may answer from a lease while this one leads."""
-        for rival in self.processes:
-            if rival.leads and rival is not process and rival.holds_lease():
-                assert rival.node is not None
-                assert rival.node.term > term, (
-                    f"lease: {process.id} leads term {term} while {rival.id} holds a lease"
+        """Check that no leader of an earlier term still holds a valid lease."""
+        for other in self.processes:
+            if other.leads and other is not process and other.holds_lease():
+                assert other.node is not None
+                assert other.node.term > term, (
+                    f"lease: {process.id} leads term {term} while {other.id} holds a lease"
                 )
 
     def _check_holds(self, process: Process, entry: Entry) -> None:
@@ -167,22 +165,22 @@ class Invariants:
         first = max(first, log.base.index + 1)
         while first <= last and first <= len(known):
             assert log.term(first) == known[first - 1].term, (
-                f"committed never changes: {process.id} commits term {log.term(first)} at {first}, "
-                f"where term {known[first - 1].term} was committed"
+                f"state machine safety: node {process.id} commits term {log.term(first)} at "
+                f"index {first}, where term {known[first - 1].term} was committed"
             )
             first += 1
         if first > last:
             return
         while first <= last:
-            found = log.slice(first, last, bytes_max=1 << 62, entries_max=1 << 62)
-            known += found
-            self.terms_committed.update(entry.term for entry in found)
+            entries = log.slice(first, last, max_bytes=1 << 62, max_entries=1 << 62)
+            known += entries
+            self.terms_committed.update(entry.term for entry in entries)
             assert known[-1].index == len(known), "applied: a committed entry was never seen"
             first = len(known) + 1
         if process.leads:
             assert known[-1].term == node.term, (
-                f"commit rule: {process.id}, leading term {node.term}, commits {len(known)} of "
-                f"term {known[-1].term} by counting"
+                f"commit rule: node {process.id}, leader of term {node.term}, commits entry "
+                f"{len(known)} of term {known[-1].term} by counting replicas"
             )
             self._check_leases(process, node.term)
         self._check_quorum(process, known[-1])
@@ -192,28 +190,28 @@ class Invariants:
                 self._check_holds(other, known[-1])
 
     def _check_quorum(self, process: Process, entry: Entry) -> None:
-        """A newly committed entry is durable on a majority of the voters of that moment."""
+        """Check that a newly committed entry is durable on a majority of the current voters."""
         node = process.node
         assert node is not None
         voters = node.membership.voters
-        place = Position(entry.index, entry.term)
-        durable = [p.id for p in self.processes if p.id in voters and p.has_durably(place)]
+        position = Position(entry.index, entry.term)
+        durable = [p.id for p in self.processes if p.id in voters and p.has_durably(position)]
         assert len(durable) >= majority(len(voters)), (
             f"quorum: entry {entry.index} of term {entry.term} is committed by {process.id}, but "
-            f"durable on {durable} only, of voters {voters}"
+            f"is durable only on {durable} of voters {voters}"
         )
 
-    def _said(self, process: Process, envelope: Envelope) -> None:
-        """A message leaves: what it says must be durable."""
+    def _check_message(self, process: Process, envelope: Envelope) -> None:
+        """Check that an acknowledgment or a vote is durable before it is sent."""
         match envelope.message:
             case AppendAccepted(term, match):
                 node = process.node
                 assert node is not None
-                told = node.log.term(match)
-                assert told is None or process.has_durably(Position(match, told)), (
-                    f"durable: {process.id} acknowledges {match} in term {term} before its disk"
+                match_term = node.log.term(match)
+                assert match_term is None or process.has_durably(Position(match, match_term)), (
+                    f"durable: {process.id} acknowledges {match} in term {term} before syncing"
                 )
-            case VoteReply(term, granted=True, pre=False):
+            case VoteResponse(term, granted=True, pre=False):
                 self._voted(process, term, envelope.target)
             case VoteRequest(term, pre=False, forced=forced):
                 self._voted(process, term, process.id)
@@ -225,23 +223,23 @@ class Invariants:
     def _voted(self, process: Process, term: int, candidate: NodeId) -> None:
         before = self.votes.setdefault((process.id, term), candidate)
         assert before == candidate, (
-            f"one vote a term: {process.id} votes for {before} and {candidate} in term {term}"
+            f"one vote per term: {process.id} votes for {before} and {candidate} in term {term}"
         )
         durable = process.disk.state
         assert durable.term > term or (durable.term, durable.vote) == (term, candidate), (
-            f"durable: {process.id} votes for {candidate} in term {term} before its disk"
+            f"durable: {process.id} votes for {candidate} in term {term} before syncing"
         )
 
     def lost(self, entries: Sequence[Entry]) -> None:
-        """A disk lets go of durable entries."""
+        """Check that none of the entries removed from a disk is committed."""
         for entry in entries:
             committed = entry.index <= len(self.committed) and self.committed[entry.index - 1]
             assert committed is not entry, (
-                f"durable: committed entry {entry.index} is taken back from a disk"
+                f"durable: committed entry {entry.index} was removed from a disk"
             )
 
     def applied(self, entry: Entry) -> None:
-        """A state machine applies an entry."""
+        """Check that an applied entry is the one that was committed at its index."""
         known = self.committed[entry.index - 1] if entry.index <= len(self.committed) else None
         assert known is not None, f"applied: entry {entry.index} is not committed"
         assert known is entry or known == entry, (

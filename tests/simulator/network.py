@@ -1,7 +1,7 @@
-"""A network that loses, delays, repeats and reorders, and can be cut link by link and direction.
+"""A simulated network that drops, delays, duplicates and reorders messages.
 
-A link is (source, target). Cut links lose what is sent; clogged ones hold it until they are
-cleared, and deliver it then. Everything is drawn from the one generator it was given.
+A link is a directed (source, target) pair. A cut link drops its messages. A clogged link holds its
+messages and delivers them when it is unclogged. All randomness comes from the simulation's rng.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ Link = tuple[NodeId, NodeId]
 
 
 @dataclass(slots=True)
-class Weather:
-    """How bad the network is where it is not cut."""
+class NetworkConditions:
+    """The fault probabilities and delays of the links that are not cut."""
 
     drop: float = 0.0
-    repeat: float = 0.0
+    duplicate: float = 0.0
     delay_us: int = 300
-    """The mean of an exponential delay."""
-    stray: float = 0.0
-    """How many messages take very long."""
-    stray_us: int = 400 * MS
+    """Mean of the exponentially distributed delay, in microseconds."""
+    straggler: float = 0.0
+    """Probability that a message is delayed by up to `straggler_us` more."""
+    straggler_us: int = 400 * MS
     ordered: bool = True
-    """Each link delivers in order, as a stream does."""
+    """Whether each link delivers in order, like a TCP stream. Stragglers are exempt."""
 
     @classmethod
-    def fair(cls) -> Weather:
-        """Nothing goes wrong."""
+    def healthy(cls) -> NetworkConditions:
+        """Return conditions without loss, duplication or reordering."""
         return cls()
 
 
@@ -40,88 +40,90 @@ class Network:
     """All links between nodes."""
 
     __slots__ = (
-        "weather", "cut", "clogged", "sent", "lost",
-        "_timeline", "_chance", "_deliver", "_held", "_busy_until",
+        "conditions", "cut", "clogged", "sent", "lost",
+        "_timeline", "_rng", "_deliver", "_held", "_busy_until",
     )  # fmt: skip
 
     def __init__(
-        self, timeline: Timeline, chance: Random, deliver: Callable[[Envelope], None]
+        self, timeline: Timeline, rng: Random, deliver: Callable[[Envelope], None]
     ) -> None:
-        self.weather = Weather()
+        self.conditions = NetworkConditions()
         self.cut: set[Link] = set()
         self.clogged: set[Link] = set()
         self.sent = 0
         self.lost = 0
         self._timeline = timeline
-        self._chance = chance
+        self._rng = rng
         self._deliver = deliver
         self._held: dict[Link, list[Envelope]] = {}
         self._busy_until: dict[Link, int] = {}
 
     def send(self, envelope: Envelope) -> bool:
-        """Take a message on its way; whether it has a chance to arrive."""
+        """Send a message. Return False if it was dropped."""
         link = (envelope.source, envelope.target)
-        weather, chance = self.weather, self._chance.random
+        conditions, draw = self.conditions, self._rng.random
         self.sent += 1
-        if link in self.cut or (weather.drop and chance() < weather.drop):
+        if link in self.cut or (conditions.drop and draw() < conditions.drop):
             self.lost += 1
             return False
         if link in self.clogged:
             self._held.setdefault(link, []).append(envelope)
             return True
-        self._fly(link, envelope)
-        if weather.repeat and chance() < weather.repeat:
-            self._fly(link, envelope, stray=True)
+        self._schedule_delivery(link, envelope)
+        if conditions.duplicate and draw() < conditions.duplicate:
+            self._schedule_delivery(link, envelope, straggler=True)
         return True
 
     def reaches(self, source: NodeId, target: NodeId) -> bool:
-        """Whether anything sent now could arrive."""
+        """Return whether the link is not cut."""
         return (source, target) not in self.cut
 
-    def _fly(self, link: Link, envelope: Envelope, *, stray: bool = False) -> None:
-        weather = self.weather
-        delay = 50 + int(self._chance.expovariate(1.0) * weather.delay_us)
-        if stray or (weather.stray and self._chance.random() < weather.stray):
-            delay += self._chance.randrange(weather.stray_us)
-        elif weather.ordered:
+    def _schedule_delivery(
+        self, link: Link, envelope: Envelope, *, straggler: bool = False
+    ) -> None:
+        conditions = self.conditions
+        delay = 50 + int(self._rng.expovariate(1.0) * conditions.delay_us)
+        if straggler or (conditions.straggler and self._rng.random() < conditions.straggler):
+            delay += self._rng.randrange(conditions.straggler_us)
+        elif conditions.ordered:
             due = max(self._timeline.now + delay, self._busy_until.get(link, 0))
             self._busy_until[link] = due
             delay = due - self._timeline.now
         self._timeline.after(delay, self._deliver, envelope)
 
     def block(self, links: Iterable[Link]) -> None:
-        """Cut these directions."""
+        """Cut the links."""
         self.cut.update(links)
 
     def unblock(self, links: Iterable[Link]) -> None:
-        """These directions work again."""
+        """Restore the cut links."""
         self.cut.difference_update(links)
 
     def clog(self, links: Iterable[Link]) -> None:
-        """Hold what is sent in these directions."""
+        """Hold the messages on the links until `unclog` is called."""
         self.clogged.update(links)
 
     def unclog(self) -> None:
-        """Deliver everything that was held."""
+        """Unclog all links, and deliver the held messages."""
         self.clogged.clear()
         held, self._held = self._held, {}
         for link, envelopes in held.items():
             for envelope in envelopes:
-                self._fly(link, envelope)
+                self._schedule_delivery(link, envelope)
 
     def heal(self) -> None:
-        """Every link works."""
+        """Restore all cut and clogged links."""
         self.cut.clear()
         self.unclog()
 
 
 def one_way(sources: Iterable[NodeId], targets: Iterable[NodeId]) -> list[Link]:
-    """From each source to each target."""
+    """Return the links from each source to each target."""
     targets = list(targets)
     return [(source, target) for source in sources for target in targets if source != target]
 
 
 def two_way(some: Iterable[NodeId], others: Iterable[NodeId]) -> list[Link]:
-    """Between the two groups, both directions."""
+    """Return the links between two groups, in both directions."""
     some, others = list(some), list(others)
     return one_way(some, others) + one_way(others, some)

@@ -1,16 +1,15 @@
-"""What clients were told, and whether one single list per key could have told them that.
+"""A linearizability checker for append-only lists.
 
-Every value is written once, and a write's answer is its place in the list. So the truth about a
-key is a list that only grows, known here piece by piece from answers, and each answer either fits
-what is known or proves a wrong:
+Every value is written once, and the result of a write is the value's position in the list. The
+oracle reconstructs each list from the responses, and checks every response against it:
 
-- nothing acknowledged is lost, nothing that certainly failed appears, nothing appears twice, and
-  nothing that was never written (phantom);
-- a linearizable read is a beginning of that list which holds everything that was acknowledged, or
-  seen by another read, before it began.
+- No acknowledged value is lost, and no value appears twice.
+- No value appears whose write definitely failed or was never invoked.
+- A read returns a prefix of the list. The prefix includes every value that was acknowledged, or
+  returned by another read, before the read began.
 
-Acknowledgement and answer are taken at the server, so the order in time is stricter than a
-client's. Knows nothing of Raft: it serves any state machine that can append and read.
+Responses are recorded on the node, so the real-time order is stricter than a client could observe.
+The oracle does not depend on Raft.
 """
 
 from __future__ import annotations
@@ -20,94 +19,100 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
-class Known:
-    """What is known of one key's list."""
+class KnownList:
+    """The part of one key's list that responses have revealed."""
 
     values: list[int | None] = field(default_factory=list)
-    """By place; None where only a later place is known."""
-    floor: int = 0
-    """Every linearizable read that begins now must be at least so long."""
+    """The values by position, with None at positions that have not been observed."""
+    min_length: int = 0
+    """Minimum number of values that a read beginning now must return."""
 
 
 class Oracle:
-    """All keys, and the outcome of every write."""
+    """The known list of every key, and the outcome of every write."""
 
     def __init__(self) -> None:
-        self.known: dict[int, Known] = {}
+        self.known: dict[int, KnownList] = {}
         self.written: dict[int, int] = {}
-        """The key of every value that was ever asked to be written."""
+        """The key of every value whose write was invoked."""
         self.failed: set[int] = set()
-        """Values whose writers were told that they certainly did not happen."""
+        """Values whose writes were reported as definitely failed."""
         self.acknowledged: dict[int, int] = {}
-        """The place of every acknowledged value."""
+        """The list position of every acknowledged value."""
         self.reads = 0
 
     def invoked(self, key: int, value: int) -> None:
-        """A client is about to write."""
-        assert value not in self.written, "the simulator writes each value once"
+        """Record the invocation of a write."""
+        assert value not in self.written, "the simulator must write each value only once"
         self.written[value] = key
 
-    def acked(self, key: int, value: int, place: int) -> None:
-        """A client was told that its value is at this place."""
+    def acked(self, key: int, value: int, position: int) -> None:
+        """Record that a write was acknowledged with a 1-based list position."""
         assert value not in self.failed, f"client: {value} failed, and then was acknowledged"
-        told = self.acknowledged.setdefault(value, place)
-        assert told == place, f"client: {value} was applied twice, at {told} and {place}"
+        first_position = self.acknowledged.setdefault(value, position)
+        assert first_position == position, (
+            f"client: {value} was applied twice, at {first_position} and {position}"
+        )
         known = self._key(key)
-        self._learn(key, known, place, value)
-        known.floor = max(known.floor, place)
+        self._learn(key, known, position, value)
+        known.min_length = max(known.min_length, position)
 
-    def certainly_failed(self, key: int, value: int) -> None:
-        """A client was told that nothing will ever come of it."""
+    def definitely_failed(self, key: int, value: int) -> None:
+        """Record that a write has failed and can never be applied."""
         assert value not in self.acknowledged, f"client: {value} was acknowledged, and then failed"
         assert value not in self._key(key).values, f"client: {value} failed but was read"
         self.failed.add(value)
 
     def begin_read(self, key: int) -> int:
-        """How long the list must at least be that a read beginning now returns."""
-        return self._key(key).floor
+        """Return the minimum number of values that a read beginning now must return."""
+        return self._key(key).min_length
 
-    def end_read(self, key: int, floor: int, values: Sequence[int]) -> None:
-        """A read that began at `floor` was answered."""
+    def end_read(self, key: int, min_length: int, values: Sequence[int]) -> None:
+        """Check the result of a read against the `min_length` that `begin_read` returned."""
         self.reads += 1
-        assert len(values) >= floor, (
-            f"client: a stale read of key {key}: {len(values)} values, but {floor} were known "
-            "before it began"
+        assert len(values) >= min_length, (
+            f"client: stale read of key {key}: it returned {len(values)} values, but {min_length} "
+            "were known before it began"
         )
         known = self._key(key)
         self._compare(key, known, values)
-        known.floor = max(known.floor, len(values))
+        known.min_length = max(known.min_length, len(values))
 
     def end(self, lists: Mapping[int, Sequence[int]]) -> None:
-        """The final state of a node, when nothing is under way any more."""
+        """Check the final state of a node, after all operations have finished."""
         for key, known in self.known.items():
             values = lists.get(key, ())
-            assert len(values) >= known.floor, f"client: acknowledged values of key {key} are lost"
+            assert len(values) >= known.min_length, (
+                f"client: acknowledged values of key {key} are lost"
+            )
             self._compare(key, known, values)
-            assert len(set(values)) == len(values), f"client: key {key} has a value twice"
-        for value, place in self.acknowledged.items():
-            assert lists[self.written[value]][place - 1] == value, f"client: {value} is lost"
+            assert len(set(values)) == len(values), f"client: key {key} has a duplicate value"
+        for value, position in self.acknowledged.items():
+            assert lists[self.written[value]][position - 1] == value, f"client: {value} is lost"
 
-    def _key(self, key: int) -> Known:
+    def _key(self, key: int) -> KnownList:
         known = self.known.get(key)
         if known is None:
-            known = self.known[key] = Known()
+            known = self.known[key] = KnownList()
         return known
 
-    def _compare(self, key: int, known: Known, values: Sequence[int]) -> None:
+    def _compare(self, key: int, known: KnownList, values: Sequence[int]) -> None:
         common = min(len(values), len(known.values))
         if tuple(known.values[:common]) != tuple(values[:common]):
-            for place in range(common):
-                self._learn(key, known, place + 1, values[place])
-        for place in range(common, len(values)):
-            self._learn(key, known, place + 1, values[place])
+            for position in range(common):
+                self._learn(key, known, position + 1, values[position])
+        for position in range(common, len(values)):
+            self._learn(key, known, position + 1, values[position])
 
-    def _learn(self, key: int, known: Known, place: int, value: int) -> None:
-        while len(known.values) < place:
+    def _learn(self, key: int, known: KnownList, position: int, value: int) -> None:
+        while len(known.values) < position:
             known.values.append(None)
-        before = known.values[place - 1]
+        before = known.values[position - 1]
         if before == value:
             return
-        assert before is None, f"client: place {place} of key {key} is {before} and {value}"
-        assert self.written.get(value) == key, f"client: {value} is a phantom"
-        assert value not in self.failed, f"client: {value} certainly failed, but is there"
-        known.values[place - 1] = value
+        assert before is None, (
+            f"client: position {position} of key {key} is both {before} and {value}"
+        )
+        assert self.written.get(value) == key, f"client: {value} was never written to key {key}"
+        assert value not in self.failed, f"client: {value} definitely failed but was read"
+        known.values[position - 1] = value

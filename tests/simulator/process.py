@@ -1,8 +1,8 @@
-"""One node as the world sees it: a core with its disk, its state machine and its clients' requests.
+"""A simulated node: the real Raft core with a simulated disk, state machine and clock.
 
-It runs the contract of `ready.py` the way the real replica does, except that every delay and every
-crash comes from the world. A process can be paused (nothing reaches it, its clock goes on), crash
-(all that is not durable is gone) and start again.
+The process handles each `Ready` as the production replica does, but the simulation controls every
+delay and crash. A paused process queues its inputs while its clock keeps running. A crashed process
+loses everything that is not durable, and can be restarted.
 """
 
 from __future__ import annotations
@@ -18,47 +18,46 @@ from raftsql.raft.membership import Membership, majority
 from raftsql.raft.messages import (
     Entry,
     Envelope,
-    HardState,
     InstallSnapshot,
     NodeId,
     Position,
     SnapshotMeta,
-    VoteReply,
+    VoteResponse,
 )
 from raftsql.raft.node import Node
 from raftsql.raft.ready import ProposalDropped, ReadGranted, Ready
 from tests.simulator.disk import Disk
-from tests.simulator.machine import Machine
+from tests.simulator.state_machine import StateMachine
 from tests.simulator.timeline import MS, Clock
 
 if TYPE_CHECKING:
     from tests.simulator.cluster import Cluster
 
 
-GATHER_MS = 20
-"""Where the disk is lazy, every other batch waits so long for others."""
+COMMIT_BATCH_MS = 20
+"""Commit batching delay that lazy nodes use for batches of an odd size."""
 
 
 class WriteWaiter(Protocol):
-    """Who asked for a write, and is told what became of it."""
+    """The receiver of the outcome of a write."""
 
     def payload(self) -> bytes: ...
-    def acked(self, place: int | None) -> None: ...
+    def acked(self, position: int | None) -> None: ...
     def failed(self) -> None: ...
     def unknown(self) -> None: ...
-    def refused(self, leader: NodeId) -> None: ...
+    def rejected(self, leader: NodeId) -> None: ...
 
 
 class ReadWaiter(Protocol):
-    """Who asked for a read."""
+    """The receiver of the outcome of a read."""
 
-    def answered(self, machine: Machine) -> None: ...
-    def refused(self, leader: NodeId) -> None: ...
+    def completed(self, machine: StateMachine) -> None: ...
+    def rejected(self, leader: NodeId) -> None: ...
 
 
 @dataclass(slots=True)
 class Seen:
-    """What the invariants last saw of this incarnation."""
+    """The state of this incarnation when the invariants were last checked."""
 
     term: int
     vote: NodeId
@@ -69,71 +68,72 @@ class Seen:
 class Process:
     """A node of the simulated cluster; `node` is None while it is down."""
 
-    def __init__(self, world: Cluster, node_id: NodeId, disk: Disk, clock: Clock) -> None:
+    def __init__(self, sim: Cluster, node_id: NodeId, disk: Disk, clock: Clock) -> None:
         self.id = node_id
-        self.world = world
-        self.chance = world.chance
-        self.timeline = world.timeline
-        self.settings = world.settings
-        self.config = world.settings.config(node_id)
+        self.sim = sim
+        self.rng = sim.rng
+        self.timeline = sim.timeline
+        self.settings = sim.settings
+        self.config = sim.settings.config(node_id)
         self.clock = clock
         self.disk = disk
-        disk.on_loss = world.invariants.lost
-        self.disk_us = world.settings.disk_us
-        self.machine = Machine()
-        self.checkpoint = Machine()
-        """The state machine as it would be found after a crash."""
+        disk.on_loss = sim.invariants.lost
+        self.disk_us = sim.settings.disk_us
+        self.machine = StateMachine()
+        self.checkpoint = StateMachine()
+        """The durable copy of the state machine, which survives a crash."""
         self.node: Node | None = None
         self.incarnation = 0
         self.paused = False
         self._stopped_at: int | None = None
-        """What its clock showed when it was paused, if that stopped as well."""
-        self.gone = False
-        """Its disk is lost; it never comes back."""
+        """The clock reading at the start of a pause that also stops the clock."""
+        self.disk_lost = False
+        """Whether the disk was wiped. Such a node never restarts."""
         self.seen = Seen(0, 0, 0, 0)
-        self.heard: set[NodeId] = set()
-        """Who promised a vote since it last campaigned."""
-        self.campaigned = 0
+        self.granted_votes: set[NodeId] = set()
+        """The nodes that granted a vote or pre-vote since this node last campaigned."""
+        self.campaign_term = 0
         self._reset_volatile()
 
     def _reset_volatile(self) -> None:
-        self._mail: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
+        self._inbox: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self._pumping = False
         self._timer_at: int | None = None
         self._timer = 0
         self._disk_busy = False
-        self._disk_turn = 0
+        self._disk_generation = 0
         self._work: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self._working = False
         self._requests: list[WriteWaiter] = []
         self._waiting: dict[int, tuple[int, WriteWaiter]] = {}
-        self._asked: dict[int, ReadWaiter] = {}
+        self._read_waiters: dict[int, ReadWaiter] = {}
         self._granted: list[ReadGranted] = []
         self._reads = 0
-        self._snapshots: dict[SnapshotMeta, Machine] = {}
-        self._shipping_from: dict[NodeId, Process] = {}
+        self._snapshots: dict[SnapshotMeta, StateMachine] = {}
+        self._snapshot_senders: dict[NodeId, Process] = {}
 
-    # Its life.
+    # Lifecycle.
 
     @property
     def up(self) -> bool:
-        """Whether the process runs, paused or not."""
+        """Whether the process is running or paused."""
         return self.node is not None
 
     @property
     def leads(self) -> bool:
-        """Whether it believes itself to be the leader."""
+        """Whether the node considers itself the leader."""
         return self.node is not None and isinstance(self.node.role, Leader)
 
     def start(self) -> None:
-        """Start, or start again, from what is durable."""
+        """Start or restart the node from its durable state."""
         assert self.node is None
-        assert not self.gone
+        assert not self.disk_lost
         self.incarnation += 1
         self.machine = self.checkpoint.copy()
         applied = self.machine.position
         if not self.disk.holds(applied):
-            self.disk.reset(applied)  # It crashed between a snapshot and the log that follows it.
+            # It crashed after installing a snapshot, before resetting its log.
+            self.disk.reset(applied)
         log = Log(
             base=self.disk.base,
             runs=self.disk.runs(),
@@ -147,127 +147,126 @@ class Process:
             log=log,
             membership=self.machine.membership,
             now=self.clock.now(),
-            random_below=self.chance.randrange,
+            random_below=self.rng.randrange,
         )
         self.seen = Seen(self.node.term, self.node.vote, log.committed, log.applied)
-        self.heard.clear()
-        self.world.note("start", self.id)
-        self._touch()
+        self.granted_votes.clear()
+        self.sim.record("start", self.id)
+        self._schedule_pump()
 
     def crash(self) -> None:
-        """Stop at once; what is not durable may be lost."""
+        """Stop immediately, and lose a random part of the state that is not durable."""
         assert self.node is not None
-        self.world.note("crash", self.id)
+        self.sim.record("crash", self.id)
         self.node = None
         self.incarnation += 1
         self.paused = False
-        self.disk.crash(self.chance)
-        if (
-            self.chance.random() < 0.3
-            and self.machine.position.index > self.checkpoint.position.index
-        ):
+        self.disk.crash(self.rng)
+        if self.rng.random() < 0.3 and self.machine.position.index > self.checkpoint.position.index:
             self.checkpoint = self.machine.copy()
         waiting = [waiter for _, waiter in self._waiting.values()]
-        requests, asked, shipping = self._requests, self._asked, self._shipping_from
+        requests, readers, senders = self._requests, self._read_waiters, self._snapshot_senders
         self._reset_volatile()
         for waiter in waiting:
             waiter.unknown()
         for writer in requests:
-            writer.refused(0)
-        for reader in asked.values():
-            reader.refused(0)
-        for sender in shipping.values():
-            sender.ship_failed(self.id)
+            writer.rejected(0)
+        for reader in readers.values():
+            reader.rejected(0)
+        for sender in senders.values():
+            sender.snapshot_failed(self.id)
 
-    def pause(self, *, clock_too: bool = False) -> None:
-        """Stop running; the clock goes on, or stops as well."""
-        self.world.note("pause", self.id)
+    def pause(self, *, stop_clock: bool = False) -> None:
+        """Pause the process. Its clock keeps running unless `stop_clock` is set."""
+        self.sim.record("pause", self.id)
         self.paused = True
-        self._stopped_at = self.clock.now() if clock_too else None
+        self._stopped_at = self.clock.now() if stop_clock else None
 
     def resume(self) -> None:
-        """Run again: what came meanwhile is there, in order, before or after a tick."""
+        """Resume the process, and handle its queued inputs in order, sometimes after a tick."""
         if not self.paused:
             return
-        self.world.note("resume", self.id)
+        self.sim.record("resume", self.id)
         self.paused = False
         if self._stopped_at is not None:
-            self.clock.stood_still(self._stopped_at)
-        mail, self._mail = self._mail, []
-        if self.chance.random() < 0.5:
-            mail.insert(0, (self._tick, ()))
-        for call, arguments in mail:
+            self.clock.resume_from(self._stopped_at)
+        inbox, self._inbox = self._inbox, []
+        if self.rng.random() < 0.5:
+            inbox.insert(0, (self._tick, ()))
+        for call, arguments in inbox:
             call(*arguments)
-            self.world.invariants.after_input(self)
-        self._touch()
+            self.sim.invariants.after_input(self)
+        self._schedule_pump()
 
     # Inputs.
 
     def post(self, incarnation: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Something happens to this process, unless it has ended meanwhile."""
+        """Deliver an input to an incarnation. Drop the input if that incarnation has crashed."""
         if incarnation != self.incarnation or self.node is None:
             return
         if self.paused:
-            self._mail.append((call, arguments))
+            self._inbox.append((call, arguments))
             return
         call(*arguments)
-        self.world.invariants.after_input(self)
-        self._touch()
+        self.sim.invariants.after_input(self)
+        self._schedule_pump()
 
     def input(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Something happens to whatever incarnation runs."""
+        """Deliver an input to the current incarnation."""
         self.post(self.incarnation, call, *arguments)
 
     def _later(self, delay_us: int, call: Callable[..., None], *arguments: Any) -> None:
         self.timeline.after(delay_us, self.post, self.incarnation, call, *arguments)
 
-    def receive(self, envelope: Envelope, attached: Machine | None, sender: Process | None) -> None:
-        """A message arrives, a snapshot with its state."""
+    def receive(
+        self, envelope: Envelope, attached: StateMachine | None, sender: Process | None
+    ) -> None:
+        """Handle a message. For InstallSnapshot, `attached` is the snapshot's state."""
         node = self.node
         assert node is not None
         message = envelope.message
         if isinstance(message, InstallSnapshot) and attached is not None:
             self._snapshots[message.snapshot] = attached
             if sender is not None:
-                self._shipping_from[sender.id] = sender
-        if isinstance(message, VoteReply) and message.granted:
-            self.heard.add(envelope.source)
+                self._snapshot_senders[sender.id] = sender
+        if isinstance(message, VoteResponse) and message.granted:
+            self.granted_votes.add(envelope.source)
         node.step(envelope, self.clock.now())
 
     def write(self, waiter: WriteWaiter) -> None:
-        """A client asks for a write."""
+        """Queue a write for the next proposal."""
         self._requests.append(waiter)
 
     def read(self, waiter: ReadWaiter, *, lease: bool) -> None:
-        """A client asks for a read."""
+        """Start a linearizable read."""
         assert self.node is not None
         self._reads += 1
-        self._asked[self._reads] = waiter
+        self._read_waiters[self._reads] = waiter
         index = self.node.read(self._reads, self.clock.now(), lease=lease)
         if index is not None:
             self._granted.append(ReadGranted(self._reads, index))
             self._serve_reads()
 
-    def process_ended(self, peer: NodeId) -> None:
-        """A peer's address refused a connection."""
+    def peer_exited(self, peer: NodeId) -> None:
+        """Report that a peer's process has exited."""
         if self.node is not None:
             self.node.report_process_exit(peer, self.clock.now())
 
-    def ship_failed(self, peer: NodeId) -> None:
-        """The transport lost a snapshot."""
-        self.input(self._ship_failed, peer)
+    def snapshot_failed(self, peer: NodeId) -> None:
+        """Report that the transport lost a snapshot."""
+        self.input(self._snapshot_failed, peer)
 
-    def _ship_failed(self, peer: NodeId) -> None:
+    def _snapshot_failed(self, peer: NodeId) -> None:
         if self.node is not None:
             self.node.report_snapshot(peer)
 
-    def shipped(self, peer: NodeId) -> None:
-        """The transport delivered a snapshot."""
+    def snapshot_sent(self, peer: NodeId) -> None:
+        """Report that the transport delivered a snapshot."""
         if self.node is not None:
             self.node.report_snapshot(peer)
 
     def unreachable(self, peer: NodeId) -> None:
-        """The transport lost a connection."""
+        """Report that the transport lost its connection to a peer."""
         if self.node is not None:
             self.node.report_unreachable(peer)
 
@@ -280,13 +279,13 @@ class Process:
             self._timer_at = None
             self._tick()
 
-    # The pump.
+    # Ready handling.
 
-    def _touch(self) -> None:
-        """Run the core soon: what comes until then is handled together."""
+    def _schedule_pump(self) -> None:
+        """Schedule `_pump` after a short delay, so that inputs are handled in batches."""
         if not self._pumping:
             self._pumping = True
-            delay = self.chance.randrange(self.settings.gather_us)
+            delay = self.rng.randrange(self.settings.batch_delay_us)
             self.timeline.after(delay, self._pump, self.incarnation)
 
     def _pump(self, incarnation: int) -> None:
@@ -303,15 +302,15 @@ class Process:
             take_save=not (lazy and self._disk_busy), take_committed=not (lazy and self._working)
         )
         if ready.role_change is not None:
-            self.world.note("role", self.id, *ready.role_change)
-        self.world.invariants.after_step(self, ready.messages, ready.save)
+            self.sim.record("role", self.id, *ready.role_change)
+        self.sim.invariants.after_step(self, ready.messages, ready.save)
         for envelope in ready.messages:
-            self.world.send(self, envelope)
+            self.sim.send(self, envelope)
         if ready.save is not None:
             self.disk.pending.append(ready.save)
             self._start_disk()
         for peer in ready.snapshots_needed:
-            self.world.ship(self, peer)
+            self.sim.send_snapshot(self, peer)
         self._take_work(ready)
         self._take_reads(ready)
         self._set_timer(node)
@@ -326,26 +325,26 @@ class Process:
     def _propose(self, node: Node) -> None:
         requests, self._requests = self._requests, []
         while requests:
-            size = self.settings.batch_max
+            size = self.settings.max_batch_size
             batch, requests = requests[:size], requests[size:]
             if self.settings.lazy:
-                node.gather(GATHER_MS * (len(batch) % 2))
+                node.batch_for(COMMIT_BATCH_MS * (len(batch) % 2))
             try:
                 proposed = node.propose([waiter.payload() for waiter in batch])
-            except ProposalDropped as refused:
+            except ProposalDropped as error:
                 for waiter in batch:
-                    waiter.refused(refused.leader)
+                    waiter.rejected(error.leader)
                 continue
-            for place, waiter in enumerate(batch):
-                previous = self._waiting.pop(proposed.first + place, None)
+            for offset, waiter in enumerate(batch):
+                previous = self._waiting.pop(proposed.first + offset, None)
                 if previous is not None:
                     previous[1].unknown()
-                self._waiting[proposed.first + place] = (proposed.term, waiter)
+                self._waiting[proposed.first + offset] = (proposed.term, waiter)
 
     # The disk.
 
     def set_disk_speed(self, disk_us: int) -> None:
-        """From now on a write takes about so long, the one under way too."""
+        """Set the mean duration of a save, including the save in flight."""
         self.disk_us = disk_us
         if self._disk_busy:
             self._disk_busy = False
@@ -354,34 +353,34 @@ class Process:
     def _start_disk(self) -> None:
         if not self._disk_busy and self.disk.pending:
             self._disk_busy = True
-            self._disk_turn += 1
-            delay = 20 + int(self.chance.expovariate(1.0) * self.disk_us)
-            self.timeline.after(delay, self._disk_done, self.incarnation, self._disk_turn)
+            self._disk_generation += 1
+            delay = 20 + int(self.rng.expovariate(1.0) * self.disk_us)
+            self.timeline.after(delay, self._disk_done, self.incarnation, self._disk_generation)
 
-    def _disk_done(self, incarnation: int, turn: int) -> None:
-        """The disk goes on while the process is paused; only the news of it waits."""
-        if incarnation != self.incarnation or turn != self._disk_turn:
+    def _disk_done(self, incarnation: int, generation: int) -> None:
+        """Complete a save. In a paused process, the save completes but the notification waits."""
+        if incarnation != self.incarnation or generation != self._disk_generation:
             return
         self._disk_busy = False
         number = self.disk.finish()
-        while self.disk.pending and self.chance.random() < 0.4:
-            number = self.disk.finish()  # Several saves, one sync.
+        while self.disk.pending and self.rng.random() < 0.4:
+            number = self.disk.finish()  # One sync covers several saves.
         self._start_disk()
         self.post(incarnation, self._saved, number)
 
     def _saved(self, number: int) -> None:
         assert self.node is not None
         released = self.node.saved(number)
-        self.world.invariants.after_step(self, released, None)
+        self.sim.invariants.after_step(self, released, None)
         for envelope in released:
-            self.world.send(self, envelope)
+            self.sim.send(self, envelope)
 
-    def has_durably(self, place: Position) -> bool:
-        """Whether this entry would survive a crash here, in the log or in the state."""
+    def has_durably(self, position: Position) -> bool:
+        """Return whether an entry would survive a crash, in the log or in the checkpoint."""
         return (
-            self.disk.holds(place)
-            or self.checkpoint.position.index >= place.index
-            or (self.disk.base.index >= place.index)
+            self.disk.holds(position)
+            or self.checkpoint.position.index >= position.index
+            or (self.disk.base.index >= position.index)
         )
 
     # The state machine.
@@ -389,7 +388,7 @@ class Process:
     def _take_work(self, ready: Ready) -> None:
         if ready.committed:
             self._work.append((self._apply, (ready.committed,)))
-            self._touch()  # There may be more than fitted into one batch.
+            self._schedule_pump()  # More entries may be committed than fit in one batch.
         if ready.install is not None:
             self._work.append((self._install, (ready.install,)))
         self._start_work()
@@ -397,7 +396,7 @@ class Process:
     def _start_work(self) -> None:
         if self._work and not self._working:
             self._working = True
-            delay = 10 + int(self.chance.expovariate(1.0) * self.settings.apply_us)
+            delay = 10 + int(self.rng.expovariate(1.0) * self.settings.apply_us)
             call, arguments = self._work.popleft()
             self._later(delay, call, *arguments)
 
@@ -406,48 +405,48 @@ class Process:
         assert node is not None
         self._working = False
         for entry in entries:
-            self.world.invariants.applied(entry)
-            answer = self.machine.apply(entry)
+            self.sim.invariants.applied(entry)
+            result = self.machine.apply(entry)
             waiting = self._waiting.pop(entry.index, None)
             if waiting is not None:
                 term, waiter = waiting
                 if term == entry.term:
-                    waiter.acked(answer)
+                    waiter.acked(result)
                 else:
                     waiter.failed()
         node.applied(entries[-1].index)
-        node.bound_memory()
-        if self.chance.random() < self.settings.checkpoint:
+        node.limit_memory()
+        if self.rng.random() < self.settings.checkpoint:
             self._checkpoint(node)
         self._serve_reads()
         self._start_work()
 
     def _checkpoint(self, node: Node) -> None:
-        """Make the state durable, and let go of most of the log that led to it."""
+        """Make the state machine durable, and compact the log."""
         self.checkpoint = self.machine.copy()
-        tail = self.chance.randrange(self.settings.log_tail + 1)
-        upto = min(self.checkpoint.position.index - tail, node.log.stored)
-        if upto > node.log.base.index:
-            node.compact(upto)
-            if self.chance.random() < 0.8:
-                self.disk.compact(upto)
+        tail = self.rng.randrange(self.settings.log_tail + 1)
+        compact_index = min(self.checkpoint.position.index - tail, node.log.stored)
+        if compact_index > node.log.base.index:
+            node.compact(compact_index)
+            if self.rng.random() < 0.8:
+                self.disk.compact(compact_index)
 
     def _install(self, snapshot: SnapshotMeta) -> None:
-        """The snapshot takes the live state's place, durably; the core hears of it a bit later."""
+        """Durably replace the state machine with a snapshot, and notify the core after a delay."""
         state = self._snapshots.pop(snapshot)
-        if self.chance.random() < self.settings.install_fails:
+        if self.rng.random() < self.settings.install_failure_probability:
             self._later(100, self._install_failed)
             return
         self.machine = state.copy()
         self.checkpoint = state
         for index in [i for i in self._waiting if i <= snapshot.last.index]:
             self._waiting.pop(index)[1].unknown()
-        self._later(self.chance.randrange(2 * MS), self._installed, snapshot)
+        self._later(self.rng.randrange(2 * MS), self._installed, snapshot)
 
     def _installed(self, snapshot: SnapshotMeta) -> None:
         assert self.node is not None
         self._working = False
-        self._shipping_from.clear()
+        self._snapshot_senders.clear()
         self.node.installed(snapshot)
         self._serve_reads()
         self._start_work()
@@ -456,17 +455,17 @@ class Process:
         assert self.node is not None
         self._working = False
         self.node.install_failed()
-        for sender in self._shipping_from.values():
-            sender.ship_failed(self.id)
-        self._shipping_from.clear()
+        for sender in self._snapshot_senders.values():
+            sender.snapshot_failed(self.id)
+        self._snapshot_senders.clear()
         self._start_work()
 
     # Reads.
 
     def _take_reads(self, ready: Ready) -> None:
-        for request in ready.reads_refused:
+        for request in ready.reads_rejected:
             leader = self.node.leader if self.node else 0
-            self._asked.pop(request).refused(leader)
+            self._read_waiters.pop(request).rejected(leader)
         if ready.reads:
             self._granted += ready.reads
             self._serve_reads()
@@ -476,15 +475,15 @@ class Process:
         waiting = []
         for granted in self._granted:
             if granted.read_index <= applied:
-                self._asked.pop(granted.request).answered(self.machine)
+                self._read_waiters.pop(granted.request).completed(self.machine)
             else:
                 waiting.append(granted)
         self._granted = waiting
 
-    # What the invariants ask.
+    # Support for the invariant checker.
 
     def holds_lease(self) -> bool:
-        """Whether it would answer a lease read now, paused or not."""
+        """Return whether the node would serve a lease read now, if it were not paused."""
         node = self.node
         if node is None or not isinstance(node.role, Leader):
             return False
@@ -495,26 +494,21 @@ class Process:
             node.now = before
 
     def check_campaign(self, term: int) -> None:
-        """It takes a new term by itself only if a majority would have it (pre-vote)."""
+        """Check that the node won a pre-vote before it campaigned in a new term."""
         assert self.node is not None
-        if term == self.campaigned:
+        if term == self.campaign_term:
             return
         voters = self.node.membership.voters
-        promised = {self.id, *self.heard} & set(voters)
-        assert len(promised) >= majority(len(voters)), (
-            f"pre-vote: {self.id} campaigns in term {term}, promised votes by {sorted(promised)} "
-            f"only, of voters {voters}"
+        granted = {self.id, *self.granted_votes} & set(voters)
+        assert len(granted) >= majority(len(voters)), (
+            f"pre-vote: node {self.id} campaigns in term {term} with pre-votes from only "
+            f"{sorted(granted)} of voters {voters}"
         )
-        self.campaigned = term
-        self.heard.clear()
+        self.campaign_term = term
+        self.granted_votes.clear()
 
     def newest_membership(self) -> Membership:
-        """The membership in force here, or that would be after a start."""
+        """Return the node's current membership, or its last applied one if the node is down."""
         if self.node is not None:
             return self.node.membership
         return self.machine.membership
-
-
-def founding_disk(entry: Entry) -> Disk:
-    """The disk of a member of a new cluster."""
-    return Disk(HardState(1, 0), [entry])

@@ -1,4 +1,4 @@
-"""One seed from beginning to end: a time of faults, then the proof that the cluster recovers."""
+"""Runs one seed: a safety phase with faults, then a liveness phase that checks recovery."""
 
 from __future__ import annotations
 
@@ -6,20 +6,22 @@ import traceback
 from dataclasses import dataclass
 
 from raftsql.raft.membership import RemoveMember
-from tests.simulator.clients import Client, ReadOperation, WriteOperation, ask_read
+from tests.simulator.clients import Client, ReadOperation, WriteOperation, submit_read
 from tests.simulator.cluster import Cluster
-from tests.simulator.machine import Write
+from tests.simulator.nemesis import Nemesis
 from tests.simulator.process import Process
-from tests.simulator.schedule import Schedule
+from tests.simulator.state_machine import Write
 
-RECOVERY_MS_MAX = 15_000
-"""After everything is repaired the cluster must be whole within this: some elections, and one
-snapshot whose loss nobody noticed."""
+MAX_RECOVERY_MS = 15_000
+"""Time limit for the liveness phase.
+
+It allows for several elections and for one snapshot whose loss is not reported.
+"""
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of a seed."""
+    """The result and the statistics of one simulation."""
 
     seed: int
     failure: str | None
@@ -29,103 +31,106 @@ class Outcome:
     reads: int
     elections: int
     details: str = ""
-    sleep: bool = False
-    """Whether its machines were suspended as well."""
+    suspend: bool = False
+    """Whether the nemesis also suspended machines."""
 
     @property
     def check(self) -> str:
-        """Which rule was broken."""
+        """The name of the violated invariant."""
         return (self.failure or "").split(":")[0]
 
 
-def simulate(seed: int, *, trace: bool = False, sleep: bool = False) -> Outcome:
-    """Run one seed; with `sleep`, its machines are suspended as well."""
-    world = Cluster(seed, trace=trace)
-    if sleep:
-        world.settings.faults["sleep"] = sum(world.settings.faults.values()) // 3
+def simulate(seed: int, *, trace: bool = False, suspend: bool = False) -> Outcome:
+    """Simulate one seed. With `suspend`, the nemesis also suspends machines."""
+    sim = Cluster(seed, trace=trace)
+    if suspend:
+        sim.settings.faults["suspend"] = sum(sim.settings.faults.values()) // 3
     failure, details = None, ""
     try:
-        schedule = Schedule(world)
-        schedule.begin()
-        world.run(world.settings.safety_ms)
-        schedule.mend()
-        Recovery(world, schedule).run()
+        nemesis = Nemesis(sim)
+        nemesis.begin()
+        sim.run(sim.settings.safety_ms)
+        nemesis.heal_all()
+        Recovery(sim, nemesis).run()
     except AssertionError as error:
-        failure, details = str(error) or "an assertion without words", traceback.format_exc()
+        failure, details = (
+            str(error) or "assertion failed without a message",
+            traceback.format_exc(),
+        )
     except Exception as error:
         failure, details = f"crash: {type(error).__name__}: {error}", traceback.format_exc()
     return Outcome(
-        seed=seed, failure=failure, digest=world.digest, steps=world.timeline.steps,
-        commits=len(world.invariants.committed), reads=world.oracle.reads,
-        elections=len(world.invariants.leaders), details=details, sleep=sleep,
+        seed=seed, failure=failure, digest=sim.digest, steps=sim.timeline.steps,
+        commits=len(sim.invariants.committed), reads=sim.oracle.reads,
+        elections=len(sim.invariants.leaders), details=details, suspend=suspend,
     )  # fmt: skip
 
 
 class Recovery:
     """The liveness phase."""
 
-    def __init__(self, world: Cluster, schedule: Schedule) -> None:
-        self.world = world
-        self.schedule = schedule
-        self.left_ms = RECOVERY_MS_MAX
+    def __init__(self, sim: Cluster, nemesis: Nemesis) -> None:
+        self.sim = sim
+        self.nemesis = nemesis
+        self.remaining_ms = MAX_RECOVERY_MS
 
     def run(self) -> None:
-        """One leader, everybody in step, a new write, and reads from everywhere."""
-        self._wait(self._one_leader, "one leader that all follow")
-        self._remove_the_wiped()
-        self.world.busy = False
-        self._wait(self._level, "equal logs")
+        """Check that the cluster elects a leader, converges, and serves writes and reads."""
+        self._wait(self._one_leader, "a leader that all members follow")
+        self._remove_wiped_node()
+        self.sim.workload_running = False
+        self._wait(self._converged, "equal logs")
         self._write()
-        self._wait(self._level, "equal logs after a new write")
+        self._wait(self._converged, "equal logs after a new write")
         self._read_everywhere()
-        # Leadership may have been handed over by priority meanwhile, which adds an entry.
-        self._wait(self._level, "equal logs at the end")
+        # A transfer to a node with a higher priority may have added an entry in the meantime.
+        self._wait(self._converged, "equal logs at the end")
         self._check_end()
 
-    def _wait(self, done: object, what: str) -> None:
+    def _wait(self, done: object, description: str) -> None:
         assert callable(done)
         while not done():
-            assert self.left_ms > 0, f"liveness: no {what} after {RECOVERY_MS_MAX} ms"
-            self.left_ms -= 50
-            self.world.run(50)
+            assert self.remaining_ms > 0, f"liveness: timed out waiting for {description}"
+            self.remaining_ms -= 50
+            self.sim.run(50)
 
     def _leader(self) -> Process:
-        leader = self.world.leader()
-        assert leader is not None, "liveness: the leader was lost while nothing went wrong"
+        leader = self.sim.leader()
+        assert leader is not None, "liveness: the leader was lost without any fault"
         return leader
 
     def _members(self, leader: Process) -> list[Process]:
         assert leader.node is not None
-        return [self.world.processes[node] for node in leader.node.membership.members]
+        return [self.sim.processes[node] for node in leader.node.membership.members]
 
     def _one_leader(self) -> bool:
-        leader = self.world.leader()
+        leader = self.sim.leader()
         if leader is None or leader.node is None:
             return False
         return all(
-            p.gone or (p.node is not None and p.node.leader == leader.id)
+            p.disk_lost or (p.node is not None and p.node.leader == leader.id)
             for p in self._members(leader)
         )
 
-    def _remove_the_wiped(self) -> None:
+    def _remove_wiped_node(self) -> None:
         def removed() -> bool:
-            leader = self.world.leader()
+            leader = self.sim.leader()
             if leader is None:
                 return False
-            change = self.world.wiped_change(leader)
+            change = self.sim.wiped_node_removal(leader)
             if change is None:
                 return True
             leader.input(self._propose_removal, leader, change)
             return False
 
-        self._wait(removed, "removal of the lost member")
+        self._wait(removed, "removal of the wiped member")
 
     def _propose_removal(self, leader: Process, change: RemoveMember) -> None:
         if leader.leads:
-            self.schedule.propose(leader, change)
+            self.nemesis.propose(leader, change)
 
-    def _level(self) -> bool:
-        """Everybody follows one leader and has applied all of its log; nothing is under way."""
+    def _converged(self) -> bool:
+        """Return whether all members follow one leader and have applied its entire log."""
         if not self._one_leader():
             return False
         leader = self._leader()
@@ -146,54 +151,54 @@ class Recovery:
         )
 
     def _write(self) -> None:
-        """A write through the leader is acknowledged."""
-        client = Client(self.world, 999)
-        done: list[int] = []
+        """Wait until the leader acknowledges a new write."""
+        client = Client(self.sim, 999)
+        values: list[int] = []
 
         def acknowledged() -> bool:
-            if done and done[-1] in self.world.oracle.acknowledged:
+            if values and values[-1] in self.sim.oracle.acknowledged:
                 return True
-            leader = self.world.leader()
+            leader = self.sim.leader()
             if leader is not None:
-                self.world.values += 1
-                value = self.world.values
-                done.append(value)
-                self.world.sessions += 1
-                operation = WriteOperation(client, Write(self.world.sessions, 1, 0, value))
-                operation.beside = True
-                operation.tries = 8  # No second asking: the next one is another write.
+                self.sim.values += 1
+                value = self.sim.values
+                values.append(value)
+                self.sim.sessions += 1
+                operation = WriteOperation(client, Write(self.sim.sessions, 1, 0, value))
+                operation.background = True
+                operation.attempts = 8  # Don't retry. The next poll sends a new write.
                 operation.begin_at(leader)
             return False
 
-        self._wait(acknowledged, "new write")
+        self._wait(acknowledged, "a new write")
 
     def _read_everywhere(self) -> None:
-        """Every member answers a read with ReadIndex, and one with the lease."""
+        """Check that every member serves a quorum read and a lease read."""
         for process in self._members(self._leader()):
             for lease in (False, True):
                 self._read_at(process, lease=lease)
 
     def _read_at(self, process: Process, *, lease: bool) -> None:
-        client = Client(self.world, 999)
-        before = self.world.oracle.reads
+        client = Client(self.sim, 999)
+        before = self.sim.oracle.reads
         operations: list[ReadOperation] = []
 
-        def answered() -> bool:
-            if self.world.oracle.reads > before:
+        def completed() -> bool:
+            if self.sim.oracle.reads > before:
                 return True
-            if not operations or operations[-1].refusals:
+            if not operations or operations[-1].rejections:
                 operation = ReadOperation(client, 0)
-                operation.beside = True
+                operation.background = True
                 operations.append(operation)
-                process.input(ask_read, process, operation, lease)
+                process.input(submit_read, process, operation, lease)
             return False
 
-        self._wait(answered, f"read answered by {process.id}")
+        self._wait(completed, f"a read on node {process.id}")
 
     def _check_end(self) -> None:
         members = self._members(self._leader())
         for process in members:
-            self.world.oracle.end(process.machine.lists)
+            self.sim.oracle.end(process.machine.lists)
         first = members[0].machine
         for process in members[1:]:
             assert process.machine == first, "applied: two nodes have different states"

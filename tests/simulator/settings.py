@@ -1,7 +1,7 @@
-"""What kind of world a seed makes: its size, its limits, its speeds and how much goes wrong.
+"""The parameters that a seed chooses: cluster size, limits, latencies and fault rates.
 
-The core's times are the product's own. Its limits are tiny, so that every window, bound and
-snapshot is met all the time.
+The Raft core uses its production heartbeat and election timeouts. Its limits are often tiny, so
+that flow control, compaction and snapshots are exercised constantly.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from random import Random
 
 from raftsql.raft.config import Config
 from raftsql.raft.messages import NodeId
-from tests.simulator.network import Weather
+from tests.simulator.network import NetworkConditions
 from tests.simulator.timeline import MS
 
 CLUSTER = 7
@@ -19,40 +19,40 @@ CLUSTER = 7
 
 @dataclass(slots=True)
 class Settings:
-    """Everything that is drawn once, before the first event."""
+    """The parameters of one simulation, which are drawn before its first event."""
 
-    founders: int
-    processes_max: int
+    initial_nodes: int
+    max_processes: int
     safety_ms: int
-    """How long things go wrong."""
+    """Duration of the safety phase, in which faults are injected."""
     fault_every_ms: int
     """The mean time between two faults."""
     faults: dict[str, int]
-    """Which faults there are, and how often each is chosen."""
-    weather: Weather
+    """The enabled faults and their weights."""
+    conditions: NetworkConditions
     clients: int
     keys: int
     think_ms: int
     reads: float
     lease_reads: float
     drift: float
-    """How far a node's clock may be from the true rate, as a fraction."""
-    gather_us: int
+    """Maximum deviation of a node's clock from the true rate, as a fraction."""
+    batch_delay_us: int
     disk_us: int
     apply_us: int
-    batch_max: int
+    max_batch_size: int
     lazy: bool
-    """Take from the core only what the disk and the state machine are free for, as the replica."""
+    """Whether a node takes saves and committed entries only when idle, as the replica does."""
     checkpoint: float
-    """How often the state is made durable after a batch of entries."""
+    """Probability of a checkpoint after a batch of entries is applied."""
     log_tail: int
-    """At most so many entries are kept behind a checkpoint."""
-    ship_fails: float
-    install_fails: float
+    """Maximum number of entries that compaction keeps before a checkpoint."""
+    snapshot_loss_probability: float
+    install_failure_probability: float
     limits: dict[str, int] = field(default_factory=dict)
 
     def config(self, node: NodeId) -> Config:
-        """The core's settings."""
+        """Return the Raft configuration of a node."""
         return Config(node=node, cluster=CLUSTER, **self.limits)
 
 
@@ -71,88 +71,88 @@ FAULTS = {
     "wipe": 2,
     "burst": 4,
     "crash_voter": 3,
-    "rivals": 5,
-    "abdicate": 2,
-    "usurp": 8,
-    "coup": 5,
-    "strand": 6,
+    "competing_transfers": 5,
+    "demote_leader": 2,
+    "challenge_lease": 8,
+    "transfer_and_isolate": 5,
+    "strand_writes": 6,
     "unreachable": 4,
 }
-"""Every fault, and its usual weight; see schedule.py for what each does."""
+"""The default weight of each fault. The names are methods of `Nemesis`."""
 
 
-def drawn(chance: Random) -> Settings:
-    """The world of a seed."""
-    faults = {name: weight for name, weight in FAULTS.items() if chance.random() < 0.75}
-    focused = chance.random() < 0.35
-    if focused:  # A few faults in fair weather get further than many that disturb each other.
-        names = chance.sample(list(FAULTS), 2)
+def random_settings(rng: Random) -> Settings:
+    """Draw the settings of a simulation."""
+    faults = {name: weight for name, weight in FAULTS.items() if rng.random() < 0.75}
+    focused = rng.random() < 0.35
+    if focused:  # A few faults on a calm network reach states that many competing faults prevent.
+        names = rng.sample(list(FAULTS), 2)
         faults = {name: FAULTS[name] for name in names}
     faults["heal"] = FAULTS["heal"]
-    calm = focused or chance.random() < 0.25
-    pick = chance.choice
-    limits = _limits(chance)
+    calm = focused or rng.random() < 0.25
+    pick = rng.choice
+    limits = _random_limits(rng)
     drift = pick([0.0, 0.02, 0.045, 0.045, 0.3])
     if drift == 0.3:
-        limits["drift_ms"] = 150  # So much difference must be allowed for.
-        faults["usurp"] = 40
+        limits["max_drift_ms"] = 150  # The lease must allow for this much drift.
+        faults["challenge_lease"] = 40
     every_ms = [400, 600] if focused else [50, 100, 200, 400]
     return Settings(
-        founders=pick([1, 2, 3, 3, 3, 3, 4, 5, 5]),
-        processes_max=8,
+        initial_nodes=pick([1, 2, 3, 3, 3, 3, 4, 5, 5]),
+        max_processes=8,
         safety_ms=pick([5_000, 8_000, 8_000, 12_000]),
         fault_every_ms=pick(every_ms),
         faults=faults,
-        weather=_weather(chance, calm=calm),
+        conditions=_random_conditions(rng, calm=calm),
         clients=pick([2, 4, 6]),
         keys=pick([1, 2, 4]),
         think_ms=pick([10, 30, 80, 400]),
         reads=pick([0.2, 0.5, 0.7]),
         lease_reads=pick([0.0, 0.5, 0.9]),
         drift=drift,
-        gather_us=pick([50, 300, 2000]),
+        batch_delay_us=pick([50, 300, 2000]),
         disk_us=pick([100, 200, 1000, 5000]),
         apply_us=pick([20, 100, 1000]),
-        batch_max=pick([1, 3, 10]),
-        lazy=chance.random() < 0.5,
+        max_batch_size=pick([1, 3, 10]),
+        lazy=rng.random() < 0.5,
         checkpoint=pick([0.02, 0.1, 0.3, 0.6]),
         log_tail=pick([0, 3, 20]),
-        ship_fails=pick([0.0, 0.1, 0.4]),
-        install_fails=pick([0.0, 0.1, 0.3]),
+        snapshot_loss_probability=pick([0.0, 0.1, 0.4]),
+        install_failure_probability=pick([0.0, 0.1, 0.3]),
         limits=limits,
     )
 
 
-def _weather(chance: Random, *, calm: bool) -> Weather:
+def _random_conditions(rng: Random, *, calm: bool) -> NetworkConditions:
     if calm:
-        return Weather(delay_us=chance.choice([100, 500, 3000]))
-    return Weather(
-        drop=chance.choice([0.0, 0.01, 0.05, 0.2]),
-        repeat=chance.choice([0.0, 0.02, 0.1]),
-        delay_us=chance.choice([100, 500, 3000, 15 * MS]),
-        stray=chance.choice([0.0, 0.02, 0.1]),
-        stray_us=chance.choice([50, 400, 3000]) * MS,
-        ordered=chance.random() < 0.5,
+        return NetworkConditions(delay_us=rng.choice([100, 500, 3000]))
+    return NetworkConditions(
+        drop=rng.choice([0.0, 0.01, 0.05, 0.2]),
+        duplicate=rng.choice([0.0, 0.02, 0.1]),
+        delay_us=rng.choice([100, 500, 3000, 15 * MS]),
+        straggler=rng.choice([0.0, 0.02, 0.1]),
+        straggler_us=rng.choice([50, 400, 3000]) * MS,
+        ordered=rng.random() < 0.5,
     )
 
 
-def _limits(chance: Random) -> dict[str, int]:
-    pick = chance.choice
+def _random_limits(rng: Random) -> dict[str, int]:
+    pick = rng.choice
     return {
-        "append_entries_max": pick([1, 2, 8, 1000]),
-        "append_bytes_max": pick([1, 60, 1_000_000]),
-        "inflight_messages_max": pick([1, 2, 8, 64]),
-        "inflight_bytes_max": pick([50, 1_000_000]),
-        "uncommitted_entries_max": pick([5, 50, 1000]),
-        "uncommitted_bytes_max": pick([200, 1_000_000]),
-        "apply_entries_max": pick([1, 3, 1000]),
-        "apply_bytes_max": pick([50, 1_000_000]),
-        "tail_entries_max": pick([0, 2, 20, 1000]),
-        "tail_bytes_max": pick([0, 200, 1_000_000]),
-        "read_rounds_max": pick([1, 2, 4]),
+        "max_append_entries": pick([1, 2, 8, 1000]),
+        "max_append_bytes": pick([1, 60, 1_000_000]),
+        "max_inflight_messages": pick([1, 2, 8, 64]),
+        "max_inflight_bytes": pick([50, 1_000_000]),
+        "max_uncommitted_entries": pick([5, 50, 1000]),
+        "max_uncommitted_bytes": pick([200, 1_000_000]),
+        "max_apply_entries": pick([1, 3, 1000]),
+        "max_apply_bytes": pick([50, 1_000_000]),
+        "max_tail_entries": pick([0, 2, 20, 1000]),
+        "max_tail_bytes": pick([0, 200, 1_000_000]),
+        "max_read_rounds": pick([1, 2, 4]),
         "read_quorum_ms": pick([0, 3, 40]),
-        "reads_waiting_max": pick([2, 1000]),
-        "ship_ms_max": 2000,
-        "disk_ms_max": pick([500, 3000]),
-        "promote_rounds_max": pick([1, 10]),
+        "max_waiting_reads": pick([2, 1000]),
+        "snapshot_timeout_ms": 2000,
+        "disk_timeout_ms": pick([500, 3000]),
+        "max_promote_rounds": pick([1, 10]),
     }

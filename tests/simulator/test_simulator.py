@@ -1,4 +1,7 @@
-"""A sample of worlds, and the simulator's own promises. `make simulate SEEDS=10000` runs more."""
+"""Runs a sample of the Raft simulations, and tests the simulator itself.
+
+To run more seeds, use `make simulate SEEDS=10000`.
+"""
 
 from __future__ import annotations
 
@@ -9,53 +12,53 @@ from pathlib import Path
 
 import pytest
 
-from tests.marks import sample
 from tests.simulator import settings
-from tests.simulator.mutants import MUTANTS, hunt
+from tests.simulator.injected_bugs import BUGS, find_bug
 from tests.simulator.run import simulate
+from tests.support.marks import sample
 
-pytestmark = pytest.mark.timeout(600)  # A busy machine takes its time over 25 worlds.
+pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
 
 ROOT = Path(__file__).parents[2]
-SEEDS_A_TEST = 25
-QUICK = [
-    "acknowledges_before_the_disk",
-    "change_before_an_own_commit",
+SEEDS_PER_TEST = 25
+QUICK_BUGS = [
+    "acknowledges_before_sync",
+    "change_before_first_commit",
     "commits_old_terms_by_counting",
-    "counts_its_own_disk_early",
-    "half_is_a_majority",
+    "half_counts_as_majority",
+    "leader_counts_unsynced_entries",
+    "lost_snapshot_stalls",
     "no_pre_vote",
-    "shipping_gets_stuck",
-    "truncates_without_a_conflict",
-    "votes_before_the_disk",
+    "truncates_without_conflict",
+    "votes_before_sync",
 ]
-"""Planted bugs that the first few seeds catch; `make simulate-mutants` hunts them all."""
+"""Injected bugs that the first few seeds detect. `make simulate-bugs` checks all bugs."""
 
 
-@pytest.mark.parametrize("start", sample(range(1, 301, SEEDS_A_TEST)))
-def test_no_rule_breaks_in_any_world(start: int) -> None:
-    outcomes = [simulate(seed) for seed in range(start, start + SEEDS_A_TEST)]
+@pytest.mark.parametrize("start", sample(range(1, 301, SEEDS_PER_TEST)))
+def test_invariants_hold_under_random_faults(start: int) -> None:
+    outcomes = [simulate(seed) for seed in range(start, start + SEEDS_PER_TEST)]
     assert [f"seed {o.seed}: {o.failure}" for o in outcomes if o.failure] == []
-    assert sum(outcome.commits for outcome in outcomes) > SEEDS_A_TEST, "something must happen"
+    assert sum(outcome.commits for outcome in outcomes) > SEEDS_PER_TEST, "too few commits"
 
 
-@pytest.mark.long
-def test_no_rule_breaks_where_machines_are_suspended() -> None:
-    outcomes = [simulate(seed, sleep=True) for seed in range(1, 1 + SEEDS_A_TEST)]
-    assert [f"seed {o.seed}: {o.failure}" for o in outcomes if o.failure] == []
-
-
-@pytest.mark.long
-def test_somebody_leads_where_everybody_has_much_to_apply(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who has that leaves leadership to others, and gets no vote."""
-    drawn = settings._limits
-    behind = {"backlog_entries_max": 0}
-    monkeypatch.setattr(settings, "_limits", lambda chance: drawn(chance) | behind)
-    outcomes = [simulate(seed) for seed in range(1, 1 + SEEDS_A_TEST)]
+@pytest.mark.slow
+def test_invariants_hold_when_machines_are_suspended() -> None:
+    outcomes = [simulate(seed, suspend=True) for seed in range(1, 1 + SEEDS_PER_TEST)]
     assert [f"seed {o.seed}: {o.failure}" for o in outcomes if o.failure] == []
 
 
-def test_the_same_seed_has_the_same_history() -> None:
+@pytest.mark.slow
+def test_elects_leader_when_all_nodes_have_apply_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node with a backlog normally defers to other candidates, but one of them must win."""
+    original = settings._random_limits
+    no_backlog = {"max_backlog_entries": 0}
+    monkeypatch.setattr(settings, "_random_limits", lambda rng: original(rng) | no_backlog)
+    outcomes = [simulate(seed) for seed in range(1, 1 + SEEDS_PER_TEST)]
+    assert [f"seed {o.seed}: {o.failure}" for o in outcomes if o.failure] == []
+
+
+def test_same_seed_produces_same_history() -> None:
     assert [simulate(seed) for seed in (5, 6)] == [simulate(seed) for seed in (5, 6)]
 
 
@@ -63,11 +66,12 @@ def test_different_seeds_have_different_histories() -> None:
     assert len({simulate(seed).digest for seed in range(1, 6)}) == 5
 
 
-def test_the_history_does_not_depend_on_how_python_hashes() -> None:
-    program = "from tests.simulator.run import simulate; print(simulate(11), simulate(12))"
-    told = {
+@pytest.mark.e2e
+def test_history_does_not_depend_on_hash_seed() -> None:
+    script = "from tests.simulator.run import simulate; print(simulate(11), simulate(12))"
+    outputs = {
         subprocess.run(
-            [sys.executable, "-c", program],
+            [sys.executable, "-c", script],
             cwd=ROOT,
             env={**os.environ, "PYTHONHASHSEED": seed},
             capture_output=True,
@@ -76,16 +80,16 @@ def test_the_history_does_not_depend_on_how_python_hashes() -> None:
         ).stdout
         for seed in ("0", "1", "4711")
     }
-    assert len(told) == 1
+    assert len(outputs) == 1
 
 
-@pytest.mark.parametrize("name", QUICK)
-def test_a_planted_bug_is_caught(name: str) -> None:
-    assert hunt(name, start=1, bound=40).seed is not None
+@pytest.mark.parametrize("name", QUICK_BUGS)
+def test_detects_injected_bug(name: str) -> None:
+    assert find_bug(name, start=1, max_seeds=40).seed is not None
 
 
-@pytest.mark.long
-def test_a_planted_bug_is_taken_out_again() -> None:
-    with MUTANTS["truncates_without_a_conflict"].plant():
+@pytest.mark.slow
+def test_injected_bug_is_removed_after_block() -> None:
+    with BUGS["truncates_without_conflict"].inject():
         assert any(simulate(seed).failure for seed in range(1, 10))
     assert not any(simulate(seed).failure for seed in range(1, 10))

@@ -1,7 +1,7 @@
-"""Simulated time: one heap of things to happen, and nothing else makes time pass.
+"""Simulated time: an event queue, and the clocks that nodes read.
 
-Times are whole microseconds of the world's own clock, which no node can see: each node has a
-`Clock` that started at its own moment and runs at its own rate.
+Time advances only when the queue runs. It is measured in whole microseconds, and nodes can't read
+it directly. Each node has a `Clock` with its own offset and rate.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MS = 1000
 
 
 class Timeline:
-    """What will happen, in order of time; what is to happen at one moment keeps its order."""
+    """A queue of events ordered by time. Simultaneous events run in the order of scheduling."""
 
     __slots__ = ("now", "steps", "_heap", "_count")
 
@@ -27,39 +27,39 @@ class Timeline:
         self._count = 0
 
     def after(self, delay_us: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Let `call` happen after the delay."""
+        """Schedule a call after a delay."""
         self._count += 1
         heapq.heappush(self._heap, (self.now + delay_us, self._count, call, arguments))
 
-    def run(self, until_us: int, *, steps_max: int) -> None:
-        """Let everything happen that is due until then."""
+    def run(self, until_us: int, *, max_steps: int) -> None:
+        """Run all events that are due by `until_us`."""
         heap, pop = self._heap, heapq.heappop
         while heap and heap[0][0] <= until_us:
             self.now, _, call, arguments = pop(heap)
             self.steps += 1
-            if self.steps > steps_max:
-                raise AssertionError(f"liveness: the world is too busy after {self.steps} steps")
+            if self.steps > max_steps:
+                raise AssertionError(f"liveness: the simulation exceeded {max_steps} steps")
             call(*arguments)
         self.now = until_us
 
 
 @dataclass(slots=True)
 class Clock:
-    """A monotonic clock in milliseconds, as one machine sees it."""
+    """The monotonic clock of one machine, in milliseconds."""
 
     timeline: Timeline
     offset_ms: int
     rate: float
 
     def now(self) -> int:
-        """What the machine reads now."""
+        """Return the current reading."""
         return self.offset_ms + int(self.timeline.now * self.rate / MS)
 
-    def stood_still(self, since_ms: int) -> None:
-        """It was stopped when it showed `since_ms`, and goes on from there."""
+    def resume_from(self, since_ms: int) -> None:
+        """Continue from the reading `since_ms`, as if the clock had been stopped since then."""
         self.offset_ms -= self.now() - since_ms
 
     def wait_us(self, until_ms: int) -> int:
-        """How long, in the world's time, until this clock shows `until_ms`."""
+        """Return the simulated time until this clock reads `until_ms`, in microseconds."""
         due = (until_ms - self.offset_ms) * MS / self.rate
         return max(0, int(due) + 1 - self.timeline.now)

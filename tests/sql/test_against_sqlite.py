@@ -110,7 +110,7 @@ TEMPLATES = st.sampled_from(
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(
     max_examples=400, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

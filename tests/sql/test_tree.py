@@ -121,6 +121,7 @@ def _parse_nested(seeds: range) -> None:
         parse("UPDATE t SET a = " + " ".join(pieces) + " 1" + "".join(close))
 
 
+@pytest.mark.e2e
 def test_nesting_does_not_hang_or_crash_parser() -> None:
     """sqlglot backtracks, and cannot be interrupted."""
     process = multiprocessing.get_context("spawn").Process(target=_parse_nested, args=(range(200),))

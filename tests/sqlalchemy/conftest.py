@@ -1,4 +1,4 @@
-"""Engines on real nodes: each file has a cluster for its tests."""
+"""Fixtures that provide engines on real nodes. Each test file gets its own cluster."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.operations.nodes import Nodes
+from tests.support.admin_cluster import AdminCluster
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 
-collect_ignore = ["suite"]  # SQLAlchemy's own tests have their own run: tests/sqlalchemy/suite
+collect_ignore = ["suite"]  # SQLAlchemy's own suite is run by tests/sqlalchemy/suite.
 
 
 @pytest.fixture
-def engine(nodes: Nodes) -> Iterator[Engine]:
-    """An engine on an empty database."""
+def engine(nodes: AdminCluster) -> Iterator[Engine]:
+    """Yield an engine for an empty database."""
     from sqlalchemy import create_engine
 
     engine = create_engine(f"raftsql://{nodes.addresses[0]}/")
@@ -29,7 +29,7 @@ def engine(nodes: Nodes) -> Iterator[Engine]:
 
 @pytest.fixture
 async def aengine(engine: Engine) -> AsyncIterator[AsyncEngine]:
-    """The same for asyncio."""
+    """Yield an asyncio engine for an empty database."""
     from sqlalchemy.ext.asyncio import create_async_engine
 
     aengine = create_async_engine(engine.url.set(drivername="raftsql+aio"))

@@ -1,4 +1,4 @@
-"""The dialect `raftsql+aio://`."""
+"""The `raftsql+aio://` dialect."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def collect(forgotten: list[object]) -> None:
     gc.collect()
 
 
-async def test_both_urls_find_the_dialect(engine: Engine, aengine: AsyncEngine) -> None:
+async def test_both_urls_resolve_to_dialect(engine: Engine, aengine: AsyncEngine) -> None:
     assert type(aengine.dialect) is AsyncRaftsqlDialect
     assert isinstance(aengine.pool, AsyncAdaptedQueuePool)
     other = create_async_engine(engine.url)
@@ -51,7 +51,7 @@ async def test_both_urls_find_the_dialect(engine: Engine, aengine: AsyncEngine) 
     await other.dispose()
 
 
-async def test_what_is_committed_stays_and_what_is_rolled_back_goes(table: AsyncEngine) -> None:
+async def test_commit_and_rollback(table: AsyncEngine) -> None:
     async with table.begin() as connection:
         await connection.execute(INSERT, [{"b": "x"}, {"b": "y"}])
     async with table.connect() as connection:
@@ -59,7 +59,7 @@ async def test_what_is_committed_stays_and_what_is_rolled_back_goes(table: Async
     assert await count(table) == 2
 
 
-async def test_tasks_have_connections_of_their_own(table: AsyncEngine) -> None:
+async def test_tasks_use_separate_connections(table: AsyncEngine) -> None:
     async def insert(number: int) -> None:
         async with table.begin() as connection:
             await connection.execute(INSERT, {"b": str(number)})
@@ -68,7 +68,7 @@ async def test_tasks_have_connections_of_their_own(table: AsyncEngine) -> None:
     assert await count(table) == 20
 
 
-async def test_a_large_result_is_streamed_page_by_page(aengine: AsyncEngine) -> None:
+async def test_large_result_is_streamed_in_pages(aengine: AsyncEngine) -> None:
     async with aengine.connect() as connection:
         result = await connection.stream(NUMBERS)
         first = await result.fetchone()
@@ -78,7 +78,7 @@ async def test_a_large_result_is_streamed_page_by_page(aengine: AsyncEngine) -> 
     assert rest == list(range(2, 50001))
 
 
-async def test_isolation_levels_and_consistency_reach_the_driver(table: AsyncEngine) -> None:
+async def test_isolation_level_and_consistency_reach_driver(table: AsyncEngine) -> None:
     async with table.connect() as connection:
         driver = (await connection.get_raw_connection()).driver_connection
         assert isinstance(driver, AsyncConnection)
@@ -87,7 +87,7 @@ async def test_isolation_levels_and_consistency_reach_the_driver(table: AsyncEng
         rows = await connection.stream(NUMBERS, execution_options={"consistency": "session"})
         await rows.close()
         assert not driver.in_transaction
-        await connection.rollback()  # SQLAlchemy's own; the driver has begun nothing
+        await connection.rollback()  # Ends SQLAlchemy's transaction. The driver has none.
         await connection.execution_options(isolation_level="AUTOCOMMIT")
         assert await connection.get_isolation_level() == "AUTOCOMMIT"
         await connection.execute(INSERT, {"b": "kept"})
@@ -95,13 +95,13 @@ async def test_isolation_levels_and_consistency_reach_the_driver(table: AsyncEng
     assert await count(table) == 1
 
 
-async def test_an_error_has_its_class(table: AsyncEngine) -> None:
+async def test_errors_map_to_sqlalchemy_classes(table: AsyncEngine) -> None:
     async with table.connect() as connection:
         with pytest.raises(IntegrityError):
             await connection.execute(text("INSERT INTO t VALUES(1, 'a'), (1, 'b')"))
 
 
-async def test_a_closed_connection_is_replaced(aengine: AsyncEngine) -> None:
+async def test_closed_connection_is_replaced(aengine: AsyncEngine) -> None:
     async with aengine.connect() as connection:
         raw = await connection.get_raw_connection()
         await raw.driver_connection.close()
@@ -112,7 +112,7 @@ async def test_a_closed_connection_is_replaced(aengine: AsyncEngine) -> None:
         assert await connection.scalar(text("SELECT 1")) == 1
 
 
-def test_an_engine_finds_its_way_into_the_next_event_loop(engine: Engine) -> None:
+def test_engine_works_in_next_event_loop(engine: Engine) -> None:
     aengine = create_async_engine(engine.url)
 
     async def one() -> int:
@@ -122,8 +122,8 @@ def test_an_engine_finds_its_way_into_the_next_event_loop(engine: Engine) -> Non
     assert [asyncio.run(one()), asyncio.run(one())] == [1, 1]
 
 
-async def test_a_forgotten_connection_gives_the_writer_back(table: AsyncEngine) -> None:
-    """Nothing can be awaited while it is collected, so it is closed by a task of its own."""
+async def test_garbage_collected_connection_releases_write_lock(table: AsyncEngine) -> None:
+    """A finalizer cannot await, so a separate task closes the connection."""
     connection = await table.connect()
     await connection.execute(INSERT, {"b": "gone"})
     forgotten = [connection]
@@ -135,7 +135,7 @@ async def test_a_forgotten_connection_gives_the_writer_back(table: AsyncEngine) 
     assert await count(table) == 1
 
 
-async def test_a_session_maps_objects(table: AsyncEngine) -> None:
+async def test_orm_session_maps_objects(table: AsyncEngine) -> None:
     async with async_sessionmaker(table).begin() as session:
         await session.execute(INSERT, {"b": "x"})
         assert (await session.execute(text("SELECT b FROM t"))).scalars().all() == ["x"]

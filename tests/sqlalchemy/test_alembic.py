@@ -1,4 +1,4 @@
-"""Alembic's commands: up, down, batch mode, and a migration that fails half way."""
+"""Alembic upgrades, downgrades, batch mode and failed migrations."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def version(engine: Engine) -> str | None:
         return connection.scalar(text("SELECT version_num FROM alembic_version"))
 
 
-def test_migrations_go_up_and_down_and_keep_the_rows(engine: Engine, migrations: Config) -> None:
+def test_upgrade_and_downgrade_keep_rows(engine: Engine, migrations: Config) -> None:
     command.upgrade(migrations, "1")
     assert columns(engine) == {"id": "INTEGER", "name": "VARCHAR(10)"}
     command.upgrade(migrations, "2")
@@ -148,9 +148,7 @@ def test_migrations_go_up_and_down_and_keep_the_rows(engine: Engine, migrations:
     assert version(engine) is None
 
 
-def test_a_migration_that_fails_half_way_leaves_nothing(
-    engine: Engine, migrations: Config, tmp_path: Path
-) -> None:
+def test_failed_migration_rolls_back(engine: Engine, migrations: Config, tmp_path: Path) -> None:
     (tmp_path / "versions" / "3_break.py").write_text(BROKEN)
     command.upgrade(migrations, "2")
     with pytest.raises(DBAPIError, match="already exists"):
@@ -159,9 +157,7 @@ def test_a_migration_that_fails_half_way_leaves_nothing(
     assert not inspect(engine).has_table("half")
 
 
-def test_what_a_migration_has_to_change_is_found_by_comparing(
-    engine: Engine, migrations: Config
-) -> None:
+def test_autogenerate_detects_schema_changes(engine: Engine, migrations: Config) -> None:
     command.upgrade(migrations, "2")
     with engine.connect() as connection:
         differences = compare_metadata(MigrationContext.configure(connection), METADATA)

@@ -1,4 +1,4 @@
-"""What one connection of a pool has seen, the others see too."""
+"""Sharing of bookmarks between the connections of a pool."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from raftsql_driver.sqlalchemy.dialect import Bookmark
 from tests.driver.fake import FakeServer
 
 
-class Seen:
-    """A connection's bookmark, which never goes back."""
+class FakeConnection:
+    """A fake connection whose bookmark only advances."""
 
     def __init__(self, index: int) -> None:
         self.index = index
@@ -35,12 +35,12 @@ class Seen:
 
 @dataclass
 class Record:
-    driver_connection: Seen
+    driver_connection: FakeConnection
 
 
-def test_a_connection_gets_what_others_brought_back() -> None:
+def test_connection_inherits_bookmark_of_returned_connections() -> None:
     bookmark = Bookmark()
-    first, second = Record(Seen(5)), Record(Seen(3))
+    first, second = Record(FakeConnection(5)), Record(FakeConnection(3))
     bookmark.on_checkout(object(), second, None)
     assert second.driver_connection.index == 3
     bookmark.on_checkin(object(), first)
@@ -48,25 +48,25 @@ def test_a_connection_gets_what_others_brought_back() -> None:
     assert second.driver_connection.index == 5
 
 
-def test_the_last_returned_connection_does_not_set_it_back() -> None:
+def test_older_bookmark_does_not_replace_newer() -> None:
     bookmark = Bookmark()
     for index in (5, 9, 7):
-        bookmark.on_checkin(object(), Record(Seen(index)))
-    fresh = Record(Seen(0))
+        bookmark.on_checkin(object(), Record(FakeConnection(index)))
+    fresh = Record(FakeConnection(0))
     bookmark.on_checkout(object(), fresh, None)
     assert fresh.driver_connection.index == 9
 
 
-def test_a_connection_that_was_lost_brings_nothing() -> None:
+def test_invalidated_connection_does_not_update_bookmark() -> None:
     bookmark = Bookmark()
-    bookmark.on_checkin(None, Record(Seen(9)))
-    fresh = Record(Seen(0))
+    bookmark.on_checkin(None, Record(FakeConnection(9)))
+    fresh = Record(FakeConnection(0))
     bookmark.on_checkout(object(), fresh, None)
     assert fresh.driver_connection.index == 0
 
 
-class SlowlySeen(Seen):
-    """A connection that takes its time to tell what it has seen."""
+class SlowConnection(FakeConnection):
+    """A fake connection that blocks while its bookmark is read."""
 
     def __init__(self) -> None:
         super().__init__(1)
@@ -79,22 +79,23 @@ class SlowlySeen(Seen):
         return super().bookmark
 
 
-def test_a_child_forked_while_a_thread_returns_a_connection_can_return_its_own() -> None:
-    bookmark, slow = Bookmark(), SlowlySeen()
+@pytest.mark.e2e
+def test_child_forked_during_checkin_can_return_connection() -> None:
+    bookmark, slow = Bookmark(), SlowConnection()
     thread = threading.Thread(target=bookmark.on_checkin, args=(object(), Record(slow)))
     thread.start()
     assert slow.is_asked.wait(30)
     child = os.fork()
     if child == 0:
-        signal.alarm(10)  # Ends a child that waits for the parent's thread.
-        bookmark.on_checkin(object(), Record(Seen(2)))
+        signal.alarm(10)  # Kill the child if it deadlocks.
+        bookmark.on_checkin(object(), Record(FakeConnection(2)))
         os._exit(0)
     slow.may_answer.set()
     thread.join()
     assert os.waitpid(child, 0)[1] == 0
 
 
-def test_an_engine_goes_on_with_a_cluster_that_has_taken_anothers_place() -> None:
+def test_engine_works_after_cluster_is_replaced() -> None:
     server = FakeServer().start()
     engine = create_engine(server.url, connect_args={"timeout": 0.5})
     with engine.begin() as connection:

@@ -1,4 +1,4 @@
-"""The dialect `raftsql://`: how it connects, begins, reads and tells that a connection is lost."""
+"""The `raftsql://` dialect: connecting, transactions, reads and disconnect detection."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ def rows(engine: Engine) -> list[Any]:
         return list(connection.execute(text("SELECT b FROM t ORDER BY a")).scalars())
 
 
-def test_the_url_finds_the_dialect_by_its_entry_point(engine: Engine) -> None:
+def test_url_resolves_to_dialect_through_entry_point(engine: Engine) -> None:
     assert type(engine.dialect) is RaftsqlDialect
     assert (engine.dialect.name, engine.dialect.driver) == ("sqlite", "raftsql")
     assert isinstance(engine.pool, QueuePool)
     assert engine.url.set(drivername="raftsql+raftsql").get_dialect() is RaftsqlDialect
 
 
-def test_what_is_committed_stays_and_what_is_rolled_back_goes(table: Engine) -> None:
+def test_commit_and_rollback(table: Engine) -> None:
     with table.begin() as connection:
         connection.execute(INSERT, [{"b": "x"}, {"b": "y"}])
     with table.connect() as connection:
@@ -71,7 +71,7 @@ def test_what_is_committed_stays_and_what_is_rolled_back_goes(table: Engine) -> 
     assert rows(table) == ["x", "y"]
 
 
-def test_dates_may_be_left_to_the_driver_as_with_sqlite3(engine: Engine) -> None:
+def test_driver_can_convert_dates_like_sqlite3(engine: Engine) -> None:
     converting = {"detect_types": raftsql.PARSE_DECLTYPES}
     native = create_engine(engine.url, native_datetime=True, connect_args=converting)
     table = Table("t", MetaData(), Column("day", Date), Column("at", TIMESTAMP))
@@ -83,7 +83,7 @@ def test_dates_may_be_left_to_the_driver_as_with_sqlite3(engine: Engine) -> None
     native.dispose()
 
 
-def test_ddl_is_part_of_a_serializable_transaction(engine: Engine) -> None:
+def test_ddl_is_part_of_serializable_transaction(engine: Engine) -> None:
     with engine.connect().execution_options(isolation_level="SERIALIZABLE") as connection:
         connection.execute(CREATE)
     assert inspect(engine).get_table_names() == []
@@ -92,8 +92,8 @@ def test_ddl_is_part_of_a_serializable_transaction(engine: Engine) -> None:
     assert inspect(engine).get_table_names() == ["t"]
 
 
-def test_the_first_transaction_of_a_process_may_read_before_it_writes(table: Engine) -> None:
-    """Its session is opened in between, which goes through the log."""
+def test_first_transaction_of_process_can_read_before_writing(table: Engine) -> None:
+    """The session is opened between the read and the write, which appends a log entry."""
     other = create_engine(table.url.update_query_dict({"application_name": "another"}))
     with other.begin() as connection:
         assert connection.execute(text("SELECT count(*) FROM t")).scalar() == 0
@@ -102,8 +102,8 @@ def test_the_first_transaction_of_a_process_may_read_before_it_writes(table: Eng
     assert rows(table) == ["x"]
 
 
-def test_the_first_transaction_of_a_process_may_begin_with_a_savepoint(table: Engine) -> None:
-    """It has the writer from then on, which opening a session would wait for."""
+def test_first_transaction_of_process_can_begin_with_savepoint(table: Engine) -> None:
+    """The savepoint acquires the write lock, which would block opening the session afterwards."""
     other = create_engine(
         table.url.update_query_dict({"application_name": "a third", "timeout": "9"})
     )
@@ -113,7 +113,7 @@ def test_the_first_transaction_of_a_process_may_begin_with_a_savepoint(table: En
     assert rows(table) == ["x"]
 
 
-def test_a_savepoint_is_undone_alone(table: Engine) -> None:
+def test_savepoint_rolls_back_independently(table: Engine) -> None:
     with table.begin() as connection:
         connection.execute(INSERT, {"b": "outer"})
         with pytest.raises(IntegrityError) as caught, connection.begin_nested():
@@ -126,7 +126,7 @@ def test_a_savepoint_is_undone_alone(table: Engine) -> None:
 # Connecting.
 
 
-def test_hosts_may_be_named_one_by_one(engine: Engine) -> None:
+def test_accepts_multiple_host_parameters(engine: Engine) -> None:
     host = f"{engine.url.host}:{engine.url.port}"
     many = create_engine(f"raftsql://?host=127.0.0.1:1&host={host}&timeout=7")
     with many.connect() as connection:
@@ -135,7 +135,7 @@ def test_hosts_may_be_named_one_by_one(engine: Engine) -> None:
     many.dispose()
 
 
-def test_the_drivers_own_url_can_be_handed_on(engine: Engine) -> None:
+def test_accepts_driver_url(engine: Engine) -> None:
     url = f"raftsql://127.0.0.1:1,{engine.url.host}:{engine.url.port}/?timeout=7"
     many = create_engine("raftsql://", connect_args={"url": url})
     with many.connect() as connection:
@@ -144,9 +144,7 @@ def test_the_drivers_own_url_can_be_handed_on(engine: Engine) -> None:
     many.dispose()
 
 
-def test_a_url_without_a_host_means_the_environments_cluster(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_url_without_host_uses_environment(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTSQL_URL", engine.url.render_as_string())
     default = create_engine("raftsql://?consistency=session")
     with default.connect() as connection:
@@ -155,7 +153,7 @@ def test_a_url_without_a_host_means_the_environments_cluster(
     default.dispose()
 
 
-def test_a_password_reaches_the_driver_as_it_was_typed() -> None:
+def test_password_reaches_driver_unchanged() -> None:
     (url,), options = RaftsqlDialect().create_connect_args(make_url("raftsql://u:p%40%2F+@h:1/"))
     from raftsql_driver.conninfo import parse
 
@@ -165,16 +163,16 @@ def test_a_password_reaches_the_driver_as_it_was_typed() -> None:
     assert (options["user"], options["password"]) == ("u", "p@")
 
 
-def test_a_database_name_is_refused() -> None:
+def test_rejects_database_name() -> None:
     for url in ("raftsql://h:1/shop", "raftsql:///shop"):
-        with pytest.raises(ArgumentError, match="just one"):
+        with pytest.raises(ArgumentError, match="only one database"):
             create_engine(url)
 
 
 # Isolation.
 
 
-def test_isolation_levels_are_the_drivers_ways_to_begin(table: Engine) -> None:
+def test_isolation_levels_map_to_begin_modes(table: Engine) -> None:
     with table.connect() as connection:
         assert connection.default_isolation_level == "READ COMMITTED"
         assert connection.get_isolation_level() == "READ COMMITTED"
@@ -202,7 +200,7 @@ def test_nested_transactions_work_in_all_modes(table: Engine, level: str) -> Non
     assert rows(table) == ["kept"]
 
 
-def test_a_nested_transaction_that_fails_under_autocommit_is_over(table: Engine) -> None:
+def test_failed_nested_transaction_ends_in_autocommit(table: Engine) -> None:
     with table.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
         nested = connection.begin_nested()
         connection.execute(INSERT, {"b": "gone"})
@@ -212,7 +210,7 @@ def test_a_nested_transaction_that_fails_under_autocommit_is_over(table: Engine)
     assert rows(table) == ["kept"]
 
 
-def test_with_for_update_takes_the_writer_before_it_reads(table: Engine) -> None:
+def test_with_for_update_acquires_write_lock_before_reading(table: Engine) -> None:
     t = sqlalchemy.table("t", sqlalchemy.column("a"), sqlalchemy.column("b"))
     query = sqlalchemy.select(t.c.b).with_for_update()
     inner = sqlalchemy.select(t.c.b).with_for_update().subquery()
@@ -227,12 +225,14 @@ def test_with_for_update_takes_the_writer_before_it_reads(table: Engine) -> None
         impatient.dispose()
     with table.connect() as connection:
         connection.execute(sqlalchemy.select(t.c.b).where(t.c.b.in_(query)))
-        assert driver_connection(connection).in_transaction, "an inner query locks too"
+        assert driver_connection(connection).in_transaction, (
+            "FOR UPDATE in a subquery must lock too"
+        )
     with table.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
         assert connection.execute(query).all() == []
 
 
-def test_programs_that_ask_for_sqlite_are_served(engine: Engine) -> None:
+def test_supports_sqlite_dialect_name(engine: Engine) -> None:
     url = f"sqlite+raftsql://{engine.url.host}:{engine.url.port}/?host=127.0.0.1:1"
     other = create_engine(url, connect_args={"check_same_thread": False, "timeout": 15})
     assert isinstance(other.dialect, RaftsqlDialect)
@@ -244,7 +244,7 @@ def test_programs_that_ask_for_sqlite_are_served(engine: Engine) -> None:
     plain.close()
 
 
-def test_a_pool_grows_with_its_callers_unless_it_is_bounded(engine: Engine) -> None:
+def test_pool_is_unlimited_by_default(engine: Engine) -> None:
     with ExitStack() as stack:
         for _ in range(30):
             stack.enter_context(engine.connect())
@@ -255,14 +255,14 @@ def test_a_pool_grows_with_its_callers_unless_it_is_bounded(engine: Engine) -> N
     small.dispose()
 
 
-def test_the_urls_isolation_level_is_the_default_one(engine: Engine) -> None:
+def test_url_sets_default_isolation_level(engine: Engine) -> None:
     other = create_engine(engine.url.update_query_dict({"isolation_level": "SERIALIZABLE"}))
     with other.connect() as connection:
         assert connection.default_isolation_level == "SERIALIZABLE"
     other.dispose()
 
 
-def test_an_unknown_isolation_level_is_refused(engine: Engine) -> None:
+def test_rejects_unknown_isolation_level(engine: Engine) -> None:
     with (
         pytest.raises(ArgumentError, match="SERIALIZABLE"),
         engine.connect().execution_options(isolation_level="READ UNCOMMITTED"),
@@ -273,7 +273,7 @@ def test_an_unknown_isolation_level_is_refused(engine: Engine) -> None:
 # Consistency.
 
 
-def test_a_read_that_names_its_level_begins_no_transaction(table: Engine) -> None:
+def test_read_with_explicit_consistency_does_not_begin_transaction(table: Engine) -> None:
     table = table.execution_options(isolation_level="SERIALIZABLE")
     with table.connect() as connection:
         connection.execute(text("SELECT 1"), execution_options={"consistency": "stale"})
@@ -285,12 +285,12 @@ def test_a_read_that_names_its_level_begins_no_transaction(table: Engine) -> Non
         assert not driver_connection(connection).in_transaction
 
 
-def test_an_unknown_consistency_is_refused(engine: Engine) -> None:
+def test_rejects_unknown_consistency(engine: Engine) -> None:
     with engine.connect() as connection, pytest.raises(DBAPIError, match="expected one of"):
         connection.execute(text("SELECT 1"), execution_options={"consistency": "eventual"})
 
 
-def test_a_session_is_all_of_an_engines_connections(table: Engine) -> None:
+def test_session_consistency_spans_engine_connections(table: Engine) -> None:
     with table.connect() as first, table.connect() as second:
         second.execute(text("SELECT 1"))
         second.rollback()
@@ -304,10 +304,10 @@ def test_a_session_is_all_of_an_engines_connections(table: Engine) -> None:
         }
 
 
-# Losing a connection.
+# Disconnects.
 
 
-def test_a_transaction_lost_with_its_leader_takes_the_connection_along() -> None:
+def test_leader_failure_in_transaction_invalidates_connection() -> None:
     dialect = RaftsqlDialect(dbapi=raftsql)
     lost = [raftsql.TransactionLost("x"), raftsql.Unavailable("x")]
     kept = [
@@ -321,7 +321,7 @@ def test_a_transaction_lost_with_its_leader_takes_the_connection_along() -> None
     assert not any(dialect.is_disconnect(error, None, None) for error in kept)
 
 
-def test_a_closed_connection_is_replaced(engine: Engine) -> None:
+def test_closed_connection_is_replaced(engine: Engine) -> None:
     with engine.connect() as connection:
         driver_connection(connection).close()
         with pytest.raises(DBAPIError) as caught:
@@ -331,7 +331,7 @@ def test_a_closed_connection_is_replaced(engine: Engine) -> None:
         assert connection.scalar(text("SELECT 1")) == 1
 
 
-def test_a_ping_tells_a_closed_connection_and_begins_nothing(engine: Engine) -> None:
+def test_ping_detects_closed_connection_without_beginning_transaction(engine: Engine) -> None:
     pinging = create_engine(engine.url, pool_pre_ping=True, pool_size=1)
     with pinging.connect() as connection:
         first = driver_connection(connection)
@@ -345,17 +345,17 @@ def test_a_ping_tells_a_closed_connection_and_begins_nothing(engine: Engine) -> 
     pinging.dispose()
 
 
-def test_a_node_whose_data_is_too_old_for_stale_reads_does_not_keep_others_out(
+def test_too_stale_node_does_not_prevent_connecting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     run = fake.Connection.run
 
-    async def cut_off(self: fake.Connection, asked: Run) -> Any:
-        if asked.consistency == Consistency.STALE and asked.max_staleness_ms:
-            return ErrorResponse(asked.id, ErrorCode.TOO_STALE, "no leader could be asked")
-        return await run(self, asked)
+    async def respond_too_stale(self: fake.Connection, request: Run) -> Any:
+        if request.consistency == Consistency.STALE and request.max_staleness_ms:
+            return ErrorResponse(request.id, ErrorCode.TOO_STALE, "the leader is unreachable")
+        return await run(self, request)
 
-    monkeypatch.setattr(fake.Connection, "run", cut_off)
+    monkeypatch.setattr(fake.Connection, "run", respond_too_stale)
     server = fake.FakeServer().start()
     engine = create_engine(f"{server.url}?max_staleness=5", pool_pre_ping=True)
     for _ in range(2):
@@ -365,24 +365,24 @@ def test_a_node_whose_data_is_too_old_for_stale_reads_does_not_keep_others_out(
     server.stop()
 
 
-def test_regexp_match_is_done_by_the_node(engine: Engine) -> None:
+def test_regexp_match_runs_on_node(engine: Engine) -> None:
     with engine.connect() as connection:
         assert connection.scalar(select(literal("ab1").regexp_match(r"^\w+\d$")))
         assert connection.scalar(select(~literal("ab1").regexp_match("c")))
 
 
-# What is not there.
+# Unsupported features.
 
 
-def test_a_cluster_has_one_schema_even_inside_a_transaction(table: Engine) -> None:
+def test_cluster_has_one_schema_inside_transaction(table: Engine) -> None:
     with table.begin() as connection:
         connection.execute(INSERT, {"b": "x"})
         assert inspect(connection).get_schema_names() == ["main"]
         assert inspect(connection).get_columns("t", schema="main")[0]["name"] == "a"
 
 
-def test_threads_need_no_greenlet() -> None:
-    """SQLAlchemy 2.1 installs it with its extra `asyncio` only."""
+def test_blocking_dialect_does_not_require_greenlet() -> None:
+    """SQLAlchemy 2.1 installs greenlet only with its `asyncio` extra."""
     program = (
         "import sys; sys.modules['greenlet'] = None; import sqlalchemy;"
         "print(sqlalchemy.create_engine('raftsql://a/').dialect.name)"

@@ -42,7 +42,7 @@ def migrate(connection: Connection, *, transactional_ddl: bool = False) -> None:
 
 def check_migrated(connection: Connection) -> None:
     run = connection.exec_driver_sql
-    assert [each["nullable"] for each in inspect(connection).get_columns("parent")][1] is False
+    assert [column["nullable"] for column in inspect(connection).get_columns("parent")][1] is False
     assert run("SELECT * FROM parent").all() == [(1, "A", None), (2, "B", 1)]
     assert run("SELECT * FROM child").all() == [(1,)]
     with pytest.raises(IntegrityError):

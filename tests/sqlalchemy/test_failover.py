@@ -1,4 +1,4 @@
-"""SQLAlchemy on three nodes whose leader is killed."""
+"""SQLAlchemy on a three-node cluster whose leader is killed."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.exc import DBAPIError
 
 import raftsql
-from raftsql_driver.sqlalchemy import run_transaction
-from tests.nodes import Nodes
+from raftsql.sqlalchemy import run_transaction
+from tests.support.nodes import Nodes
 
 pytestmark = pytest.mark.e2e
 ADD = text("UPDATE counter SET n = n + 1")
 
 
-@pytest.mark.long
-def test_a_killed_leader_costs_a_transaction_and_no_more() -> None:
+@pytest.mark.slow
+def test_leader_failure_aborts_only_open_transaction() -> None:
     with Nodes(3) as nodes:
         hosts = "&".join(f"host={address}" for address in nodes.addresses)
         engine = create_engine(f"raftsql://?{hosts}")

@@ -1,4 +1,4 @@
-"""What the dialect suite may expect of us, and why not more."""
+"""Consistency checks for the feature lists of the dialect suite."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ pytest.importorskip("sqlalchemy")
 import sqlalchemy
 from sqlalchemy.testing.requirements import SuiteRequirements
 
-from tests.sqlalchemy.suite.requirements import LACKING, OFFERED, REFUSED, Requirements
+from tests.sqlalchemy.suite.requirements import MISSING_IN_SQLITE, REJECTED, SUPPORTED, Requirements
 
 
-def test_nothing_is_closed_without_a_reason() -> None:
-    for name, reason in {**REFUSED, **LACKING}.items():
+def test_every_disabled_feature_has_reason() -> None:
+    for name, reason in {**REJECTED, **MISSING_IN_SQLITE}.items():
         assert reason
         assert not getattr(Requirements(), name).enabled
 
 
-@pytest.mark.skipif(sqlalchemy.__version__ < "2.1", reason="names that came with 2.1")
-def test_every_name_is_one_that_the_suite_asks_for() -> None:
-    for name in {*OFFERED, *REFUSED, *LACKING}:
+@pytest.mark.skipif(sqlalchemy.__version__ < "2.1", reason="some names were added in 2.1")
+def test_every_feature_name_is_known_to_suite() -> None:
+    for name in {*SUPPORTED, *REJECTED, *MISSING_IN_SQLITE}:
         assert hasattr(SuiteRequirements, name), name
 
 
-def test_what_is_offered_is_open_and_nothing_is_both() -> None:
-    assert len(set(OFFERED)) == len(OFFERED)
-    assert not set(OFFERED) & {*REFUSED, *LACKING}
-    assert all(getattr(Requirements(), name).enabled for name in OFFERED)
+def test_supported_features_are_enabled_and_lists_are_disjoint() -> None:
+    assert len(set(SUPPORTED)) == len(SUPPORTED)
+    assert not set(SUPPORTED) & {*REJECTED, *MISSING_IN_SQLITE}
+    assert all(getattr(Requirements(), name).enabled for name in SUPPORTED)

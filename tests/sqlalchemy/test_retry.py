@@ -1,4 +1,4 @@
-"""run_transaction: work that the cluster rolled back is done again, from its beginning."""
+"""`run_transaction` retries a transaction from the start if the cluster rolls it back."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
 import raftsql
-from raftsql_driver.sqlalchemy import run_async_transaction, run_transaction
-from tests import slow_transaction
-from tests.nodes import Nodes
+from raftsql.sqlalchemy import run_async_transaction, run_transaction
+from tests.support import slow_transaction
+from tests.support.nodes import Nodes
 
 pytestmark = pytest.mark.e2e
 READ = text("SELECT n FROM counter")
@@ -36,15 +36,15 @@ def count(engine: Engine) -> int:
         return int(connection.scalar(READ) or 0)
 
 
-class Overtaken:
-    """Adds one, and is overtaken by another client between its read and its write."""
+class ConflictingIncrement:
+    """An increment that conflicts with another client's write between its read and its write."""
 
     def __init__(self, engine: Engine, times: int) -> None:
         self.engine = engine
         self.times = times
         self.levels: list[str | None] = []
 
-    def overtake(self, driver_connection: Any) -> None:
+    def inject_conflict(self, driver_connection: Any) -> None:
         self.levels.append(driver_connection.isolation_level)
         if len(self.levels) <= self.times:
             with self.engine.begin() as other:
@@ -52,56 +52,56 @@ class Overtaken:
 
     def __call__(self, connection: Any) -> str:
         number = connection.scalar(READ)
-        self.overtake(connection.connection.driver_connection)
+        self.inject_conflict(connection.connection.driver_connection)
         connection.execute(WRITE, {"n": number + 1})
         return "done"
 
     def in_session(self, session: Any) -> str:
         return self(session.connection())
 
-    async def awaited(self, connection: Any) -> str:
+    async def run_async(self, connection: Any) -> str:
         number = await connection.scalar(READ)
-        self.overtake((await connection.get_raw_connection()).driver_connection)
+        self.inject_conflict((await connection.get_raw_connection()).driver_connection)
         await connection.execute(WRITE, {"n": number + 1})
         return "done"
 
-    async def awaited_in_session(self, session: Any) -> str:
-        return await self.awaited(await session.connection())
+    async def run_async_in_session(self, session: Any) -> str:
+        return await self.run_async(await session.connection())
 
 
-def test_an_overtaken_transaction_runs_again_and_takes_its_turn_first(counter: Engine) -> None:
-    work = Overtaken(counter, 1)
+def test_conflicting_transaction_is_retried_with_write_lock(counter: Engine) -> None:
+    work = ConflictingIncrement(counter, 1)
     assert run_transaction(counter, work) == "done"
     assert work.levels == ["SERIALIZABLE", "SERIALIZABLE IMMEDIATE"]
     assert count(counter) == 11
 
 
-def test_a_session_runs_again_too(counter: Engine) -> None:
-    work = Overtaken(counter, 1)
+def test_orm_session_is_retried(counter: Engine) -> None:
+    work = ConflictingIncrement(counter, 1)
     assert run_transaction(sessionmaker(counter), work.in_session) == "done"
     assert work.levels == ["SERIALIZABLE", "SERIALIZABLE IMMEDIATE"]
     assert count(counter) == 11
 
 
-async def test_so_it_is_with_asyncio(counter: Engine, aengine: AsyncEngine) -> None:
-    connection, session = Overtaken(counter, 1), Overtaken(counter, 1)
-    assert await run_async_transaction(aengine, connection.awaited) == "done"
+async def test_async_transaction_is_retried(counter: Engine, aengine: AsyncEngine) -> None:
+    connection, session = ConflictingIncrement(counter, 1), ConflictingIncrement(counter, 1)
+    assert await run_async_transaction(aengine, connection.run_async) == "done"
     maker = async_sessionmaker(aengine)
-    assert await run_async_transaction(maker, session.awaited_in_session) == "done"
+    assert await run_async_transaction(maker, session.run_async_in_session) == "done"
     assert connection.levels == session.levels == ["SERIALIZABLE", "SERIALIZABLE IMMEDIATE"]
     assert count(counter) == 22
 
 
-def test_the_number_of_retries_is_bounded(counter: Engine) -> None:
-    work = Overtaken(counter, 1)
+def test_retries_are_limited(counter: Engine) -> None:
+    work = ConflictingIncrement(counter, 1)
     with pytest.raises(DBAPIError) as caught:
-        run_transaction(counter, work, retries_max=0)
+        run_transaction(counter, work, max_retries=0)
     assert isinstance(caught.value.orig, raftsql.SerializationFailure)
     assert len(work.levels) == 1
     assert count(counter) == 10
 
 
-def test_what_would_fail_again_is_not_tried_again(counter: Engine) -> None:
+def test_permanent_error_is_not_retried(counter: Engine) -> None:
     calls = []
 
     def work(connection: Any) -> None:
@@ -113,12 +113,12 @@ def test_what_would_fail_again_is_not_tried_again(counter: Engine) -> None:
     assert len(calls) == 1
 
 
-async def test_a_lost_answer_is_not_tried_again(aengine: AsyncEngine) -> None:
+async def test_unknown_outcome_is_not_retried(aengine: AsyncEngine) -> None:
     calls = []
 
     async def work(connection: Any) -> None:
         calls.append(1)
-        raise DBAPIError("COMMIT", None, raftsql.OutcomeUnknown("it may have happened"))
+        raise DBAPIError("COMMIT", None, raftsql.OutcomeUnknown("the write may have been applied"))
 
     with pytest.raises(DBAPIError, match="may have happened"):
         await run_async_transaction(aengine, work)

@@ -163,7 +163,7 @@ export class Editor {
 /** Maximum length of text to highlight. Highlighting more would make typing slow. */
 const MAX_HIGHLIGHT_LENGTH = 60_000;
 
-/** @typedef {{start: number, end: number, kind: 'error' | 'refused' | 'pinned'}} Mark offsets in UTF-16 units */
+/** @typedef {{start: number, end: number, kind: 'error' | 'rejected' | 'pinned'}} Mark offsets in UTF-16 units */
 
 /**
  * @param {string} sql

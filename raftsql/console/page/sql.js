@@ -22,7 +22,7 @@ const CANCEL_RETRY_MS = 100;
 const TIMEOUT_SECONDS = 3600;
 /** The label that precedes an error message, by error kind. @type {Record<string, string>} */
 const KINDS = {
-  gone: 'no response', cancelled: 'canceled', refused: 'rejected', forbidden: 'permission denied', constraint: 'constraint',
+  gone: 'no response', cancelled: 'canceled', rejected: 'rejected', forbidden: 'permission denied', constraint: 'constraint',
   timeout: 'timeout', unavailable: 'unavailable', unknown: 'outcome unknown', expired: 'not logged in',
   login: 'not logged in', transaction_lost: 'transaction lost', serialization: 'conflict', too_stale: 'too stale', busy: 'busy',
 };
@@ -395,7 +395,7 @@ const MAX_VALIDATED_LENGTH = 50_000;
 const MAX_MESSAGES = 6;
 
 /** @typedef {{start: number, end: number, text: string, reason: string, hint: string | null}} Span */
-/** @typedef {{start: number, end: number, kind: string, status: 'pure' | 'pinned' | 'refused', spans: Span[]}} Validated */
+/** @typedef {{start: number, end: number, kind: string, status: 'pure' | 'pinned' | 'rejected', spans: Span[]}} Validated */
 
 class Validator {
   /** @param {Editor} editor @param {(marks: Mark[]) => void} onMarks */
@@ -430,7 +430,7 @@ class Validator {
     const flagged = statements.flatMap(({ status, spans }) => spans.map((span) => ({ status, span })));
     this.onMarks(flagged.map(({ status, span }) => ({
       start: utf16Offset(sql, span.start), end: utf16Offset(sql, span.end),
-      kind: status === 'refused' ? 'refused' : 'pinned',
+      kind: status === 'rejected' ? 'rejected' : 'pinned',
     })));
     fill(this.element,
       flagged.slice(0, MAX_MESSAGES).map(({ status, span: { text, reason, hint } }) => h('p', {},

@@ -177,9 +177,9 @@ def verify(shell: Shell) -> None:
         raise CommandError(f"the nodes DIFFER at index {report['index']}")
     if not report["complete"]:
         raise CommandError(
-            "verification is incomplete: some nodes returned no checksum; the others are identical"
+            "the nodes that responded are equal, but some nodes could not be checked"
         )
-    shell.note(f"all nodes are identical at index {report['index']}")
+    shell.note(f"all nodes are equal at index {report['index']}")
 
 
 def _parse_node_id(text: str) -> int:

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftsql_driver.conninfo import LEVELS
+from raftsql_driver.conninfo import LEVELS, consistency_level
 from raftsql_shell.commands import command, find, on_or_off, registry
 from raftsql_shell.formats import FORMATS, MODES
 from raftsql_shell.output import (
@@ -53,7 +53,7 @@ def consistency(shell: Shell, level: str = "") -> None:
     if not level:
         shell.text(shell.session.connection.consistency)
     elif level in LEVELS:
-        shell.session.connection.consistency = level
+        shell.session.connection.consistency = consistency_level(level)
     else:
         raise CommandError(
             f"invalid consistency level: {level}; expected one of {', '.join(LEVELS)}"

@@ -46,20 +46,20 @@ def plan_tree(rows: Sequence[Any]) -> str:
 def check(shell: Shell, sql: str) -> None:
     """Check whether a statement can be replicated, without running it.
 
-    pure     The statement has the same result on every node.
-    pinned   The statement uses the time or random numbers. The leader records both in the log, so
-             that every node uses the same values.
-    refused  The statement is not allowed. The output gives the reason and an alternative.
+    pure      The statement has the same result on every node.
+    pinned    The statement uses the time or random numbers. The leader records both in the log, so
+              that every node uses the same values.
+    rejected  The statement is not allowed. The output gives the reason and an alternative.
     """
-    found = shell.session.connection.validate(sql)
-    kind = found.kind if found.kind != found.status else ""
-    lines = [f"{found.status} ({kind})" if kind else found.status]
-    if found.detail:
+    result = shell.session.connection.validate(sql)
+    kind = result.kind if result.kind != result.status else ""
+    lines = [f"{result.status} ({kind})" if kind else result.status]
+    if result.detail:
         screen = shell.options.screen
-        detail = fold(found.detail, screen - 2, "") if screen else found.detail
+        detail = fold(result.detail, screen - 2, "") if screen else result.detail
         lines.append(indent(detail))
-    if found.position >= 0:
-        lines.append(indent(caret(sql, found.position)))
+    if result.position >= 0:
+        lines.append(indent(caret(sql, result.position)))
     shell.text("\n".join(lines))
 
 

@@ -19,13 +19,13 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 
-from tests.nodes import until
+from tests.support.nodes import wait_until
 
 T = TypeVar("T")
 
 UNKNOWN = "\N{EN DASH}"
 """The placeholder that the console shows for an unknown value."""
-BOUND_SECONDS = 60.0
+WAIT_TIMEOUT_SECONDS = 60.0
 """Default timeout for all waits. It is generous, because browsers are slow on a busy machine."""
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or ""
@@ -209,7 +209,7 @@ class Browser:
         text = self.run("return document.querySelector(arguments[0])?.innerText ?? ''", selector)
         return str(text)
 
-    def see(self, words: str, selector: str = "body", seconds: float = BOUND_SECONDS) -> str:
+    def see(self, words: str, selector: str = "body", seconds: float = WAIT_TIMEOUT_SECONDS) -> str:
         """Wait until an element contains `words`, and return its full text."""
         return self.until(
             lambda: words in self.text(selector) and self.text(selector),
@@ -217,7 +217,9 @@ class Browser:
             seconds,
         )
 
-    def until(self, done: Callable[[], T | None], what: str, seconds: float = BOUND_SECONDS) -> T:
+    def until(
+        self, done: Callable[[], T | None], what: str, seconds: float = WAIT_TIMEOUT_SECONDS
+    ) -> T:
         """Wait for a condition, retrying if the page replaces an element during the check."""
 
         def check() -> T | None:
@@ -226,7 +228,7 @@ class Browser:
             except StaleElementReferenceException:
                 return None
 
-        return until(check, what, seconds)  # type: ignore[return-value]
+        return wait_until(check, what, seconds)  # type: ignore[return-value]
 
     def press(self, *keys: str) -> None:
         """Send a key combination to the focused element."""
@@ -248,7 +250,7 @@ class Browser:
         self.write(sql).send_keys(Keys.CONTROL, Keys.ENTER)
         self.wait_until_done()
 
-    def wait_until_done(self, seconds: float = BOUND_SECONDS) -> str:
+    def wait_until_done(self, seconds: float = WAIT_TIMEOUT_SECONDS) -> str:
         """Wait for the running statement to finish, and return its summary."""
         self.until(lambda: self.shown("#run"), "the end of the statement", seconds)
         return self.text(".summary")

@@ -8,7 +8,7 @@ import pytest
 
 from tests.console.browser.chromium import Browser, need_chromium
 from tests.console.browser.nodes import Consoles
-from tests.interfaces import steady
+from tests.support.network_lock import stable_network
 
 LIBRARY = """
 CREATE TABLE author(id INTEGER PRIMARY KEY, name TEXT NOT NULL, born INTEGER);
@@ -45,7 +45,7 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 @pytest.fixture
 def browser(chromium: Browser) -> Iterator[Browser]:
     """The shared browser, reset. The test fails if it logs an exception or a CSP violation."""
-    with steady():
+    with stable_network():
         chromium.reset()
         yield chromium
     logged = [entry for entry in chromium.logged_errors() if "favicon" not in entry]

@@ -8,7 +8,7 @@ from urllib.request import urlopen
 
 import raftsql
 from benchmarks.ports import free_port
-from tests.nodes import Cluster, Node, until
+from tests.support.nodes import Cluster, Node, wait_until
 
 
 class Consoles:
@@ -28,7 +28,7 @@ class Consoles:
                 f"{count} voters",
             )
         except BaseException:
-            self.cluster.end()
+            self.cluster.close()
             raise
 
     def _start(self) -> None:
@@ -36,7 +36,7 @@ class Consoles:
         flags = ["--http", page, "--console", *self.flags]
         if self.pages:
             flags += ["--join", self.nodes[0].address]
-        self.cluster.node(*flags).start().serves()
+        self.cluster.node(*flags).start().wait_until_ready()
         self.pages.append(page)
 
     @property
@@ -64,8 +64,8 @@ class Consoles:
 
     def restart(self, index: int) -> None:
         """Restart a killed node, and wait until it is ready."""
-        self.nodes[index].start().serves()
-        until(lambda: self.nodes[index].status().get("ready", True), "the node to be ready")
+        self.nodes[index].start().wait_until_ready()
+        wait_until(lambda: self.nodes[index].status().get("ready", True), "the node to be ready")
 
     def execute(self, sql: str) -> None:
         """Run a script through the driver, and wait until every running node has applied it."""
@@ -88,4 +88,4 @@ class Consoles:
 
     def end(self) -> None:
         """Stop all nodes."""
-        self.cluster.end()
+        self.cluster.close()

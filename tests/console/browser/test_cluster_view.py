@@ -10,9 +10,9 @@ from selenium.webdriver.common.keys import Keys
 
 from tests.console.browser.chromium import PHONE, UNKNOWN, Browser
 from tests.console.browser.nodes import Consoles
-from tests.nodes import until
+from tests.support.nodes import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def role(page: Browser, number: int) -> str:
@@ -61,7 +61,7 @@ def test_shows_leader_failure_and_new_leader(browser: Browser, cluster: Consoles
     page.see(f"Node {number} is the leader in term ")
     cluster.nodes[old].kill()
     others = [node for node in cluster.nodes if node.process is not None]
-    until(lambda: any(node.leads() for node in others), "a new leader")
+    wait_until(lambda: any(node.is_leader() for node in others), "a new leader")
     page.until(
         lambda: (
             "is the leader" in (text := page.text("#headline")) and f"Node {number} " not in text
@@ -133,7 +133,7 @@ def test_verify_and_snapshot_actions(browser: Browser, nodes: Consoles) -> None:
     page.see("is the leader in term")
     page.click("[data-action=Verify]")
     page.button("Verify replicas")
-    page.see("all nodes are identical", "#notices")
+    page.see("all nodes are equal", "#notices")
     page.click("[data-action=Snapshot]")
     page.button("Take a snapshot")
     page.see("snapshot created", "#notices")

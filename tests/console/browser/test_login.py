@@ -12,9 +12,9 @@ from selenium.webdriver.common.keys import Keys
 from raftsql_proto import users_pb2
 from tests.console.browser.chromium import DESKTOP, NARROW, Browser, need_chromium
 from tests.console.browser.nodes import Consoles
-from tests.nodes import ask, status_of, until
+from tests.support.nodes import call_admin, status_of, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 
 PASSWORDS = {"root": "the root's word", "ann": "the word of ann", "eva": "the word of eva"}
 
@@ -28,7 +28,7 @@ def user_url(nodes: Consoles, number: int, user: str) -> str:
 def change(nodes: Consoles, actor: str, target: str, **fields: object) -> None:
     """Change the user `target` through the Users service, logged in as `actor`."""
     request = users_pb2.ChangeRequest(user=target, **fields)  # type: ignore[arg-type]
-    ask(user_url(nodes, 0, actor), "Change", request)
+    call_admin(user_url(nodes, 0, actor), "Change", request)
 
 
 def is_replicated(nodes: Consoles) -> bool:
@@ -62,7 +62,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consoles]:
         change(
             nodes, "root", "eva", grant=users_pb2.GrantPermission(role="ROLE_READ", table="orders")
         )
-        until(lambda: is_replicated(nodes), "the users on every node")
+        wait_until(lambda: is_replicated(nodes), "the users on every node")
         yield nodes
     finally:
         nodes.end()

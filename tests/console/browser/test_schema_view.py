@@ -8,7 +8,7 @@ from selenium.webdriver.common.keys import Keys
 from tests.console.browser.chromium import Browser
 from tests.console.browser.nodes import Consoles
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 
 SCROLL_POSITION = "const { scrollTop } = document.querySelector('.detail .grid'); return scrollTop"
 ACTIVE = "return document.querySelector('#active-cell')?.textContent"

@@ -12,9 +12,9 @@ from selenium.webdriver.common.keys import Keys
 from raftsql.console.sessions import MAX_TRANSACTIONS
 from tests.console.browser.chromium import Browser
 from tests.console.browser.nodes import Consoles
-from tests.nodes import until
+from tests.support.nodes import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 
 ENDLESS = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 
@@ -259,8 +259,8 @@ def test_marks_pinned_and_rejected_spans(page: Browser) -> None:
     page.see("pinned", ".validation")
     assert marked(page, "pinned").startswith("random")
     page.write("ATTACH 'other.db' AS other")
-    page.see("refused", ".validation")
-    assert "ATTACH" in marked(page, "refused")
+    page.see("rejected", ".validation")
+    assert "ATTACH" in marked(page, "rejected")
     assert "Instead, " in page.text(".validation")
     page.write("SELECT 1")
     page.see("the same on every node", ".validation")
@@ -330,7 +330,7 @@ def test_inserts_multiline_statement_without_redrawing_each_line(page: Browser) 
 def downloaded(page: Browser, name: str) -> Path:
     """Wait for a download to finish, and return its path."""
     path = page.downloads / name
-    until(lambda: path.exists() and not list(page.downloads.glob("*.crdownload")), name)
+    wait_until(lambda: path.exists() and not list(page.downloads.glob("*.crdownload")), name)
     return path
 
 

@@ -1,6 +1,6 @@
-"""The same as the test, for as long as wanted: `python -m tests.driver.exactly_once --minutes 60`.
+"""Run the exactly-once test for longer: `python -m tests.driver.exactly_once --minutes 60`.
 
-Each round is a cluster of its own with a seed of its own; the first anomaly ends the run with 1.
+Each round uses a new cluster and a new seed. The first anomaly exits with status 1.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ ROUND_S = 30.0
 
 
 def main() -> int:
-    """Run rounds until the time is up."""
+    """Run rounds until the time limit is reached."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)

@@ -1,8 +1,8 @@
-"""What was done, as its callers saw it, and the proof that the tables say the same.
+"""Records the outcomes that clients observed, and checks them against the tables.
 
-Each operation writes its name into `ledger` a known number of times; nothing there keeps it from
-being written twice. A trigger counts for each worker, so that an effect of an effect is held to the
-same rule.
+Each operation inserts its name into `ledger` a known number of times. The table has no unique
+constraint, so a duplicate write is visible. A trigger maintains a counter for each worker, which
+checks that side effects are also applied exactly once.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ INSERT: Final = "INSERT INTO ledger(worker, operation) VALUES(?, ?)"
 
 
 class Fate(Enum):
-    """What a caller was told."""
+    """The outcome of an operation, as reported to the client."""
 
     DONE = "done"
     UNKNOWN = "unknown"
@@ -37,7 +37,7 @@ ROLLED_BACK = (raftsql.SerializationFailure, raftsql.TransactionTimeout)
 
 
 def fate_of(error: raftsql.Error) -> Fate:
-    """What an error promises; one that has no place here is raised again."""
+    """Return the outcome that an error guarantees. Re-raise an unexpected error."""
     if isinstance(error, raftsql.OutcomeUnknown):
         return Fate.UNKNOWN
     if isinstance(error, (*ROLLED_BACK, raftsql.Unavailable, raftsql.TimedOut)):
@@ -48,34 +48,35 @@ def fate_of(error: raftsql.Error) -> Fate:
 
 
 def is_suspected_of_crash(error: raftsql.Error) -> bool:
-    """Return whether the driver gave up a statement because leaders were lost while running it."""
+    """Return whether the driver stopped retrying a statement because leaders failed while running
+    it."""
     return getattr(error, "sqlite_errorname", "") == "SQLITE_ABORT"
 
 
 class Ledger:
-    """The callers' side of the story."""
+    """The outcomes that clients observed."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._rows: dict[str, tuple[int, Fate, int, int | None]] = {}
-        """By operation: worker, fate, how many rows it writes, the last one's number if told."""
+        """The worker, outcome, row count and reported last rowid of each operation."""
         self.impatient: list[str] = []
-        """What patient callers were told that they should never hear."""
+        """Unexpected errors reported to clients that use a long timeout."""
 
     def note(
         self, worker: int, operation: str, fate: Fate, rows: int, last_row: int | None = None
     ) -> None:
-        """Keep what the caller of an operation was told."""
+        """Record the outcome of an operation."""
         with self._lock:
-            assert operation not in self._rows, "an operation's name is used once"
+            assert operation not in self._rows, "operation names must be unique"
             self._rows[operation] = (worker, fate, rows, last_row)
 
     def fates(self) -> Counter[str]:
-        """How many of each."""
+        """Return the number of operations with each outcome."""
         return Counter(fate.value for _, fate, _, _ in self._rows.values())
 
     def anomalies(self, connection: raftsql.Connection) -> list[str]:
-        """Where the tables and the callers disagree."""
+        """Return the differences between the tables and the recorded outcomes."""
         written: Counter[str] = Counter()
         last: dict[str, int] = {}
         by_worker: Counter[int] = Counter()
@@ -84,7 +85,7 @@ class Ledger:
             written[operation] += 1
             last[operation] = number
             by_worker[worker] += 1
-        found = [f"{name} was never asked for" for name in written.keys() - self._rows.keys()]
+        found = [f"{name} was never requested" for name in written.keys() - self._rows.keys()]
         for name, told in self._rows.items():
             found += _contradiction(name, told, written[name], last.get(name))
         counted: dict[Any, Any] = dict(connection.execute("SELECT worker, n FROM counter"))
@@ -102,7 +103,7 @@ def _contradiction(
     _, fate, rows, last_row = told
     right = {Fate.DONE: {rows}, Fate.UNKNOWN: {0, rows}, Fate.NEVER: {0}}[fate]
     if written not in right:
-        return [f"{name}: {fate.value}, {rows} rows each time, and {written} are there"]
+        return [f"{name}: {fate.value}, {rows} rows per execution, but found {written}"]
     if fate is Fate.DONE and last_row is not None and last_row != last:
-        return [f"{name}: lastrowid was {last_row}, and its row is {last}"]
+        return [f"{name}: lastrowid was {last_row}, but the actual rowid is {last}"]
     return []

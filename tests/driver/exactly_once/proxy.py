@@ -1,8 +1,8 @@
-"""A network that lies: a TCP proxy before each node that loses answers and cuts connections.
+"""A TCP proxy in front of each node that drops responses and resets connections.
 
-Only clients' streams are hurt (recognized by their preamble); peers pass untouched. A fault
-falls on the first answer after its time, so the request has always reached the node already: the
-case in which a driver is tempted to do a thing twice, or to say that it failed.
+Faults affect only client connections, which are recognized by their preamble. A fault is triggered
+by a response, so the request has always reached the node. In this case a faulty driver would apply
+the write twice or wrongly report that it failed.
 """
 
 from __future__ import annotations
@@ -20,10 +20,15 @@ from raftsql_common.frames import PREAMBLE
 
 READ_BYTES_MAX: Final = 1 << 16
 FAULTS: Final = {"cut": 4, "deaf": 6, "mute": 3, "silent": 1}
-"""How often each happens. cut: at once. deaf: answers are lost for a while, requests pass, then
-cut. mute: the other way round. silent: answers are lost, and the connection is never ended."""
+"""The relative frequency of each fault.
+
+- cut: reset the connection immediately.
+- deaf: drop responses for a while, then reset the connection.
+- mute: drop requests for a while, then reset the connection.
+- silent: drop responses and leave the connection open.
+"""
 LOST_S_MAX: Final = 0.15
-"""How long bytes are lost before the connection is cut."""
+"""Maximum time in seconds for which data is dropped before the connection is reset."""
 
 
 class Link:
@@ -35,19 +40,19 @@ class Link:
         self.deaf = self.mute = self.hurt = False
 
     def cut(self) -> None:
-        """End it as a cable does that is pulled: both ends see a reset, soon."""
+        """Reset both sides of the connection."""
         for writer in self._writers:
             with suppress(RuntimeError):  # The loop is closing.
                 writer.transport.abort()
 
 
 class Proxies:
-    """One proxy a node, all in a thread of their own, hurting links by one seed."""
+    """One proxy per node, running in a background thread and injecting faults from one seed."""
 
     def __init__(self, seed: int, targets: dict[int, int], *, fault_every_s: float) -> None:
         self.happened: Counter[str] = Counter()
         self._targets = targets
-        """From the port that is listened on to the node's own."""
+        """Maps each proxy port to the port of its node."""
         self._chance = random.Random(seed)
         self._every_s = fault_every_s
         self._next_at = float("inf")
@@ -57,7 +62,7 @@ class Proxies:
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxies")
 
     def start(self) -> None:
-        """Listen; nothing is hurt yet."""
+        """Start listening, with fault injection disabled."""
         self._thread.start()
         asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result(10)
 
@@ -72,21 +77,21 @@ class Proxies:
         ]
 
     def trouble(self) -> None:
-        """From now on links are hurt."""
+        """Enable fault injection."""
         self._next_at = time.monotonic()
 
     def heal(self) -> None:
-        """Hurt no more links, and end those that are hurt already."""
+        """Disable fault injection and reset the connections that have an active fault."""
         self._next_at = float("inf")
-        self._loop.call_soon_threadsafe(self._cut_the_hurt)
+        self._loop.call_soon_threadsafe(self._cut_faulty_links)
 
-    def _cut_the_hurt(self) -> None:
+    def _cut_faulty_links(self) -> None:
         for link in self._links:
             if link.hurt:
                 link.cut()
 
     def stop(self) -> None:
-        """End everything."""
+        """Close all connections and stop the thread."""
         asyncio.run_coroutine_threadsafe(self._end(), self._loop).result(10)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(10)
@@ -117,12 +122,12 @@ class Proxies:
             writer.transport.abort()
             return
         link = Link((writer, to_writer))
-        await self._until_one_ends(
+        await self._forward_until_closed(
             link, self._requests(link, reader, to_writer), self._answers(link, to_reader, writer)
         )
 
-    async def _until_one_ends(self, link: Link, *ways: Coroutine[Any, Any, None]) -> None:
-        """Carry what comes both ways; one direction's end is the whole connection's."""
+    async def _forward_until_closed(self, link: Link, *ways: Coroutine[Any, Any, None]) -> None:
+        """Forward data in both directions until either direction closes."""
         self._links.add(link)
         directions = [self._loop.create_task(way) for way in ways]
         try:

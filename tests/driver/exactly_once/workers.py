@@ -1,4 +1,4 @@
-"""Those who write: threads and tasks, in single statements, batches and transactions."""
+"""Threads and tasks that write with single statements, batches and transactions."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ from tests.driver.exactly_once.ledger import (
 )
 
 PATIENT_S: Final = 150.0
-"""Far longer than faults last that follow each other: whoever waits so long must always come to
-know. A minute was not: two outages in a row had filled it, on a machine that was busy with more."""
+"""Timeout in seconds for workers that must always learn the outcome of a write.
+
+It is much longer than consecutive outages last, even on a busy machine.
+"""
 HASTY_S: Final = (0.05, 0.6)
 KINDS: Final = ("single", "many", "transaction")
 MANY_ROWS: Final = 5
 
 
 class Worker:
-    """One writer: its kind, how patient it is, and what it was told."""
+    """A client that performs one kind of write and records the outcomes."""
 
     def __init__(self, number: int, url: str, ledger: Ledger, seed: int) -> None:
         self.number = number
@@ -40,16 +42,16 @@ class Worker:
         self.done = 0
 
     def operation(self) -> str:
-        """A name for the next one."""
+        """Return a unique name for the next operation."""
         self.done += 1
         return f"{self.number}.{self.done}"
 
     def timeout(self) -> float:
-        """How long this one is waited for."""
+        """Return the timeout in seconds for the next operation."""
         return PATIENT_S if self.patient else self.chance.uniform(*HASTY_S)
 
     def note(self, operation: str, rows: int, cursor: Any) -> None:
-        """It was done: keep that, and what the cursor says of it."""
+        """Record a successful operation and the counts that its cursor reports."""
         if cursor is None:
             self.ledger.note(self.number, operation, Fate.DONE, rows)
             return
@@ -58,7 +60,7 @@ class Worker:
         self.ledger.note(self.number, operation, Fate.DONE, rows, last)
 
     def failed(self, operation: str, rows: int, error: raftsql.Error) -> None:
-        """It was not, or nobody knows."""
+        """Record an operation that failed or has an unknown outcome."""
         fate = fate_of(error)
         self.ledger.note(self.number, operation, fate, rows)
         expected = self.kind == "transaction" and isinstance(error, ROLLED_BACK)
@@ -66,17 +68,17 @@ class Worker:
             self.ledger.impatient.append(f"{operation}: {type(error).__name__}: {error}")
 
     def rows(self, operation: str) -> list[tuple[int, str]]:
-        """The rows of a batch."""
+        """Return the parameter rows for a batch."""
         return [(self.number, operation)] * MANY_ROWS
 
 
 class ThreadWorker(Worker):
-    """Writes through a blocking connection."""
+    """A worker that uses a blocking connection."""
 
     def work(self, stop: threading.Event) -> None:
-        """Until told to stop."""
+        """Write until `stop` is set."""
         connection = None
-        while connection is None:  # It tries each node once, and all of them may be hurt just now.
+        while connection is None:  # Each node is tried once, and all attempts may hit a fault.
             with suppress(raftsql.Unavailable):
                 connection = raftsql.connect(self.url, autocommit=True, timeout=PATIENT_S)
         while not stop.is_set():
@@ -106,14 +108,15 @@ class ThreadWorker(Worker):
             with connection.transaction():
                 connection.execute(INSERT, (self.number, operation))
             (after,) = connection.execute(query, (self.number,)).fetchone()
-            assert after == before + 2, "a transaction reads its own writes, once"
+            assert after == before + 2, "the transaction must see each of its writes once"
 
 
 class TaskWorker(Worker):
-    """Writes through an asyncio connection; the hasty ones are cancelled at times, too."""
+    """A worker that uses an asyncio connection. With a short timeout, it also cancels
+    operations."""
 
     async def work(self, stop: Callable[[], bool]) -> None:
-        """Until told to stop."""
+        """Write until `stop` returns true."""
         connection = None
         while connection is None:
             with suppress(raftsql.Unavailable):
@@ -129,7 +132,7 @@ class TaskWorker(Worker):
         await connection.close()
 
     async def _cancelled(self, connection: raftsql.AsyncConnection) -> None:
-        """Begin an operation and give it up after a moment: nobody knows what became of it."""
+        """Start an operation and cancel it shortly afterwards, leaving its outcome unknown."""
         operation = self.operation()
         task = asyncio.create_task(self._once(connection, operation))
         await asyncio.wait([task], timeout=self.chance.uniform(0.0, 0.02))
@@ -139,7 +142,7 @@ class TaskWorker(Worker):
         except asyncio.CancelledError:
             rows = {"single": 1, "many": MANY_ROWS, "transaction": 2}[self.kind]
             self.ledger.note(self.number, operation, Fate.UNKNOWN, rows)
-        assert not connection.in_transaction, "a cancelled block has ended its transaction"
+        assert not connection.in_transaction, "cancellation must end the transaction"
 
     async def _once(self, connection: raftsql.AsyncConnection, operation: str) -> None:
         rows, cursor = 1, None
@@ -166,4 +169,4 @@ class TaskWorker(Worker):
             async with connection.transaction():
                 await connection.execute(INSERT, (self.number, operation))
             (after,) = await (await connection.execute(query, (self.number,))).fetchone()
-            assert after == before + 2, "a transaction reads its own writes, once"
+            assert after == before + 2, "the transaction must see each of its writes once"

@@ -1,4 +1,4 @@
-"""Three real nodes behind proxies, writers of both colours, and leaders that are killed."""
+"""Runs blocking and asyncio writers against three real nodes while injecting faults."""
 
 from __future__ import annotations
 
@@ -16,42 +16,46 @@ from benchmarks.ports import free_ports
 from tests.driver.exactly_once.ledger import SCHEMA, Ledger
 from tests.driver.exactly_once.proxy import Proxies
 from tests.driver.exactly_once.workers import PATIENT_S, TaskWorker, ThreadWorker
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 WORKERS: Final = 9
 FAULT_EVERY_S: Final = 0.25
 KILL_EVERY_S: Final = (2.0, 4.0)
-BLOWS: Final = {"kill": 5, "terminate": 1, "pause": 2}
-"""What happens to a leader, and how often: kill -9, a polite stop, or sleep for longer than others
-bear (it wakes up as one who still believes to lead)."""
+LEADER_FAULTS: Final = {"kill": 5, "terminate": 1, "pause": 2}
+"""The relative frequency of each leader fault: SIGKILL, a graceful shutdown, or a pause.
+
+The pause outlasts the election timeout, so the node resumes as a stale leader.
+"""
 PAUSE_S: Final = 1.2
 WAIT_S: Final = 30.0
-"""How long a node that was killed may take to be there again."""
+"""Maximum time in seconds for a killed node to restart."""
 
 
 class ProxiedNodes(Nodes):
-    """Nodes that tell everybody the address of the proxy before them."""
+    """Nodes that advertise the addresses of their proxies."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(3)
-        self.doors = dict(zip(self.addresses, free_ports(3), strict=True))
-        targets = {door: int(address.rpartition(":")[2]) for address, door in self.doors.items()}
+        self.proxy_ports = dict(zip(self.addresses, free_ports(3), strict=True))
+        targets = {
+            port: int(address.rpartition(":")[2]) for address, port in self.proxy_ports.items()
+        }
         self.proxies = Proxies(seed, targets, fault_every_s=FAULT_EVERY_S)
 
     @property
     def url(self) -> str:
-        """Through the proxies."""
+        """Return a URL that connects through the proxies."""
         return f"raftsql://{','.join(self.advertised())}/"
 
     def advertised(self) -> list[str]:
-        return [f"127.0.0.1:{door}" for door in self.doors.values()]
+        return [f"127.0.0.1:{port}" for port in self.proxy_ports.values()]
 
     def command(self, number: int) -> list[str]:
         return [*super().command(number), "--advertise", self.advertised()[number - 1]]
 
 
 class World:
-    """The whole scene of one run."""
+    """The cluster, proxies and ledger of one test run."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -63,7 +67,7 @@ class World:
 
     @property
     def faults(self) -> Counter[str]:
-        """What the network did."""
+        """Return the number of network faults injected, by kind."""
         return self.nodes.proxies.happened
 
     def __enter__(self) -> Self:
@@ -80,21 +84,22 @@ class World:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def run(self, colour: str, seconds: float) -> None:
-        """So many seconds of trouble, with workers of one colour; then peace, and all nodes up."""
+    def run(self, mode: str, seconds: float) -> None:
+        """Run one kind of worker under faults for `seconds`, then restore the network and all
+        nodes."""
         first, self._first_worker = self._first_worker, self._first_worker + WORKERS
         with raftsql.connect(self.nodes.url, autocommit=True, timeout=PATIENT_S) as connection:
             counters = [(first + number,) for number in range(WORKERS)]
             connection.executemany("INSERT INTO counter VALUES(?, 0)", counters)
             connection.close()
         stop = threading.Event()
-        trouble = threading.Thread(target=self._strike, args=(stop,))
+        trouble = threading.Thread(target=self._inject_leader_faults, args=(stop,))
         self.nodes.proxies.trouble()
         trouble.start()
         timer = threading.Timer(seconds, stop.set)
         timer.start()
         try:
-            if colour == "threads":
+            if mode == "threads":
                 self._threads(first, stop)
             else:
                 asyncio.run(self._tasks(first, stop))
@@ -107,13 +112,13 @@ class World:
         self._wait_for_all()
 
     def _wait_for_all(self) -> None:
-        """Until each node answers; one that has ended by itself is told with its last words."""
+        """Wait until every node responds. If a node has exited, fail with the end of its log."""
         give_up_at = time.monotonic() + WAIT_S
         for number, process in self.nodes.processes.items():
             while not self.nodes.status(number):
                 ended = process.poll() is not None
                 if ended or time.monotonic() > give_up_at:
-                    words = (self.nodes.folder / f"node{number}.log").read_text()[-2000:]
+                    words = (self.nodes.directory / f"node{number}.log").read_text()[-2000:]
                     raise AssertionError(f"node {number} does not answer:\n{words}")
                 time.sleep(0.05)
 
@@ -144,14 +149,14 @@ class World:
                 worker = TaskWorker(first + number, self.nodes.url, self.ledger, self.seed)
                 group.create_task(worker.work(stop.is_set))
 
-    def _strike(self, stop: threading.Event) -> None:
-        """Hurt a leader now and then, until told to stop; leave all nodes running."""
+    def _inject_leader_faults(self, stop: threading.Event) -> None:
+        """Inject leader faults periodically until `stop` is set, leaving all nodes running."""
         chance = random.Random(self.seed)
         while not stop.wait(chance.uniform(*KILL_EVERY_S)):
             leader = self.nodes.leader()
             if not leader:
                 continue
-            blow = chance.choices(list(BLOWS), list(BLOWS.values()))[0]
+            blow = chance.choices(list(LEADER_FAULTS), list(LEADER_FAULTS.values()))[0]
             self.blows[blow] += 1
             process = self.nodes.processes[leader]
             if blow == "pause":
@@ -167,9 +172,9 @@ class World:
             self.nodes.start(leader)
 
     def anomalies(self) -> list[str]:
-        """What each node's tables and the callers do not agree on."""
+        """Return the differences between the tables of each node and the recorded outcomes."""
         with raftsql.connect(self.nodes.url, autocommit=True, timeout=PATIENT_S) as connection:
-            # A write, so that all before it is behind the bookmark.
+            # Write once more, so that the bookmark covers all earlier writes.
             connection.execute("UPDATE counter SET n = n WHERE worker = 0")
             bookmark = connection.bookmark
             connection.close()
@@ -179,6 +184,6 @@ class World:
                 f"raftsql://{address}/", autocommit=True, consistency="session", timeout=PATIENT_S
             )
             connection.bookmark = bookmark
-            found += [f"{address}: {each}" for each in self.ledger.anomalies(connection)]
+            found += [f"{address}: {anomaly}" for anomaly in self.ledger.anomalies(connection)]
             connection.close()
         return found

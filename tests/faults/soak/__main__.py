@@ -22,9 +22,9 @@ from tests.faults.soak.leaks import LEAKS
 from tests.faults.soak.load import Load
 from tests.faults.soak.picture import Panel, picture
 from tests.faults.soak.samples import sample, stolen_seconds
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
-LOG: Final = ("--log-entries-max", "10000", "--log-tail-entries", "1000")
+LOG: Final = ("--max-log-entries", "10000", "--log-tail-entries", "1000")
 """The log is shortened every minute, and not every twenty."""
 NODE_BOUNDS: Final = {
     "memory_mb": ("memory, MB", Bound(0.06, 4)),

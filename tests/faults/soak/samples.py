@@ -11,15 +11,15 @@ from typing import Final
 from benchmarks.usage import cpu_seconds, resident_mb
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
-from tests.nodes import Nodes, ask
+from tests.support.nodes import Nodes, call_admin
 
 MB: Final = 1_000_000
 ASK_S: Final = 5.0
 COUNTED: Final = {
-    "compactions": r"^raftsql_compactions_total (\S+)",
+    "compactions": r"^raftsql_raft_log_compactions_total (\S+)",
     "full_collections": r'^python_gc_collections_total\{generation="2"\} (\S+)',
     "sessions": r"^raftsql_sessions (\S+)",
-    "waiting": r"^raftsql_writes_waiting (\S+)",
+    "waiting": r"^raftsql_pending_writes (\S+)",
 }
 """What a node says of itself, and where that stands in its metrics."""
 
@@ -28,7 +28,7 @@ Sample = dict[str, float]
 
 def sample(nodes: Nodes, number: int) -> Sample:
     """One node, now."""
-    pid, folder = nodes.processes[number].pid, nodes.folder / f"node{number}"
+    pid, folder = nodes.processes[number].pid, nodes.directory / f"node{number}"
     sizes = dict(_sizes(folder))
     found = {
         "memory_mb": resident_mb(pid),
@@ -61,7 +61,7 @@ def _sizes(folder: Path) -> Iterator[tuple[Path, int]]:
 
 def _counted(address: str) -> Sample:
     try:
-        reply = ask(address, "Metrics", admin_pb2.MetricsRequest(), ASK_S)
+        reply = call_admin(address, "Metrics", admin_pb2.MetricsRequest(), ASK_S)
     except CommandError:
         return {}
     found = {}

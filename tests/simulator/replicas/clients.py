@@ -1,9 +1,11 @@
-"""Clients of whole replicas: they count, move money, read, and never take "perhaps" for an answer.
+"""Simulated clients of complete replicas, which increment counters, transfer money and read.
 
-A client is a generator: it yields what it asks of which node, and is sent what it heard. What it
-does follows the rules that a driver must follow: a write is sent again under the same sequence
-until its outcome is certain; nothing inside a transaction is; a COMMIT is asked about until it is
-known.
+A client is a generator. It yields either a (node, request function) pair or a delay, and is resumed
+with the response. Clients follow the same retry rules as the driver:
+
+- A write is resent with the same sequence number until its outcome is known.
+- A statement inside a transaction is never resent.
+- If the outcome of a COMMIT is unknown, the client queries it until it is known.
 """
 
 from __future__ import annotations
@@ -23,38 +25,38 @@ from raftsql.sql.commands import (
     ErrorCode,
     Failed,
     Many,
-    Opened,
     OpenSession,
+    SessionOpened,
     Settings,
     Statement,
     Work,
-    decode_answer,
+    decode_result,
     encode,
 )
 from raftsql_common.frames import decode_rows
-from tests.simulator.replicas import medley
+from tests.simulator.replicas import random_sql
 from tests.simulator.replicas.process import Process
 from tests.simulator.timeline import MS
 
 if TYPE_CHECKING:
-    from tests.simulator.replicas.world import ReplicaWorld
+    from tests.simulator.replicas.simulation import ReplicaSimulation
 
 ACCOUNTS = 4
-MONEY = 100
-PATIENCE_US = 4_000 * MS
+INITIAL_BALANCE = 100
+CLIENT_TIMEOUT_US = 4_000 * MS
 DEADLINE_MS = 1_500
 
 LOST = ErrorCode.OUTCOME_UNKNOWN
 
-BALLAST = "UPDATE ballast SET v = v + 1"
-"""Counts rows that one node may have lost."""
+UPDATE_BALLAST = "UPDATE ballast SET v = v + 1"
+"""A statement whose result differs on a node that has lost rows to corruption."""
 
 
 @dataclass
-class Heard:
-    """What came back: an answer, rows, or why there is neither."""
+class Response:
+    """A response, which contains a result, rows or an error code."""
 
-    answer: Done | Failed | Opened | None = None
+    result: Done | Failed | SessionOpened | None = None
     rows: list[list[Any]] | None = None
     index: int = 0
     age_ms: int = -1
@@ -62,124 +64,126 @@ class Heard:
 
 
 @dataclass(eq=False)
-class Asked:
-    """A request under way; it is heard of once, or lost with its process."""
+class Request:
+    """A request in flight. It gets exactly one response, which may be an unknown outcome."""
 
     client: Client
     process: Process
     done: bool = False
 
-    def result(self, answer: bytes, index: int) -> None:
+    def result(self, result: bytes, index: int) -> None:
         node = self.process.node
-        assert node is None or index <= node.log.committed, f"commit: {index} is answered early"
-        self._hear(Heard(answer=decode_answer(answer), index=index))
+        assert node is None or index <= node.log.committed, (
+            f"commit: entry {index} is acknowledged before it is committed"
+        )
+        self._respond(Response(result=decode_result(result), index=index))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         if page.more is not None:
             page.more.close()
-        self._hear(Heard(rows=decode_rows(page.rows), index=index, age_ms=age_ms))
+        self._respond(Response(rows=decode_rows(page.rows), index=index, age_ms=age_ms))
 
-    def refused(self, error_code: ErrorCode, message: str) -> None:
-        self._hear(Heard(error_code=error_code))
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
+        self._respond(Response(error_code=error_code))
 
     def lost(self) -> None:
-        """The process ended, or nothing came in time: nobody knows."""
-        self._hear(Heard(error_code=LOST), delay_us=1)
+        """Report an unknown outcome, because the node crashed or the request timed out."""
+        self._respond(Response(error_code=LOST), delay_us=1)
 
-    def _hear(self, heard: Heard, delay_us: int = 0) -> None:
+    def _respond(self, response: Response, delay_us: int = 0) -> None:
         if self.done:
             return
         self.done = True
         self.process.waiting.pop(self, None)
-        world = self.client.world
-        delay = delay_us or world.network_us()
-        world.timeline.after(delay, self.client.resume, heard)
+        sim = self.client.sim
+        delay = delay_us or sim.network_us()
+        sim.timeline.after(delay, self.client.resume, response)
 
 
-Life = Generator[tuple[Process, Callable[[Asked], None]] | int, Heard, None]
+Script = Generator[tuple[Process, Callable[[Request], None]] | int, Response, None]
 
 
 @dataclass(eq=False)
 class Client:
-    """One program, doing one thing after the other."""
+    """An application that runs one operation at a time in one session."""
 
-    world: ReplicaWorld
+    sim: ReplicaSimulation
     number: int
     session: int = 0
     sequence: int = 0
     acknowledged: int = 0
     token: int = 0
     seen: dict[int, int] = field(default_factory=dict)
-    """The highest count this session has seen, by key."""
+    """The highest value of each counter that this session has read."""
 
     def begin(self) -> None:
-        """Live."""
-        self._life = self._lives()
-        self.world.timeline.after(self.world.chance.randrange(50 * MS), self.resume, None)
+        """Start the client after a random delay."""
+        self._script = self._run()
+        self.sim.timeline.after(self.sim.rng.randrange(50 * MS), self.resume, None)
 
-    def resume(self, heard: Heard | None) -> None:
-        """Go on, knowing more."""
+    def resume(self, response: Response | None) -> None:
+        """Resume the generator with a response, and schedule the action that it yields."""
         try:
-            what = self._life.send(heard)  # type: ignore[arg-type]
+            action = self._script.send(response)  # type: ignore[arg-type]
         except StopIteration:
-            self.world.living.discard(self)
+            self.sim.active_clients.discard(self)
             return
-        if isinstance(what, int):
-            self.world.timeline.after(what, self.resume, Heard())
+        if isinstance(action, int):
+            self.sim.timeline.after(action, self.resume, Response())
             return
-        process, ask = what
-        asked = Asked(self, process)
-        timeline, delay = self.world.timeline, self.world.network_us()
-        timeline.after(delay, self._arrive, asked, ask, process.incarnation)
-        timeline.after(PATIENCE_US, asked.lost)
+        process, send = action
+        request = Request(self, process)
+        timeline, delay = self.sim.timeline, self.sim.network_us()
+        timeline.after(delay, self._arrive, request, send, process.incarnation)
+        timeline.after(CLIENT_TIMEOUT_US, request.lost)
 
-    def _arrive(self, asked: Asked, ask: Callable[[Asked], None], incarnation: int) -> None:
-        process = asked.process
-        if process.replica is None or (process.incarnation != incarnation and asked.done):
-            asked.lost()
+    def _arrive(self, request: Request, send: Callable[[Request], None], incarnation: int) -> None:
+        process = request.process
+        if process.replica is None or (process.incarnation != incarnation and request.done):
+            request.lost()
             return
-        process.waiting[asked] = None
-        process.post(process.incarnation, lambda: None if asked.done else ask(asked))
+        process.waiting[request] = None
+        process.post(process.incarnation, lambda: None if request.done else send(request))
 
-    # What it does.
+    # Operations.
 
-    def _lives(self) -> Life:
+    def _run(self) -> Script:
         yield from self._open_session()
-        chance = self.world.chance
-        while self.world.busy:
-            yield chance.randrange(1, self.world.think_us)
-            kind = chance.choices(
+        rng = self.sim.rng
+        while self.sim.workload_running:
+            yield rng.randrange(1, self.sim.think_us)
+            kind = rng.choices(
                 [
-                    self._count,
+                    self._increment,
                     self._transfer,
-                    self._count_by_hand,
+                    self._increment_in_transaction,
                     self._read,
-                    self._sum,
-                    self._mark,
+                    self._read_total,
+                    self._write_without_session,
                     self._repeat_failure,
-                    self._do_whatever,
-                    self._transact_whatever,
+                    self._random_write,
+                    self._random_transaction,
                 ],
                 [4, 3, 2, 5, 2, 3, 1, 2, 2],
             )[0]
             yield from kind()
 
-    def _somewhere(self) -> Process:
-        leader = self.world.leader()
-        if leader is not None and self.world.chance.random() < 0.7:
+    def _choose_node(self) -> Process:
+        leader = self.sim.leader()
+        if leader is not None and self.sim.rng.random() < 0.7:
             return leader
-        return self.world.chance.choice(list(self.world.processes.values()))
+        return self.sim.rng.choice(list(self.sim.processes.values()))
 
-    def _open_session(self) -> Life:
+    def _open_session(self) -> Script:
         body = encode(OpenSession(b"client%d" % self.number, 1 << 40))
         while True:
 
-            def ask(asked: Asked) -> None:
-                _replica(asked).write(Write(CommandKind.OPEN_SESSION, body, asked))
+            def send(request: Request) -> None:
+                _replica(request).write(Write(CommandKind.OPEN_SESSION, body, request))
 
-            heard = yield self._somewhere(), ask
-            if isinstance(heard.answer, Opened):
-                self.session = heard.answer.session
+            response = yield self._choose_node(), send
+            if isinstance(response.result, SessionOpened):
+                self.session = response.result.session
                 return
             yield 30 * MS
 
@@ -188,7 +192,7 @@ class Client:
         work: Work,
         body: bytes,
         settings: Settings = Settings.FOREIGN_KEYS,
-    ) -> Generator[Any, Heard, Done | Failed]:
+    ) -> Generator[Any, Response, Done | Failed]:
         """Send the next write of the session, and acknowledge its result."""
         self.sequence += 1
         result = yield from self._send(self.sequence, work, body, settings)
@@ -197,17 +201,17 @@ class Client:
 
     def _send(
         self, sequence: int, work: Work, body: bytes, settings: Settings = Settings.FOREIGN_KEYS
-    ) -> Generator[Any, Heard, Done | Failed]:
+    ) -> Generator[Any, Response, Done | Failed]:
         """Send a write until its outcome is certain."""
         while True:
 
-            def ask(asked: Asked) -> None:
-                deadline = _now(asked) + medley.timeout_ms(self.world.chance)
-                _replica(asked).write(
+            def send(request: Request) -> None:
+                deadline = _now(request) + random_sql.timeout_ms(self.sim.rng)
+                _replica(request).write(
                     Write(
                         CommandKind.WRITE,
                         body,
-                        asked,
+                        request,
                         settings,
                         work=work,
                         session=self.session,
@@ -217,23 +221,23 @@ class Client:
                     )
                 )
 
-            heard = yield self._somewhere(), ask
-            if isinstance(heard.answer, Done | Failed):
-                self.token = max(self.token, heard.index)
-                return heard.answer
-            yield self.world.chance.randrange(1, 60) * MS
+            response = yield self._choose_node(), send
+            if isinstance(response.result, Done | Failed):
+                self.token = max(self.token, response.index)
+                return response.result
+            yield self.sim.rng.randrange(1, 60) * MS
 
-    def _count(self) -> Life:
-        oracle, key = self.world.oracle, self._key()
-        oracle.begun[key] += 1
+    def _increment(self) -> Script:
+        oracle, key = self.sim.oracle, self._key()
+        oracle.invoked[key] += 1
         sql = "UPDATE counts SET v = v + 1 WHERE k = ?"
-        answer = yield from self._write(Work.EXECUTE, encode(Statement(sql, [key])))
-        assert isinstance(answer, Done), f"sessions: a count failed: {answer}"
-        assert answer.changes == 1, f"sessions: a count changed {answer.changes} rows"
-        oracle.counted(key, self.world.timeline.now)
+        result = yield from self._write(Work.EXECUTE, encode(Statement(sql, [key])))
+        assert isinstance(result, Done), f"sessions: an increment failed: {result}"
+        assert result.changes == 1, f"sessions: an increment changed {result.changes} rows"
+        oracle.record_increment(key, self.sim.timeline.now)
         self.seen[key] = max(self.seen.get(key, 0), 0)
 
-    def _repeat_failure(self) -> Life:
+    def _repeat_failure(self) -> Script:
         """A delayed duplicate of a failed write must fail too, even if it could succeed now."""
         insert, delete = (
             encode(Statement(sql, [self.number]))
@@ -248,298 +252,315 @@ class Client:
         kinds = [type(result) for result in results]
         assert kinds == [Done, Failed, Done, Failed], f"sessions: a failure was lost: {results}"
 
-    def _mark(self) -> Life:
-        """A write without a session: sent once, and what is said of it must be true."""
-        oracle = self.world.oracle
+    def _write_without_session(self) -> Script:
+        """Send a write without a session once, and record its outcome for the final check."""
+        oracle = self.sim.oracle
         oracle.marks += 1
         mark = oracle.marks
         body = encode(Statement("INSERT INTO marks VALUES (?)", [mark]))
 
-        def ask(asked: Asked) -> None:
-            deadline = _now(asked) + DEADLINE_MS
-            _replica(asked).write(Write(CommandKind.WRITE, body, asked, deadline_ms=deadline))
+        def send(request: Request) -> None:
+            deadline = _now(request) + DEADLINE_MS
+            _replica(request).write(Write(CommandKind.WRITE, body, request, deadline_ms=deadline))
 
-        heard = yield self._somewhere(), ask
-        if isinstance(heard.answer, Done):
-            oracle.made.add(mark)
-        elif heard.error_code is not LOST:
-            oracle.unmade.add(mark)
+        response = yield self._choose_node(), send
+        if isinstance(response.result, Done):
+            oracle.applied_marks.add(mark)
+        elif response.error_code is not LOST:
+            oracle.failed_marks.add(mark)
 
     def _key(self) -> int:
-        return self.world.chance.randrange(2)
+        return self.sim.rng.randrange(2)
 
-    def _read(self) -> Life:
-        chance, oracle, key = self.world.chance, self.world.oracle, self._key()
-        level = chance.choice(list(Consistency))
-        process = chance.choice(list(self.world.processes.values()))
-        least = oracle.certain[key]
-        bound_ms = chance.choice([0, 0, 200, 1000]) if level is Consistency.STALE else 0
+    def _read(self) -> Script:
+        rng, oracle, key = self.sim.rng, self.sim.oracle, self._key()
+        level = rng.choice(list(Consistency))
+        process = rng.choice(list(self.sim.processes.values()))
+        minimum = oracle.acknowledged[key]
+        max_staleness_ms = rng.choice([0, 0, 200, 1000]) if level is Consistency.STALE else 0
         sql = "SELECT v FROM counts WHERE k = ?"
 
-        def ask(asked: Asked) -> None:
-            _replica(asked).read(
+        def send(request: Request) -> None:
+            _replica(request).read(
                 Read(
                     sql,
                     [key],
-                    asked,
+                    request,
                     level,
                     token=self.token,
-                    max_staleness_ms=bound_ms,
-                    deadline_ms=_now(asked) + DEADLINE_MS,
+                    max_staleness_ms=max_staleness_ms,
+                    deadline_ms=_now(request) + DEADLINE_MS,
                 )
             )
 
-        asked_at = self.world.timeline.now
-        heard = yield process, ask
-        if heard.rows is None:
+        sent_at = self.sim.timeline.now
+        response = yield process, send
+        if response.rows is None:
             return
-        self.world.reads += 1
-        if not heard.rows:
-            assert level is Consistency.STALE, f"reads: {level.name} sees no table rows"
+        self.sim.reads += 1
+        if not response.rows:
+            assert level is Consistency.STALE, f"reads: {level.name} returned no rows"
             return
-        value = heard.rows[0][0]
-        assert value <= oracle.begun[key], f"reads: {value} were counted, nobody counted so far"
+        value = response.rows[0][0]
+        assert value <= oracle.invoked[key], f"reads: {value} exceeds the number of increments"
         if level in (Consistency.LINEARIZABLE, Consistency.QUORUM):
-            assert value >= least, f"reads: {level.name} at {process.id} sees {value} of {least}"
+            assert value >= minimum, (
+                f"reads: {level.name} on node {process.id} read {value} < {minimum}"
+            )
         if level is not Consistency.STALE:
             known = self.seen.get(key, 0)
             assert value >= known, f"reads: {level.name} goes back from {known} to {value}"
             self.seen[key] = value
-            self.token = max(self.token, heard.index)
-        elif heard.age_ms >= 0:
-            since = asked_at - int((heard.age_ms * 1.05 + 5) * MS)
-            then = oracle.certain_at(key, since)
-            assert value >= then, (
-                f"reads: {value} is older than {heard.age_ms} ms: {then} were counted before"
+            self.token = max(self.token, response.index)
+        elif response.age_ms >= 0:
+            since = sent_at - int((response.age_ms * 1.05 + 5) * MS)
+            minimum_at_age = oracle.acknowledged_at(key, since)
+            assert value >= minimum_at_age, (
+                f"reads: read {value}, but the counter was {minimum_at_age} over {response.age_ms} ms earlier"
             )
-            assert not bound_ms or heard.age_ms <= bound_ms + DEADLINE_MS, "reads: too stale"
+            assert not max_staleness_ms or response.age_ms <= max_staleness_ms + DEADLINE_MS, (
+                "reads: too stale"
+            )
 
-    def _sum(self) -> Life:
-        level = self.world.chance.choice(list(Consistency))
-        process = self.world.chance.choice(list(self.world.processes.values()))
+    def _read_total(self) -> Script:
+        level = self.sim.rng.choice(list(Consistency))
+        process = self.sim.rng.choice(list(self.sim.processes.values()))
 
-        def ask(asked: Asked) -> None:
-            _replica(asked).read(
+        def send(request: Request) -> None:
+            _replica(request).read(
                 Read(
                     "SELECT sum(money), count(*) FROM accounts",
                     None,
-                    asked,
+                    request,
                     level,
-                    deadline_ms=_now(asked) + DEADLINE_MS,
+                    deadline_ms=_now(request) + DEADLINE_MS,
                 )
             )
 
-        heard = yield process, ask
-        if heard.rows and heard.rows[0][1]:
-            total = heard.rows[0][0]
-            assert total == ACCOUNTS * MONEY, f"isolation: a read at {level.name} sees {total}"
+        response = yield process, send
+        if response.rows and response.rows[0][1]:
+            total = response.rows[0][0]
+            assert total == ACCOUNTS * INITIAL_BALANCE, (
+                f"isolation: a read at {level.name} sees {total}"
+            )
 
-    def _do_whatever(self) -> Life:
-        chance = self.world.chance
-        if self.world.odd and chance.random() < 0.5:
-            yield from self._write(Work.EXECUTE, encode(Statement(BALLAST)))
-        work, body = medley.write(chance)
-        yield from self._write(work, body, medley.settings(chance))
+    def _random_write(self) -> Script:
+        rng = self.sim.rng
+        if self.sim.corrupt_node and rng.random() < 0.5:
+            yield from self._write(Work.EXECUTE, encode(Statement(UPDATE_BALLAST)))
+        work, body = random_sql.write(rng)
+        yield from self._write(work, body, random_sql.settings(rng))
 
     # Transactions.
 
-    def _transfer(self) -> Life:
-        """Move money between two accounts, both as read in the transaction: what any of the two
-        reads has missed makes the sum another one."""
-        chance = self.world.chance
-        source, target = chance.sample(range(ACCOUNTS), 2)
-        amount = chance.randrange(1, 20)
+    def _transfer(self) -> Script:
+        """Transfer money by reading two balances and writing them back.
 
-        def work(open_: OpenOne) -> Generator[Any, Heard, bool]:
+        If either read is stale, the total of all balances changes.
+        """
+        rng = self.sim.rng
+        source, target = rng.sample(range(ACCOUNTS), 2)
+        amount = rng.randrange(1, 20)
+
+        def work(transaction: Transaction) -> Generator[Any, Response, bool]:
             balances = []
             for account in (source, target):
-                money = yield from open_.execute("SELECT money FROM accounts WHERE k = ?", account)
+                money = yield from transaction.execute(
+                    "SELECT money FROM accounts WHERE k = ?", account
+                )
                 if not money:
                     return False
                 balances.append(money[0][0])
-            if self.world.odd and (yield from open_.execute(BALLAST)) is None:
+            if self.sim.corrupt_node and (yield from transaction.execute(UPDATE_BALLAST)) is None:
                 return False
             new = [[balances[0] - amount, source], [balances[1] + amount, target]]
             update = "UPDATE accounts SET money = ? WHERE k = ?"
             if amount % 4 == 0:
-                return (yield from open_.execute(update, rows=new)) is not None
+                return (yield from transaction.execute(update, rows=new)) is not None
             for row in new:
-                if (yield from open_.execute(update, *row)) is None:
+                if (yield from transaction.execute(update, *row)) is None:
                     return False
             return True
 
         yield from self._transact(work)
 
-    def _count_by_hand(self) -> Life:
-        """Read, add one, write: an increment is lost if transactions are not isolated."""
+    def _increment_in_transaction(self) -> Script:
+        """Increment a counter by read-modify-write, which loses updates without isolation."""
         key = self._key()
 
-        def work(open_: OpenOne) -> Generator[Any, Heard, bool]:
-            found = yield from open_.execute("SELECT v FROM counts WHERE k = ?", key)
-            if not found:
+        def work(transaction: Transaction) -> Generator[Any, Response, bool]:
+            rows = yield from transaction.execute("SELECT v FROM counts WHERE k = ?", key)
+            if not rows:
                 return False
-            new = found[0][0] + 1
-            if (yield from open_.execute("UPDATE counts SET v = ? WHERE k = ?", new, key)) is None:
+            new = rows[0][0] + 1
+            if (
+                yield from transaction.execute("UPDATE counts SET v = ? WHERE k = ?", new, key)
+            ) is None:
                 return False
-            self.world.oracle.begun[key] += 1
+            self.sim.oracle.invoked[key] += 1
             return True
 
-        happened = yield from self._transact(work)
-        if happened:
-            self.world.oracle.counted(key, self.world.timeline.now)
+        committed = yield from self._transact(work)
+        if committed:
+            self.sim.oracle.record_increment(key, self.sim.timeline.now)
 
-    def _transact_whatever(self) -> Life:
-        chance = self.world.chance
+    def _random_transaction(self) -> Script:
+        rng = self.sim.rng
 
-        def work(open_: OpenOne) -> Generator[Any, Heard, bool]:
-            open_.may_fail = True
-            for _ in range(chance.randrange(1, 6)):
-                heard = yield from open_.step(
-                    medley.step(chance), timeout_ms=medley.timeout_ms(chance)
+        def work(transaction: Transaction) -> Generator[Any, Response, bool]:
+            transaction.may_fail = True
+            for _ in range(rng.randrange(1, 6)):
+                response = yield from transaction.step(
+                    random_sql.step(rng), timeout_ms=random_sql.timeout_ms(rng)
                 )
-                if heard.answer is None:
+                if response.result is None:
                     return False
             return True
 
-        yield from self._transact(work, medley.settings(chance))
+        yield from self._transact(work, random_sql.settings(rng))
 
     def _transact(
-        self, work: Callable[[OpenOne], Any], settings: Settings = Settings.FOREIGN_KEYS
-    ) -> Generator[Any, Heard, bool]:
-        process = self.world.leader()
+        self, work: Callable[[Transaction], Any], settings: Settings = Settings.FOREIGN_KEYS
+    ) -> Generator[Any, Response, bool]:
+        process = self.sim.leader()
         if process is None:
             return False
-        open_ = OpenOne(self, process, settings, immediate=self.world.chance.random() < 0.5)
-        going = yield from work(open_)
-        if not going or self.world.chance.random() < 0.1:
-            yield from open_.rollback()
+        transaction = Transaction(self, process, settings, immediate=self.sim.rng.random() < 0.5)
+        succeeded = yield from work(transaction)
+        if not succeeded or self.sim.rng.random() < 0.1:
+            yield from transaction.rollback()
             return False
-        happened = yield from open_.commit()
-        if happened:
-            self.world.transactions += 1
-        return happened
+        committed = yield from transaction.commit()
+        if committed:
+            self.sim.transactions += 1
+        return committed
 
 
 @dataclass(eq=False)
-class OpenOne:
-    """A transaction on the process where it lives."""
+class Transaction:
+    """An interactive transaction, which is bound to one incarnation of one node."""
 
     client: Client
     process: Process
     settings: Settings
     immediate: bool
     may_fail: bool = False
-    """Whether its statements, and so its COMMIT, may be wrong in themselves."""
+    """Whether the statements are random, so that they or the COMMIT may fail with SQL errors."""
     transaction: ClientTransaction | None = None
     incarnation: int = 0
 
     def execute(
         self, sql: str, *parameters: int, rows: list[list[Any]] | None = None
-    ) -> Generator[Any, Heard, list[list[Any]] | None]:
-        """Rows, or nothing when the transaction can't go on; given some, it runs for each."""
+    ) -> Generator[Any, Response, list[list[Any]] | None]:
+        """Execute a statement, once per item of `rows` if given.
+
+        Return the result rows, or None if the transaction can't continue.
+        """
         many = Many(sql, rows or [])
-        asking = [Batch(many, encode(many))] if rows else [Statement(sql, [*parameters])]
-        heard = yield from self.step(asking, reads=sql.startswith("SELECT"))
-        if heard.rows is not None:
-            return heard.rows
-        if isinstance(heard.answer, Done):
-            return heard.answer.rows or []
-        assert not isinstance(heard.answer, Failed), f"transactions: {sql}: {heard.answer}"
+        statements = [Batch(many, encode(many))] if rows else [Statement(sql, [*parameters])]
+        response = yield from self.step(statements, reads=sql.startswith("SELECT"))
+        if response.rows is not None:
+            return response.rows
+        if isinstance(response.result, Done):
+            return response.result.rows or []
+        assert not isinstance(response.result, Failed), f"transactions: {sql}: {response.result}"
         return None
 
     def step(
         self,
-        asking: list[Statement] | list[Batch],
+        statements: list[Statement] | list[Batch],
         *,
         reads: bool = False,
         timeout_ms: int = DEADLINE_MS,
-    ) -> Generator[Any, Heard, Heard]:
-        """Ask for this much at once."""
+    ) -> Generator[Any, Response, Response]:
+        """Send one request in the transaction, and begin the transaction if necessary."""
 
-        def ask(asked: Asked) -> None:
-            replica = _replica(asked)
+        def send(request: Request) -> None:
+            replica = _replica(request)
             if self.transaction is None:
                 if not replica.leads:
-                    asked.refused(ErrorCode.NOT_LEADER, "")
+                    request.rejected(ErrorCode.NOT_LEADER, "")
                     return
-                self.incarnation = asked.process.incarnation
+                self.incarnation = request.process.incarnation
                 self.transaction = replica.scheduler.begin(self.settings, immediate=self.immediate)
-            if self._is_gone(asked):
+            if self._reject_if_restarted(request):
                 return
-            sql, deadline = asking[0].sql, _now(asked) + timeout_ms
-            parameters = getattr(asking[0], "parameters", None)
-            read = Read(sql, parameters, asked, deadline_ms=deadline) if reads else None
-            self.transaction.execute(TransactionRequest(asking, len(sql), asked, deadline), read)
+            sql, deadline = statements[0].sql, _now(request) + timeout_ms
+            parameters = getattr(statements[0], "parameters", None)
+            read = Read(sql, parameters, request, deadline_ms=deadline) if reads else None
+            self.transaction.execute(
+                TransactionRequest(statements, len(sql), request, deadline), read
+            )
 
-        return (yield self.process, ask)
+        return (yield self.process, send)
 
-    def _is_gone(self, asked: Asked) -> bool:
-        if asked.process.incarnation != self.incarnation:
-            asked.refused(ErrorCode.TRANSACTION_GONE, "")
+    def _reject_if_restarted(self, request: Request) -> bool:
+        if request.process.incarnation != self.incarnation:
+            request.rejected(ErrorCode.TRANSACTION_ABORTED, "")
             return True
         return False
 
-    def rollback(self) -> Life:
-        """Forget it."""
+    def rollback(self) -> Script:
+        """Roll back the transaction, if its node has not restarted."""
 
-        def ask(asked: Asked) -> None:
-            if self.transaction is not None and asked.process.incarnation == self.incarnation:
+        def send(request: Request) -> None:
+            if self.transaction is not None and request.process.incarnation == self.incarnation:
                 self.transaction.rollback()
-            asked.refused(ErrorCode.TRANSACTION_GONE, "")
+            request.rejected(ErrorCode.TRANSACTION_ABORTED, "")
 
-        yield self.process, ask
+        yield self.process, send
 
-    def commit(self) -> Generator[Any, Heard, bool]:
-        """Whether it happened, for certain."""
+    def commit(self) -> Generator[Any, Response, bool]:
+        """Commit, and return whether the transaction was applied. Resolve an unknown outcome."""
         client = self.client
         client.sequence += 1
         sequence = client.sequence
 
-        def write(asked: Asked, kind: CommandKind) -> Write:
+        def write(request: Request, kind: CommandKind) -> Write:
             return Write(
-                kind, b"", asked, session=client.session, sequence=sequence,
+                kind, b"", request, session=client.session, sequence=sequence,
                 acknowledged=client.acknowledged,
-                deadline_ms=_now(asked) + DEADLINE_MS,
+                deadline_ms=_now(request) + DEADLINE_MS,
             )  # fmt: skip
 
-        def ask(asked: Asked) -> None:
-            if not self._is_gone(asked):
+        def send(request: Request) -> None:
+            if not self._reject_if_restarted(request):
                 assert self.transaction is not None
-                self.transaction.commit(write(asked, CommandKind.WRITE))
+                self.transaction.commit(write(request, CommandKind.WRITE))
 
-        heard = yield self.process, ask
-        while not isinstance(heard.answer, Done | Failed):
+        response = yield self.process, send
+        while not isinstance(response.result, Done | Failed):
             rolled_back = (
-                ErrorCode.TRANSACTION_GONE,
+                ErrorCode.TRANSACTION_ABORTED,
                 ErrorCode.TRANSACTION_TIMEOUT,
                 ErrorCode.SERIALIZATION,
             )
-            if heard.error_code in (*rolled_back, ErrorCode.NOT_LEADER):
-                certain = heard.error_code is not ErrorCode.NOT_LEADER
-                if certain and sequence not in self._asked:
-                    return False  # The sequence was never used: the next one takes its place.
-            self._asked.add(sequence)
-            yield client.world.chance.randrange(1, 60) * MS
-            heard = yield (
-                client._somewhere(),
-                lambda asked: _replica(asked).write(write(asked, CommandKind.QUERY_OUTCOME)),
+            if response.error_code in (*rolled_back, ErrorCode.NOT_LEADER):
+                is_definite = response.error_code is not ErrorCode.NOT_LEADER
+                if is_definite and sequence not in self._queried_sequences:
+                    return False  # The sequence number never reached the log.
+            self._queried_sequences.add(sequence)
+            yield client.sim.rng.randrange(1, 60) * MS
+            response = yield (
+                client._choose_node(),
+                lambda request: _replica(request).write(write(request, CommandKind.QUERY_OUTCOME)),
             )
         client.acknowledged = sequence
-        client.token = max(client.token, heard.index)
-        if isinstance(heard.answer, Failed):
-            if heard.answer.error_code is not ErrorCode.NEVER_HAPPENED:
-                assert self.may_fail, f"commit: {heard.answer}"
+        client.token = max(client.token, response.index)
+        if isinstance(response.result, Failed):
+            if response.result.error_code is not ErrorCode.NOT_APPLIED:
+                assert self.may_fail, f"commit: {response.result}"
                 yield from self.rollback()
             return False
         return True
 
-    _asked: set[int] = field(default_factory=set)
+    _queried_sequences: set[int] = field(default_factory=set)
 
 
-def _replica(asked: Asked) -> Any:
-    assert asked.process.replica is not None
-    return asked.process.replica
+def _replica(request: Request) -> Any:
+    assert request.process.replica is not None
+    return request.process.replica
 
 
-def _now(asked: Asked) -> int:
-    return asked.process.clock.now()
+def _now(request: Request) -> int:
+    return request.process.clock.now()

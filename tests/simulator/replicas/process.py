@@ -1,8 +1,8 @@
-"""One whole replica in the simulated world: core, journal, SQLite and clients' requests are real.
+"""A simulated replica with the real Raft core, journal, SQLite database and request handling.
 
-It is the replica's World, as the replica loop is in production, with every delay drawn by chance.
-The journal lies on a disk in memory that loses what was not synced; the SQLite files lie in a real
-folder and survive as they do when a process is killed.
+`Process` provides the replica's I/O, as the replica loop does in production, but with random
+delays. The journal is on an in-memory file system that loses unsynced data in a crash. The SQLite
+files are in a real directory, and survive a crash as they would survive a killed process.
 """
 
 from __future__ import annotations
@@ -44,30 +44,30 @@ from raftsql.replica.requests import Read
 from raftsql.replica.stores import bootstrap_cluster, open_node, settle
 from raftsql.sql.commands import Failed, encode
 from raftsql.storage.journal import Journal
-from tests.copies import take_snapshot
-from tests.readers import Readers, Rejected
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
 from tests.simulator.timeline import MS, Clock
+from tests.support.readers import Readers, Rejected
+from tests.support.snapshots import take_snapshot
 
 if TYPE_CHECKING:
-    from tests.simulator.replicas.world import ReplicaWorld
+    from tests.simulator.replicas.simulation import ReplicaSimulation
 
 SWEEP_US = 100 * MS
 SEGMENT_BYTES = 64 << 10
-CHUNK_POWER_FAILS = 0.02
-"""Probability of a power failure in a save with chunks. Other faults rarely hit a series."""
+CHUNK_POWER_LOSS_PROBABILITY = 0.02
+"""Probability of a power loss in a save with chunks. Other faults rarely interrupt a series."""
 
 
 class Process:
     """A node of the cluster; `replica` is None while it is down."""
 
-    def __init__(self, world: ReplicaWorld, node: NodeId, folder: Path, clock: Clock) -> None:
+    def __init__(self, sim: ReplicaSimulation, node: NodeId, directory: Path, clock: Clock) -> None:
         self.id = node
-        self.world = world
-        self.chance = world.chance
+        self.sim = sim
+        self.rng = sim.rng
         self.clock = clock
-        self.folder = folder
-        self.database = folder / "database.db"
+        self.directory = directory
+        self.database = directory / "database.db"
         self.files = MemoryFiles()
         self.files.make_directory(Path("/journal"))
         self.replica: Replica | None = None
@@ -75,24 +75,24 @@ class Process:
         self.incarnation = 0
         self.paused = False
         self._job_ms: Iterator[int] = repeat(0)
-        self._mail: list[Callable[[], None]] = []
+        self._inbox: list[Callable[[], None]] = []
         self.waiting: dict[Any, None] = {}
-        """Requests of clients that hear of it when this process ends."""
-        self.founding: Membership | None = None
-        self.seen_snapshots = 0
+        """Client requests in flight, which get an unknown outcome if this process crashes."""
+        self.initial_membership: Membership | None = None
+        self.snapshots_installed = 0
         self._received: dict[SnapshotMeta, Path] = {}
-        self._noted: Position | None = None
-        """What a snapshot brings the database to, durable until the journal has heard of it."""
+        self._installed_position: Position | None = None
+        """Position of an installed snapshot. It survives crashes until the journal is reset."""
 
-    # Its life.
+    # Lifecycle.
 
     @property
     def leads(self) -> bool:
-        """Whether it believes itself to be the leader."""
+        """Whether the node considers itself the leader."""
         return self.replica is not None and self.replica.leads
 
     def start(self) -> None:
-        """Start, or start again, from what is on disk."""
+        """Start or restart the node from its files."""
         self.incarnation += 1
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
         self._working = False
@@ -101,33 +101,31 @@ class Process:
         self.machine = StateMachine.open(self.database)
         self.readers = Readers(self.database)
         self.journal = Journal.open(Path("/journal"), self.files, segment_bytes=SEGMENT_BYTES)
-        settle(self.journal, self.machine, installed=self._noted)
-        self._noted = None
+        settle(self.journal, self.machine, installed=self._installed_position)
+        self._installed_position = None
         stores: Any = SimpleNamespace(journal=self.journal, machine=self.machine)
-        if self.founding is not None and self.journal.last.index == 0:
-            bootstrap_cluster(stores, self.founding)
-        config = self.world.config(self.id)
-        self.node = open_node(
-            config, stores, now=self.clock.now(), random_below=self.chance.randrange
-        )
+        if self.initial_membership is not None and self.journal.last.index == 0:
+            bootstrap_cluster(stores, self.initial_membership)
+        config = self.sim.config(self.id)
+        self.node = open_node(config, stores, now=self.clock.now(), random_below=self.rng.randrange)
         self.replica = Replica(self.node, self)
         self.repair = Repair(self.replica)
         self.replica.scheduler.commit_batch_size = 2  # There are few clients.
-        self.world.note("start", self.id, self.machine.applied.index)
+        self.sim.record("start", self.id, self.machine.applied.index)
         self._later(SWEEP_US, self._sweep)
         self.pump()
 
     def crash(self) -> None:
-        """Stop at once: the disk keeps what was synced, and any part of the rest."""
+        """Stop immediately. The journal keeps its synced data and a random part of the rest."""
         assert self.replica is not None
-        self.world.note("crash", self.id)
+        self.sim.record("crash", self.id)
         self.incarnation += 1
         self.replica = self.node = None
         self.paused = False
-        self._mail.clear()
+        self._inbox.clear()
         self.machine.close()
         self.readers.close()
-        self.files.crash(self.chance)
+        self.files.crash(self.rng)
         self.files.forget_faults()
         for path in self._received.values():
             path.unlink(missing_ok=True)
@@ -137,53 +135,53 @@ class Process:
             request.lost()
 
     def pause(self) -> None:
-        """Stand still; what arrives meanwhile waits."""
+        """Pause the process, and queue its inputs."""
         self.paused = True
 
     def resume(self) -> None:
-        """Go on with what waits."""
+        """Resume the process, and handle its queued inputs."""
         self.paused = False
-        mail, self._mail = self._mail, []
+        inbox, self._inbox = self._inbox, []
         try:
-            for call in mail:
+            for call in inbox:
                 if self.replica is not None:
                     call()
         except PowerLoss:
-            self.world.crashed(self)
+            self.sim.crashed(self)
         if self.replica is not None:
             self.pump()
 
     def post(self, incarnation: int, call: Callable[[], None]) -> None:
-        """Something happens to this process, unless it has ended meanwhile."""
+        """Deliver an input to an incarnation. Drop the input if that incarnation has crashed."""
         if incarnation != self.incarnation or self.replica is None:
             return
         if self.paused:
-            self._mail.append(call)
+            self._inbox.append(call)
             return
         try:
             call()
             self.pump()
         except PowerLoss:
-            self.world.crashed(self)
+            self.sim.crashed(self)
 
     def _later(self, delay_us: int, call: Callable[[], None]) -> None:
-        self.world.timeline.after(delay_us, self.post, self.incarnation, call)
+        self.sim.timeline.after(delay_us, self.post, self.incarnation, call)
 
     def pump(self) -> None:
-        """A lap, as the replica loop does one."""
+        """Run one iteration of the replica loop."""
         if self.replica is None or self.node is None:
             return
         try:
             self.node.tick(self.clock.now())
             self.replica.advance()
         except PowerLoss:
-            self.world.crashed(self)
+            self.sim.crashed(self)
             return
         if not (self.replica.leads or self._jobs or self.replica.suspended):
             assert not self.machine.in_transaction, f"rollback: follower {self.id} has open writes"
         self._timer += 1
         wait_us = self.clock.wait_us(self.node.tick_at)
-        self.world.timeline.after(wait_us, self._wake, self.incarnation, self._timer)
+        self.sim.timeline.after(wait_us, self._wake, self.incarnation, self._timer)
 
     def _wake(self, incarnation: int, timer: int) -> None:
         if timer == self._timer:
@@ -193,48 +191,51 @@ class Process:
         assert self.replica is not None
         self._later(SWEEP_US, self._sweep)
         self.replica.expire()
-        if not self.replica.leads and self.chance.random() < 0.2:
+        if not self.replica.leads and self.rng.random() < 0.2:
             self.replica.reads.refresh_commit_index()
-        if self.chance.random() < self.world.compacts:
+        if self.rng.random() < self.sim.compaction_probability:
             self._compact()
 
     def _compact(self) -> None:
         assert self.node is not None
         log = self.node.log
-        upto = min(self.machine.applied.index, log.applied, log.stored) - self.chance.randrange(4)
-        if upto > log.base.index and self.node.installing is None:
-            position = log.position(upto)
-            self.node.compact(upto)
+        compact_index = min(
+            self.machine.applied.index, log.applied, log.stored
+        ) - self.rng.randrange(4)
+        if compact_index > log.base.index and self.node.installing is None:
+            position = log.position(compact_index)
+            self.node.compact(compact_index)
             self.journal.compact(position)
 
     def receive(self, envelope: Envelope, attached: Path | None = None) -> None:
-        """A message arrives, a snapshot with its file."""
+        """Handle a message. For InstallSnapshot, `attached` is the snapshot file."""
         assert self.node is not None
         message = envelope.message
         if isinstance(message, InstallSnapshot) and attached is not None:
             self._received[message.snapshot] = attached
         self.node.step(envelope, self.clock.now())
 
-    # The replica's World.
+    # The I/O interface that the replica calls.
 
     def send(self, messages: Sequence[Envelope]) -> None:
-        """Into the network."""
         for envelope in messages:
-            self.world.network.send(envelope)
+            self.sim.network.send(envelope)
 
     def save(self, save: Save) -> bool:
-        """The disk takes its time, and the power may fail in the middle."""
-        self._later(self.world.disk_us(), lambda: self._save(save))
+        """Schedule a save, which may be interrupted by a power loss."""
+        self._later(self.sim.disk_us(), lambda: self._save(save))
         return False
 
     def _save(self, save: Save) -> None:
-        has_chunks = self.world.busy and any(map(is_chunk, save.entries))
-        if self.chance.random() < (CHUNK_POWER_FAILS if has_chunks else self.world.power_fails):
-            self.files.fail_at(self.chance.randrange(1, 5), Fault.POWER)
+        has_chunks = self.sim.workload_running and any(map(is_chunk, save.entries))
+        if self.rng.random() < (
+            CHUNK_POWER_LOSS_PROBABILITY if has_chunks else self.sim.power_loss_probability
+        ):
+            self.files.fail_at(self.rng.randrange(1, 5), Fault.POWER)
         if save.reset is not None:
             self.journal.reset(save.reset, save.state)
-            if self._noted == save.reset:
-                self._noted = None
+            if self._installed_position == save.reset:
+                self._installed_position = None
         if save.state is not None or save.entries:
             self.journal.save(save.state, save.entries)
         self.files.forget_faults()
@@ -242,27 +243,27 @@ class Process:
         self.replica.saved(save)
 
     def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
-        """In order with everything else that is done with the database."""
+        """Apply entries in order with the other database jobs."""
 
-        def done(answers: list[bytes | None]) -> None:
+        def done(results: list[bytes | None]) -> None:
             assert self.replica is not None
-            self.replica.applied(entries, answers)
+            self.replica.applied(entries, results)
 
         return self.on_database(partial(self._apply, entries), done, short=True)
 
     def _apply(self, entries: Sequence[Entry]) -> list[bytes | None]:
         results = self.machine.apply(entries)
         for entry, result in zip(entries, results, strict=True):
-            self.world.applied(self, entry, result)
+            self.sim.applied(self, entry, result)
         return results
 
     def on_database(
         self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
     ) -> Any:
-        """At once or later, but always in order. An error is always reported later."""
+        """Run a database job inline or later, in order. An error is always reported later."""
         if self.is_repairing:
             return None
-        if short and not self._jobs and not self._working and self.chance.random() < 0.5:
+        if short and not self._jobs and not self._working and self.rng.random() < 0.5:
             try:
                 return self._run_job(job)
             except Diverged as error:
@@ -282,26 +283,26 @@ class Process:
     def _start_work(self) -> None:
         if self._jobs and not self._working:
             self._working = True
-            self._later(self.world.apply_us(), self._work)
+            self._later(self.sim.apply_us(), self._work)
 
     def _work(self) -> None:
         if not self._jobs:
-            return  # What was under way belonged to a database that is repaired.
-        job, then = self._jobs.popleft()
+            return  # A repair discarded the queued jobs.
+        job, done = self._jobs.popleft()
         self._working = False
         try:
             result = self._run_job(job)
         except Diverged as error:
-            assert self.world.odd, f"replay: node {self.id} diverged without corruption"
+            assert self.sim.corrupt_node, f"replay: node {self.id} diverged without corruption"
             fault = self.repair.fault_of_error(error)
             assert fault is not None
             self._begin_repair(fault)
             return
-        then(result)
+        done(result)
         self._start_work()
 
     def install(self, snapshot: SnapshotMeta) -> None:
-        """Put the database on the received file, when what is under way there has ended."""
+        """Replace the database with a received snapshot, after the queued jobs have finished."""
         if self.is_repairing:
             self._installed(self._install(snapshot))
         else:
@@ -309,19 +310,19 @@ class Process:
 
     def _install(self, meta: SnapshotMeta) -> SnapshotMeta | None:
         received = self._received.pop(meta, None)
-        if received is None or self.repair.awaits_majority or self.chance.random() < 0.1:
+        if received is None or self.repair.awaits_majority or self.rng.random() < 0.1:
             return None
         self.machine.close()
         self.readers.close()
         incoming = self.database.with_name("database.db-incoming")
         received.rename(incoming)
         self._replace_database(incoming, meta)
-        if self.id != self.world.odd and lost_rows(self.database):
-            self.world.corruption_shipped = True
+        if self.id != self.sim.corrupt_node and lost_rows(self.database):
+            self.sim.corruption_spread = True
         return meta
 
     def _replace_database(self, incoming: Path, meta: SnapshotMeta) -> None:
-        self._noted = meta.last
+        self._installed_position = meta.last
         install(incoming, self.database, Disk(), keep_old=self.is_repairing)
         self._open()
 
@@ -330,23 +331,23 @@ class Process:
         if meta is None:
             self.replica.node.install_failed()
         else:
-            self.seen_snapshots += 1
-            self.world.note("installed", self.id, meta.last.index)
+            self.snapshots_installed += 1
+            self.sim.record("installed", self.id, meta.last.index)
             self.replica.installed(meta)
             if self.is_repairing:
                 self._finish_repair(was_replaced=True)
 
     # Repairs. `Repair` decides, and these methods take the place of `RepairRunner`.
 
-    def spoil(self) -> None:
-        """Lose a row, as a disk or SQLite never should."""
+    def corrupt(self) -> None:
+        """Corrupt the database by deleting a row without going through Raft."""
         if self.is_repairing or self.machine.in_transaction or self._jobs or self._working:
             return
         with closing(open_connection(self.database, ConnectionKind.SERVICE)) as connection:
             if not connection.table_exists("main", "ballast"):
                 return
             connection.execute("DELETE FROM ballast WHERE k = (SELECT min(k) FROM ballast)")
-        self.world.note("spoiled", self.id, self.machine.applied.index)
+        self.sim.record("corrupted", self.id, self.machine.applied.index)
 
     @property
     def is_repairing(self) -> bool:
@@ -367,7 +368,7 @@ class Process:
         fault = self.repair.fault
         assert isinstance(fault, Divergence)
         self._open()
-        self.machine.record_outvoted(OutvotedLeader(fault.term, total_of(self.database)))
+        self.machine.record_outvoted(OutvotedLeader(fault.term, database_checksum(self.database)))
         self._finish_repair(was_replaced=False)
 
     def discard_data(self, source: NodeId) -> None:
@@ -376,8 +377,8 @@ class Process:
 
     def _begin_repair(self, fault: RepairFault) -> None:
         assert self.node is not None
-        self.world.note("differs", self.id, self.machine.applied.index, type(fault).__name__)
-        self.world.repairs += 1
+        self.sim.record("diverged", self.id, self.machine.applied.index, type(fault).__name__)
+        self.sim.repairs += 1
         self._jobs.clear()
         self._working = False
         self.machine.close()
@@ -385,28 +386,28 @@ class Process:
         self.repair.begin(fault, self.clock.now())
         if self.node.installing is not None:
             self.node.install_failed()
-        self._later(self.world.apply_us(), partial(self._repair_step, fault))
+        self._later(self.sim.apply_us(), partial(self._repair_step, fault))
 
     def _repair_step(self, fault: RepairFault) -> None:
         if self.repair.fault is not fault:
             return  # A snapshot from the leader has ended the repair.
         assert self.node is not None
-        peers = {peer.id: peer for peer in self.world.reached(self)}
+        peers = {peer.id: peer for peer in self.sim.reachable_peers(self)}
         if self.leads and peers:
             with suppress(ProposalDropped):
-                self.node.transfer_leadership(self.chance.choice(list(peers)))
+                self.node.transfer_leadership(self.rng.choice(list(peers)))
         index, polled = self.repair.poll()
         statuses = [peers[node].repair.status(index) for node in polled if node in peers]
         action = self.repair.next_action(statuses, self.clock.now())
         for node, position, majority in self.repair.take_reports():
             peer = peers[node]
             peer.post(peer.incarnation, partial(peer.handle_report, position, majority))
-        delay_us = self.world.apply_us()
+        delay_us = self.sim.apply_us()
         match action:
             case Wait():
                 delay_us = action.ms * MS
             case ComputeChecksum():
-                self.repair.checksum_computed(total_of(self.database))
+                self.repair.checksum_computed(database_checksum(self.database))
             case Fetch():
                 if not any(self._fetch(peers[n], action.index) for n in action.nodes if n in peers):
                     delay_us = self.repair.wait_for("a snapshot").ms * MS
@@ -414,7 +415,7 @@ class Process:
                 self._open()
                 if action.outvoted is not None:
                     self.machine.record_outvoted(action.outvoted)
-                    self.world.outvoted_leaders += 1
+                    self.sim.outvoted_leaders += 1
                 self._finish_repair(was_replaced=False)
         self._later(delay_us, partial(self._repair_step, fault))
 
@@ -426,10 +427,10 @@ class Process:
             or not index <= source.machine.applied.index <= self.node.log.committed
         ):
             return False
-        copy = self.folder / "repair.db"
+        copy = self.directory / "repair.db"
         meta = source.copy(copy)
-        assert self.world.corruption_shipped or not lost_rows(copy), (
-            f"repair: node {self.id} takes the data of a corrupt minority from {source.id}"
+        assert self.sim.corruption_spread or not lost_rows(copy), (
+            f"repair: node {self.id} copies corrupted minority data from node {source.id}"
         )
         self._replace_database(copy, meta)
         self._finish_repair(was_replaced=True)
@@ -440,28 +441,28 @@ class Process:
         self.readers = Readers(self.database)
 
     def _finish_repair(self, *, was_replaced: bool) -> None:
-        self.world.note("repaired", self.id, self.machine.applied.index)
+        self.sim.record("repaired", self.id, self.machine.applied.index)
         self.repair.finish(self.clock.now(), was_replaced=was_replaced)
 
     def send_snapshot(self, peer: NodeId) -> None:
-        """A copy of what is applied, on its way to a peer."""
-        self.world.ship(self, peer)
+        """Start sending a snapshot of the applied state to a peer."""
+        self.sim.send_snapshot(self, peer)
 
     def copy(self, target: Path) -> SnapshotMeta:
-        """A snapshot of this moment."""
+        """Write a snapshot of the database to `target`."""
         return take_snapshot(self.database, target, Disk())
 
     def query(self, reads: list[Read]) -> None:
-        """Now or a bit later."""
-        if self.chance.random() < 0.5:
+        """Run reads either immediately or after a random delay."""
+        if self.rng.random() < 0.5:
             self._run(reads)
         else:
-            self._later(self.world.apply_us(), lambda: self._run(reads))
+            self._later(self.sim.apply_us(), lambda: self._run(reads))
 
     def read_early(self, read: Read) -> None:
-        """Now or never."""
+        """Run a read speculatively, half of the time."""
         assert self.node is not None
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             with suppress(Rejected):
                 read.early = (
                     self.node.log.applied,
@@ -484,26 +485,25 @@ class Process:
                     read.reply.page(page, index, -1 if age is None else age)
 
     def now_ms(self) -> int:
-        """The machine's clock, which goes on while the process stands still."""
+        """Return the monotonic time, which keeps advancing while the process is paused."""
         return self.clock.now() + next(self._job_ms)
 
     def clock_ms(self) -> int:
-        """Each node's wall clock goes its own way."""
-        return 1_700_000_000_000 + self.clock.now() + self.chance.randrange(-50, 50)
+        """Return the wall-clock time, with random jitter."""
+        return 1_700_000_000_000 + self.clock.now() + self.rng.randrange(-50, 50)
 
     def watch_disk(self) -> DiskCheck:
         return lambda may_use_reserve: None
 
     def seed(self) -> int:
-        """64 bits of the one chance there is."""
-        return self.chance.getrandbits(64)
+        """Return a 64-bit seed from the simulation's rng."""
+        return self.rng.getrandbits(64)
 
     def fail(self, error: BaseException) -> None:
         raise error
 
     def role_changed(self, change: RoleChange) -> None:
-        """Worth a note."""
-        self.world.note("role", self.id, change.role, change.term, change.leader)
+        self.sim.record("role", self.id, change.role, change.term, change.leader)
 
 
 def _raise(error: Exception) -> None:
@@ -511,13 +511,13 @@ def _raise(error: Exception) -> None:
 
 
 def lost_rows(database: Path) -> bool:
-    """Return whether a database lacks rows that `Process.spoil` has deleted."""
+    """Return whether a database lacks rows that `Process.corrupt` has deleted."""
     with closing(open_connection(database, ConnectionKind.READER)) as connection:
         if not connection.table_exists("main", "ballast"):
             return False
         return bool(connection.execute("SELECT min(k) > 1 FROM ballast").get)
 
 
-def total_of(database: Path) -> bytes:
-    """One digest over all that a database holds."""
+def database_checksum(database: Path) -> bytes:
+    """Return the checksum of a database's entire contents."""
     return checksum_file(database, cluster=True).total

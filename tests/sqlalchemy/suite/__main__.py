@@ -1,6 +1,6 @@
-"""SQLAlchemy's dialect suite on a cluster of three nodes, or on plain SQLite to compare with.
+"""Run SQLAlchemy's dialect suite on a three-node cluster, or on plain SQLite for comparison.
 
-python -m tests.sqlalchemy.suite [--aio | --sqlite | --pysqlite] [what else pytest takes]
+python -m tests.sqlalchemy.suite [--aio | --sqlite | --pysqlite] [PYTEST_ARGUMENTS]
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.nodes import Nodes
+from tests.support.nodes import Nodes
 
 HERE = Path(__file__).parent
 
 
 def main(arguments: list[str]) -> int:
-    """Run the suite, and end as pytest does."""
+    """Run the suite and return pytest's exit status."""
     driver = "raftsql"
     for flag in ("--aio", "--sqlite", "--pysqlite"):
         if flag in arguments:

@@ -1,4 +1,4 @@
-"""Hands pytest to SQLAlchemy's plugin: this folder is a run of its own."""
+"""Loads SQLAlchemy's pytest plugin, which requires this directory to run separately."""
 
 from typing import Any
 
@@ -10,17 +10,18 @@ from sqlalchemy.testing.plugin import pytestplugin  # noqa: E402
 from sqlalchemy.testing.plugin.pytestplugin import *  # noqa: E402, F403
 
 
-def _trust_foreign_keys(connection: Any, record: Any) -> None:
-    """Some tests have foreign keys to columns that are not unique. SQLite minds that only where
-    foreign keys are enforced: by default not with sqlite3, but with us."""
+def _disable_foreign_keys(connection: Any, record: Any) -> None:
+    """Disable foreign key enforcement, as sqlite3 does by default.
+
+    Some tests reference columns that are not unique, which SQLite rejects if enforcement is on.
+    """
     connection.execute("PRAGMA foreign_keys = OFF")
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Set up the dialect, and name the schema that a few tests use without asking whether there is
-    a second one.
+    """Set up the dialect and the second schema, which some tests use unconditionally.
 
-    On plain SQLite it is a database that SQLAlchemy attaches. A cluster has the one called main.
+    On plain SQLite, SQLAlchemy attaches a database for this schema. A cluster uses `main`.
     """
     from sqlalchemy.dialects.sqlite.provision import _upsert
     from sqlalchemy.testing import provision
@@ -28,7 +29,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     if "sqlite+raftsql:" in str(session.config.getoption("dburi")):
         for hook in vars(provision).values():
             if isinstance(hook, provision.register):
-                hook.fns.pop("sqlite", None)  # It attaches and removes files.
+                hook.fns.pop("sqlite", None)  # This hook attaches and deletes files.
     provision.upsert.for_db("raftsql", "sqlite")(_upsert)
     pytestplugin.pytest_sessionstart(session)
     from sqlalchemy import event, testing
@@ -38,7 +39,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
     for each in config.Config.all_configs():
         if isinstance(each.db.dialect, RaftsqlDialect):
-            event.listen(RaftsqlPool, "connect", _trust_foreign_keys)
+            event.listen(RaftsqlPool, "connect", _disable_foreign_keys)
             each.db.dispose()
             each.test_schema = "main"
             each.set_as_current(each, testing)

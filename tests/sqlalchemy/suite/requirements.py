@@ -1,6 +1,7 @@
-"""What SQLAlchemy's dialect suite may expect: all that SQLite can do, less what a cluster refuses.
+"""Declares to SQLAlchemy's dialect suite which features raftsql supports.
 
-SQLAlchemy's own defaults say for the rest what holds for every database.
+These are SQLite's features, except those that a cluster rejects. Features that are not listed here
+use SQLAlchemy's defaults.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 from sqlalchemy.testing import exclusions
 from sqlalchemy.testing.requirements import SuiteRequirements
 
-OFFERED: Final = """
+SUPPORTED: Final = """
     aggregate_order_by autocommit boolean_col_expressions check_constraint_reflection
     computed_columns computed_columns_reflect_persisted computed_columns_stored
     computed_columns_virtual create_table_as ctes ctes_with_update_delete ctes_with_values
@@ -34,53 +35,53 @@ OFFERED: Final = """
     supports_bitwise_xor table_ddl_if_exists tuple_in unicode_ddl update_from views
     window_functions window_range window_range_numeric
 """.split()  # noqa: SIM905
-"""What SQLAlchemy does not take for granted, and we have."""
+"""Supported features that SQLAlchemy disables by default."""
 
-REFUSED: Final = {
-    "schemas": "ATTACH: a cluster has one database",
-    "temporary_tables": "temporary tables live in one connection of one node",
-    "temp_table_reflection": "temporary tables live in one connection of one node",
-    "temp_table_reflect_indexes": "temporary tables live in one connection of one node",
-    "temp_table_names": "temporary tables live in one connection of one node",
-    "has_temp_table": "temporary tables live in one connection of one node",
-    "create_temp_table_as": "temporary tables live in one connection of one node",
-    "temporary_views": "temporary views live in one connection of one node",
+REJECTED: Final = {
+    "schemas": "ATTACH is not supported because a cluster has one database",
+    "temporary_tables": "temporary tables are local to one connection on one node",
+    "temp_table_reflection": "temporary tables are local to one connection on one node",
+    "temp_table_reflect_indexes": "temporary tables are local to one connection on one node",
+    "temp_table_names": "temporary tables are local to one connection on one node",
+    "has_temp_table": "temporary tables are local to one connection on one node",
+    "create_temp_table_as": "temporary tables are local to one connection on one node",
+    "temporary_views": "temporary views are local to one connection on one node",
 }
-"""What SQLite has, and a cluster refuses, with the reason."""
+"""SQLite features that a cluster rejects, with the reason for each."""
 
-LACKING: Final = {
-    "implicitly_named_constraints": "an unnamed constraint has no name",
-    "nested_aggregates": "an aggregate of an outer query can't stand in a subquery's aggregate",
-    "numeric_received_as_decimal_untyped": "a number without a type is a float",
-    "parens_in_union_contained_select_w_limit_offset": "a UNION's parts take no parentheses",
-    "parens_in_union_contained_select_wo_limit_offset": "a UNION's parts take no parentheses",
+MISSING_IN_SQLITE: Final = {
+    "implicitly_named_constraints": "SQLite does not generate constraint names",
+    "nested_aggregates": "a subquery's aggregate cannot contain an outer aggregate",
+    "numeric_received_as_decimal_untyped": "untyped numbers are returned as floats",
+    "parens_in_union_contained_select_w_limit_offset": "UNION operands cannot be in parentheses",
+    "parens_in_union_contained_select_wo_limit_offset": "UNION operands cannot be in parentheses",
 }
-"""What SQLAlchemy takes for granted, or its SQLite dialect offers, and SQLite itself lacks."""
+"""Features that SQLAlchemy or its SQLite dialect assumes but SQLite lacks."""
 
 
 class Requirements(SuiteRequirements):
-    """Named in the suite's setup.cfg; the same for the reference run on plain SQLite."""
+    """The requirements class named in setup.cfg. The reference run on plain SQLite also uses it."""
 
     @property
     def async_dialect(self) -> Any:
-        """The dialect awaits its driver."""
+        """Require an asyncio dialect."""
         return exclusions.only_if(lambda config: config.db.dialect.is_async)
 
     @property
     def reflect_table_options(self) -> Any:
-        """SQLAlchemy reads STRICT and WITHOUT ROWID from 2.1 on."""
+        """Require SQLAlchemy 2.1, which reflects STRICT and WITHOUT ROWID."""
         return exclusions.only_if(lambda config: "get_table_options" in vars(SQLiteDialect))
 
     def get_order_by_collation(self, config: Any) -> str:
-        """A collation that sorts otherwise than by bytes."""
+        """Return a collation whose order differs from byte order."""
         return "NOCASE"
 
 
-def _always(answer: Any) -> property:
-    return property(lambda requirements: answer())
+def _always(exclusion: Any) -> property:
+    return property(lambda requirements: exclusion())
 
 
-for _name in OFFERED:
+for _name in SUPPORTED:
     setattr(Requirements, _name, _always(exclusions.open))
-for _name in (*REFUSED, *LACKING):
+for _name in (*REJECTED, *MISSING_IN_SQLITE):
     setattr(Requirements, _name, _always(exclusions.closed))

@@ -7,7 +7,7 @@ from sqlalchemy.testing.suite import *  # noqa: F403
 
 
 class ServerSideCursorsTest(suite.ServerSideCursorsTest):
-    """The suite asks each driver that it knows in its own way, and it does not know ours."""
+    """Server-side cursor tests, with a check for this driver, which the suite does not know."""
 
     def _is_server_side(self, cursor: Any) -> bool:
         return bool(getattr(cursor, "server_side", False))

@@ -1,0 +1,39 @@
+"""`python -m tests.operations.crashing_node serve …`: a node that crashes on marked statements.
+
+The faults are injected by patching, because the server has no option to enable them.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from typing import Any
+
+from raftsql.cli.main import main
+from raftsql.engine import pipeline
+from raftsql.replica import watchdog
+
+INSTANT_CRASH = "/* crash */"
+
+SLOW_CRASH = "/* out of memory */"
+
+
+def inject() -> None:
+    run = pipeline.run
+
+    def crashing_run(statements: Any, work: Any, body: bytes, *rest: Any) -> Any:
+        if SLOW_CRASH.encode() in body:
+            time.sleep(2.0)
+        if SLOW_CRASH.encode() in body or INSTANT_CRASH.encode() in body:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return run(statements, work, body, *rest)
+
+    pipeline.run = crashing_run
+    watchdog.NOTICE_MS, watchdog.GRACE_MS = 200, 500
+
+
+if __name__ == "__main__":
+    inject()
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,117 @@
+"""Installs the packages in dist/ into a clean environment for each available Python version.
+
+`make release` runs these tests. `make test` skips them, because they download dependencies.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Nodes
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+
+DIST = Path(__file__).parents[2] / "dist"
+OLDEST, NEWEST = 11, 14
+"""The range of Python 3 minor versions to test."""
+CLIENT = {"msgspec", "raftsql"}
+PROGRAM = """
+import sys, raftsql
+with raftsql.connect(sys.argv[1], autocommit=True) as connection:
+    connection.execute("CREATE TABLE tried(python TEXT)")
+    connection.execute("INSERT INTO tried VALUES(?)", [sys.version])
+    print(connection.execute("SELECT count(*) FROM tried").fetchone())
+"""
+
+
+def pythons() -> list[str]:
+    """Return one interpreter for each installed Python version."""
+    versions = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"
+    interpreters = []
+    for minor in range(OLDEST, NEWEST + 1):
+        selected = [str(path) for path in sorted(versions.glob(f"3.{minor}.*/bin/python"))]
+        interpreters += [
+            path for path in [*selected[-1:], shutil.which(f"python3.{minor}")] if path
+        ][:1]
+    return interpreters
+
+
+class Environment:
+    """A virtual environment that initially contains only pip."""
+
+    def __init__(self, python: str, directory: Path) -> None:
+        subprocess.run([python, "-m", "venv", str(directory)], check=True)
+        self.directory = directory
+
+    def run(self, program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run a program from the environment, without inherited Python or raftsql variables."""
+        return subprocess.run(
+            [self.directory / "bin" / program, *arguments],
+            cwd=self.directory, env=self.variables(), capture_output=True, text=True, check=False,
+        )  # fmt: skip
+
+    def variables(self) -> dict[str, str]:
+        selected = {
+            name: v for name, v in os.environ.items() if not name.startswith(("PYTHON", "RAFT"))
+        }
+        return selected | {"HOME": str(self.directory)}
+
+    def install(self, package: str, extra: str = "") -> set[str]:
+        """Install a file from dist/, and return the names of all installed packages."""
+        (file,) = DIST.glob(package)
+        result = self.run("pip", "install", "--quiet", f"{file}{extra}")
+        assert result.returncode == 0, result.stderr
+        listed = self.run("pip", "list", "--format", "freeze").stdout
+        return set(re.findall(r"^([\w.-]+)(?:==| @)", listed, re.MULTILINE)) - {"pip", "setuptools"}
+
+    @contextmanager
+    def cluster(self) -> Iterator[str]:
+        """Start a three-node cluster from this environment, and yield its URL."""
+        command = [self.directory / "bin" / "raftsql", "up", "--port", "0"]
+        with subprocess.Popen(
+            command, cwd=self.directory, env=self.variables(), stdout=subprocess.PIPE, text=True,
+            start_new_session=True,
+        ) as up:  # fmt: skip
+            try:
+                assert up.stdout is not None
+                yield up.stdout.readline().strip()
+            finally:
+                up.send_signal(signal.SIGTERM)
+                assert up.wait(WAIT_TIMEOUT_SECONDS) == 0
+
+
+@pytest.fixture(params=pythons())
+def venv(request: pytest.FixtureRequest, tmp_path: Path) -> Environment:
+    return Environment(request.param, tmp_path / "environment")
+
+
+def test_base_package_installs_only_driver(venv: Environment, nodes: Nodes) -> None:
+    assert venv.install("raftsql-*.tar.gz") == CLIENT
+    result = venv.run("python", "-W", "error", "-c", PROGRAM, nodes.url)
+    assert (result.stdout, result.stderr) == ("(1,)\n", "")
+    failed = venv.run("raftsql", "members", "--url", nodes.url)
+    assert failed.returncode == 1
+    assert "pip install 'raftsql[shell]'" in failed.stderr
+
+    assert "apsw" not in venv.install("raftsql-*.whl", "[shell]")
+    result = venv.run("raftsql", "members", "--url", nodes.url)
+    assert (result.returncode, result.stdout.count("127.0.0.1:")) == (0, 3)
+
+
+def test_server_and_all_extras_run_cluster_and_shell(venv: Environment) -> None:
+    assert "prompt_toolkit" not in venv.install("raftsql-*.whl", "[server]")
+    with venv.cluster() as url:
+        result = venv.run("python", "-W", "error", "-c", PROGRAM, url)
+        assert (result.stdout, result.stderr) == ("(1,)\n", "")
+        assert venv.install("raftsql-*.whl", "[all]") >= {"apsw", "prompt_toolkit", "raftsql"}
+        result = venv.run("raftsql", url, "-c", "SELECT count(*) AS n FROM tried")
+        assert (result.stdout, result.stderr) == ("n\n1\n", "")

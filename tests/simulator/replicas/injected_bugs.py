@@ -1,0 +1,224 @@
+"""Bugs that are injected into the replica to verify that the simulator detects them."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+from unittest.mock import patch
+
+import msgspec
+from msgspec.structs import replace
+
+from raftsql.engine import apply
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import Diverged
+from raftsql.engine.pipeline import Executed, Pipeline
+from raftsql.engine.read_set import ReadSet
+from raftsql.engine.replay import replay, replay_statements
+from raftsql.engine.sessions import Sessions
+from raftsql.engine.transaction import OpenTransaction
+from raftsql.raft.messages import Entry
+from raftsql.replica.batches import WriteBatcher
+from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Read, Write
+from raftsql.replica.scheduler import TransactionScheduler
+from raftsql.sql.commands import (
+    ZERO_COUNTERS,
+    CommandKind,
+    ErrorCode,
+    Failed,
+    Settings,
+    WriteBody,
+    decode_result,
+    encode,
+)
+from tests.simulator.injected_bugs import assert_bug_is_current
+from tests.simulator.replicas.simulation import Outcome, simulate
+
+
+def _reads_do_not_wait(self: PendingReads, reads: list[Any]) -> None:
+    if reads:
+        self._serve(reads)
+
+
+def _compares_nothing(self: OpenTransaction, *_: Any, **__: Any) -> None:
+    return None
+
+
+def _forgets_reads(self: ReadSet, sql: str, parameters: Any, part: Any) -> Any:
+    self._comparable.clear()
+    return _add(self, sql, parameters, part)
+
+
+_add = ReadSet.add
+
+
+def _finds_no_session_result(
+    self: Sessions, session: int, sequence: int, acknowledged: int = 0
+) -> None:
+    return None
+
+
+def _admits_always(self: TransactionScheduler) -> bool:
+    return True
+
+
+def _reports_unknown_as_failed(self: PendingWrites, leader: int) -> None:
+    for index in list(self._by_index):
+        failed = Failed(ErrorCode.SQL, 1, "leadership was lost")
+        self._by_index.pop(index).reply.result(encode(failed), 0)
+
+
+def _responds_before_commit(self: TransactionScheduler, committed: int) -> None:
+    _respond_committed(self, self.replica.node.log.last.index)
+
+
+_respond_committed = TransactionScheduler._respond_committed
+
+
+def _responds_after_executing(
+    self: WriteBatcher, batch: list[Write], commands: list[Executed | None]
+) -> None:
+    writes = [write for write in self.executing if write.kind is CommandKind.WRITE]
+    for write, command in zip(writes if batch is self.executing else (), commands, strict=False):
+        if command is not None:
+            write.reply.result(command.result, 0)
+            write.reply = CommandReply()
+    _executed(self, batch, commands)
+
+
+_executed = WriteBatcher._executed
+
+
+def _does_nothing(*_: object) -> None:
+    return None
+
+
+def _starts_unless_own_batch_is_open(self: WriteBatcher) -> bool:
+    return not self.executing and self._last_index <= self._node.log.applied
+
+
+def _forgets_failures(self: Pipeline, write: Write, body: WriteBody, *rest: Any) -> Executed:
+    is_failure = not body.statements and isinstance(decode_result(body.result), Failed)
+    return _append(self, replace(write, session=0) if is_failure else write, body, *rest)
+
+
+_append = Pipeline.append
+
+
+def _replays_without_comparing(*arguments: Any, **_: Any) -> bytes:
+    return replay(*arguments, compare_results=False)
+
+
+def _is_always_fresh(self: PendingReads) -> int:
+    return 0
+
+
+def _returns_outdated_result(self: Read) -> Any:
+    return self.early[1] if self.early is not None else None
+
+
+SKIPPED_DIGEST: Final = "a follower does not compare result digests"
+"""The only bug that is detectable only if a node has corrupted data."""
+
+Patch = tuple[object, str, Any]
+"""An object, the name of its attribute, and the replacement value."""
+
+
+def _stores_position_of_chunk(self: StateMachine, entry: Entry) -> None:
+    _stage(self, entry)
+    if not self.in_transaction:
+        self.begin()
+        self.commit(entry)
+
+
+_stage = StateMachine._stage
+
+
+def _applies_discarded_chunks(self: StateMachine) -> None:
+    staged, self._staged = self._staged, None
+    if staged is not None:
+        self._begin_after(staged)
+        self.start_write(Settings.FOREIGN_KEYS, ZERO_COUNTERS)
+        # The last statement is incomplete.
+        with suppress(Diverged, msgspec.DecodeError, struct.error):
+            replay_statements(self, staged)
+        self.commit(staged.last)
+
+
+CHUNK_BUGS: dict[str, Patch] = {
+    "the stored position advances over staged chunks": (
+        StateMachine, "_stage", _stores_position_of_chunk,
+    ),
+    "the chunks of a deposed leader are applied": (
+        StateMachine, "_discard_chunks", _applies_discarded_chunks,
+    ),
+}  # fmt: skip
+"""Bugs that are detectable only with a tiny chunk size."""
+
+BUGS: dict[str, Patch] = {
+    "a read is served before its read index is applied": (PendingReads, "_wait", _reads_do_not_wait),
+    "an outdated speculative read result is returned": (
+        Read, "early_result", _returns_outdated_result,
+    ),
+    "a transaction writes without validating its reads": (
+        OpenTransaction, "find_changed_read", _compares_nothing,
+    ),
+    "only a transaction's last read is validated": (
+        ReadSet, "add", _forgets_reads,
+    ),
+    "a retried write is applied again": (Sessions, "lookup", _finds_no_session_result),
+    "autocommit writes bypass an open transaction": (
+        TransactionScheduler, "admits_batch", _admits_always,
+    ),
+    "a write with an unknown outcome is reported as failed": (
+        PendingWrites, "leadership_lost", _reports_unknown_as_failed,
+    ),
+    "a COMMIT is acknowledged before a majority has it": (
+        TransactionScheduler, "_respond_committed", _responds_before_commit,
+    ),
+    "a write is acknowledged before it is committed": (
+        WriteBatcher, "_executed", _responds_after_executing,
+    ),
+    "a deposed leader does not roll back": (WriteBatcher, "_roll_back", _does_nothing),
+    "a new leader executes before it has applied its log": (
+        WriteBatcher, "can_start", property(_starts_unless_own_batch_is_open),
+    ),
+    "a failure is not logged for its session": (Pipeline, "append", _forgets_failures),
+    SKIPPED_DIGEST: (apply, "replay", _replays_without_comparing),
+    "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
+    **CHUNK_BUGS,
+}  # fmt: skip
+
+
+@contextmanager
+def injected(name: str) -> Iterator[None]:
+    """Inject a bug for the duration of the block. Raise AttributeError if its target is gone."""
+    with patch.object(*BUGS[name]):
+        yield
+
+
+KNOWN_SEEDS: dict[str, int] = {
+    "a retried write is applied again": 5,
+    "a write with an unknown outcome is reported as failed": 2,
+    "a COMMIT is acknowledged before a majority has it": 7,
+    "a deposed leader does not roll back": 2,
+    "a new leader executes before it has applied its log": 49,
+    "the chunks of a deposed leader are applied": 33,
+}
+"""Seeds that are known to detect these bugs. `find_bug` tries them first."""
+
+DEFAULT_SEED = 4
+"""The first seed to try for all other bugs."""
+
+
+def find_bug(name: str, *, max_seeds: int = 240) -> Outcome | None:
+    """Inject a bug, and return the outcome of the first seed that fails, or None."""
+    with injected(name):
+        for seed in (KNOWN_SEEDS.get(name, DEFAULT_SEED), *range(1, max_seeds)):
+            outcome = simulate(seed, corrupt=name == SKIPPED_DIGEST, chunked=name in CHUNK_BUGS)
+            if outcome.failure is not None:
+                assert_bug_is_current(name, outcome.details)
+                return outcome
+    return None

@@ -1,0 +1,460 @@
+"""A deterministic simulation of three complete replicas with real SQLite databases.
+
+The simulation injects faults for a fixed time, heals them, and waits for the replicas to converge.
+It then checks that the counters match the acknowledged increments and that the databases have equal
+checksums. Clients check isolation and read consistency throughout the run.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+import traceback
+import zlib
+from bisect import bisect_right
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from random import Random
+from unittest.mock import patch
+
+from raftsql.engine import chunks
+from raftsql.engine.checksum import Checksum, Difference, checksum_file, compare
+from raftsql.engine.headers import HEADER_BYTES
+from raftsql.engine.reader import Page
+from raftsql.raft.config import Config
+from raftsql.raft.membership import Member, Membership
+from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId
+from raftsql.raft.ready import ProposalDropped
+from raftsql.sql.commands import Statement, Work, encode, texts_of
+from raftsql_common.frames import decode_rows
+from tests.simulator.network import Network, NetworkConditions, one_way, two_way
+from tests.simulator.replicas import random_sql
+from tests.simulator.replicas.clients import ACCOUNTS, INITIAL_BALANCE, Client
+from tests.simulator.replicas.process import Process, database_checksum
+from tests.simulator.timeline import MS, Clock, Timeline
+
+CLUSTER = 9
+NODES = 3
+FAULTS_MS = 6_000
+RECOVERY_MS = 20_000
+OPERATOR_MS = 5_000
+MAX_STEPS = 400_000
+TINY_CHUNK_BYTES = (24, 64, 160)
+
+
+@dataclass
+class Oracle:
+    """The outcomes that clients have observed."""
+
+    invoked: dict[int, int] = field(default_factory=lambda: {0: 0, 1: 0})
+    acknowledged: dict[int, int] = field(default_factory=lambda: {0: 0, 1: 0})
+    marks: int = 0
+    applied_marks: set[int] = field(default_factory=set)
+    """IDs of the writes without a session that were acknowledged."""
+    failed_marks: set[int] = field(default_factory=set)
+    """IDs of the writes without a session that were reported as definitely failed."""
+    _times: dict[int, list[int]] = field(default_factory=lambda: {0: [], 1: []})
+
+    def record_increment(self, key: int, now_us: int) -> None:
+        """Record an acknowledged increment."""
+        self.acknowledged[key] += 1
+        self._times[key].append(now_us)
+
+    def acknowledged_at(self, key: int, now_us: int) -> int:
+        """Return the number of increments of a key that were acknowledged by `now_us`."""
+        return bisect_right(self._times[key], now_us)
+
+
+@dataclass
+class Outcome:
+    """The result and the statistics of one simulation."""
+
+    seed: int
+    failure: str | None
+    digest: int
+    counts: int
+    transactions: int
+    reads: int
+    snapshots: int
+    crashes: int
+    details: str = ""
+    repairs: int = 0
+    outvoted_leaders: int = 0
+    """Number of repairs in which the majority outvoted the leader."""
+
+
+class ReplicaSimulation:
+    """The nodes, network, clients and nemesis of one simulation."""
+
+    def __init__(
+        self, seed: int, directory: Path, *, trace: bool = False, corrupt: bool = False
+    ) -> None:
+        self.rng = Random(seed)
+        self.repairs = self.outvoted_leaders = 0
+        self.corrupt_node = 1 + seed % NODES if corrupt else 0
+        """The node that repeatedly loses rows, or 0."""
+        self.corruption_spread = False
+        """Whether a leader's snapshot has spread the corruption to another node."""
+        self.trace = trace
+        self.digest = 0
+        self.timeline = Timeline()
+        pick = self.rng.choice
+        self.network = Network(self.timeline, self.rng, self._arrive)
+        self.network.conditions = NetworkConditions(
+            drop=pick([0.0, 0.0, 0.02, 0.1]), duplicate=pick([0.0, 0.05]),
+            delay_us=pick([100, 500, 3000]), straggler=pick([0.0, 0.05]), ordered=pick([True, False]),
+        )  # fmt: skip
+        self._disk_us = pick([100, 1000, 5000])
+        self._apply_us = pick([50, 500, 3000])
+        self.think_us = pick([5, 20, 60]) * MS
+        self.compaction_probability = pick([0.0, 0.2, 0.6])
+        self.power_loss_probability = pick([0.0, 0.002, 0.01])
+        self._fault_every_ms = pick([150, 300, 600])
+        self._limits = {
+            "max_append_entries": pick([1, 8, 1000]),
+            "max_apply_entries": pick([1, 3, 1000]),
+            "max_tail_entries": pick([0, 5, 1000]),
+        }
+        self.oracle = Oracle()
+        self._results: dict[int, bytes] = {}
+        """The result of each write, by log index."""
+        self.workload_running = True
+        self.reads = self.transactions = self.crashes = 0
+        self.processes: dict[NodeId, Process] = {}
+        self._snapshot_count = 0
+        self.directory = directory
+        ids = range(1, NODES + 1)
+        members = Membership({node: Member(f"n{node}", f"d{node}") for node in ids})
+        for node in ids:
+            node_directory = directory / f"node{node}"
+            node_directory.mkdir()
+            clock = Clock(self.timeline, self.rng.randrange(1000), 1 + self._drift())
+            process = self.processes[node] = Process(self, node, node_directory, clock)
+            process.initial_membership = members
+            process.start()
+        self.clients = [Client(self, number) for number in range(pick([2, 4, 6]))]
+        self.active_clients = set(self.clients)
+
+    def _drift(self) -> float:
+        return self.rng.uniform(-0.02, 0.02)
+
+    def config(self, node: NodeId) -> Config:
+        """Return the Raft configuration of a node."""
+        return Config(node=node, cluster=CLUSTER, snapshot_timeout_ms=2000, **self._limits)
+
+    def record(self, *event: object) -> None:
+        """Add an event to the digest, and print it if tracing is enabled."""
+        line = f"{self.timeline.now} {event}"
+        self.digest = zlib.crc32(line.encode(), self.digest)
+        if self.trace:
+            print(f"{self.timeline.now / MS:10.2f}  {' '.join(map(str, event))}")
+
+    def disk_us(self) -> int:
+        """Draw the duration of a save."""
+        return 20 + int(self.rng.expovariate(1.0) * self._disk_us)
+
+    def apply_us(self) -> int:
+        """Draw the duration of a database job."""
+        return 10 + int(self.rng.expovariate(1.0) * self._apply_us)
+
+    def network_us(self) -> int:
+        """Draw the latency of a message between a client and a node."""
+        return 50 + int(self.rng.expovariate(1.0) * 500)
+
+    def leader(self) -> Process | None:
+        """Return the leader with the highest term, if any."""
+        leaders = [p for p in self.processes.values() if p.leads]
+        return max(leaders, key=lambda p: p.node.term if p.node else 0, default=None)
+
+    def _arrive(self, envelope: Envelope) -> None:
+        process = self.processes[envelope.target]
+        process.post(process.incarnation, lambda: process.receive(envelope))
+
+    def reachable_peers(self, process: Process) -> list[Process]:
+        """Return the running peers that a process can reach in both directions."""
+        return [
+            other for other in self.processes.values()
+            if other is not process and other.replica is not None and not other.paused
+            and self.network.reaches(process.id, other.id)
+            and self.network.reaches(other.id, process.id)
+        ]  # fmt: skip
+
+    def applied(self, process: Process, entry: Entry, result: bytes | None) -> None:
+        """Check that every node gets the same result for a write."""
+        if result is None or entry.term == process.machine.outvoted.term:
+            return
+        if texts_of(entry.payload[1], entry.payload[HEADER_BYTES:]):
+            first = self._results.setdefault(entry.index, result)
+            assert result == first, f"replay: node {process.id} diverged at entry {entry.index}"
+
+    # Snapshots.
+
+    def send_snapshot(self, sender: Process, peer: NodeId) -> None:
+        """Take a snapshot of the sender's database, and start sending it to a peer."""
+        assert not sender.is_outvoted, "snapshots: an outvoted node sent a snapshot"
+        self._snapshot_count += 1
+        target = self.directory / f"shipped{self._snapshot_count}.db"
+        meta = sender.copy(target)
+        assert sender.node is not None
+        envelope = Envelope(CLUSTER, sender.id, peer, InstallSnapshot(sender.node.term, meta))
+        delay = self.rng.randrange(1, 100) * MS
+        self.timeline.after(
+            delay, self._snapshot_arrived, sender, sender.incarnation, envelope, target
+        )
+
+    def _snapshot_arrived(
+        self, sender: Process, incarnation: int, envelope: Envelope, copy: Path
+    ) -> None:
+        receiver = self.processes[envelope.target]
+        lost = receiver.replica is None or not self.network.reaches(sender.id, receiver.id)
+        if lost or self.rng.random() < 0.1:
+            copy.unlink()
+            sender.post(incarnation, lambda: _report_snapshot_lost(sender, receiver.id))
+            return
+        receiver.post(receiver.incarnation, lambda: receiver.receive(envelope, copy))
+        sender.post(incarnation, lambda: _report_snapshot_sent(sender, receiver.id))
+
+    # Faults.
+
+    def crashed(self, process: Process) -> None:
+        """Crash a process, and schedule its restart."""
+        self.crashes += 1
+        process.crash()
+        self.timeline.after(self.rng.randrange(1, 1500) * MS, self._restart, process)
+
+    def _restart(self, process: Process) -> None:
+        if process.replica is None:
+            process.start()
+
+    def _inject_fault(self) -> None:
+        if not self.workload_running:
+            return
+        delay = int(self.rng.expovariate(1.0) * self._fault_every_ms * MS)
+        self.timeline.after(delay + MS, self._inject_fault)
+        fault = self.rng.choice(["crash", "crash", "leader", "cut", "pause", "transfer", "heal"])
+        up = [p for p in self.processes.values() if p.replica is not None]
+        if self.corrupt_node:
+            corrupted = self.processes[self.corrupt_node]
+            corrupted.post(corrupted.incarnation, corrupted.corrupt)
+        leader = self.leader()
+        self.record("fault", fault)
+        if fault == "heal":
+            self.network.heal()
+        elif fault == "cut":
+            self._cut()
+        elif fault == "leader" and leader is not None:
+            self.crashed(leader)
+        elif fault == "crash" and up:
+            self.crashed(self.rng.choice(up))
+        elif fault == "pause" and up:
+            victim = self.rng.choice(up)
+            victim.pause()
+            self.timeline.after(self.rng.randrange(5, 1500) * MS, victim.resume)
+        elif fault == "transfer" and leader is not None:
+            target = self.rng.choice(list(self.processes))
+            leader.post(leader.incarnation, lambda: _transfer(leader, target))
+
+    def _cut(self) -> None:
+        nodes = list(self.processes)
+        self.rng.shuffle(nodes)
+        some, others = nodes[:1], nodes[1:]
+        shape = two_way if self.rng.random() < 0.6 else one_way
+        if self.rng.random() < 0.5:
+            some, others = others, some
+        self.network.block(shape(some, others))
+        self.timeline.after(self.rng.randrange(50, 1500) * MS, self.network.heal)
+
+    # Phases.
+
+    def run(self) -> None:
+        """Run the safety phase, the liveness phase and the final checks."""
+        self._wait(lambda: self.leader() is not None, "a first leader")
+        self._prepare()
+        for client in self.clients:
+            client.begin()
+        self.timeline.after(MS, self._inject_fault)
+        self._advance(FAULTS_MS)
+        self.workload_running = False
+        self.power_loss_probability = 0.0
+        self.network.heal()
+        self.network.conditions = NetworkConditions.healthy()
+        for process in self.processes.values():
+            process.resume()
+            self._restart(process)
+        if self.corrupt_node:
+            self.timeline.after(OPERATOR_MS * MS, self._intervene)
+        self._wait(lambda: not self.active_clients, "all clients to finish")
+        self._wait(self._converged, "equal logs")
+        has_majority = not self.corrupt_node or self._verify()
+        self._check(has_majority=has_majority)
+
+    def _intervene(self) -> None:
+        """Act as an operator when all nodes differ: keep one voter, and let the others copy it.
+
+        As long as only one node is corrupt, the cluster has to repair itself without help.
+        """
+        waiting = [p for p in self.processes.values() if p.repair.awaits_majority]
+        if waiting and self.corruption_spread:
+            survivor = waiting[0]
+            self.record("operator keeps", survivor.id)
+            survivor.post(survivor.incarnation, survivor.keep_data)
+            for process in self.processes.values():
+                if process is not survivor:
+                    process.post(process.incarnation, partial(process.discard_data, survivor.id))
+
+    def _advance(self, ms: int) -> None:
+        self.timeline.run(self.timeline.now + ms * MS, max_steps=MAX_STEPS)
+
+    def _wait(self, done: object, description: str) -> None:
+        assert callable(done)
+        remaining_ms = RECOVERY_MS
+        while not done():
+            assert remaining_ms > 0, f"liveness: timed out waiting for {description}"
+            remaining_ms -= 50
+            self._advance(50)
+
+    def _prepare(self) -> None:
+        money = ", ".join(f"({k}, {INITIAL_BALANCE})" for k in range(ACCOUNTS))
+        script = [
+            Statement("CREATE TABLE counts (k INTEGER PRIMARY KEY, v)"),
+            Statement("INSERT INTO counts VALUES (0, 0), (1, 0)"),
+            Statement("CREATE TABLE marks (id INTEGER PRIMARY KEY)"),
+            Statement("CREATE TABLE claims (client INTEGER PRIMARY KEY)"),
+            Statement("CREATE TABLE accounts (k INTEGER PRIMARY KEY, money)"),
+            Statement(f"INSERT INTO accounts VALUES {money}"),
+            Statement("CREATE TABLE ballast (k INTEGER PRIMARY KEY, v)"),
+            Statement(
+                "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n LIMIT 100)"
+                " INSERT INTO ballast SELECT k, 0 FROM n"
+            ),
+            *map(Statement, random_sql.TABLES),
+        ]
+        first = Client(self, 999)
+
+        def create_tables():  # type: ignore[no-untyped-def]
+            yield from first._open_session()
+            yield from first._write(Work.SCRIPT, encode(script))
+
+        self.active_clients.add(first)
+        first._script = create_tables()
+        first.resume(None)
+        self._wait(lambda: first not in self.active_clients, "the tables to be created")
+
+    def _verify(self) -> bool:
+        """Repair the nodes that differ from the majority, as `raftsql verify` does.
+
+        Return False if there is no majority. That happens if the corrupted node sends a snapshot as
+        the leader and then loses more rows.
+        """
+        totals = {node: database_checksum(p.database) for node, p in self.processes.items()}
+        total, count = Counter(totals.values()).most_common(1)[0]
+        if 2 * count <= NODES:
+            return False
+        healthy = [node for node, checksum in totals.items() if checksum == total]
+        for node in totals.keys() - set(healthy):
+            corrupted = self.processes[node]
+            corrupted.post(
+                corrupted.incarnation,
+                partial(corrupted.handle_report, corrupted.machine.applied.index + 1, healthy),
+            )
+        self._wait(self._converged, "equal logs after the last repair")
+        return True
+
+    def _converged(self) -> bool:
+        leader = self.leader()
+        if leader is None or leader.node is None:
+            return False
+        last = leader.node.log.last
+        return all(
+            p.node is not None
+            and not p.is_repairing
+            and p.node.log.applied == last.index
+            and p.machine.applied == last
+            for p in self.processes.values()
+        )
+
+    def _check(self, *, has_majority: bool) -> None:
+        checksums: list[Checksum] = []
+        for process in self.processes.values():
+            page = process.readers.read("SELECT k, v FROM counts ORDER BY k")
+            assert isinstance(page, Page)
+            counts = dict(decode_rows(page.rows))
+            assert counts == self.oracle.acknowledged, (
+                f"sessions: node {process.id} has counters {counts}, expected {self.oracle.acknowledged}"
+            )
+            page = process.readers.read("SELECT json_group_array(id) FROM marks")
+            assert isinstance(page, Page)
+            marks = set(json.loads(decode_rows(page.rows)[0][0]))
+            assert self.oracle.applied_marks <= marks, "writes: an acknowledged write is missing"
+            assert not self.oracle.failed_marks & marks, "writes: a failed write was applied"
+            assert process.replica is not None
+            assert not process.replica.scheduler.transactions, (
+                "transactions: a transaction is still open"
+            )
+            assert process.readers.holds == 0, "reads: a read snapshot is still held"
+            assert len(process.replica.writes) == 0, "proposals: a write never got a response"
+            checksums.append(checksum_file(process.database, cluster=True))
+        for other in checksums[1:]:
+            difference = compare(checksums[0], other)
+            lost = not has_majority and difference == Difference(schema=False, tables=["ballast"])
+            assert not difference or lost, f"replicas: the databases have diverged: {difference}"
+
+
+def _report_snapshot_lost(sender: Process, peer: NodeId) -> None:
+    assert sender.node is not None
+    sender.node.report_snapshot(peer)
+
+
+def _report_snapshot_sent(sender: Process, peer: NodeId) -> None:
+    assert sender.node is not None
+    sender.node.report_snapshot(peer)
+
+
+def _transfer(leader: Process, target: NodeId) -> None:
+    assert leader.node is not None
+    with suppress(ProposalDropped):
+        leader.node.transfer_leadership(target)
+
+
+def simulate(
+    seed: int, *, trace: bool = False, corrupt: bool = False, chunked: bool = False
+) -> Outcome:
+    """Run one seed. With `chunked`, the chunk size is so small that many writes need chunks."""
+    size = TINY_CHUNK_BYTES[seed % len(TINY_CHUNK_BYTES)] if chunked else chunks.CHUNK_BYTES
+    with patch.object(chunks, "CHUNK_BYTES", size):
+        return _simulate(seed, trace=trace, corrupt=corrupt)
+
+
+def _simulate(seed: int, *, trace: bool, corrupt: bool) -> Outcome:
+    shared_memory = Path("/dev/shm")
+    directory = Path(
+        tempfile.mkdtemp(prefix="raftsql-", dir=shared_memory if shared_memory.is_dir() else None)
+    )
+    failure, details, sim = None, "", None
+    try:
+        sim = ReplicaSimulation(seed, directory, trace=trace, corrupt=corrupt)
+        sim.run()
+    except AssertionError as error:
+        failure, details = (
+            str(error) or "assertion failed without a message",
+            traceback.format_exc(),
+        )
+    except Exception as error:
+        failure, details = f"crash: {type(error).__name__}: {error}", traceback.format_exc()
+    finally:
+        for process in sim.processes.values() if sim is not None else ():
+            if process.replica is not None:
+                process.machine.close()
+                process.readers.close()
+        shutil.rmtree(directory, ignore_errors=True)
+    if sim is None:
+        return Outcome(seed, failure, 0, 0, 0, 0, 0, 0, details)
+    return Outcome(
+        seed, failure, sim.digest, sum(sim.oracle.acknowledged.values()), sim.transactions,
+        sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
+        details, sim.repairs, sim.outvoted_leaders,
+    )  # fmt: skip

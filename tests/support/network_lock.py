@@ -1,0 +1,59 @@
+"""A cross-process readers-writer lock on the machine's network interfaces.
+
+Chromium aborts its requests when a network interface is added or removed, and some fault tests do
+both. Browser tests therefore take the lock in shared mode, and those fault tests take it
+exclusively.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+LOCK_FILE: Final = "raftsql-tests-interfaces"
+QUEUE_FILE: Final = "raftsql-tests-interfaces-next"
+"""A second lock, held while waiting for the first, so that shared holders cannot starve a
+writer."""
+
+
+@contextmanager
+def stable_network() -> Iterator[None]:
+    """Prevent other tests from adding or removing interfaces. Many tests can hold this lock."""
+    with _locked(fcntl.LOCK_SH):
+        yield
+
+
+@contextmanager
+def changing_network() -> Iterator[None]:
+    """Take the lock exclusively. Calling this inside `stable_network` deadlocks."""
+    with _locked(fcntl.LOCK_EX):
+        yield
+
+
+@contextmanager
+def _locked(kind: int) -> Iterator[None]:
+    directory = Path(tempfile.gettempdir())
+    lock = _open(directory / LOCK_FILE)
+    try:
+        queue = _open(directory / QUEUE_FILE)
+        try:
+            fcntl.flock(queue, fcntl.LOCK_EX)
+            fcntl.flock(lock, kind)
+        finally:
+            os.close(queue)
+        yield
+    finally:
+        os.close(lock)
+
+
+def _open(path: Path) -> int:
+    """Open or create a lock file. Read-only mode also works if another user owns the file."""
+    try:
+        return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)

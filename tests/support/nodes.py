@@ -1,0 +1,392 @@
+"""Real node processes on loopback addresses, for tests and benchmarks.
+
+There are two ways to run a cluster:
+
+- `Cluster` starts empty. A test adds `Node` objects, each with its own flags.
+- `Nodes` is a context manager that starts identical nodes, which are identified by number.
+
+Both kill their processes when they are closed. To wait for something, use `wait_until`, which polls
+a condition and fails after a timeout.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, Self, TypeAlias, TypeVar
+
+from benchmarks import usage
+from benchmarks.ports import free_port, free_ports
+from raftsql_common import frames
+from raftsql_driver.conninfo import parse
+from raftsql_shell.admin import AdminClient
+from raftsql_shell.output import CommandError
+from tests.support.fork_server import ForkedProcess, ForkServer
+from tests.support.raw_client import RawClient
+
+T = TypeVar("T")
+Process: TypeAlias = subprocess.Popen[bytes] | ForkedProcess
+
+WAIT_TIMEOUT_SECONDS: Final = 60.0
+"""Default timeout for any wait. It only detects hangs, so it is generous enough for a busy
+machine."""
+POLL_SECONDS: Final = 0.05
+PROGRAM: Final = (sys.executable, "-m", "raftsql")
+
+fork_server: ForkServer | None = None
+"""The fork server that starts nodes and commands. Tests set it. Benchmarks use `subprocess`."""
+
+
+def wait_until(done: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
+    """Poll `condition` and return its first truthy result. `what` describes it in the error."""
+    deadline = time.monotonic() + seconds
+    while True:
+        if result := condition():
+            return result
+        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for {what}"
+        time.sleep(POLL_SECONDS)
+
+
+def launch(
+    command: Sequence[str],
+    log: Path,
+    environment: Mapping[str, str] | None = None,
+    directory: Path | None = None,
+) -> Process:
+    """Start a command, and append its output to the file `log`."""
+    if fork_server is not None and environment is None and tuple(command[:2]) == PROGRAM[:2]:
+        with log.open("ab") as output, open(os.devnull) as devnull:
+            files = devnull.fileno(), output.fileno(), output.fileno()
+            return fork_server.start(command, files, os.environ)
+    variables = dict(os.environ if environment is None else environment)
+    # Without cached bytecode, a node takes three times as long to start.
+    variables.pop("PYTHONDONTWRITEBYTECODE", None)
+    with log.open("ab") as output:
+        return subprocess.Popen(
+            command,
+            stdout=output,
+            stderr=output,
+            env=variables,
+            cwd=directory,
+            start_new_session=True,
+        )
+
+
+def shell_command(module: str = PROGRAM[-1]) -> list[str]:
+    """Return the arguments that run a module, through the fork server if there is one."""
+    return [*(fork_server.client_command() if fork_server else PROGRAM[:1]), "-m", module]
+
+
+def install_launcher(directory: Path, *, forked: bool = True) -> None:
+    """Write a `raftsql` script to a directory, for use in PATH.
+
+    Pass `forked=False` to run a different source tree from the one that the fork server imported.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    program = directory / "raftsql"
+    program.write_text(
+        f'#!/bin/sh\nexec {shlex.join(shell_command() if forked else PROGRAM)} "$@"\n'
+    )
+    program.chmod(0o755)
+
+
+def kill_all(processes: Sequence[Process]) -> None:
+    """Kill processes and wait for them. They may be paused or may have exited already."""
+    for process in processes:
+        process.kill()
+    for process in processes:
+        process.wait(WAIT_TIMEOUT_SECONDS)
+
+
+def status_of(url: str) -> dict[str, Any]:
+    """Return a node's status, or an empty dict if the node does not respond."""
+    try:
+        return AdminClient(parse(url)).call("Status", seconds=5.0)
+    except CommandError:
+        return {}
+
+
+def wait_until_archived(leader: Callable[[], dict[str, Any]]) -> None:
+    """Wait until the archive contains all previous writes. `leader` returns the leader's status."""
+    started = time.monotonic()
+
+    def is_archived() -> bool:
+        archive = leader().get("archive") or {"index": None}
+        # Add a second, because the reported age is rounded.
+        return bool(archive["index"]) and archive["age_seconds"] + 1 < time.monotonic() - started
+
+    wait_until(is_archived, "the archive to catch up")
+
+
+def call_admin(url: str, method: str, request: Any, seconds: float = 20.0) -> Any:
+    """Call an admin RPC. Raise CommandError if it is rejected or no node responds."""
+    fields = {field.name: value for field, value in request.ListFields()}
+    return AdminClient(parse(url)).call(method, seconds=seconds, **fields)
+
+
+def send_request(address: str, run: frames.Run) -> Any:
+    """Send one request to a specific node on a new connection, and return the response frame."""
+    with RawClient(address, timeout=WAIT_TIMEOUT_SECONDS) as client:
+        client.handshake().send(run)
+        return client.response(run.id)
+
+
+def raftsql(
+    *arguments: str, seconds: float = WAIT_TIMEOUT_SECONDS, stdin: str = ""
+) -> subprocess.CompletedProcess[str]:
+    """Run a `raftsql` command to completion, ignoring RAFTSQL_* environment variables."""
+    environment = {n: v for n, v in os.environ.items() if not n.startswith("RAFTSQL_")}
+    if fork_server is not None:
+        return fork_server.run([*PROGRAM, *arguments], stdin, environment, seconds)
+    return subprocess.run(
+        [*PROGRAM, *arguments],
+        capture_output=True, text=True, timeout=seconds, check=False, env=environment,
+        input=stdin,
+    )  # fmt: skip
+
+
+class Node:
+    """A node's data directory, address and flags, and its process while it is running."""
+
+    def __init__(self, directory: Path, *flags: str, address: str = "", url: str = "") -> None:
+        self.directory = directory
+        self.address = address or f"127.0.0.1:{free_port()}"
+        self._url = url
+        """A URL that overrides the default, for a node that requires TLS or a login."""
+        self.flags = list(flags)
+        self.process: Process | None = None
+        self.log = directory.with_name(directory.name + ".log")
+
+    @property
+    def url(self) -> str:
+        return self._url or f"raftsql://{self.address}/"
+
+    def command(self) -> list[str]:
+        """Return the node's command line."""
+        location = ["--data-dir", str(self.directory), "--listen", self.address]
+        return [*PROGRAM, "serve", *location, *self.flags]
+
+    def start(self) -> Node:
+        """Start the process without waiting for it to accept requests."""
+        assert self.process is None, "the node is already running"
+        self.process = launch(self.command(), self.log)
+        return self
+
+    def output(self) -> str:
+        """Return everything that the node has printed, including before restarts."""
+        return self.log.read_text(errors="replace") if self.log.exists() else ""
+
+    def status(self) -> dict[str, Any]:
+        return status_of(self.url)
+
+    def wait_for(self, predicate: Callable[[dict[str, Any]], object], what: str) -> dict[str, Any]:
+        """Wait until the node's status satisfies `predicate`, and return that status."""
+
+        def check() -> dict[str, Any]:
+            code = self._running().poll()
+            assert code is None, f"the node exited with code {code}"
+            status = self.status()
+            return status if status and predicate(status) else {}
+
+        try:
+            return wait_until(check, what)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.status()}\n{self.output()}") from None
+
+    def wait_until_ready(self) -> Node:
+        """Wait until the node knows a leader and has applied at least one entry."""
+        self.wait_for(lambda s: s["leader"] and s["applied_index"] > 0, "a leader")
+        return self
+
+    def is_leader(self) -> bool:
+        return self.status().get("role") == "leader"
+
+    def kill(self) -> None:
+        """Send SIGKILL and wait for the process to exit."""
+        self._running().kill()
+        self.wait_for_exit()
+
+    def stop(self, seconds: float = 10.0) -> int:
+        """Send SIGTERM, wait for the process to exit, and return its exit code."""
+        self._running().send_signal(signal.SIGTERM)
+        return self.wait_for_exit(seconds)
+
+    def pause(self) -> None:
+        self._running().send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self._running().send_signal(signal.SIGCONT)
+
+    def wait_for_exit(self, seconds: float = WAIT_TIMEOUT_SECONDS) -> int:
+        """Wait for the process to exit, and return its exit code."""
+        code = self._running().wait(seconds)
+        self.process = None
+        return code
+
+    def close(self) -> None:
+        """Kill the process if it is running."""
+        if self.process is not None:
+            kill_all([self.process])
+            self.process = None
+
+    def _running(self) -> Process:
+        assert self.process is not None, "the node is not running"
+        return self.process
+
+
+class Cluster:
+    """A group of nodes that can have different flags. Their data is under one directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.nodes: list[Node] = []
+
+    def node(self, *flags: str, address: str = "", name: str = "") -> Node:
+        """Add a node without starting it."""
+        directory = self.directory / (name or f"node{len(self.nodes) + 1}")
+        node = Node(directory, *flags, address=address)
+        self.nodes.append(node)
+        return node
+
+    def bootstrap(self, *flags: str) -> Node:
+        """Start the first node and wait until it is ready."""
+        return self.node(*flags).start().wait_until_ready()
+
+    def start_nodes(self, count: int, *flags: str) -> list[Node]:
+        """Start `count` nodes and wait until all of them are voters."""
+        first = self.node(*flags).start()
+        others = [self.node(*flags, "--join", first.address).start() for _ in range(count - 1)]
+        for node in (first, *others):
+            node.wait_until_ready()
+        first.wait_for(lambda s: sum(m["voter"] for m in s["members"]) == count, f"{count} voters")
+        return [first, *others]
+
+    @property
+    def url(self) -> str:
+        return f"raftsql://{','.join(node.address for node in self.nodes)}/"
+
+    def leader(self) -> Node:
+        """Wait for a leader and return it."""
+        running = [node for node in self.nodes if node.process is not None]
+        return wait_until(
+            lambda: next((node for node in running if node.is_leader()), None), "a leader"
+        )
+
+    def close(self) -> None:
+        for node in self.nodes:
+            node.close()
+
+
+class Nodes:
+    """A cluster of identical nodes, numbered from 1. By default it uses a temporary directory."""
+
+    program: tuple[str, ...] = PROGRAM
+
+    def __init__(self, count: int, *flags: str, directory: Path | None = None) -> None:
+        self.addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
+        self._flags = flags
+        self._temporary: tempfile.TemporaryDirectory[str] | None = None
+        if directory is None:
+            self._temporary = tempfile.TemporaryDirectory(prefix="raftsql-nodes-")
+            directory = Path(self._temporary.name)
+        self.directory = directory
+        self.processes: dict[int, Process] = {}
+
+    def __enter__(self) -> Self:
+        self.directory.mkdir(exist_ok=True)
+        try:
+            for number in range(1, len(self.addresses) + 1):
+                self.start(number)
+            self.wait_for_leader(voters=len(self.addresses))
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        kill_all(list(self.processes.values()))
+        if self._temporary is not None:
+            self._temporary.cleanup()
+
+    @property
+    def url(self) -> str:
+        return f"raftsql://{','.join(self.addresses)}/"
+
+    def data(self, number: int) -> Path:
+        """Return a node's data directory."""
+        return self.directory / f"node{number}"
+
+    def log(self, number: int) -> str:
+        """Return everything that a node has printed, including before restarts."""
+        return (self.directory / f"node{number}.log").read_text(errors="replace")
+
+    def command(self, number: int) -> list[str]:
+        """Return a node's command line."""
+        command = [
+            *self.program, "serve", "--data-dir", str(self.data(number)),
+            "--listen", self.addresses[number - 1], "--node-id", str(number), *self._flags,
+        ]  # fmt: skip
+        return [*command, "--join", ",".join(self.advertised())] if number > 1 else command
+
+    def advertised(self) -> list[str]:
+        """Return the addresses at which the nodes reach each other."""
+        return self.addresses
+
+    def start(self, number: int) -> None:
+        """Start or restart a node. A new number adds a node to the cluster."""
+        while number > len(self.addresses):
+            self.addresses.append(f"127.0.0.1:{free_port()}")
+        log = self.directory / f"node{number}.log"
+        self.processes[number] = launch(self.command(number), log)
+
+    def kill(self, number: int) -> None:
+        """Send SIGKILL to a node and wait for it to exit."""
+        kill_all([self.processes[number]])
+
+    def stop(self, number: int) -> None:
+        """Send SIGTERM to a node and wait for it to exit."""
+        self.processes[number].send_signal(signal.SIGTERM)
+        self.processes[number].wait(20)
+
+    def status(self, number: int) -> dict[str, Any]:
+        return status_of(self.addresses[number - 1])
+
+    def leader(self) -> int:
+        """Return the number of a node that reports being the leader, or 0 if none does."""
+        running = [n for n, process in self.processes.items() if process.poll() is None]
+        return next((n for n in running if self.status(n).get("role") == "leader"), 0)
+
+    def wait_for_leader(self, *, voters: int = 1, seconds: float = WAIT_TIMEOUT_SECONDS) -> int:
+        """Wait for a leader whose cluster has at least `voters` voters, and return its number."""
+
+        def check() -> int:
+            leader = self.leader()
+            members = self.status(leader).get("members", []) if leader else []
+            return leader if sum(member["voter"] for member in members) >= voters else 0
+
+        return self.wait_until(check, f"a leader with {voters} voters", seconds)
+
+    def wait_until(
+        self, condition: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS
+    ) -> T:
+        """Wait for a condition. On timeout, include the nodes' logs in the error."""
+        try:
+            return wait_until(condition, what, seconds)
+        except AssertionError as error:
+            logs = "\n".join(self.log(number)[-1500:] for number in self.processes)
+            raise AssertionError(f"{error}:\n{logs}") from None
+
+    def resident_mb(self, number: int) -> float:
+        """Return a node's resident memory in megabytes."""
+        return usage.resident_mb(self.processes[number].pid)
+
+    def cpu_seconds(self, number: int) -> float:
+        """Return the CPU time used by a node and its child processes."""
+        return sum(map(usage.cpu_seconds, usage.family([self.processes[number].pid])))

@@ -1,0 +1,80 @@
+"""A minimal blocking client of the driver protocol, for tests that send frames or raw bytes."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections import deque
+from typing import Any
+
+from raftsql_common import frames
+
+
+def message(payload: bytes) -> bytes:
+    """Return a message with an arbitrary payload."""
+    return len(payload).to_bytes(4, "big") + payload
+
+
+def greeting(hello: frames.Hello | None = None) -> bytes:
+    """Return the preamble and a Hello."""
+    return frames.PREAMBLE + frames.encode_message([hello or frames.Hello(frames.PROTOCOL)])
+
+
+class RawClient:
+    """A connection to one node. The test sends everything explicitly, including the preamble."""
+
+    def __init__(
+        self, address: str, tls: ssl.SSLContext | None = None, timeout: float = 60
+    ) -> None:
+        host, _, port = address.rpartition(":")
+        self.socket = socket.create_connection((host, int(port)), timeout)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=host)
+        self._reader = frames.MessageReader(frames.MAX_RESPONSE_BYTES)
+        self._frames: deque[Any] = deque()
+
+    def __enter__(self) -> RawClient:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self.socket.close()
+
+    def handshake(self) -> RawClient:
+        """Complete the handshake with a cluster that has no users."""
+        self.socket.sendall(greeting())
+        welcome = self.receive()
+        assert isinstance(welcome, frames.Welcome), welcome
+        return self
+
+    def send(self, *batch: Any) -> None:
+        """Send frames in one message."""
+        self.socket.sendall(frames.encode_message(batch))
+
+    def receive(self) -> Any:
+        """Return the next frame other than Leader, or None at the end of the connection."""
+        while not self._frames:
+            payload = self._reader.next_message()
+            if payload is not None:
+                batch = frames.decode_server_frames(payload)
+                self._frames += (frame for frame in batch if not isinstance(frame, frames.Leader))
+            elif data := self.socket.recv(1 << 16):
+                self._reader.feed(data)
+            else:
+                return None
+        return self._frames.popleft()
+
+    def response(self, request: int) -> Any:
+        """Return the response to a request, and skip other responses."""
+        while getattr(frame := self.receive(), "id", None) != request:
+            assert frame is not None, "the node closed the connection"
+            assert not isinstance(frame, frames.Fatal), frame
+        return frame
+
+    def fatal(self) -> frames.Fatal:
+        """Return the frame with which the node closes the connection."""
+        while not isinstance(frame := self.receive(), frames.Fatal):
+            assert frame is not None, "the node closed the connection without an explanation"
+        return frame

@@ -1,0 +1,147 @@
+"""Runs reads through the real `WorkerPool`, with in-process workers that respond immediately.
+
+`Readers` adds a synchronous interface. Like a node, it tries an autocommit read inline first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from raftsql.engine.read_worker import Request, WorkerSession
+from raftsql.engine.reader import NO_COUNTERS, ConnectionCounters, Page, ReadBusy, ServerCursor
+from raftsql.replica import readers
+from raftsql.replica.requests import Read
+from raftsql.replica.worker_pool import ReadSnapshot, WorkerPool
+from raftsql.sql.access import Access
+from raftsql.sql.commands import ErrorCode, Failed, Parameters
+
+
+class InProcessWorker:
+    def __init__(self, pool: WorkerPool, path: Path, vfs: str = "") -> None:
+        self.pool = pool
+        self.session = WorkerSession(path, lambda: False, vfs=vfs)
+
+    def send(self, request: Request) -> None:
+        if response := self.session.handle(request):
+            self.pool.responded(self, response)
+
+    def kill(self) -> None:
+        self.session.close()
+
+
+class Rejected(Exception):
+    def __init__(self, error_code: ErrorCode, message: str) -> None:
+        super().__init__(f"{error_code.name}: {message}")
+        self.error_code = error_code
+
+
+class Outcome:
+    """A responder that stores a read's result and fails on a second response."""
+
+    def __init__(self) -> None:
+        self.value: Page | Failed | Rejected | None = None
+
+    def set(self, value: Page | Failed | Rejected) -> None:
+        assert self.value is None, "a read gets one response"
+        self.value = value
+
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
+        self.set(Rejected(error_code, message))
+
+    def result(self, answer: bytes, index: int) -> None:
+        raise AssertionError("the pool responds through `respond`")
+
+    def page(self, page: Page, index: int, age_ms: int) -> None:
+        raise AssertionError("the pool responds through `respond`")
+
+    def get(self) -> Page | Failed:
+        assert self.value is not None, "the read is not finished"
+        if isinstance(self.value, Rejected):
+            raise self.value
+        return self.value
+
+
+def respond(read: Read, result: Page | Failed) -> None:
+    assert isinstance(read.reply, Outcome)
+    read.reply.set(result)
+
+
+def fail(error: BaseException) -> None:
+    raise error
+
+
+class Readers:
+    """Synchronous reads of one database file. A rejected read raises `Rejected`."""
+
+    def __init__(self, path: Path, *, vfs: str = "", access: Callable[[], Access] = Access) -> None:
+        self.inline = readers.Readers(path, lambda: 0.0, vfs=vfs, access=access)
+        self.pool: WorkerPool = WorkerPool(
+            partial(self._start_worker, path, vfs),
+            access=access,
+            now_ms=lambda: 0,
+            respond=respond,
+            fail=fail,
+        )
+
+    def _start_worker(self, path: Path, vfs: str) -> InProcessWorker:
+        if self.inline.fork_server.is_closed:
+            raise ReadBusy("the database is closed")
+        return InProcessWorker(self.pool, path, vfs)
+
+    @property
+    def holds(self) -> int:
+        return self.pool.holds
+
+    def read(
+        self,
+        sql: str,
+        parameters: Parameters = None,
+        *,
+        counters: ConnectionCounters = NO_COUNTERS,
+        page_rows: int = 0,
+        snapshot: ReadSnapshot | None = None,
+    ) -> Page | Failed:
+        return self.run(
+            Read(
+                sql,
+                parameters,
+                Outcome(),
+                counters=counters,
+                page_rows=page_rows,
+                snapshot=snapshot,
+            )
+        )
+
+    def run(self, read: Read) -> Page | Failed:
+        """Run a read and return its first page, instead of using its reply."""
+        if not (read.snapshot or read.hold):
+            try:
+                (result,) = self.inline.read_inline([read], inf)
+            except ReadBusy as error:
+                raise Rejected(ErrorCode.OVERLOADED, str(error)) from error
+            if result is not None:
+                return result
+        outcome = Outcome()
+        self.pool.submit(replace(read, reply=outcome))
+        return outcome.get()
+
+    def next_page(self, cursor: ServerCursor, page_rows: int = 0) -> Page | Failed:
+        outcome = Outcome()
+        self.pool.fetch(cursor, Read("", None, outcome, page_rows=page_rows))
+        return outcome.get()
+
+    def open_snapshot(self) -> ReadSnapshot:
+        """Begin a transaction that has not seen any result yet."""
+        read = Read("", None, Outcome(), hold=lambda snapshot: snapshot)
+        self.pool.submit(read)
+        assert read.snapshot is not None
+        return read.snapshot
+
+    def close(self) -> None:
+        self.pool.stop()
+        self.inline.close()
