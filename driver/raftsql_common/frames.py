@@ -141,6 +141,8 @@ class Begin(IntEnum):
     """Reads from a snapshot, and acquires the write lock at its first write."""
     IMMEDIATE = 2
     """Acquires the write lock before its first statement."""
+    CONCURRENT = 3
+    """Holds the write lock only while a statement runs, and is validated at COMMIT."""
 
 
 class Settings(IntFlag):

@@ -22,11 +22,13 @@ import msgspec
 from msgspec import Raw, Struct
 
 from raftsql.engine.chunks import StatementLog, needs_chunks
+from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.errors import MALFORMED, is_exhaustion
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, decode_pair, header_of
 from raftsql.engine.interrupt import ABANDONED, Check
 from raftsql.engine.replay import replay, result_digest, run, sql_of
+from raftsql.engine.reservations import RowidReservations
 from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry
@@ -77,6 +79,7 @@ class Transaction(Protocol):
     """The interactive transaction on top of the executed commands."""
 
     logged: StatementLog
+    is_evictable: bool
 
     @property
     def is_cheap(self) -> bool: ...
@@ -86,6 +89,9 @@ class Transaction(Protocol):
 
     def abort(self) -> None:
         """Fail the transaction's later statements, because the underlying data has changed."""
+
+    def roll_back(self) -> None:
+        """Undo the transaction's changes, and remove it from the pipeline."""
 
 
 class Pipeline:
@@ -98,6 +104,7 @@ class Pipeline:
         self.transaction: Transaction | None = None
         self.is_open = False
         """Whether SQLite's transaction is open and contains all of this work."""
+        self.reservations = RowidReservations(writer)
         self._result_bytes = 0
 
     @property
@@ -123,6 +130,7 @@ class Pipeline:
 
         Return None if `check` has reported that the client abandoned the write.
         """
+        self.evict()
         assert self.transaction is None, "an interactive transaction holds the write lock"
         writer = self.writer
         clock_ms = max(clock_ms, writer.clock_ms)
@@ -133,7 +141,8 @@ class Pipeline:
             writer.start_write(write.settings)
             writer.pinned.set(clock_ms, seed)
             is_cheap = self.is_cheap_request(write.work, write.body, write.settings)
-            result, has_effect = self._run(write, check, is_cheap=is_cheap)
+            body = self.reservations.avoid_in_request(write.work, write.body)
+            result, has_effect = self._run(write, body, check, is_cheap=is_cheap)
             if result is ABANDONED:
                 return None
             packed, count = encode(result), 1 if is_cheap else None
@@ -142,9 +151,9 @@ class Pipeline:
                     self.open()  # There is nothing to replay, so later writes may join.
                 return self.append(write, WriteBody([], result=packed), packed, clock_ms, count)
             digest, failed = result_digest(result, packed), isinstance(result, Failed)
-            logged = LoggedStatement(write.work, Raw(write.body), clock_ms, seed, digest, failed)
+            logged = LoggedStatement(write.work, Raw(body), clock_ms, seed, digest, failed)
             counters = None if write.counters == ZERO_COUNTERS else write.counters
-            if needs_chunks(write.body):
+            if needs_chunks(body):
                 return self._append_large(write, logged, counters, packed)
             return self.append(write, WriteBody([logged], counters), packed, clock_ms, count)
 
@@ -162,7 +171,7 @@ class Pipeline:
         return self.append(write, WriteBody([], counters), result, clock_ms, None, chunks)
 
     def _run(
-        self, write: WriteRequest, check: Check, *, is_cheap: bool
+        self, write: WriteRequest, body: bytes, check: Check, *, is_cheap: bool
     ) -> tuple[Done | Failed, bool]:
         """Run a write. Return its result, and whether its changes were kept.
 
@@ -176,11 +185,11 @@ class Pipeline:
             statements.execute_internal("SAVEPOINT raftsql")
         writer.interrupter.start(check)
         try:
-            result, keep = run(statements, write.work, write.body, write.counters), True
+            result, keep = run(statements, write.work, body, write.counters), True
         except msgspec.MsgspecError:
             result, keep = MALFORMED, False
         except COMMAND_ERRORS as error:
-            sql = sql_of(write.work, write.body)
+            sql = sql_of(write.work, body)
             result = statements.failure(error, sql)
             keep = write.work is Work.EXECUTE and statements.may_keep_rows(error, sql)
             is_undone = is_cheap and not keep and statements.was_undone(error)
@@ -269,6 +278,7 @@ class Pipeline:
     def commit(self, entries: Sequence[Entry]) -> list[bytes]:
         """Commit SQLite's transaction if `entries` begin with the executed commands, and return
         their results. Otherwise roll it back and return no results: the caller replays them."""
+        self.evict()
         if not self._holds(entries):
             self.unwind()
             self._forget(entries)
@@ -280,7 +290,9 @@ class Pipeline:
     def _holds(self, entries: Sequence[Entry]) -> bool:
         """Return whether SQLite's transaction contains the first entries and nothing else."""
         executed, transaction = self.executed, self.transaction
-        if not self.is_open or (transaction is not None and transaction.logged):
+        if not self.is_open:
+            return False
+        if transaction is not None and transaction.logged and not transaction.is_evictable:
             return False
         return 0 < len(executed) <= len(entries) and all(
             entry.payload == command.payload
@@ -297,8 +309,17 @@ class Pipeline:
                 return
             del self.executed[0]
 
+    def evict(self) -> None:
+        """Roll back the open transaction if it has given up the write lock."""
+        if self.transaction is not None and self.transaction.is_evictable:
+            self.transaction.roll_back()
+
     def unwind(self) -> None:
-        """Roll back SQLite's transaction. The work is kept, and `open` replays it."""
+        """Roll back SQLite's transaction. The work is kept, and `open` replays it, except for an
+        evictable transaction, which does its own replays."""
+        if self.transaction is not None and self.transaction.is_evictable:
+            self.transaction.abort()
+            self.transaction = None
         if self.is_open:
             self.is_open = False
             with self.writer.guard:
@@ -340,11 +361,24 @@ class Pipeline:
 
     def is_cheap_statement(self, sql: str, settings: int) -> bool:
         """Return whether a statement was found to be cheap in a run with the same settings."""
-        cached = self.writer.statements.compiler.cache.get(sql)
-        if cached is None or not cached.is_cheap:
-            return False
+        compiled = self.compiled(sql, settings)
+        return compiled is not None and compiled.is_cheap
+
+    def compiled(self, sql: str, settings: int) -> CompiledStatement | None:
+        """Return what earlier runs with the same settings have revealed about a statement.
+
+        Explicit rowids change neither the cost nor the tables of an INSERT, so a run of its
+        rewritten form counts too.
+        """
         current = self.writer.settings
-        return settings == current or not (settings ^ current) & PRAGMA_SETTINGS
+        if settings != current and (settings ^ current) & PRAGMA_SETTINGS:
+            return None
+        cache = self.writer.statements.compiler.cache
+        compiled = cache.get(sql)
+        if compiled is not None and compiled.is_examined:
+            return compiled
+        rewritten = self.reservations.rewritten_sql(sql)
+        return compiled if rewritten is None else cache.get(rewritten, compiled)
 
     def commits_cheaply(self, entries: Sequence[Entry]) -> bool:
         """Return whether applying these entries is just the COMMIT of cheap statements."""

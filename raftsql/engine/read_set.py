@@ -199,6 +199,8 @@ def find_changed_read(
     for read in read_set:
         try:
             cached = statements.compiler.describe(read.sql)
+            if read.is_comparable and not cached.is_examined:
+                statements.compiler.examine(read.sql, read.parameters, cached)
             if not _may_read(cached, read.sql, written, statements):
                 continue
             rows, size = rows + read.length, size + read.size
@@ -243,10 +245,10 @@ def _may_read(
     reads = {table for operation, table in cached.uses if operation == READS}
     if written is None:
         return bool(reads) or leading_word(sql) == "PRAGMA"
-    return any(table in written or _exposes_other_tables(table, statements) for table in reads)
+    return any(table in written or may_expose_other_tables(table, statements) for table in reads)
 
 
-def _exposes_other_tables(table: str, statements: Statements) -> bool:
+def may_expose_other_tables(table: str, statements: Statements) -> bool:
     """Return whether a table may expose other tables without the authorizer reporting them."""
     if table in statements.schema.virtual or table.startswith("pragma_"):
         return True

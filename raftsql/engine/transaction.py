@@ -3,6 +3,9 @@
 It takes the same path as an autocommit write (see `pipeline`), spread over several requests. Each
 statement executes when it arrives, and the client sees its result immediately. COMMIT turns the
 statements that had an effect into one command.
+
+A concurrent transaction runs in *evictable* instances of this class, which other writers may roll
+back between two statements (see `concurrent`).
 """
 
 from __future__ import annotations
@@ -47,11 +50,34 @@ ABORTED: Final = Failed(
 DONE: Final = encode(Done(-1, 0))
 """The result of COMMIT, and of any command that counts no rows, as in Python's sqlite3."""
 
+MAX_QUOTED_CHARACTERS: Final = 200
+"""Maximum number of characters of a statement to quote in an error message."""
+
+
+def conflict(sql: str) -> Failed:
+    """Return the error for a transaction in which the result of `sql` is out of date."""
+    if len(sql) > MAX_QUOTED_CHARACTERS:
+        sql = f"{sql[:MAX_QUOTED_CHARACTERS]}..."
+    message = (
+        f"another client may have changed the result of this statement: {sql}\n"
+        "The transaction was rolled back. Retry it from the beginning, for example with"
+        " Connection.run_transaction() or raftsql.sqlalchemy.run_transaction()"
+    )
+    return Failed(ErrorCode.SERIALIZATION, 0, message, ended=True)
+
 
 class OpenTransaction:
     """A transaction from the moment it gets the write lock until its COMMIT or ROLLBACK."""
 
-    def __init__(self, pipeline: Pipeline, settings: Settings, counters: Counters) -> None:
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        settings: Settings,
+        counters: Counters,
+        *,
+        is_evictable: bool = False,
+    ) -> None:
+        pipeline.evict()
         assert pipeline.transaction is None, "another transaction holds the write lock"
         self._pipeline = pipeline
         self._writer = writer = pipeline.writer
@@ -65,9 +91,19 @@ class OpenTransaction:
         """Whether an error has rolled the transaction back, so that only `roll_back` is valid."""
         self._command: Executed | None = None
         """The transaction's command, once `commit` has succeeded."""
-        if pipeline.is_open:
-            with writer.guard:
+        self.is_evictable = is_evictable
+        """Whether the transaction is rolled back as soon as other work needs the database."""
+        self._has_savepoint = False
+        """Whether a savepoint separates the transaction from the executed commands. It lets an
+        eviction keep those commands, which would otherwise have to be replayed."""
+        with writer.guard:
+            if is_evictable:
+                pipeline.open()
+            if pipeline.is_open:
                 self.restore()
+            if is_evictable and pipeline.executed:
+                writer.statements.execute_internal("SAVEPOINT raftsql")
+                self._has_savepoint = True
         pipeline.transaction = self
 
     @property
@@ -78,6 +114,7 @@ class OpenTransaction:
         return self._all_cheap and is_small and not logged.chunk_count
 
     def restore(self) -> None:
+        self._has_savepoint = False
         self._writer.start_write(self.settings, self._counters)
         replay_statements(self._writer, self.logged)
 
@@ -98,7 +135,16 @@ class OpenTransaction:
         writer = self._writer
         with writer.guard:
             self._pipeline.open()
-            self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+            if self.is_evictable:
+                self._clock_ms = clock_ms  # A replayed statement keeps its original time.
+            else:
+                self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+                statement = self._pipeline.reservations.avoid(statement)
+            # Only cheap statements are certain to leave the schema and the savepoint alone.
+            if self._has_savepoint and not self._pipeline.is_cheap_statement(
+                statement.sql, self.settings
+            ):
+                self._release_savepoint()
             writer.pinned.set(self._clock_ms, seed)
             writer.interrupter.start(check)
             result, must_abort = self._run(statement)
@@ -111,6 +157,11 @@ class OpenTransaction:
                 self.roll_back()
                 return result if result is ABANDONED else replace(result, ended=True)
             return result
+
+    def _release_savepoint(self) -> None:
+        if self._has_savepoint:
+            self._has_savepoint = False
+            self._writer.statements.execute_internal("RELEASE raftsql")
 
     def _run(self, statement: Statement | Batch) -> tuple[Done | Failed, bool]:
         """Return the result of a statement, and whether its error aborts the transaction."""
@@ -189,6 +240,7 @@ class OpenTransaction:
                 self.roll_back()
                 body, result, count, chunks = WriteBody([], result=known), known, None, None
             else:
+                self._release_savepoint()
                 pipeline.transaction = None
                 body, result = WriteBody(self.logged.inline, self._counters, True, DONE), DONE
                 count = len(self.logged) if self.is_cheap else None
@@ -202,7 +254,11 @@ class OpenTransaction:
         self.logged.close()
         if pipeline.transaction is self:
             self.aborted, pipeline.transaction = True, None
-            if self.logged or not pipeline.executed:
+            if self._has_savepoint and pipeline.is_open:
+                with self._writer.guard:
+                    self._writer.statements.execute_internal("ROLLBACK TO raftsql")
+                    self._release_savepoint()
+            elif self.logged or not pipeline.executed:
                 pipeline.unwind()
         elif self._command in pipeline.executed:
             pipeline.discard(pipeline.executed.index(self._command))

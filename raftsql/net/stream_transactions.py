@@ -23,7 +23,7 @@ from raftsql.net.metrics import STEP, Kind
 from raftsql.net.open_requests import OpenRequests, Responder
 from raftsql.replica.disk_space import frees_space
 from raftsql.replica.requests import RequestError, StatementLimits, Write
-from raftsql.replica.transactions import ClientTransaction, TransactionRequest
+from raftsql.replica.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import CommandKind, ErrorCode
@@ -37,6 +37,12 @@ if TYPE_CHECKING:
 
 MAX_TRANSACTIONS = 16_384
 """Maximum number of open transactions per client."""
+
+_MODES: dict[int, Mode] = {
+    Begin.DEFERRED: Mode.DEFERRED,
+    Begin.IMMEDIATE: Mode.IMMEDIATE,
+    Begin.CONCURRENT: Mode.CONCURRENT,
+}
 
 _ENDS = Control.COMMIT, Control.ROLLBACK
 
@@ -96,8 +102,8 @@ class StreamTransactions:
         elif admitted.kind is StatementKind.SETTING:
             self._requests.respond(run.id, setting_result(run, admitted, self._identity))
         elif control is not Control.BEGIN or (
-            run.begin == Begin.IMMEDIATE and transaction.immediate  # It waits for the write lock.
-        ):
+            run.begin == Begin.IMMEDIATE and transaction.mode is not Mode.DEFERRED
+        ):  # BEGIN IMMEDIATE waits for the write lock, also in an open concurrent transaction.
             self._execute(transaction, run, admitted)
         elif run.begin == Begin.NO:
             error = sql_error("cannot start a transaction within a transaction")
@@ -110,7 +116,7 @@ class StreamTransactions:
         if run.begin == Begin.NO:
             self._requests.reject(run.id, ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
             return None
-        if run.begin not in (Begin.DEFERRED, Begin.IMMEDIATE):
+        if run.begin not in _MODES:
             raise InvalidValue(f"unknown transaction mode: {run.begin}")
         if len(self._local) + len(self.forwarded) >= MAX_TRANSACTIONS:
             raise RequestError(
@@ -130,12 +136,13 @@ class StreamTransactions:
         if 0 < run.max_term < self._replica.node.term:
             Responder(self._requests, run.id).result(NOT_APPLIED, 0)
             return None
-        immediate, settings = run.begin == Begin.IMMEDIATE, settings_of(run)
+        mode, settings = _MODES[run.begin], settings_of(run)
         if not self._identity.is_anonymous:
-            immediate = immediate and not self._identity.write_denial(run)
+            if self._identity.write_denial(run):
+                mode = Mode.DEFERRED  # A read-only user never gets the write lock.
             settings = self._identity.with_user(settings, run)
         transaction = self._local[run.transaction] = self._replica.scheduler.begin(
-            settings, immediate=immediate, client=self._describe_client(), counters=counters_of(run)
+            settings, mode=mode, client=self._describe_client(), counters=counters_of(run)
         )
         return transaction
 

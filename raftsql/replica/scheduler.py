@@ -1,7 +1,9 @@
 """The write lock: decides whether a batch of autocommit writes or a transaction executes next.
 
 An interactive transaction holds the lock from its first write until its COMMIT is proposed, and no
-other command enters the log in the meantime. Batches and transactions take turns.
+other command enters the log in the meantime. Batches and transactions take turns. A concurrent
+transaction holds the lock for one request at a time. Those requests are short compared with a
+batch, which keeps the database until it is replicated, so all that are waiting share one turn.
 
 While a COMMIT is being replicated, the next transaction may already execute on top of it
 (`engine/pipeline.py`). SQLite cannot commit only the lower part of that work. So the leader
@@ -11,17 +13,25 @@ one SQLite COMMIT. It applies them earlier if a read is waiting for them.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from raftsql.engine.concurrent import ConcurrencyStats
 from raftsql.engine.pipeline import Executed
 from raftsql.raft.ready import ProposalDropped, Proposed
 from raftsql.replica.requests import Write
 from raftsql.replica.timeouts import timeout_message
-from raftsql.replica.transactions import ClientTransaction, State
-from raftsql.sql.commands import ZERO_COUNTERS, CommandKind, Counters, ErrorCode, Settings
+from raftsql.replica.transactions import ClientTransaction, Mode, State
+from raftsql.sql.commands import (
+    USER_SHIFT,
+    ZERO_COUNTERS,
+    CommandKind,
+    Counters,
+    ErrorCode,
+    Settings,
+)
 
 if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
@@ -56,6 +66,15 @@ COMMIT_BATCH_MS = 50
 
 MAX_WAITING_TRANSACTIONS = 4_096
 """Maximum number of transactions that wait for the write lock. Further ones are rejected."""
+
+MAX_CONCURRENT_TRANSACTIONS = 2_000
+"""Maximum number of open concurrent transactions. Further ones are rejected."""
+
+MAX_CONCURRENT_TRANSACTIONS_PER_USER = 1_000
+"""Maximum number of open concurrent transactions of one user."""
+
+MAX_INLINE_MS = 5
+"""Maximum time for which the requests of waiting transactions run in the event loop in a row."""
 
 BACKGROUND_COMMANDS = frozenset(
     {CommandKind.EXPIRE_SESSIONS, CommandKind.CLOSE_SESSION, CommandKind.WATCH, CommandKind.VERIFY}
@@ -120,6 +139,13 @@ class TransactionScheduler:
         """The last index whose client received a response before the entry was applied."""
         self._batch_is_next = False
         """Whether queued autocommit writes go before the next transaction."""
+        self._turns_left = 0
+        """The number of grants until concurrent transactions let a batch go first."""
+        self._granting_since_ms: int | None = None
+        """The start of the `_try_open` call that is running, if there is one."""
+        self.concurrency = ConcurrencyStats()
+        self._concurrent_by_user: Counter[int] = Counter()
+        """The number of concurrent transactions in `transactions`."""
         self._closed = False
         """Whether a leadership transfer is pending, so that new transactions are rejected."""
         self.transactions: dict[ClientTransaction, None] = {}
@@ -135,6 +161,17 @@ class TransactionScheduler:
     @property
     def holder(self) -> Holder | None:
         return None if self._open is None else (self._open, self._hold)
+
+    @property
+    def must_yield(self) -> bool:
+        """Whether the next job has to run in the writer thread, to let the event loop continue."""
+        since_ms = self._granting_since_ms
+        return since_ms is not None and self.io.now_ms() - since_ms > MAX_INLINE_MS
+
+    @property
+    def concurrent_count(self) -> int:
+        """The number of open concurrent transactions."""
+        return self._concurrent_by_user.total()
 
     @property
     def last_seen(self) -> int:
@@ -164,23 +201,43 @@ class TransactionScheduler:
         self,
         settings: Settings,
         *,
-        immediate: bool,
+        mode: Mode,
         client: str = "",
         counters: Counters = ZERO_COUNTERS,
     ) -> ClientTransaction:
-        """Return a new transaction, which takes the write lock at its first write.
+        """Return a new transaction, which is already aborted if the node cannot accept it.
 
         `client` is the name under which the transaction appears in the node's status.
         """
-        transaction = ClientTransaction(
-            self, settings, immediate=immediate, client=client, counters=counters
-        )
+        transaction = ClientTransaction(self, settings, mode=mode, client=client, counters=counters)
         self.transactions[transaction] = None
+        if mode is Mode.CONCURRENT:
+            self._admit_concurrent(transaction)
         if self.replica.stopped:
             transaction.end(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
         elif self.replica.suspended:
             transaction.end(ErrorCode.SHUTTING_DOWN, self.replica.suspended)
         return transaction
+
+    def _admit_concurrent(self, transaction: ClientTransaction) -> None:
+        user = transaction.settings >> USER_SHIFT
+        self._concurrent_by_user[user] += 1
+        if (
+            self._concurrent_by_user[user] > MAX_CONCURRENT_TRANSACTIONS_PER_USER
+            or self.concurrent_count > MAX_CONCURRENT_TRANSACTIONS
+        ):
+            transaction.end(
+                ErrorCode.OVERLOADED,
+                "too many concurrent transactions are open (maximum"
+                f" {MAX_CONCURRENT_TRANSACTIONS_PER_USER} per user and"
+                f" {MAX_CONCURRENT_TRANSACTIONS} in total); try again later",
+            )
+
+    def _remove(self, transaction: ClientTransaction) -> None:
+        if transaction in self.transactions:
+            del self.transactions[transaction]
+            if transaction.mode is Mode.CONCURRENT:
+                self._concurrent_by_user[transaction.settings >> USER_SHIFT] -= 1
 
     def admits_batch(self) -> bool:
         """Return whether the queued autocommit writes may have the write lock."""
@@ -192,7 +249,7 @@ class TransactionScheduler:
 
     def batch_finished(self) -> None:
         """Offer the write lock to the next transaction, after a batch of autocommit writes."""
-        self._batch_is_next = False
+        self._batch_is_next, self._turns_left = False, 0
         self._try_open()
 
     def wait(self, transaction: ClientTransaction) -> None:
@@ -206,29 +263,48 @@ class TransactionScheduler:
             self.waiting.append(transaction)
             self._try_open()
 
+    def unlock(self, transaction: ClientTransaction) -> None:
+        """Take the write lock back from a concurrent transaction, which stays open."""
+        assert transaction is self._open, "only the holder can release the write lock"
+        self._pass_on(transaction)
+        self._try_open()
+
+    def _pass_on(self, holder: ClientTransaction) -> None:
+        self._open = None
+        self._batch_is_next = holder.mode is not Mode.CONCURRENT or self._turns_left == 0
+
     def _try_open(self) -> None:
-        """Grant the write lock to the first waiting transaction, if possible.
+        """Grant the write lock to waiting transactions, until one of them keeps it.
 
         Every proposed entry must either be applied, or be a commit in the pipeline.
         """
-        replica = self.replica
-        if self._open is not None or not self.waiting or not replica.leads:
-            return
-        if replica.batcher.executing or (self._batch_is_next and replica.writes.queued):
-            return
-        if not self._may_open(self.waiting[0]):
-            replica.node.batch_for(
-                0
-            )  # The transaction waits for the batched commits, so send them.
-            return
-        transaction = self.waiting.popleft()
-        self._open = transaction
-        now_ms = replica.node.now
-        self._hold = Hold(self._hold.number + 1, since_ms=now_ms, counted_ms=now_ms)
+        if self._granting_since_ms is not None or self._open is not None:
+            return  # If a transaction has released the lock immediately, the loop below continues.
+        self._granting_since_ms = self.io.now_ms()
         try:
-            transaction.lock_granted()
+            while self._can_grant():
+                self._grant()
         except Exception as error:  # The caller may be a client's stream.
             self.io.fail(error)
+        finally:
+            self._granting_since_ms = None
+        if self._open is None and self.committing:
+            self.replica.node.batch_for(0)  # No further commit is about to join the batch.
+
+    def _can_grant(self) -> bool:
+        replica = self.replica
+        if self._open is not None or not self.waiting or not replica.leads:
+            return False
+        if replica.batcher.executing or (self._batch_is_next and replica.writes.queued):
+            return False
+        return self._may_open(self.waiting[0])
+
+    def _grant(self) -> None:
+        self._turns_left = (self._turns_left or len(self.waiting)) - 1
+        self._open = transaction = self.waiting.popleft()
+        now_ms = self.replica.node.now
+        self._hold = Hold(self._hold.number + 1, since_ms=now_ms, counted_ms=now_ms)
+        transaction.lock_granted()
 
     def _may_open(self, transaction: ClientTransaction) -> bool:
         log = self.replica.node.log
@@ -265,7 +341,7 @@ class TransactionScheduler:
             write.reply.rejected(ErrorCode.TRANSACTION_ABORTED, reason)
             return
         transaction.proposed()
-        self._open, self._batch_is_next = None, True
+        self._pass_on(transaction)
         if not self.committing:
             self._deferred_at = None
         is_chunked = command.chunks is not None
@@ -311,9 +387,9 @@ class TransactionScheduler:
 
     def ended(self, transaction: ClientTransaction) -> None:
         """Remove a transaction that has ended, and pass the write lock on if it held it."""
-        self.transactions.pop(transaction, None)
+        self._remove(transaction)
         if transaction is self._open:
-            self._open, self._batch_is_next = None, True
+            self._pass_on(transaction)
             self._try_open()
         elif transaction in self.waiting:
             self.waiting.remove(transaction)
@@ -323,7 +399,7 @@ class TransactionScheduler:
         applied = self.replica.node.log.applied
         self._deferred_at = None
         while self.committing and self.committing[0].proposal.first <= applied:
-            self.transactions.pop(self.committing.popleft().transaction, None)
+            self._remove(self.committing.popleft().transaction)
         if self._open is not None and not self.committing:
             self._open.drained()
         self._try_open()
@@ -353,15 +429,15 @@ class TransactionScheduler:
         for reading in [
             transaction
             for transaction in self.transactions
-            if transaction.state is State.READING and transaction.seen
+            if transaction.state in (State.READING, State.UNLOCKED) and transaction.seen
         ]:
             limit_ms = max(reading.timeouts.idle_ms, UNCONTENDED_IDLE_MS)
-            if reading.is_idle_reader(now_ms, limit_ms):
+            if reading.is_idle_unlocked(now_ms, limit_ms):
                 _time_out(reading, "idle_transaction_timeout", limit_ms, "the client was idle")
             elif now_ms - reading.began_ms > MAX_SNAPSHOT_AGE_MS:
                 reading.end(
                     ErrorCode.TRANSACTION_TIMEOUT,
-                    f"the transaction has held its read snapshot for more than"
+                    f"the transaction has been open for more than"
                     f" {MAX_SNAPSHOT_AGE_MS // 60_000} minutes",
                 )
         self._try_open()
@@ -392,6 +468,7 @@ class TransactionScheduler:
             self.committing.clear()
             self.io.on_database(lambda: self.io.machine.pipeline.discard(), short=False)
         self.transactions.clear()
+        self._concurrent_by_user.clear()
 
 
 def _evict(transaction: ClientTransaction, reason: str) -> None:

@@ -9,6 +9,9 @@ requests execute on the leader's writer connection, one at a time and in order.
                                      |  v
                              EXECUTING <- (DRAINING)
 
+A concurrent transaction (`raftsql.engine.concurrent`) releases the lock whenever it would be IDLE.
+It is then UNLOCKED, and its next request takes it to WAITING again.
+
 Every state except FINISHED can lead to ABORTED. In that state each request fails with the reason,
 until the client rolls back.
 """
@@ -17,18 +20,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from enum import Enum
+from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeGuard, TypeVar
 
 from msgspec import Struct
 
+from raftsql.engine.concurrent import ConcurrentTransaction, ReplayCost, SnapshotReads
 from raftsql.engine.cost import MAX_CHEAP_BYTES
 from raftsql.engine.interrupt import ABANDONED, Check, DiskCheck
 from raftsql.engine.pipeline import Executed
 from raftsql.engine.read_set import RecordedRead
 from raftsql.engine.reader import Page
-from raftsql.engine.transaction import OpenTransaction
+from raftsql.engine.transaction import OpenTransaction, conflict
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
 from raftsql.replica.requests import (
@@ -78,15 +82,29 @@ If there are more entries, all of the transaction's reads are repeated instead.
 MAX_INSPECTED_BYTES = 1 << 20
 """Maximum total size of the entries to inspect, in bytes. See `MAX_INSPECTED_ENTRIES`."""
 
-MAX_QUOTED_CHARACTERS = 200
-"""Maximum number of characters of a statement to quote in an error message."""
+MAX_REPLAYABLE_MS = 100
+"""Maximum duration of a request in a concurrent transaction. After a slower request the transaction
+keeps the write lock, so that the work is not repeated many times."""
 
 NOTHING_DONE = encode(Done(0, 0))
+
+
+class Mode(Enum):
+    """When a transaction holds the write lock."""
+
+    DEFERRED = auto()
+    """From its first write until it ends."""
+    IMMEDIATE = auto()
+    """From its first statement until it ends."""
+    CONCURRENT = auto()
+    """While one of its requests executes."""
 
 
 class State(Enum):
     READING = "reading"
     """The transaction has not written anything, and reads from a snapshot."""
+    UNLOCKED = "unlocked"
+    """A concurrent transaction has written, and is waiting for the client's next request."""
     WAITING = "waiting"
     """The transaction is waiting for the write lock."""
     OPENING = "opening"
@@ -114,7 +132,7 @@ class TransactionRequest(Struct, eq=False):
     """The statements of one frame in a transaction."""
 
     statements: list[Statement] | list[Batch]
-    """The statements to execute. An empty list only acquires the write lock."""
+    """The statements to execute. An empty list acquires the write lock and keeps it."""
     size: int
     """The size of the request in bytes."""
     reply: Reply
@@ -132,7 +150,7 @@ class ClientTransaction:
         scheduler: TransactionScheduler,
         settings: Settings,
         *,
-        immediate: bool,
+        mode: Mode,
         client: str = "",
         counters: Counters = ZERO_COUNTERS,
     ) -> None:
@@ -140,7 +158,7 @@ class ClientTransaction:
         self._replica = scheduler.replica
         self._node, self._io = self._replica.node, self._replica.io
         self.settings = settings
-        self.immediate = immediate
+        self.mode = mode
         self.client = client
         self.counters = counters
         self.timeouts = DEFAULT_TIMEOUTS
@@ -152,7 +170,9 @@ class ClientTransaction:
         self.state = State.READING
         self.seen = False
         """Whether the client has received a result, which rules out a transparent retry."""
-        self._open: OpenTransaction | None = None
+        self._open: OpenTransaction | ConcurrentTransaction | None = None
+        self._earlier_reads: tuple[SnapshotReads, int] | None = None
+        """The snapshot reads of a concurrent transaction, and the log index of their snapshot."""
         self._snapshot: ReadSnapshot | None = None
         """The read snapshot, which is used until the first write."""
         self._snapshot_reads = 0
@@ -185,7 +205,8 @@ class ClientTransaction:
         A read that follows a queued write can't, because it must see that write even if the client
         has not waited for the write's result.
         """
-        return not self.immediate and self.state is State.READING and not self._requests
+        is_deferred = self.mode is not Mode.IMMEDIATE
+        return is_deferred and self.state is State.READING and not self._requests
 
     # The client's requests.
 
@@ -211,6 +232,7 @@ class ClientTransaction:
             )
         else:
             write.settings, self._commit = self.settings, write
+            write.limits = StatementLimits(self.timeouts.statement_ms, may_use_disk_reserve=True)
             self._advance()
 
     def rollback(self) -> None:
@@ -237,7 +259,8 @@ class ClientTransaction:
 
     def _release(self) -> None:
         """Queue a rollback on the writer connection, and release the write lock."""
-        if (holder := self._scheduler.holder) is not None and holder[0] is self:
+        holder = self._scheduler.holder
+        if self._open is not None or (holder is not None and holder[0] is self):
             self._io.on_database(self._roll_back, short=self._io.machine.pipeline.is_cheap)
         self._scheduler.ended(self)
 
@@ -253,10 +276,20 @@ class ClientTransaction:
                 self._scheduler.wait(self)
             elif self._commit is not None:
                 self._finish_without_command(self._commit)
+        elif self.state is State.UNLOCKED and (self._requests or self._commit is not None):
+            self.state = State.WAITING
+            self._scheduler.wait(self)
         while self.state is State.IDLE and self._requests:
             self._start(self._requests[0])
         if self.state is State.IDLE and self._commit is not None:
             self._start_commit(self._commit)
+        if self.state is State.IDLE and self._is_optimistic:
+            self.state = State.UNLOCKED
+            self._scheduler.unlock(self)
+
+    @property
+    def _is_optimistic(self) -> bool:
+        return isinstance(self._open, ConcurrentTransaction) and not self._open.holds_lock
 
     def _submit(
         self, state: State, job: Callable[[], T], done: Callable[[T], None], *, is_cheap: bool
@@ -274,7 +307,8 @@ class ClientTransaction:
             self._advance()
 
         self.state = state
-        if (result := self._io.on_database(job, finish_later, short=is_cheap)) is not None:
+        is_short = is_cheap and not self._scheduler.must_yield
+        if (result := self._io.on_database(job, finish_later, short=is_short)) is not None:
             try:
                 finish(result)
             except Exception as error:  # The caller may be a client's stream.
@@ -318,7 +352,9 @@ class ClientTransaction:
     def lock_granted(self) -> None:
         """Begin the transaction on the writer connection. The scheduler calls this."""
         snapshot = self._snapshot
-        if snapshot is None or snapshot.position.index >= self._scheduler.last_seen:
+        if self.mode is Mode.CONCURRENT:
+            self._resume()
+        elif snapshot is None or snapshot.position.index >= self._scheduler.last_seen:
             self._submit(State.OPENING, self._begin, self._opened, is_cheap=True)
         else:
             entries = _since(self._node.log, snapshot.position.index)
@@ -326,48 +362,69 @@ class ClientTransaction:
             self._submit(State.OPENING, job, self._opened, is_cheap=False)
         self._advance()
 
+    def _resume(self) -> None:
+        """Continue a concurrent transaction, which has just acquired the write lock."""
+        if self._open is None:
+            reads = None
+            if self._snapshot is not None and self._snapshot.read_set:
+                reads = SnapshotReads(self._snapshot.read_set, self._start_compare_limit)
+                self._earlier_reads = reads, self._snapshot.position.index
+            self._finish_reading()
+            pipeline, stats = self._io.machine.pipeline, self._scheduler.concurrency
+            self._open = ConcurrentTransaction(pipeline, self.settings, self.counters, reads, stats)
+        if self._earlier_reads is not None:
+            reads, index = self._earlier_reads
+            is_current = index >= self._scheduler.last_seen
+            reads.newer_entries = [] if is_current else _since(self._node.log, index)
+        self.state = State.IDLE
+
+    def _start_compare_limit(self) -> Check:
+        now_ms = self._io.now_ms
+        deadline_ms = now_ms() + MAX_COMPARE_MS
+        return lambda: ABANDONED if now_ms() > deadline_ms else None
+
     def _begin(self) -> OpenTransaction:
-        self._open = self._io.machine.begin_transaction(self.settings, self.counters)
-        return self._open
+        self._open = opened = self._io.machine.begin_transaction(self.settings, self.counters)
+        return opened
 
     def _begin_after_reads(
         self, snapshot: ReadSnapshot, entries: Sequence[Entry] | None, clock_ms: int
     ) -> OpenTransaction | RecordedRead:
         """Begin the transaction and return it, or return the first read that may have changed."""
-        open_, now_ms = self._begin(), self._io.now_ms
-        deadline_ms = now_ms() + MAX_COMPARE_MS
+        open_ = self._begin()
         changed = open_.find_changed_read(
             snapshot.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(),
-            check=lambda: ABANDONED if now_ms() > deadline_ms else None,
+            check=self._start_compare_limit(),
         )  # fmt: skip
         return changed or open_
 
     def _opened(self, outcome: OpenTransaction | RecordedRead) -> None:
         if isinstance(outcome, OpenTransaction):
             self._finish_reading()
-            return
-        sql = (
-            outcome.sql
-            if len(outcome.sql) <= MAX_QUOTED_CHARACTERS
-            else f"{outcome.sql[:MAX_QUOTED_CHARACTERS]}..."
-        )
-        self.end(ErrorCode.SERIALIZATION, f"{_CHANGED}: {sql}\n{_REMEDY}")
+        else:
+            self.end(ErrorCode.SERIALIZATION, conflict(outcome.sql).message)
 
     # Executing requests.
 
     def _start(self, request: TransactionRequest) -> None:
         assert self._open is not None, "the transaction must hold the write lock"
-        if not request.statements:  # The client only asked for the write lock.
+        if not request.statements and not self._is_optimistic:  # It only asks for the write lock.
             self._executed(Done(0, 0))
-        elif not (is_cheap := self._is_cheap(request)) and self._scheduler.committing:
-            self.state = State.DRAINING
-            self._node.batch_for(0)
-        else:
+            return
+        cost = self._cost(request)
+        if cost is ReplayCost.UNLIMITED and self._scheduler.committing:
+            self._drain()
+            return
+        if request.statements:
             self.statement = request.statements[-1].sql
-            if request.observer is not None:
-                request.observer.reached(RequestStage.RUNS)
-            job = partial(self._execute, self._open, request, self._replica.next_clock())
-            self._submit(State.EXECUTING, job, self._executed, is_cheap=is_cheap)
+        if request.observer is not None:
+            request.observer.reached(RequestStage.RUNS)
+        job = partial(self._execute, self._open, request, self._replica.next_clock())
+        self._submit(State.EXECUTING, job, self._executed, is_cheap=cost is ReplayCost.CHEAP)
+
+    def _drain(self) -> None:
+        self.state = State.DRAINING
+        self._node.batch_for(0)
 
     def drained(self) -> None:
         """Continue after the earlier transactions in the pipeline have been applied."""
@@ -375,27 +432,52 @@ class ClientTransaction:
             self.state = State.IDLE
             self._advance()
 
-    def _is_cheap(self, request: TransactionRequest) -> bool:
+    def _cost(self, request: TransactionRequest) -> ReplayCost:
+        if not request.statements:
+            return self._replay_cost(None)
         statement, pipeline = request.statements[0], self._io.machine.pipeline
-        return (
+        if (
             len(request.statements) == 1
             and isinstance(statement, Statement)
             and request.size <= MAX_CHEAP_BYTES
             and pipeline.is_cheap_statement(statement.sql, self.settings)
             and (pipeline.is_open or pipeline.is_cheap)  # Otherwise a long replay comes first.
-        )
+        ):
+            return self._replay_cost(statement)
+        return ReplayCost.UNLIMITED
+
+    def _replay_cost(self, statement: Statement | None) -> ReplayCost:
+        if isinstance(self._open, ConcurrentTransaction):
+            return self._open.replay_cost(statement)
+        return ReplayCost.CHEAP
+
+    def _check_for(self, request: TransactionRequest | Write) -> Check:
+        self._check_disk = self._check_disk or self._io.watch_disk()
+        return StatementCheck(request, self._io.now_ms, self._check_disk)
 
     def _execute(
-        self, open_: OpenTransaction, request: TransactionRequest, clock_ms: int
+        self,
+        open_: OpenTransaction | ConcurrentTransaction,
+        request: TransactionRequest,
+        clock_ms: int,
     ) -> Done | Failed:
-        self._check_disk = self._check_disk or self._io.watch_disk()
-        check = StatementCheck(request, self._io.now_ms, self._check_disk)
-        seed = self._io.seed
-        if len(request.statements) == 1:
-            return open_.execute(request.statements[0], clock_ms=clock_ms, seed=seed(), check=check)
-        return _execute_script(open_, request.statements, clock_ms, seed, check)
+        check, seed, started_ms = self._check_for(request), self._io.seed, self._io.now_ms()
+        statements = request.statements
+        result: Done | Failed = Done(0, 0)
+        if len(statements) == 1:
+            result = open_.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
+        elif statements:
+            result = _execute_script(open_, statements, clock_ms, seed, check)
+        if isinstance(open_, ConcurrentTransaction) and not open_.aborted:
+            is_slow = self._io.now_ms() - started_ms > MAX_REPLAYABLE_MS
+            if is_slow or not statements:
+                return open_.lock(self._check_for(request)) or result
+        return result
 
     def _executed(self, result: Done | Failed) -> None:
+        if _is_conflict(result):
+            self.end(ErrorCode.SERIALIZATION, result.message)
+            return
         request = self._requests.popleft()
         self.seen = True
         if result is ABANDONED:
@@ -415,12 +497,25 @@ class ClientTransaction:
         assert self._open is not None, "the transaction must hold the write lock"
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
-        job = partial(self._open.commit, write, clock_ms=self._replica.next_clock())
-        done = partial(self._prepared, write)
-        self._submit(State.COMMITTING, job, done, is_cheap=self._io.machine.pipeline.is_cheap)
+        cost = self._replay_cost(None)
+        if cost is ReplayCost.UNLIMITED and self._scheduler.committing:
+            self._drain()
+            return
+        job = partial(self._prepare, self._open, write, self._replica.next_clock())
+        is_cheap = cost is ReplayCost.CHEAP and self._io.machine.pipeline.is_cheap
+        self._submit(State.COMMITTING, job, partial(self._prepared, write), is_cheap=is_cheap)
+
+    def _prepare(
+        self, open_: OpenTransaction | ConcurrentTransaction, write: Write, clock_ms: int
+    ) -> Executed | Failed:
+        if isinstance(open_, ConcurrentTransaction):
+            return open_.commit(write, clock_ms=clock_ms, check=self._check_for(write))
+        return open_.commit(write, clock_ms=clock_ms)
 
     def _prepared(self, write: Write, command: Executed | Failed) -> None:
-        if isinstance(command, Failed):
+        if _is_conflict(command):
+            self.end(ErrorCode.SERIALIZATION, command.message)
+        elif isinstance(command, Failed):
             self._commit = None
             write.reply.result(encode(command), 0)
         elif command.chunks is None:
@@ -453,8 +548,8 @@ class ClientTransaction:
         """Return how long the client has been idle while holding the write lock."""
         return now_ms - self._touched_ms if self.state is State.IDLE else 0
 
-    def is_idle_reader(self, now_ms: int, timeout_ms: int) -> bool:
-        """Return whether the client of a reading transaction has been idle beyond `timeout_ms`.
+    def is_idle_unlocked(self, now_ms: int, timeout_ms: int) -> bool:
+        """Return whether the client has been idle, without the write lock, beyond `timeout_ms`.
 
         Time with a partly read result doesn't count as idle, because cursors have their own
         timeout.
@@ -469,6 +564,13 @@ class ClientTransaction:
         if request is not None:
             self._requests.remove(request)
             self._abandon(request, WRITE_LOCK_AVAILABLE)
+        elif self._commit is not None and is_abandoned(self._commit, now_ms):
+            _, reason = out_of_time(WRITE_LOCK_AVAILABLE, cancelled=self._commit.cancelled)
+            self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
+
+
+def _is_conflict(result: object) -> TypeGuard[Failed]:
+    return isinstance(result, Failed) and result.error_code is ErrorCode.SERIALIZATION
 
 
 def _since(log: Log, index: int) -> Sequence[Entry] | None:
@@ -505,16 +607,8 @@ class _SnapshotReply(Struct):
         self.transaction.snapshot_read_finished()
 
 
-_CHANGED = "another client may have changed the result of this read"
-
-_REMEDY = (
-    "The transaction was rolled back. Retry it from the beginning, for example with"
-    " Connection.run_transaction() or raftsql.sqlalchemy.run_transaction()"
-)
-
-
 def _execute_script(
-    open_: OpenTransaction,
+    open_: OpenTransaction | ConcurrentTransaction,
     statements: Sequence[Statement | Batch],
     clock_ms: int,
     seed: Callable[[], int],

@@ -19,7 +19,7 @@ from raftsql.net.leader_proxy import FutureResponder
 from raftsql.net.listener import Connection
 from raftsql.net.secret import DecryptionError, new_secret
 from raftsql.net.users_service import UsersService, unknown_table_error
-from raftsql.replica.transactions import TransactionRequest
+from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.access import Change, Grant, RemoveUser, Role
 from raftsql.sql.commands import (
     CommandKind,
@@ -284,7 +284,7 @@ async def test_open_transaction_does_not_block_first_user(
     monkeypatch.setattr(users_service, "ABORT_AFTER_SECONDS", 0.05)
     monkeypatch.setattr(users_service, "CHANGE_SECONDS", 2.0)
     writer, reply = node.solo.replica_loop.replica.scheduler, FutureResponder()
-    transaction = writer.begin(Settings.FOREIGN_KEYS, immediate=True)
+    transaction = writer.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
     transaction.execute(TransactionRequest([Statement("CREATE TABLE mine(a)")], 30, reply), None)
     await reply.future
     await node.change(user="root", add=AddUser(password=PASSWORD, role="ROLE_ADMIN"))

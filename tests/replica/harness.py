@@ -39,7 +39,7 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.replica import FOLLOWER_APPLY_MS, Replica
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import ClientTransaction, TransactionRequest
+from raftsql.replica.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,
@@ -384,7 +384,10 @@ class ReplicaHarness:
     def begin(self, *, immediate: bool = False) -> Client:
         """Begin a transaction."""
         return Client(
-            self, self.replica.scheduler.begin(Settings.FOREIGN_KEYS, immediate=immediate)
+            self,
+            self.replica.scheduler.begin(
+                Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE if immediate else Mode.DEFERRED
+            ),
         )
 
     def rows(self, sql: str) -> list[list[Any]]:

@@ -12,7 +12,7 @@ from raftsql.engine.snapshot import Disk
 from raftsql.replica import compaction, install, loop
 from raftsql.replica.compaction import MAX_WAL_FILE_BYTES, Compactor, LogLimits
 from raftsql.replica.requests import Write
-from raftsql.replica.transactions import TransactionRequest
+from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Settings, Statement
 from raftsql.storage.journal import SEGMENT_BYTES
 from tests.replica.running import FutureResponder, SingleNode, running, until
@@ -189,7 +189,9 @@ async def test_wal_restarts_between_back_to_back_transactions(tmp_path: Path) ->
         await node.write("CREATE TABLE t (x)")
         await node.write("INSERT INTO t VALUES (?)", MB * 5)
         loop, insert = node.replica_loop, [Statement("INSERT INTO t VALUES (1)")]
-        first, second = (loop.replica.scheduler.begin(Settings(0), immediate=True) for _ in "12")
+        first, second = (
+            loop.replica.scheduler.begin(Settings(0), mode=Mode.IMMEDIATE) for _ in "12"
+        )
         inserted = FutureResponder()
         first.execute(TransactionRequest(insert, 10, inserted))
         second.execute(TransactionRequest(insert, 10, FutureResponder()))

@@ -10,7 +10,7 @@ import pytest
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.replica import database_file
 from raftsql.replica.requests import Write
-from raftsql.replica.transactions import TransactionRequest
+from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement
 from tests.replica.running import FutureResponder, running, until
 
@@ -26,7 +26,7 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
     async with running(tmp_path / "data") as node:
         loop = node.replica_loop
         await node.write("CREATE TABLE t(x)")
-        transaction = loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
         inserted, committed = FutureResponder(), FutureResponder()
         insert = Statement("INSERT INTO t VALUES (1)", None)
         transaction.execute(TransactionRequest([insert], 10, inserted))

@@ -13,7 +13,7 @@ import pytest
 from raftsql.net.leader_proxy import FutureResponder
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.requests import Read
-from raftsql.replica.transactions import TransactionRequest
+from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,
@@ -127,7 +127,7 @@ async def test_long_statement_in_transaction_does_not_block_event_loop(tmp_path:
     async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
         writer = solo.replica_loop.replica.scheduler
-        transaction = writer.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = writer.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
 
         async def execute(*texts: str) -> tuple[Any, int]:
             reply = FutureResponder()
@@ -154,7 +154,7 @@ async def test_batch_in_transaction_runs_once_without_blocking(
     async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
         transaction = solo.replica_loop.replica.scheduler.begin(
-            Settings.FOREIGN_KEYS, immediate=True
+            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
         )
         connection = solo.replica_loop.stores.machine.connection
         many = Many("INSERT INTO t VALUES (?)", [[n] for n in range(ROWS)])
@@ -185,7 +185,7 @@ async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
     async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a)")
         transaction = solo.replica_loop.replica.scheduler.begin(
-            Settings.FOREIGN_KEYS, immediate=True
+            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
         )
         endless = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT ? UNION ALL SELECT i + 1 FROM n)"
         many = Many(f"{endless} SELECT max(i) FROM n", [[n] for n in range(100)])
@@ -206,7 +206,7 @@ async def test_read_in_write_transaction_can_be_cancelled(
     """The read runs on the writer connection, like any other statement of the transaction."""
     async with SingleNode(tmp_path) as solo:
         transaction = solo.replica_loop.replica.scheduler.begin(
-            Settings.FOREIGN_KEYS, immediate=True
+            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
         )
         endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
         sql = f"{endless} SELECT max(i) FROM n"
@@ -226,7 +226,7 @@ async def test_failed_request_rolls_back_only_its_own_statements(
     async with SingleNode(tmp_path) as solo:
         await solo.sql("CREATE TABLE t(a CHECK (a IS NOT 'bad'))")
         transaction = solo.replica_loop.replica.scheduler.begin(
-            Settings.FOREIGN_KEYS, immediate=True
+            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
         )
         for texts, fails in (
             (["INSERT INTO t VALUES (-1)"], False),

@@ -19,7 +19,7 @@ from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica import applier, journal_writer, loop
 from raftsql.replica.install import FetchedSnapshot
 from raftsql.replica.requests import Read, RequestError, Write
-from raftsql.replica.transactions import TransactionRequest
+from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, Statement
 from tests.replica.running import FutureResponder, SingleNode, opened, running, until
 from tests.support.snapshots import take_snapshot
@@ -155,7 +155,9 @@ async def test_transport_learns_of_membership_change_during_transaction(
             "membership_changed",
             lambda: addresses.append(replica_loop.node.membership.members[1].address),
         )
-        transaction = replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, immediate=True)
+        transaction = replica_loop.replica.scheduler.begin(
+            Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE
+        )
         inserted, committed = FutureResponder(), FutureResponder()
         transaction.execute(
             TransactionRequest([Statement("INSERT INTO t VALUES (1)")], 30, inserted), None
@@ -220,7 +222,7 @@ async def test_error_in_inline_transaction_job_stops_node(
 
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
-        transaction = node.replica_loop.replica.scheduler.begin(Settings(0), immediate=False)
+        transaction = node.replica_loop.replica.scheduler.begin(Settings(0), mode=Mode.DEFERRED)
         selected, inserted = FutureResponder(), FutureResponder()
         request = TransactionRequest([Statement("SELECT x FROM t")], 30, selected)
         transaction.execute(request, Read("SELECT x FROM t", None, selected))

@@ -14,6 +14,7 @@ from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName
 from raftsql.replica.scheduler import Hold
+from raftsql.replica.transactions import Mode
 from raftsql.server.status import (
     MAX_STATUS_CHARACTERS,
     MemberStatus,
@@ -112,7 +113,7 @@ async def test_lock_holder_statement_is_sanitized_and_shortened(tmp_path: Path) 
     async with running(tmp_path / "d") as node:
         text = "DELETE\n FROM \x1b[2J" + "x" * MAX_STATUS_CHARACTERS
         loop = node.replica_loop
-        transaction = loop.replica.scheduler.begin(Settings(0), immediate=False, client="app")
+        transaction = loop.replica.scheduler.begin(Settings(0), mode=Mode.DEFERRED, client="app")
         transaction.statement = text
         hold = Hold(3, since_ms=loop.node.now - 1_234, waited_ms=999)
         holder = holder_status(loop, (transaction, hold))

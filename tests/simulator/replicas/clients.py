@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftsql.engine.reader import Page
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import ClientTransaction, TransactionRequest
+from raftsql.replica.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,
@@ -482,7 +482,9 @@ class Transaction:
                     request.rejected(ErrorCode.NOT_LEADER, "")
                     return
                 self.incarnation = request.process.incarnation
-                self.transaction = replica.scheduler.begin(self.settings, immediate=self.immediate)
+                self.transaction = replica.scheduler.begin(
+                    self.settings, mode=Mode.IMMEDIATE if self.immediate else Mode.DEFERRED
+                )
             if self._reject_if_restarted(request):
                 return
             sql, deadline = statements[0].sql, _now(request) + timeout_ms

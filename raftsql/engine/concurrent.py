@@ -1,0 +1,409 @@
+"""BEGIN CONCURRENT: an optimistic, serializable transaction that holds no lock between statements.
+
+SQLite allows one write transaction at a time. A concurrent transaction therefore exists as a
+*history*: its statements, with their clocks, seeds and result digests. To execute a statement, it
+borrows the write lock and starts an *attempt*, which is an ordinary `OpenTransaction`:
+
+1. Replay the earlier writes that the statement could observe, judged by the tables they use.
+2. Execute the statement, and add it to the history.
+3. Leave the attempt open. The next writer that needs the database evicts it, so a transaction that
+   has the database to itself never replays.
+
+COMMIT needs a *complete* attempt, which has run the whole history, including queries, on the latest
+state. If every result equals the one that the client saw, the transaction is equivalent to one that
+ran entirely at that point, and the attempt commits like any other transaction. A different result
+is a conflict. The choice in step 1 therefore cannot affect what is committed.
+
+A transaction that is unsuitable for replays makes its attempt complete and keeps the write lock.
+From then on it is an ordinary transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from hashlib import blake2b
+from typing import Final
+
+from raftsql.engine.compiler import CompiledStatement
+from raftsql.engine.interrupt import Check
+from raftsql.engine.pipeline import Executed, Pipeline, WriteRequest
+from raftsql.engine.read_set import ReadSet, may_expose_other_tables, size_of
+from raftsql.engine.reservations import Reservation, UnsupportedInsert
+from raftsql.engine.transaction import ABORTED, OpenTransaction, conflict
+from raftsql.raft.messages import Entry
+from raftsql.sql.access import WRITES
+from raftsql.sql.commands import (
+    Batch,
+    Counters,
+    Done,
+    ErrorCode,
+    Failed,
+    Settings,
+    Statement,
+    encode,
+)
+
+MAX_HISTORY_STATEMENTS: Final = 256
+"""Maximum number of statements in a history. A longer transaction keeps the write lock."""
+
+MAX_HISTORY_BYTES: Final = 256 << 10
+"""Maximum size of the SQL and parameters in a history, including the reads before it."""
+
+MAX_INLINE_REPLAYS: Final = 64
+"""Maximum number of statements that one request replays in the event loop."""
+
+SCHEMA_CHANGED: Final = Failed(
+    ErrorCode.SERIALIZATION,
+    0,
+    "the schema changed while the transaction was open, so it was rolled back. Retry it",
+    ended=True,
+)
+
+
+class ReplayCost(Enum):
+    """How long the replays before a request may take."""
+
+    CHEAP = auto()
+    """They may run in the event loop."""
+    LIMITED = auto()
+    """They need the writer thread, but only for a short time."""
+    UNLIMITED = auto()
+
+
+@dataclass
+class SnapshotReads:
+    """The queries that a transaction ran on a snapshot before its first write."""
+
+    read_set: ReadSet
+    start_time_limit: Callable[[], Check]
+    """Returns the check under which the queries are repeated."""
+    newer_entries: Sequence[Entry] | None = None
+    """The log entries after the snapshot, or None if they are unknown. The owner of the
+    transaction updates them each time it acquires the write lock."""
+
+    @property
+    def are_current(self) -> bool:
+        return self.newer_entries is not None and not self.newer_entries
+
+
+@dataclass
+class ConcurrencyStats:
+    """Totals for the metrics of concurrent transactions."""
+
+    commits: int = 0
+    conflicts: int = 0
+    replayed_statements: int = 0
+    fallbacks: int = 0
+
+
+@dataclass(frozen=True)
+class _Tables:
+    """The tables of a statement, including those of its triggers and foreign keys."""
+
+    used: frozenset[str]
+    written: frozenset[str]
+    inserts: bool
+
+
+@dataclass(frozen=True, eq=False)
+class _Step:
+    """A statement in the history."""
+
+    statement: Statement | Batch
+    clock_ms: int
+    seed: int
+    digest: bytes
+    tables: _Tables | None
+    """None if the statement may depend on, and affect, every other statement."""
+    reservation: Reservation | None
+    previous_rowid: int
+    """The value of last_insert_rowid() before the statement."""
+
+
+class ConcurrentTransaction:
+    """A concurrent transaction from its first write until its COMMIT or ROLLBACK.
+
+    The caller must hold the write lock during each call, and after `holds_lock` has become true.
+    """
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        settings: Settings,
+        counters: Counters,
+        reads: SnapshotReads | None,
+        stats: ConcurrencyStats,
+    ) -> None:
+        self._pipeline = pipeline
+        self._writer = pipeline.writer
+        self._settings = settings
+        self._counters = counters
+        self._stats = stats
+        self._reads = reads
+        self._history: list[_Step] = []
+        self._size = sum(
+            size_of(read.sql, read.parameters) for read in (reads.read_set if reads else ())
+        )
+        self._reservations: list[Reservation] = []
+        self._schema_version: int | None = None
+        self._clock_ms = 0
+        self._last_rowid = counters.last_insert_rowid
+        self._attempt: OpenTransaction | None = None
+        self._partial: set[_Step] | None = None
+        """The steps that the attempt contains, or None if the attempt is complete."""
+        self.holds_lock = False
+        """Whether the transaction has fallen back to keeping the write lock."""
+        self.aborted = False
+        """Whether the transaction was rolled back."""
+
+    def execute(
+        self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
+    ) -> Done | Failed:
+        """Execute one statement like `OpenTransaction.execute`, or return a conflict."""
+        if self.aborted:
+            return ABORTED
+        result = None
+        if not self.holds_lock and not self._is_too_long(statement):
+            result = self._try(statement, clock_ms, seed, check)
+        if result is None:
+            result = self.lock(check) or self._open_attempt.execute(
+                statement, clock_ms=clock_ms, seed=seed, check=check
+            )
+        if self._attempt is None or self._attempt.aborted:
+            self.roll_back()
+        return result
+
+    def _is_too_long(self, statement: Statement | Batch) -> bool:
+        return (
+            len(self._history) >= MAX_HISTORY_STATEMENTS
+            or self._size + _size_of(statement) > MAX_HISTORY_BYTES
+        )
+
+    def _try(
+        self, statement: Statement | Batch, clock_ms: int, seed: int, check: Check
+    ) -> Done | Failed | None:
+        """Execute a statement optimistically. Return None if it needs the write lock."""
+        if failed := self._prepare(self._dependencies(statement), check):
+            return failed
+        writer = self._writer
+        try:
+            with writer.guard:
+                statement, reservation = self._pipeline.reservations.reserve(statement)
+        except UnsupportedInsert:
+            return None
+        if reservation is not None:
+            self._reservations.append(reservation)
+
+        self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+        previous_rowid = self._last_rowid
+        result = self._run(statement, self._clock_ms, seed, previous_rowid, check)
+        if self._open_attempt.aborted:
+            return result
+        self._last_rowid = writer.connection.last_insert_rowid()
+        step = _Step(
+            statement, self._clock_ms, seed, _digest(result), self._tables(statement.sql),
+            reservation, previous_rowid,
+        )  # fmt: skip
+        self._history.append(step)
+        self._size += _size_of(statement)
+        if self._partial is not None:
+            self._partial.add(step)
+        state = writer.statements.state
+        if state.needs_reload or state.wrote_virtual:
+            return self.lock(check) or result
+        return result
+
+    def lock(self, check: Check) -> Failed | None:
+        """Keep the write lock until the transaction ends. Return the conflict if there is one."""
+        if self.holds_lock:
+            return None
+        if failed := self._prepare(None, check):
+            return failed
+        self._open_attempt.is_evictable = False
+        self.holds_lock = True
+        self._history, self._reads = [], None
+        self._stats.fallbacks += 1
+        return None
+
+    def commit(self, request: WriteRequest, *, clock_ms: int, check: Check) -> Executed | Failed:
+        """Return the transaction's command like `OpenTransaction.commit`, or a conflict."""
+        if self.aborted:
+            return ABORTED
+        if not self.holds_lock and (failed := self._prepare(None, check)):
+            return failed
+        command = self._open_attempt.commit(request, clock_ms=clock_ms)
+        if isinstance(command, Executed):
+            self._stats.commits += 1
+            self._release_rowids()
+        elif command.ended:
+            self.roll_back()
+        return command
+
+    def roll_back(self) -> None:
+        """Roll the transaction back. The caller need not hold the write lock."""
+        self.aborted = True
+        self._history, self._reads = [], None
+        self._release_rowids()
+        if self._attempt is not None:
+            self._attempt.roll_back()
+
+    def _release_rowids(self) -> None:
+        while self._reservations:
+            self._pipeline.reservations.release(self._reservations.pop())
+
+    # Choosing the statements to replay.
+
+    def _tables(self, sql: str) -> _Tables | None:
+        compiled = self._pipeline.compiled(sql, self._settings)
+        if compiled is None or self._has_hidden_dependencies(compiled):
+            return None
+        return _Tables(
+            used=frozenset(table for _, table in compiled.uses),
+            written=frozenset(table for access, table in compiled.uses if access == WRITES),
+            inserts=compiled.inserts,
+        )
+
+    def _has_hidden_dependencies(self, compiled: CompiledStatement) -> bool:
+        statements = self._writer.statements
+        return (
+            compiled.uses_counters
+            or statements.schema.uses_counters
+            or not compiled.uses  # A PRAGMA such as foreign_key_check reports no tables.
+            or any(may_expose_other_tables(table, statements) for _, table in compiled.uses)
+        )
+
+    def _dependencies(self, statement: Statement | Batch) -> list[_Step] | None:
+        """Return the earlier writes that a statement could observe, directly or through other
+        writes. Return None if the statement needs a complete attempt."""
+        tables = self._tables(statement.sql)
+        if tables is None or (
+            tables.inserts and not self._pipeline.reservations.can_reserve(statement)
+        ):
+            return None
+        needed, used = [], set(tables.used)
+        for step in reversed(self._history):
+            if step.tables is None:
+                return None
+            if not used.isdisjoint(step.tables.written):
+                needed.append(step)
+                used |= step.tables.used
+        return needed[::-1]
+
+    def _contains(self, steps: list[_Step] | None) -> bool:
+        """Return whether the attempt is open and contains `steps`, or is complete."""
+        if self._attempt is None or self._attempt.aborted:
+            return False
+        return self._partial is None or (steps is not None and self._partial.issuperset(steps))
+
+    def replay_cost(self, statement: Statement | None) -> ReplayCost:
+        """Return the cost of the replays before a statement, or before COMMIT if it is None."""
+        if self.holds_lock:
+            return ReplayCost.CHEAP
+        steps = None
+        if statement is not None and not self._is_too_long(statement):
+            steps = self._dependencies(statement)
+        if self._contains(steps):
+            return ReplayCost.CHEAP
+        replayed = [step.statement for step in (self._history if steps is None else steps)]
+        if any(isinstance(each, Batch) for each in replayed):
+            return ReplayCost.UNLIMITED
+        if not self._are_cheap([each.sql for each in replayed]):
+            return ReplayCost.UNLIMITED
+        reads = self._reads
+        if steps is not None or reads is None or reads.are_current or self._has_cheap_reads(reads):
+            return ReplayCost.CHEAP if len(replayed) <= MAX_INLINE_REPLAYS else ReplayCost.LIMITED
+        return ReplayCost.LIMITED
+
+    def _are_cheap(self, statements: list[str]) -> bool:
+        return all(self._pipeline.is_cheap_statement(sql, self._settings) for sql in statements)
+
+    def _has_cheap_reads(self, reads: SnapshotReads) -> bool:
+        read_set = reads.read_set
+        return len(read_set) <= MAX_INLINE_REPLAYS and self._are_cheap([r.sql for r in read_set])
+
+    # Replaying.
+
+    @property
+    def _open_attempt(self) -> OpenTransaction:
+        assert self._attempt is not None, "an attempt was started"
+        return self._attempt
+
+    def _prepare(self, steps: list[_Step] | None, check: Check) -> Failed | None:
+        """Make the attempt contain `steps`, or make it complete if they are None. If a result has
+        changed, roll back and return the conflict."""
+        if self._contains(steps):
+            return None
+        failed = self._start_attempt(steps, check)
+        if failed is not None:
+            self._stats.conflicts += 1
+            self.roll_back()
+        return failed
+
+    def _start_attempt(self, steps: list[_Step] | None, check: Check) -> Failed | None:
+        writer = self._writer
+        attempt = OpenTransaction(self._pipeline, self._settings, self._counters, is_evictable=True)
+        self._attempt = attempt
+        with writer.guard:
+            ((version,),) = writer.statements.execute_internal("PRAGMA schema_version")
+        if self._history and version != self._schema_version:
+            return SCHEMA_CHANGED
+        self._schema_version = version
+
+        reads = self._reads
+        reads_hold = reads is None or reads.are_current
+        if steps is None and reads and not reads_hold and (failed := self._repeat(reads)):
+            return failed
+        is_complete = steps is None or (reads_hold and len(steps) == len(self._history))
+        self._partial = None if is_complete else set(steps or ())
+
+        for step in self._history if steps is None else steps:
+            self._stats.replayed_statements += 1
+            if not self._replay(step, check):
+                return conflict(step.statement.sql)
+        return None
+
+    def _repeat(self, reads: SnapshotReads) -> Failed | None:
+        """Repeat the snapshot reads, and return the conflict if a result may have changed."""
+        attempt = self._open_attempt
+        # Repeating a few cheap queries is faster than finding out which tables have changed.
+        entries = None if self._has_cheap_reads(reads) else reads.newer_entries
+        changed = attempt.find_changed_read(
+            reads.read_set, entries, clock_ms=self._clock_ms, seed=0, check=reads.start_time_limit()
+        )
+        if changed is None and attempt.aborted:  # A query has run out of memory.
+            changed = next(iter(reads.read_set))
+        return None if changed is None else conflict(changed.sql)
+
+    def _replay(self, step: _Step, check: Check) -> bool:
+        """Execute a step again, and return whether it has the same result."""
+        # INSERT OR REPLACE would report the same result after replacing another client's row.
+        with self._writer.guard:
+            if step.reservation and not self._pipeline.reservations.is_free(step.reservation):
+                return False
+        result = self._run(step.statement, step.clock_ms, step.seed, step.previous_rowid, check)
+        return not self._open_attempt.aborted and _digest(result) == step.digest
+
+    def _run(
+        self, statement: Statement | Batch, clock_ms: int, seed: int, last_rowid: int, check: Check
+    ) -> Done | Failed:
+        if self._partial is not None:  # Every result contains it, and an INSERT may be missing.
+            self._writer.connection.set_last_insert_rowid(last_rowid)
+        return self._open_attempt.execute(statement, clock_ms=clock_ms, seed=seed, check=check)
+
+
+def _digest(result: Done | Failed) -> bytes:
+    """Return a digest of the parts of a result that the application can see.
+
+    The number of rows that triggers and foreign keys changed is left out.
+    """
+    if isinstance(result, Done):
+        visible = encode((result.changes, result.last_insert_rowid, result.columns, result.rows))
+    else:
+        visible = encode(result)
+    return blake2b(visible, digest_size=16).digest()
+
+
+def _size_of(statement: Statement | Batch) -> int:
+    return len(statement.body if isinstance(statement, Batch) else encode(statement))
