@@ -119,6 +119,7 @@ nav:
   - Internals:
       - Architecture: architecture.md
       - Contributing: contributing.md
+      - Testing: testing.md
       - Driver protocol: internals/driver-protocol.md
       - Raft pitfalls: internals/raft-pitfalls.md
       - Raft test scenarios: internals/raft-scenarios.md

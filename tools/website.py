@@ -17,6 +17,7 @@ EXTRA_PAGES = {
     "README.md": "index.md",
     "ARCHITECTURE.md": "architecture.md",
     "CONTRIBUTING.md": "contributing.md",
+    "tests/README.md": "testing.md",
     "CHANGELOG.md": "changelog.md",
     "examples/README.md": "examples.md",
 }

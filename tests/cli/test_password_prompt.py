@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.shell.terminal import Terminal
 from tests.support.nodes import Cluster, raftsql
+from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.e2e
 

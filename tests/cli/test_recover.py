@@ -13,7 +13,7 @@ from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, EntryKind, HardState
 from raftsql.sql.commands import CommandKind, Restore, encode, encode_command
 from raftsql_shell.output import CommandError
-from tests.replica.running import opened
+from tests.support.running_replica import opened
 
 
 @pytest.mark.parametrize("text", ["", "1", "1=", "=h:1", "x=h:1", "0=h:1", "1=h", "1=h:1,2"])

@@ -18,8 +18,8 @@ import raftsql as client
 from benchmarks.ports import free_ports
 from raftsql.cli import up
 from raftsql_driver.conninfo import parse
-from tests.shell.terminal import Terminal
 from tests.support.nodes import raftsql, wait_until
+from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.e2e
 

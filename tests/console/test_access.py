@@ -17,7 +17,7 @@ from raftsql.console.app import ROUTES
 from raftsql.server import http_connections
 from raftsql.sql.access import Role
 from raftsql_proto import users_pb2
-from tests.console.browsing import PASSWORD, Browser, Served, served, until
+from tests.support.console import PASSWORD, Browser, Served, served, until
 
 BODIES: dict[str, Any] = {
     "/api/query": {"sql": "SELECT 1"},

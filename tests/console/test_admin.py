@@ -14,7 +14,7 @@ import pytest
 
 from raftsql.console import admin
 from raftsql.server.archive import Archive, Segment, SegmentContent
-from tests.console.browsing import SECONDS, Browser, abort_connections, served, until
+from tests.support.console import SECONDS, Browser, abort_connections, served, until
 
 
 async def test_backup_downloads_database(tmp_path: Path) -> None:

@@ -18,8 +18,8 @@ from raftsql.server.web import HttpServer
 from raftsql.sql import classify
 from raftsql_common import tokens as sql_tokens
 from raftsql_common.tokens import Token, iter_tokens
-from tests.console.browsing import Browser, served, until
-from tests.server.test_node import create_server
+from tests.support.console import Browser, served, until
+from tests.support.server import create_server
 
 
 async def test_validation_reports_relevant_spans(tmp_path: Path) -> None:

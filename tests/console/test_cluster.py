@@ -13,8 +13,8 @@ import pytest
 
 from benchmarks.ports import free_ports
 from raftsql_proto import admin_pb2
-from tests.console.browsing import Browser, abort_connections
 from tests.support.admin_cluster import AdminCluster
+from tests.support.console import Browser, abort_connections
 from tests.support.nodes import call_admin
 
 pytestmark = pytest.mark.e2e

@@ -13,7 +13,7 @@ from raftsql.console.sessions import BrowserSessions
 from raftsql.http.errors import HttpError
 from raftsql.net.auth import Audit, Authenticator, Caller
 from raftsql.sql.access import Access, User
-from tests.console.browsing import Browser, served
+from tests.support.console import Browser, served
 
 
 async def test_creates_anonymous_session_without_users(tmp_path: Path) -> None:

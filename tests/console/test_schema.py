@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.console.browsing import Browser, served, until
+from tests.support.console import Browser, served, until
 
 
 def path_of(table: str) -> str:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftsql.server import http_connections, web
-from tests.console.browsing import Browser, served
 from tests.support.certificates import Authority
+from tests.support.console import Browser, served
 
 
 def flags(authority: Authority, *more: str) -> tuple[str, ...]:

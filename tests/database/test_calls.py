@@ -15,7 +15,7 @@ from raftsql.net import database_service
 from raftsql.server.node import NodeServer
 from raftsql_proto.database_pb2 import ExecuteRequest, QueryRequest
 from raftsql_proto.database_pb2_grpc import DatabaseStub
-from tests.console.browsing import served, until
+from tests.support.console import served, until
 
 ENDLESS = QueryRequest(
     sql="WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) "

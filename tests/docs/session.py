@@ -24,9 +24,9 @@ from typing import Any
 
 from benchmarks.ports import is_free
 from tests.docs.markdown import ROOT, Block
-from tests.shell.terminal import Terminal
 from tests.support import nodes
 from tests.support.nodes import WAIT_TIMEOUT_SECONDS, status_of, wait_until
+from tests.support.terminal import Terminal
 
 COMMAND_SECONDS = 60.0
 PEER_PORT_OFFSET = 1_000

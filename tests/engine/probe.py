@@ -22,7 +22,7 @@ from raftsql.sql.allowlist import (
     SCHEMA_PRAGMAS,
 )
 from raftsql.sql.commands import Done
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 
 VALUES = ("NULL", "2", "'x'", "2.5", "x'00ff'", "'[1,2]'", "'$'", "'now'")
 DATES = ("'2024-03-31 01:30:00'", "'week'", "'hour'", "'Europe/Berlin'", "'+'", "'UTC'")

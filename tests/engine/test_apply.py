@@ -13,7 +13,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.sql import commands
 from raftsql.sql.commands import CommandKind, Counters, Done, ErrorCode, Failed, Settings
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 from tests.support.marks import sample
 
 

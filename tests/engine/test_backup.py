@@ -12,9 +12,9 @@ from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.snapshot import Disk
 from raftsql.sql.access import AddUser, RemoveUser, Role
 from raftsql.sql.commands import CommandKind, Done, Settings, of_user
-from tests.support.snapshots import take_backup
-from tests.engine.conftest import Harness, store_position
 from tests.engine.test_checksum import ROWS, SCHEMA, compute_checksum
+from tests.support.engine import Harness, store_position
+from tests.support.snapshots import take_backup
 
 SECRET = b"a result that only one client may see" * 200
 

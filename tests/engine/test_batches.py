@@ -15,7 +15,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.sql import commands
 from raftsql.sql.commands import Done, ErrorCode, Failed, Settings
-from tests.engine.conftest import TIMED_OUT, Log, dump
+from tests.support.engine import TIMED_OUT, Log, dump
 
 INSERT = "INSERT INTO t(b) VALUES (?)"
 KEYED = "INSERT INTO t(a, b) VALUES (?, ?)"

@@ -13,7 +13,7 @@ from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.reader import Reader
 from raftsql.sql.allowlist import LOCAL_FUNCTIONS
 from raftsql.sql.commands import ZERO_COUNTERS
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 
 ARGUMENTS = (
     "NULL", "''", "'a'", "'éaé'", "' 12x'", "'1e3'", "'41'", "char(0, 97)", "0", "-3", "41", "2.9",

@@ -13,8 +13,8 @@ import pytest
 from raftsql.engine import changes
 from raftsql.engine.apply import StateMachine
 from raftsql.sql.commands import CommandKind, Done, Failed, Settings, Statement
-from tests.engine.conftest import Harness, rows
 from tests.engine.test_transaction import Pair
+from tests.support.engine import Harness, rows
 
 ON = Settings.FOREIGN_KEYS
 

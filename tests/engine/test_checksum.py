@@ -10,7 +10,7 @@ from raftsql.engine import checksum, system_tables
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import Position
-from tests.engine.conftest import Log
+from tests.support.engine import Log
 
 SCHEMA = """
 CREATE TABLE plain (a, b);

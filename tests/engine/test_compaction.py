@@ -14,8 +14,8 @@ from raftsql.engine.restore import sibling_path
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Position
 from raftsql.replica.compaction import Compactor
-from tests.engine.conftest import store_position
 from tests.engine.power_loss import PowerDisk, PowerVFS
+from tests.support.engine import store_position
 from tests.support.marks import sample
 from tests.support.readers import Readers
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftsql.sql.commands import Done, Settings
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 
 SCHEMA = (
     "CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, n INTEGER,"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftsql.sql.commands import Counters, Done
-from tests.engine.conftest import TIMED_OUT, Harness
+from tests.support.engine import TIMED_OUT, Harness
 
 HUGE = Counters(changes=1 << 62)
 

@@ -14,9 +14,9 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.messages import EntryKind
 from raftsql.sql.commands import CommandKind
-from tests.engine.conftest import Log, dump, execute
 from tests.engine.faulty_disk import FaultyDisk, restored
 from tests.engine.test_executemany import batch
+from tests.support.engine import Log, dump, execute
 
 CHECKPOINT_AFTER = 3
 """The batch after which a checkpoint runs, so that faults hit the database file too."""

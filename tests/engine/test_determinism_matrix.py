@@ -18,8 +18,8 @@ from raftsql.sql import commands
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import Deterministic, Pinned, Rejected
 from raftsql.sql.commands import Done, Failed
-from tests.engine.conftest import CLOCK_MS, Harness, Log, dump
 from tests.engine.matrix import CASES, REJECTED, Case
+from tests.support.engine import CLOCK_MS, Harness, Log, dump
 
 
 class OtherClock(apsw.VFS):

@@ -10,8 +10,8 @@ import apsw
 import pytest
 
 from raftsql.sql.commands import Done, Failed, Settings
-from tests.engine.conftest import Harness, dump
 from tests.engine.test_transaction import Pair
+from tests.support.engine import Harness, dump
 
 DROP = "DROP TABLE parent"
 

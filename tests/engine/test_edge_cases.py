@@ -18,9 +18,9 @@ from raftsql.engine.transaction import ABORTED
 from raftsql.server.backup_files import find_file_corruption
 from raftsql.sql.access import AddUser, Grant, Role
 from raftsql.sql.commands import Batch, CommandKind, Done, Failed, Many, Settings, encode, of_user
-from tests.support.snapshots import take_snapshot
-from tests.engine.conftest import Harness, Log, dump, execute, rows
 from tests.engine.test_transaction import Pair, commit_error
+from tests.support.engine import Harness, Log, dump, execute, rows
+from tests.support.snapshots import take_snapshot
 
 DEFAULT_SETTINGS = Settings.FOREIGN_KEYS
 RTREE = (

@@ -23,7 +23,7 @@ from raftsql.sql.commands import (
     Many,
     Settings,
 )
-from tests.engine.conftest import TIMED_OUT, Harness, dump, execute
+from tests.support.engine import TIMED_OUT, Harness, dump, execute
 
 ON = Settings.FOREIGN_KEYS
 TABLE = "CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c DEFAULT (random()))"

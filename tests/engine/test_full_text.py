@@ -19,8 +19,8 @@ from raftsql.engine import checksum, restore, system_tables
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result
-from tests.engine.conftest import Harness, Log
 from tests.engine.test_transaction import ON, Pair, pair
+from tests.support.engine import Harness, Log
 from tests.support.marks import sample
 
 __all__ = ["pair"]

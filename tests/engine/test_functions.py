@@ -24,7 +24,7 @@ from raftsql.sql.allowlist import (
     UNSTABLE_FUNCTIONS,
 )
 from raftsql.sql.commands import Done, Failed
-from tests.engine.conftest import TIMED_OUT, Harness
+from tests.support.engine import TIMED_OUT, Harness
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from raftsql.replica.readers import Readers
 from raftsql.replica.requests import Read
 from raftsql.sql.commands import Failed, Parameters
 from raftsql_common.frames import decode_rows
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 from tests.support.readers import Outcome
 
 

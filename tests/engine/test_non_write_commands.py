@@ -11,7 +11,7 @@ from raftsql.engine.errors import MALFORMED
 from raftsql.engine.transaction import DONE
 from raftsql.engine.writer import Writer
 from raftsql.sql.commands import CommandKind, Failed, decode_result
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 
 
 def test_reconnect_opens_new_connection_before_closing_old(tmp_path: Path) -> None:

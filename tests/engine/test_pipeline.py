@@ -28,7 +28,7 @@ from raftsql.sql.commands import (
     decode_result,
     decode_write,
 )
-from tests.engine.conftest import TIMED_OUT, Harness, dump, execute, request
+from tests.support.engine import TIMED_OUT, Harness, dump, execute, request
 
 ON = Settings.FOREIGN_KEYS
 TABLES = (
@@ -135,7 +135,6 @@ def statements_in(entry: Entry) -> int:
 # Autocommit writes.
 
 
-@pytest.mark.e2e
 def test_batch_is_invisible_until_committed_and_runs_only_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,7 +162,6 @@ FAILING = {
 }
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("is_first", [True, False], ids=["first", "second"])
 @pytest.mark.parametrize("name", FAILING)
 def test_failed_write_is_logged_without_statement_and_spares_its_batch(
@@ -184,7 +182,6 @@ def test_failed_write_is_logged_without_statement_and_spares_its_batch(
     assert dump(cluster.leader.path) | {"t": None} == expected
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("sql", "wrong", "ends_batch"),
     [
@@ -206,7 +203,6 @@ def test_cheap_write_fails_without_a_savepoint(
     assert len(cluster.rows("SELECT a FROM keyed UNION ALL SELECT a FROM child")) == 3
 
 
-@pytest.mark.e2e
 def test_write_that_fills_the_disk_fails_and_spares_its_batch(cluster: Cluster) -> None:
     cluster.leader.machine.statements.execute_internal("PRAGMA max_page_count = 100")
     cluster.write("INSERT INTO u VALUES ('before')")
@@ -214,7 +210,6 @@ def test_write_that_fills_the_disk_fails_and_spares_its_batch(cluster: Cluster) 
     assert cluster.rows("SELECT a FROM u") == ["before"]
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("schema", "sql"),
     [
@@ -237,7 +232,6 @@ def test_conflict_resolution_fail_keeps_earlier_rows(
     assert cluster.rows("SELECT a FROM v") == [1, 2]
 
 
-@pytest.mark.e2e
 def test_retry_of_uncommitted_write_is_not_executed_again(cluster: Cluster) -> None:
     results = [
         cluster.write("INSERT INTO u VALUES (1)", session=SESSION, sequence=1) for _ in range(2)
@@ -248,7 +242,6 @@ def test_retry_of_uncommitted_write_is_not_executed_again(cluster: Cluster) -> N
     assert cluster.leader.machine.sessions.has_result(SESSION, 1)
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("is_first", [True, False], ids=["first", "second"])
 def test_abandoned_write_is_not_logged_and_can_be_retried(cluster: Cluster, is_first: bool) -> None:
     if not is_first:
@@ -259,7 +252,6 @@ def test_abandoned_write_is_not_logged_and_can_be_retried(cluster: Cluster, is_f
     assert cluster.write("INSERT INTO u VALUES (1)", session=SESSION, sequence=1) == Done(1, 1)
 
 
-@pytest.mark.e2e
 def test_batch_may_mix_settings(cluster: Cluster) -> None:
     orphan = "INSERT INTO child VALUES (99)"
     results = [cluster.write(orphan, settings=settings) for settings in (ON, Settings(0), ON)]
@@ -267,7 +259,6 @@ def test_batch_may_mix_settings(cluster: Cluster) -> None:
     assert cluster.rows("SELECT a FROM child") == [99]
 
 
-@pytest.mark.e2e
 def test_other_entry_at_the_proposed_index_replaces_the_executed_write(cluster: Cluster) -> None:
     cluster.write("INSERT INTO u VALUES ('old leader')", session=SESSION, sequence=1)
     del cluster.log.entries[-1]
@@ -276,14 +267,12 @@ def test_other_entry_at_the_proposed_index_replaces_the_executed_write(cluster: 
     assert cluster.write("INSERT INTO u VALUES (1)", session=SESSION, sequence=1) == Done(1, 2)
 
 
-@pytest.mark.e2e
 def test_discarded_write_may_still_be_committed(cluster: Cluster) -> None:
     cluster.write("INSERT INTO t(b) VALUES (random())", session=SESSION, sequence=1)
     cluster.pipeline.discard()
     assert len(cluster.rows("SELECT b FROM t")) == 1
 
 
-@pytest.mark.e2e
 def test_changes_are_captured_under_the_actual_index(cluster: Cluster) -> None:
     cluster.log.append(CommandKind.WATCH, None)
     cluster.commit()
@@ -299,7 +288,6 @@ def test_changes_are_captured_under_the_actual_index(cluster: Cluster) -> None:
 # Interactive transactions.
 
 
-@pytest.mark.e2e
 def test_transaction_sees_commits_in_flight(cluster: Cluster) -> None:
     cluster.begin("INSERT INTO t(b) VALUES ('a')")
     cluster.propose()
@@ -311,7 +299,6 @@ def test_transaction_sees_commits_in_flight(cluster: Cluster) -> None:
     assert cluster.rows("SELECT b FROM t") == ["a", "b"]
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("has_written", [True, False])
 def test_commit_is_applied_beneath_an_open_transaction(cluster: Cluster, has_written: bool) -> None:
     insert = "INSERT INTO t(b, c) VALUES ('b', random())"
@@ -327,7 +314,6 @@ def test_commit_is_applied_beneath_an_open_transaction(cluster: Cluster, has_wri
     cluster.check()
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("last", ["SELECT 1", "INSERT OR ROLLBACK INTO t(a) VALUES (1)", ENDLESS])
 def test_rollback_spares_the_commits_beneath(cluster: Cluster, last: str) -> None:
     cluster.begin("INSERT INTO t VALUES (1, 'a', 1)")
@@ -342,7 +328,6 @@ def test_rollback_spares_the_commits_beneath(cluster: Cluster, last: str) -> Non
     assert cluster.rows("SELECT b FROM t") == ["a", "ac"]
 
 
-@pytest.mark.e2e
 def test_timeout_aborts_the_transaction(cluster: Cluster) -> None:
     cluster.begin("INSERT INTO u VALUES (1)")
     failed = cluster.run(COUNT.format(-1) + "SELECT sum(i) FROM x")
@@ -351,7 +336,6 @@ def test_timeout_aborts_the_transaction(cluster: Cluster) -> None:
     assert cluster.rows("SELECT a FROM u") == []
 
 
-@pytest.mark.e2e
 def test_full_session_rejects_commit_within_a_pipeline(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -362,7 +346,6 @@ def test_full_session_rejects_commit_within_a_pipeline(
     assert cluster.rows("SELECT a FROM u") == [1, 2]
 
 
-@pytest.mark.e2e
 def test_membership_is_applied_beneath_an_open_transaction(cluster: Cluster) -> None:
     cluster.begin("INSERT INTO t(b) VALUES ('a')")
     cluster.log.plain(EntryKind.MEMBERSHIP, b"four")
@@ -372,7 +355,6 @@ def test_membership_is_applied_beneath_an_open_transaction(cluster: Cluster) -> 
     assert cluster.rows("SELECT b FROM t") == ["a"]
 
 
-@pytest.mark.e2e
 def test_command_of_another_leader_aborts_the_open_transaction(cluster: Cluster) -> None:
     transaction = cluster.begin("INSERT INTO u VALUES ('old leader')")
     cluster.log.sql("INSERT INTO u VALUES ('new leader')")
@@ -381,7 +363,6 @@ def test_command_of_another_leader_aborts_the_open_transaction(cluster: Cluster)
     assert cluster.rows("SELECT a FROM u") == ["new leader"]
 
 
-@pytest.mark.e2e
 def test_deferred_key_is_checked_after_unwinding(cluster: Cluster) -> None:
     cluster.begin("INSERT INTO u VALUES (1)")
     cluster.propose()
@@ -393,7 +374,6 @@ def test_deferred_key_is_checked_after_unwinding(cluster: Cluster) -> None:
     cluster.check()
 
 
-@pytest.mark.e2e
 def test_rollback_after_the_database_was_closed_does_nothing(cluster: Cluster) -> None:
     """A snapshot may have replaced the database before the rollback of a deposed leader runs."""
     transaction = cluster.begin("INSERT INTO u VALUES (1)")

@@ -16,8 +16,8 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.reader import Page
 from raftsql.engine.snapshot import Disk
 from raftsql.sql.commands import CommandKind
-from tests.engine.conftest import Log
 from tests.engine.faulty_disk import FaultyDisk
+from tests.support.engine import Log
 from tests.support.marks import sample
 from tests.support.readers import Readers
 from tests.support.snapshots import take_snapshot, validate_snapshot

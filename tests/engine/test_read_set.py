@@ -15,7 +15,7 @@ from raftsql.engine.read_set import RecordedRead, tables_written
 from raftsql.engine.reader import ConnectionCounters, Page
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Failed, Settings, Statement
-from tests.engine.conftest import Harness, execute, timeout_after
+from tests.support.engine import Harness, execute, timeout_after
 from tests.support.marks import sample
 from tests.support.readers import Readers
 

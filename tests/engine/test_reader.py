@@ -19,7 +19,7 @@ from raftsql.engine.reader import (
 )
 from raftsql.sql.commands import Column, ErrorCode, Failed
 from raftsql_common.frames import decode_rows
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 from tests.support.readers import Readers
 
 

@@ -28,7 +28,7 @@ from raftsql.sql.commands import (
     Failed,
     Parameters,
 )
-from tests.engine.conftest import store_position
+from tests.support.engine import store_position
 from tests.support.readers import Readers, Rejected
 
 SMALL = 10

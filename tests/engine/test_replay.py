@@ -17,7 +17,7 @@ from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import AddUser, Grant, Role
 from raftsql.sql.commands import CommandKind, Done, Failed, Settings, of_user
-from tests.engine.conftest import Harness, dump, execute
+from tests.support.engine import Harness, dump, execute
 
 TABLES = (
     "CREATE TABLE t(a INTEGER PRIMARY KEY, b DEFAULT (random()), c DEFAULT CURRENT_TIMESTAMP)",

@@ -22,11 +22,11 @@ from raftsql.sql.commands import (
     encode,
     encode_command,
 )
-from tests.support.snapshots import take_backup, take_snapshot
-from tests.engine.conftest import logged_write
 from tests.engine.power_loss import PowerFile, PowerVFS
 from tests.engine.test_checksum import ROWS, SCHEMA, compute_checksum
+from tests.support.engine import logged_write
 from tests.support.marks import sample
+from tests.support.snapshots import take_backup, take_snapshot
 
 COUNT = (
     "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {}) SELECT i FROM n)"

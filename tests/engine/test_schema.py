@@ -8,7 +8,7 @@ import pytest
 from raftsql.engine.rowids import MAX_ROWID
 from raftsql.engine.schema import OBJECTS_SQL, Schema, _hidden_rowid, quoted, tables_with_prefix
 from raftsql.sql.commands import Done, ErrorCode, Failed
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from raftsql.engine.reader import Page, ServerCursor
 from raftsql.replica.requests import Read
 from raftsql.replica.worker_pool import ReadSnapshot
 from raftsql.sql.commands import Done, Failed, Settings
-from tests.engine.conftest import Harness, execute
+from tests.support.engine import Harness, execute
 from tests.support.readers import Outcome, Readers
 
 TABLES = ("a", "b")

@@ -15,7 +15,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.sql import commands
 from raftsql.sql.access import AddUser, RemoveUser, Role
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, SessionOpened, Settings
-from tests.engine.conftest import Log, dump, execute
+from tests.support.engine import Log, dump, execute
 
 INSERT = "INSERT INTO t(b) VALUES (?)"
 

@@ -14,7 +14,7 @@ from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica.compaction import Compactor
-from tests.engine.conftest import Harness, store_position
+from tests.support.engine import Harness, store_position
 from tests.support.snapshots import digest, take_snapshot, validate_snapshot
 
 

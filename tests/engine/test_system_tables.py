@@ -13,7 +13,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import FORMAT_VERSION
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.raft.messages import Position
-from tests.engine.conftest import Harness
+from tests.support.engine import Harness
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from raftsql.engine.reader import ConnectionCounters, Page
 from raftsql.sql.access import Access, AddUser, Grant, Role, User
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, of_user
 from raftsql_common.frames import decode_rows
-from tests.engine.conftest import Harness, store_position
+from tests.support.engine import Harness, store_position
 from tests.support.readers import Readers
 
 

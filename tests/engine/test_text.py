@@ -9,8 +9,8 @@ import pytest
 
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, Statement
 from raftsql_common.exact_rows import exact_rows
-from tests.engine.conftest import Harness, execute
 from tests.engine.test_changes import newest
+from tests.support.engine import Harness, execute
 
 INVALID = "CAST(x'61ff' AS TEXT)"
 

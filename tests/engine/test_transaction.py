@@ -16,7 +16,7 @@ from raftsql.engine.connection import LIMITS
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Settings, Statement
-from tests.engine.conftest import Harness, dump, execute, request
+from tests.support.engine import Harness, dump, execute, request
 
 ON = Settings.FOREIGN_KEYS
 TABLES = ("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c)", "CREATE TABLE u(a)")

@@ -25,9 +25,9 @@ from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import CommandKind, Settings, of_user
 from raftsql_common.frames import decode_rows
 from raftsql_common.tokens import quoted
-from tests.engine.conftest import Harness, rows
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.replicas import MAX_CHECKS, admitted
+from tests.support.engine import Harness, rows
 from tests.support.readers import Readers
 
 STATEMENTS: Final = 90

@@ -21,8 +21,8 @@ from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import Done, Settings, Statement, decode_result, encode
 from raftsql_common.frames import Run, Work
-from tests.engine.conftest import Harness
 from tests.fuzz.grammar import Grammar
+from tests.support.engine import Harness
 
 STATEMENTS: Final = 400
 """The number of statements in a round."""

@@ -16,10 +16,10 @@ from raftsql.http.api import Api
 from raftsql.server import http_connections
 from raftsql.server.settings import SettingsError
 from raftsql_common import tokens
-from tests.console.browsing import PASSWORD, Served, served, until
 from tests.http.client import Client, execute
 from tests.security.test_attacks import ATTACKS
-from tests.server.test_settings import parse_settings
+from tests.support.console import PASSWORD, Served, served, until
+from tests.support.server import parse_settings
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
 

@@ -20,8 +20,8 @@ from raftsql.sql.admission import StatementCache
 from raftsql.sql.commands import Done, Failed, SessionOpened, decode_result
 from raftsql_common import frames
 from raftsql_common.frames import Run, Statement, Work, encode
-from tests.replica.harness import ReplicaHarness
 from tests.support.grpc_calls import without_users
+from tests.support.replica_harness import ReplicaHarness
 
 
 class FakeReadExecutor:

@@ -17,9 +17,9 @@ from raftsql.raft.ready import DropReason, ProposalDropped
 from raftsql.server.status import NodeStatus
 from raftsql.sql.access import NO_USERS
 from raftsql_proto import admin_pb2
-from tests.support.grpc_calls import call_method, without_users
 from tests.raft.helpers import leading
-from tests.replica.running import running
+from tests.support.grpc_calls import call_method, without_users
+from tests.support.running_replica import running
 
 
 def unattached_service(authenticator: Authenticator) -> AdminService:

@@ -25,9 +25,9 @@ from raftsql.raft.messages import NO_NODE
 from raftsql.raft.progress import Progress
 from raftsql_common import frames
 from raftsql_common.frames import PREAMBLE, CloseReason, Statement, encode
-from tests.replica.running import SingleNode, running, until
 from tests.support.grpc_calls import without_users
 from tests.support.raw_client import greeting, message
+from tests.support.running_replica import RunningReplica, running, until
 
 TIMEOUT_SECONDS = 10.0
 
@@ -117,14 +117,14 @@ async def connect(service: ClientService, *, node: int = 0) -> FakeConnection:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[SingleNode]:
+async def node(tmp_path: Path) -> AsyncIterator[RunningReplica]:
     async with running(tmp_path / "d") as alone:
         await alone.write("CREATE TABLE t (x)")
         yield alone
 
 
 @pytest.fixture
-async def service(node: SingleNode) -> AsyncIterator[ClientService]:
+async def service(node: RunningReplica) -> AsyncIterator[ClientService]:
     service = ClientService(without_users())
     service.attach(node.replica_loop)
     yield service
@@ -208,7 +208,7 @@ async def test_forwarding_node_receives_heartbeats(service: ClientService) -> No
 
 
 async def test_rolls_back_transactions_of_unresponsive_forwarding_node(
-    node: SingleNode, service: ClientService
+    node: RunningReplica, service: ClientService
 ) -> None:
     wire = await connect(service, node=2)
     wire.send(BEGIN)
@@ -393,7 +393,7 @@ async def test_partial_message_times_out_but_a_completed_one_does_not(
     assert len(service.streams) == 1
 
 
-async def test_disconnect_releases_write_lock(service: ClientService, node: SingleNode) -> None:
+async def test_disconnect_releases_write_lock(service: ClientService, node: RunningReplica) -> None:
     wire = await connect(service)
     wire.send(BEGIN)
     await wire.next()
@@ -404,7 +404,7 @@ async def test_disconnect_releases_write_lock(service: ClientService, node: Sing
 
 
 async def test_ignores_requests_after_stream_is_closed(
-    service: ClientService, node: SingleNode
+    service: ClientService, node: RunningReplica
 ) -> None:
     wire = await connect(service)
     (stream,) = service.streams
@@ -431,7 +431,7 @@ class FakeUpstream:
 
 
 async def test_sends_rollbacks_to_unresponsive_leader(
-    service: ClientService, node: SingleNode, monkeypatch: pytest.MonkeyPatch
+    service: ClientService, node: RunningReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     upstream = service._upstream = cast("Any", FakeUpstream())
     monkeypatch.setattr(node.replica_loop.replica, "known_leader", NO_NODE)

@@ -42,8 +42,8 @@ from raftsql_common.frames import (
     encode,
 )
 from tests.net.stream_harness import StreamHarness, decode_response, raw, single_node_stage
-from tests.replica.harness import ReplicaHarness, command
 from tests.replica.test_reads import reply_to_reads
+from tests.support.replica_harness import ReplicaHarness, command
 
 NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 25000)"
 

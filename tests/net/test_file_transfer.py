@@ -28,7 +28,7 @@ from raftsql.replica.install import DatabaseInstaller, FileMissing
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
-from tests.net.fake_nodes import DIALER, serving_nodes
+from tests.support.fake_nodes import DIALER, serving_nodes
 from tests.support.single_node import SingleNode
 
 

@@ -20,7 +20,7 @@ from raftsql.net.secret import ClusterSecret, new_secret
 from raftsql.raft import messages as m
 from raftsql.raft.membership import Membership
 from raftsql_proto import peers_pb2 as wire
-from tests.net.fake_nodes import CLUSTER, DIALER, Node, pair, set_identity, to_node_2
+from tests.support.fake_nodes import CLUSTER, DIALER, Node, pair, set_identity, to_node_2
 
 
 @pytest.fixture

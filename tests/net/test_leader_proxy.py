@@ -17,7 +17,7 @@ from raftsql.net import leader_proxy
 from raftsql.net.auth import CallRejected
 from raftsql.net.leader_proxy import MOVED, RetryLater, call_leader, wait_until_no_quorum
 from raftsql.raft.membership import Member, Membership
-from tests.net.fake_nodes import DIALER, serving_nodes
+from tests.support.fake_nodes import DIALER, serving_nodes
 
 SECONDS = 30.0
 

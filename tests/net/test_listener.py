@@ -27,7 +27,7 @@ from raftsql.net.listener import Connection, Listener, PortKind
 from raftsql.net.secret import new_secret
 from raftsql.sql.access import Access, AddUser, Role, apply_change
 from tests.support import raw_http2 as http2
-from tests.net.fake_nodes import DIALER
+from tests.support.fake_nodes import DIALER
 
 UPLOAD, DOWNLOAD = "/raftsql.v1.Database/Execute", "/raftsql.v1.Database/Query"
 WATCH = "/grpc.health.v1.Health/Watch"

@@ -16,7 +16,7 @@ from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Many, Statement, Work, encode
 from raftsql_common import frames
 from tests.net.stream_harness import StreamHarness, single_node_stage
-from tests.replica.harness import ReplicaHarness
+from tests.support.replica_harness import ReplicaHarness
 
 QUERY = Read("SELECT 1", None, None)  # type: ignore[arg-type]
 

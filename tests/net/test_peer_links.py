@@ -22,7 +22,7 @@ from raftsql.net.peer_links import PeerLinks
 from raftsql.raft import messages as m
 from raftsql.raft.membership import Member, Membership
 from raftsql_proto import peers_pb2 as wire
-from tests.net.fake_nodes import DIALER, Node, pair, to_node_2
+from tests.support.fake_nodes import DIALER, Node, pair, to_node_2
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from raftsql.replica.file_store import FileStore
 from raftsql.sql.classify import Mode
 from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto import admin_pb2
-from tests.net.fake_nodes import DIALER
+from tests.support.fake_nodes import DIALER
 from tests.support.single_node import SingleNode
 from tests.support.snapshots import digest, page_checksum
 

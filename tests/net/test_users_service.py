@@ -39,7 +39,7 @@ from raftsql_proto.users_pb2 import (
     RevokePermission,
 )
 from raftsql_shell.messages import to_dict
-from tests.net.fake_nodes import DIALER
+from tests.support.fake_nodes import DIALER
 from tests.support.single_node import SingleNode
 from tests.support.snapshots import take_backup
 

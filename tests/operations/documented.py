@@ -16,9 +16,9 @@ def voters(node: Node) -> list[int]:
 
 
 @contextmanager
-def documented(folder: Path) -> Iterator[Cluster]:
+def documented(directory: Path) -> Iterator[Cluster]:
     """Run a cluster that keeps only a short log, so that new nodes receive snapshots."""
-    cluster = Cluster(folder)
+    cluster = Cluster(directory)
     for _ in range(3):
         cluster.node(*FAST, "--bootstrap-expect", "3", "--log-tail-entries", "1")
     for node in cluster.nodes:

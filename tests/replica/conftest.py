@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftsql.engine.pipeline import Pipeline
-from tests.replica.harness import ReplicaHarness
+from tests.support.replica_harness import ReplicaHarness
 
 HarnessFactory = Callable[..., ReplicaHarness]
 

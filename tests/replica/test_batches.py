@@ -9,7 +9,7 @@ from raftsql.raft.messages import Append, AppendAccepted, VoteResponse
 from raftsql.replica import batches
 from raftsql.replica.requests import Write
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, OpenSession, encode
-from tests.replica.harness import RecordingReply, ReplicaHarness, command, noop
+from tests.support.replica_harness import RecordingReply, ReplicaHarness, command, noop
 
 INSERT = "INSERT INTO t (y) VALUES (?)"
 

@@ -13,7 +13,7 @@ from raftsql.replica.background_jobs import (
     Checksums,
     NoChecksum,
 )
-from tests.engine.conftest import Log
+from tests.support.engine import Log
 
 
 @pytest.fixture

@@ -25,8 +25,8 @@ from raftsql.replica.chunks import MAX_CHUNKS_IN_FLIGHT
 from raftsql.replica.scheduler import MAX_DEFER_MS
 from raftsql.sql.commands import CommandKind, ErrorCode
 from raftsql_common import spool
-from tests.engine.conftest import rows
-from tests.replica.harness import Client, RecordingReply, ReplicaHarness, command, noop
+from tests.support.engine import rows
+from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
 
 CHUNK_BYTES = 200
 INSERT = "INSERT INTO t(y) VALUES (?)"

@@ -15,7 +15,7 @@ from raftsql.replica.requests import Write
 from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Settings, Statement
 from raftsql.storage.journal import SEGMENT_BYTES
-from tests.replica.running import FutureResponder, SingleNode, running, until
+from tests.support.running_replica import FutureResponder, RunningReplica, running, until
 
 
 async def test_compaction_keeps_tail_and_data_survives_restart(
@@ -124,7 +124,7 @@ async def test_only_caught_up_follower_deletes_unused_restore_files(
 MB = b"x" * (1 << 20)
 
 
-def wal_bytes(node: SingleNode) -> int:
+def wal_bytes(node: RunningReplica) -> int:
     """Return the size of the node's WAL file."""
     return sibling_path(node.replica_loop.stores.database, "-wal").stat().st_size
 

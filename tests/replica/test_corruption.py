@@ -22,7 +22,7 @@ from raftsql.replica.stores import Stores, open_stores
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files
-from tests.engine.conftest import Log
+from tests.support.engine import Log
 from tests.support.marks import sample
 
 FILES = Files()

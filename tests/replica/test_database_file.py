@@ -12,7 +12,7 @@ from raftsql.replica import database_file
 from raftsql.replica.requests import Write
 from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement
-from tests.replica.running import FutureResponder, running, until
+from tests.support.running_replica import FutureResponder, running, until
 
 
 @pytest.mark.parametrize("is_proposed", [False, True], ids=["before proposal", "after proposal"])

@@ -25,7 +25,7 @@ from raftsql.sql.commands import (
     decode_result,
     encode,
 )
-from tests.replica.harness import RecordingReply
+from tests.support.replica_harness import RecordingReply
 from tests.support.single_node import SingleNode
 
 ROWS = 40_000

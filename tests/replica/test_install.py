@@ -29,8 +29,8 @@ from raftsql.sql.commands import (
     encode,
     encode_command,
 )
-from tests.engine.conftest import logged_write
-from tests.replica.running import until
+from tests.support.engine import logged_write
+from tests.support.running_replica import until
 from tests.support.single_node import SingleNode
 from tests.support.snapshots import digest, take_snapshot
 

@@ -14,7 +14,7 @@ from raftsql.replica import disk_space
 from raftsql.replica.disk_space import DiskSpace
 from raftsql.replica.requests import StatementLimits
 from raftsql.sql.commands import ErrorCode, Failed
-from tests.replica.running import running
+from tests.support.running_replica import running
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 

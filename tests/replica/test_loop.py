@@ -21,7 +21,7 @@ from raftsql.replica.install import FetchedSnapshot
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, Statement
-from tests.replica.running import FutureResponder, SingleNode, opened, running, until
+from tests.support.running_replica import FutureResponder, RunningReplica, opened, running, until
 from tests.support.snapshots import take_snapshot
 
 
@@ -234,14 +234,14 @@ async def test_error_in_inline_transaction_job_stops_node(
             await inserted.future
 
 
-def received(node: SingleNode) -> FetchedSnapshot:
+def received(node: RunningReplica) -> FetchedSnapshot:
     """Create a snapshot next to the node's database, as if a leader had sent it."""
     database = node.replica_loop.stores.database
     path = database.with_name("received")
     return FetchedSnapshot(path, take_snapshot(database, path, Disk()).last)
 
 
-async def assert_install_fails(node: SingleNode, meta: SnapshotMeta) -> None:
+async def assert_install_fails(node: RunningReplica, meta: SnapshotMeta) -> None:
     replica_loop = node.replica_loop
     replica_loop.node.start_install(meta)
     replica_loop.wake()

@@ -9,7 +9,7 @@ from raftsql.raft.ready import Proposed
 from raftsql.replica import requests
 from raftsql.replica.requests import PendingWrites, Write
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, encode
-from tests.replica.harness import RecordingReply, ReplicaHarness, command, noop
+from tests.support.replica_harness import RecordingReply, ReplicaHarness, command, noop
 
 DONE = encode(Done(1, 0))
 

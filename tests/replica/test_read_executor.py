@@ -13,7 +13,7 @@ from raftsql.replica.read_executor import MAX_BATCH, ReadExecutor
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode
 from raftsql_common.frames import decode_rows
-from tests.replica.running import FutureResponder, running
+from tests.support.running_replica import FutureResponder, running
 
 NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {})"
 ENDLESS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"

@@ -7,7 +7,7 @@ import pytest
 from raftsql.raft.messages import Append, Heartbeat, ReadIndexRequest, ReadIndexResponse
 from raftsql.replica import requests
 from raftsql.sql.commands import Consistency, ErrorCode
-from tests.replica.harness import ReplicaHarness, command, noop
+from tests.support.replica_harness import ReplicaHarness, command, noop
 
 COUNT = "SELECT count(*) FROM t"
 

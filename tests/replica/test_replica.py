@@ -20,7 +20,7 @@ from raftsql.replica.replica import FOLLOWER_APPLY_MS
 from raftsql.replica.requests import RequestError
 from raftsql.sql.commands import Consistency, Done, ErrorCode
 from tests.replica.conftest import HarnessFactory
-from tests.replica.harness import ReplicaHarness, noop
+from tests.support.replica_harness import ReplicaHarness, noop
 
 INSERT = "INSERT INTO t (y) VALUES (?)"
 

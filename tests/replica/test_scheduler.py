@@ -21,7 +21,7 @@ from raftsql.sql.commands import (
     encode,
     of_user,
 )
-from tests.replica.harness import Client, RecordingReply, ReplicaHarness, command, noop
+from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
 
 pytestmark = pytest.mark.usefixtures("cheap_statements")
 

@@ -14,8 +14,8 @@ from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.errors import JournalLost
 from raftsql.storage.files import Files
 from raftsql.storage.journal import Journal
-from tests.replica.harness import command
 from tests.simulator.faulty_files import MemoryFiles
+from tests.support.replica_harness import command
 
 
 def entries(first: int, last: int, term: int = 1) -> list[Entry]:

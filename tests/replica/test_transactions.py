@@ -12,7 +12,7 @@ from raftsql.replica.scheduler import MAX_SNAPSHOT_AGE_MS, UNCONTENDED_IDLE_MS
 from raftsql.replica.transactions import TransactionRequest
 from raftsql.sql.commands import Batch, ErrorCode, Failed, Many, Statement, encode
 from raftsql_common.frames import decode_rows
-from tests.replica.harness import RecordingReply, ReplicaHarness, command
+from tests.support.replica_harness import RecordingReply, ReplicaHarness, command
 
 pytestmark = pytest.mark.usefixtures("cheap_statements")
 

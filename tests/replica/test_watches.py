@@ -13,8 +13,8 @@ from raftsql.engine.changes import ChangeFilter
 from raftsql.replica import watches
 from raftsql.replica.requests import RequestError
 from raftsql.sql.commands import ErrorCode
-from tests.console.browsing import served
-from tests.replica.running import FutureResponder, running
+from tests.support.console import served
+from tests.support.running_replica import FutureResponder, running
 
 
 class AwaitedChanges(FutureResponder):

@@ -15,13 +15,13 @@ import pytest
 from benchmarks.usage import family
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode, Failed
-from tests.replica.running import FutureResponder, SingleNode, running, until
+from tests.support.running_replica import FutureResponder, RunningReplica, running, until
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 IN_WORKER = "SELECT (SELECT count(*) FROM t)"
 
 
-def processes(node: SingleNode) -> list[int]:
+def processes(node: RunningReplica) -> list[int]:
     """Return the PIDs of the fork server and its workers."""
     process = node.replica_loop.stores.readers.fork_server._process
     assert process is not None

@@ -72,7 +72,7 @@ def unharmed_leader(target: Target, growth_mb: int) -> Iterator[Node]:
     )
     assert leader.process is not None
     pid, term = leader.process.pid, leader.status()["term"]
-    usage.forget_peaks([pid])
+    usage.reset_peaks([pid])
     before = usage.resident_mb(pid)
     yield leader
     followers = [node for node in target.nodes if node is not leader]

@@ -93,7 +93,7 @@ def leader(target: Target) -> Iterator[Node]:
     )
     assert leader.process is not None
     pid, term = leader.process.pid, leader.status()["term"]
-    usage.forget_peaks([pid])
+    usage.reset_peaks([pid])
     resident_mb, log_bytes, log_offset = (
         usage.resident_mb(pid),
         target.log_bytes(),

@@ -45,7 +45,7 @@ from raftsql.sql.commands import (
 )
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
-from tests.engine.conftest import logged_write
+from tests.support.engine import logged_write
 from tests.support.marks import sample
 from tests.support.single_node import SingleNode
 

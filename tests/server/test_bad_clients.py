@@ -246,7 +246,7 @@ def test_rejects_oversized_list_before_decoding_it(node: Node) -> None:
     ]
     with other_clients_work(node):
         assert node.process is not None
-        usage.forget_peaks([node.process.pid])
+        usage.reset_peaks([node.process.pid])
         before = usage.resident_mb(node.process.pid)
         for run in runs:
             (rejected,) = exchange(node, run)

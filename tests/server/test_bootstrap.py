@@ -21,10 +21,9 @@ from raftsql.storage.datadir import DataDir, Identity, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql_proto.peers_pb2 import Introduction
-from tests.net.fake_nodes import DIALER, Node, me
-from tests.server.test_node import running
-from tests.server.test_settings import parse_settings
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
+from tests.support.fake_nodes import DIALER, Node, me
+from tests.support.server import parse_settings, running
 
 
 def waiting_node(directory: Path, number: int, *flags: str) -> Bootstrap:

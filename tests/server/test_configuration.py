@@ -20,7 +20,7 @@ from raftsql.server.settings import (
     merge_reloaded,
     table,
 )
-from tests.server.test_settings import parse_configuration, parse_settings, settings_error
+from tests.support.server import parse_configuration, parse_settings, settings_error
 
 ROOT = Path(__file__).parent.parent.parent
 

@@ -3,67 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql.net import admin_service
 from raftsql.net.auth import CallRejected
 from raftsql.net.dialer import Dialer, SecretRejected
-from raftsql.net.handshake import PROTOCOL
 from raftsql.raft.membership import Member, Membership, RemoveMember
 from raftsql.replica.requests import RequestError
 from raftsql.server import peers
-from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.logs import LogContext
-from raftsql.server.node import NodeServer, Tls
 from raftsql.server.peers import membership_changes
 from raftsql.sql.commands import ErrorCode
-from raftsql.storage.files import Files
 from raftsql_proto import admin_pb2
 from raftsql_proto import peers_pb2 as wire
-from tests.net.fake_nodes import DIALER
-from tests.server.test_settings import parse_settings
 from tests.support.grpc_calls import call_method
-
-
-def create_server(directory: Path, *flags: str) -> NodeServer:
-    settings = parse_settings(
-        "--data-dir", str(directory / "node"), "--listen", f"127.0.0.1:{free_port()}", *flags
-    )
-    return NodeServer(settings, Bootstrap(settings, Files(), "same", DIALER), Tls(DIALER))
-
-
-@asynccontextmanager
-async def running(directory: Path, *flags: str) -> AsyncIterator[NodeServer]:
-    server = create_server(directory, *flags)
-    server.start(await server.bootstrap.data_dir(), Files())
-    try:
-        assert server.replica_loop is not None
-        await server.replica_loop.log_compaction.compact()
-        yield server
-    finally:
-        await server.close()
-
-
-def join_request(*, learner: bool = True, priority: int = 0, **changes: Any) -> wire.JoinRequest:
-    hello = {"identity": "new", "address": "127.0.0.1:9", "fingerprint": "same"} | changes
-    hello |= {"protocol": PROTOCOL}
-    return wire.JoinRequest(hello=wire.PeerHello(**hello), learner=learner, priority=priority)
-
-
-async def wait_until_leader(server: NodeServer) -> None:
-    assert server.replica_loop is not None
-    replica = server.replica_loop.replica
-    async with asyncio.timeout(20):
-        while not (replica.is_confirmed_leader and server.authenticator.knows_users()):  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
-        while replica.node.log.applied < replica.node.log.last.index:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+from tests.support.server import (
+    create_server,
+    join_request,
+    parse_settings,
+    running,
+    wait_until_leader,
+)
 
 
 async def test_introduces_itself_but_rejects_joins_before_start(tmp_path: Path) -> None:

@@ -21,8 +21,8 @@ import raftsql
 from raftsql.server.node import SERVICES
 from raftsql.server.serve import Systemd, reload
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError
-from tests.server.test_settings import parse_configuration, parse_settings
 from tests.support.nodes import Node, wait_until
+from tests.support.server import parse_configuration, parse_settings
 
 NO_NODE = "127.0.0.1:1"
 SERVING = health_pb2.HealthCheckResponse.SERVING

@@ -2,36 +2,15 @@
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
 
 import pytest
 
 from raftsql.server.settings import (
     SETTINGS,
-    Configuration,
-    ServeSettings,
-    SettingsError,
-    add_flags,
     requires_login,
-    resolve,
 )
-
-
-def parse_configuration(*flags: str, **environment: str) -> Configuration:
-    parser = argparse.ArgumentParser()
-    add_flags(parser)
-    return resolve(parser.parse_args(flags), environment)
-
-
-def parse_settings(*flags: str, **environment: str) -> ServeSettings:
-    return parse_configuration(*flags, **environment).settings
-
-
-def settings_error(*flags: str, **environment: str) -> str:
-    with pytest.raises(SettingsError) as caught:
-        parse_settings(*flags, **environment)
-    return str(caught.value)
+from tests.support.server import parse_settings, settings_error
 
 
 def test_defaults_are_valid() -> None:

@@ -47,7 +47,8 @@ def test_rejects_copy_of_running_nodes_directory(cluster: Cluster) -> None:
         )
         connection.execute("INSERT INTO t VALUES (1)")
     node.kill()
-    copy.start().wait_until_ready()  # With the original stopped, the copy counts as a node that has moved.
+    # With the original stopped, the copy counts as a node that has moved.
+    copy.start().wait_until_ready()
     assert copy.stop() == 0
 
 

@@ -25,7 +25,7 @@ from raftsql.server.status import (
 from raftsql.sql.commands import Settings
 from raftsql_proto import admin_pb2
 from raftsql_shell.messages import to_dict
-from tests.replica.running import running
+from tests.support.running_replica import running
 
 
 def received(status: NodeStatus) -> dict[str, Any]:

@@ -26,9 +26,14 @@ from raftsql.server.status import failure, unready_reason
 from raftsql.server.web import HttpServer
 from raftsql.sql.commands import CommandKind
 from raftsql_proto import admin_pb2
-from tests.server.test_node import create_server, join_request, running, wait_until_leader
-from tests.server.test_settings import parse_settings
 from tests.support.grpc_calls import call_method
+from tests.support.server import (
+    create_server,
+    join_request,
+    parse_settings,
+    running,
+    wait_until_leader,
+)
 
 
 async def fetch(address: str, path: str) -> tuple[int, str]:

@@ -171,9 +171,9 @@ class ShellConnection(fake.Connection):
         server.arrived.append(frame)
         server.arrival.set()
 
-    async def answer(self, frame: Any) -> None:
+    async def handle(self, frame: Any) -> None:
         self.note(frame)
-        await super().answer(frame)
+        await super().handle(frame)
 
     def end(self) -> None:
         """Record a disconnect as a cancellation of the running requests.
@@ -184,7 +184,7 @@ class ShellConnection(fake.Connection):
             self.note(frames.Cancel(0))
         super().end()
 
-    async def carry_out(self, frame: Any) -> Any:
+    async def dispatch(self, frame: Any) -> Any:
         if isinstance(frame, frames.Validate):
             for text, canned in VALIDATION_RESULTS.items():
                 position = frame.sql.find(text)
@@ -192,7 +192,7 @@ class ShellConnection(fake.Connection):
                     return frames.ValidationResult(
                         frame.id, canned.kind, canned.status, canned.detail, position, canned.length
                     )
-        return await super().carry_out(frame)
+        return await super().dispatch(frame)
 
 
 class ShellServer(fake.FakeServer):

@@ -17,7 +17,6 @@ def admin(cluster: ShellServer) -> AdminClient:
     return AdminClient(parse(cluster.url))
 
 
-@pytest.mark.e2e
 def test_discovers_all_members_from_one_address(cluster: ShellServer) -> None:
     admin = AdminClient(parse(cluster.nodes[1].address))
     assert {status.state["node_id"] for status in admin.statuses()} == {1, 2, 3}
@@ -28,7 +27,6 @@ def test_lists_node_with_two_addresses_once(server: ShellServer) -> None:
     assert [status.state["node_id"] for status in admin.statuses()] == [1]
 
 
-@pytest.mark.e2e
 def test_address_of_returns_reachable_address(
     cluster: ShellServer,
 ) -> None:
@@ -43,7 +41,6 @@ def test_address_of_returns_reachable_address(
     cluster.revive(3)
 
 
-@pytest.mark.e2e
 def test_status_shows_unresponsive_node(cluster: ShellServer, admin: AdminClient) -> None:
     admin.statuses()
     cluster.kill(3)
@@ -54,7 +51,6 @@ def test_status_shows_unresponsive_node(cluster: ShellServer, admin: AdminClient
     cluster.revive(3)
 
 
-@pytest.mark.e2e
 def test_describes_write_lock_holder_with_and_without_details(admin: AdminClient) -> None:
     holder = admin.leader()["write_lock_holder"]
     summary = "transaction 12 for 7.5 s (user ann, billing at 10.0.0.7); 3 waiting for 6.1 s"
@@ -63,20 +59,17 @@ def test_describes_write_lock_holder_with_and_without_details(admin: AdminClient
     assert describe_holder(redacted | {"blocked_writers": 0}) == "transaction 12 for 7.5 s"
 
 
-@pytest.mark.e2e
 def test_leader_returns_status_of_current_leader(cluster: ShellServer, admin: AdminClient) -> None:
     cluster.leader = 2
     assert admin.leader()["node_id"] == 2
 
 
-@pytest.mark.e2e
 def test_call_fails_over_to_next_node(cluster: ShellServer, admin: AdminClient) -> None:
     cluster.kill(1)
     assert admin.call("Transfer", node=3)["leader"] == 3
     cluster.revive(1)
 
 
-@pytest.mark.e2e
 def test_rejected_call_is_not_retried(admin: AdminClient) -> None:
     with pytest.raises(CommandError, match="not a member"):
         admin.call("SetMemberRole", node=9)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.shell.fake import ShellServer
-from tests.shell.terminal import Terminal
+from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.e2e
 
@@ -179,11 +179,11 @@ def test_canceled_commit_reports_unknown_outcome(server: ShellServer, open_termi
     server.call(_run(server, "CREATE TABLE t(a)"))
     terminal = open_terminal(server.url)
     terminal.enter("BEGIN; INSERT INTO t VALUES(1);").see("IN TRANSACTION")
-    server.faults.drop_answers = -1
+    server.faults.drop_responses = -1
     terminal.enter("COMMIT;")
     assert server.query("SELECT a FROM t") == [(1,)]
     terminal.insist(CTRL_C, "the transaction may have been committed")
-    server.faults.drop_answers = 0
+    server.faults.drop_responses = 0
     terminal.enter("SELECT count(*) AS kept FROM t;").see("│    1 │")
 
 
@@ -295,9 +295,9 @@ def test_terminal_size_overrides_environment_variables(
 def test_canceled_write_reports_unknown_outcome(server: ShellServer, open_terminal: Open) -> None:
     server.call(_run(server, "CREATE TABLE t(a)"))
     terminal = open_terminal(server.url)
-    server.faults.drop_answers = -1
+    server.faults.drop_responses = -1
     terminal.enter("INSERT INTO t VALUES(1);")
     server.wait_for_sql("VALUES(1)")
     terminal.insist(CTRL_C, "the statement may have been applied")
-    server.faults.drop_answers = 0
+    server.faults.drop_responses = 0
     terminal.enter("SELECT count(*) AS kept FROM t;").see("│    1 │")

@@ -11,8 +11,8 @@ import pytest
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from tests.shell.nodes import Nodes
-from tests.shell.terminal import Terminal
 from tests.shell.test_scripting import run
+from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.e2e
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.shell.nodes import Nodes
-from tests.shell.terminal import Terminal
 from tests.shell.test_scripting import run
+from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.e2e
 

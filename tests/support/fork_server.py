@@ -1,14 +1,14 @@
-"""Starts `python -m raftsql` without the time that its imports take.
+"""A fork server that starts `python -m raftsql` without repeating its imports.
 
-Importing a node's modules takes half a second of processor time, most of what its start costs, and
-the tests start a thousand. So each test process has one fork server, which has imported them all,
-and forks for each start. A forked node differs from a launched one in one thing: all of a test
-process have the same seed for the hashes of strings. The nodes of the fault suite are launched.
+Importing a node's modules takes half a second of CPU time, and the test suite starts about a
+thousand nodes. Each test process therefore has one fork server, which imports the modules once and
+forks for every node or command. Unlike normal processes, the forked ones share a string hash seed.
+The fault tests don't use the fork server.
 
-The server forks twice: the child in between waits for the program, reaps it, and tells its exit
-code through a pipe, which the test process can wait for without polling.
+The server forks twice. The intermediate process waits for its child and writes the exit code to a
+pipe, so the test process can wait for it without polling.
 
-What a test types in a shell is forked too: `typed` is the command for it.
+Shell commands reach the server through `fork_client.py`.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
-MESSAGE_BYTES: Final = 1 << 18
+MAX_REQUEST_BYTES: Final = 1 << 18
 PRELOADED: Final = (
     "raftsql.cli.main",
     "raftsql.server.serve",
     "raftsql.console.app",
     "raftsql_shell.commands",
     "raftsql_shell.prompt",
-    # A node imports these when it first needs them.
+    # A node imports these lazily.
     "cryptography.hazmat.backends.openssl",
     "raftsql.server.metrics",
     "raftsql.server.web",
@@ -51,33 +51,33 @@ PRELOADED: Final = (
 
 
 class ForkedProcess:
-    """A running program, with what tests use of `subprocess.Popen`."""
+    """A forked process, with the subset of `subprocess.Popen`'s interface that the tests use."""
 
     def __init__(self, args: Sequence[str], pid: int, exit_code: int) -> None:
         self.args = args
         self.pid = pid
         self.returncode: int | None = None
         self._exit_code = exit_code
-        """The pipe on which it comes, readable for ever after."""
+        """The pipe that delivers the exit code. It stays readable after the process has exited."""
         self._lock = threading.Lock()
 
     def __del__(self) -> None:
         os.close(self._exit_code)
 
     def poll(self) -> int | None:
-        """The exit code; None while the program runs."""
-        return self._ended(0)
+        """Return the exit code, or None if the process is still running."""
+        return self._wait(0)
 
     def wait(self, timeout: float | None = None) -> int:
-        code = self._ended(timeout)
+        code = self._wait(timeout)
         if code is None:
             raise subprocess.TimeoutExpired(self.args, timeout or 0)
         return code
 
-    def _ended(self, seconds: float | None) -> int | None:
-        code = select.poll()  # `select.select` takes no number from 1024 on.
-        code.register(self._exit_code, select.POLLIN)
-        if code.poll(None if seconds is None else seconds * 1000):
+    def _wait(self, seconds: float | None) -> int | None:
+        poller = select.poll()  # `select.select` fails for file descriptors above 1023.
+        poller.register(self._exit_code, select.POLLIN)
+        if poller.poll(None if seconds is None else seconds * 1000):
             with self._lock:
                 if self.returncode is None:
                     self.returncode = int(os.read(self._exit_code, 16))
@@ -95,42 +95,41 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """The process that forks. It runs from the first program on until `close`, or the end of this
-    process."""
+    """A handle to the fork server, which starts on first use and exits with this process."""
 
     def __init__(self, prelude: str = "") -> None:
-        """`prelude` is Python code that the server runs before it forks any program."""
+        """`prelude` is Python code that the server runs once, before its first fork."""
         self._prelude = prelude
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
         self._address = ""
-        """Where `typed.py` finds the server; this is no file."""
+        """The abstract Unix socket address to which `fork_client.py` connects."""
         self._process: subprocess.Popen[bytes] | None = None
 
-    def _connected(self) -> socket.socket:
+    def _connect(self) -> socket.socket:
         if self._socket is not None:
             return self._socket
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MESSAGE_BYTES)
-        with theirs, socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as typed:
-            typed.bind("")  # Linux finds a name.
-            typed.listen()
-            self._address = typed.getsockname()[1:].decode()
-            files = [theirs.fileno(), typed.fileno()]
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_REQUEST_BYTES)
+        with theirs, socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            listener.bind("")  # Linux assigns an abstract address.
+            listener.listen()
+            self._address = listener.getsockname()[1:].decode()
+            files = [theirs.fileno(), listener.fileno()]
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.fork_server", self._prelude, *map(str, files)],
+                [sys.executable, "-m", __name__, self._prelude, *map(str, files)],
                 pass_fds=files, stdin=subprocess.DEVNULL, start_new_session=True,
                 cwd=Path(__file__).parents[2],
             )  # fmt: skip
         return self._socket
 
     def begin(self) -> None:
-        """Start the server now, so that processes which this one forks have it too."""
+        """Start the server now, so that children forked from this process share it."""
         with self._lock:
-            self._connected()
+            self._connect()
 
     def close(self) -> None:
-        """End the server; the programs go on."""
+        """Stop the server. The processes that it started keep running."""
         if self._socket is not None and self._process is not None:
             self._socket.close()
             self._process.wait()
@@ -140,36 +139,43 @@ class ForkServer:
         command: Sequence[str],
         files: tuple[int, int, int],
         environment: Mapping[str, str],
-        folder: Path | None = None,
+        directory: Path | None = None,
     ) -> ForkedProcess:
-        """Run a command that begins with `python -m`, with these files as its input and outputs. A
-        terminal among them becomes that of the program."""
+        """Start a `python -m` command with `files` as its stdin, stdout and stderr.
+
+        If stdin is a terminal, it becomes the controlling terminal of the new process.
+        """
         variables = [f"{name}={value}" for name, value in environment.items()]
-        words = [str(folder or os.getcwd()), str(len(command) - 1), *command[1:], *variables]
-        told = os.fsencode("\0".join(words))
-        exit_code, tells = os.pipe()
+        words = [str(directory or os.getcwd()), str(len(command) - 1), *command[1:], *variables]
+        request = os.fsencode("\0".join(words))
+        exit_code, exit_code_writer = os.pipe()
         try:
             with self._lock:
-                answer = self._ask(told, [*files, tells]) or self._ask(told, [*files, tells])
+                response = self._send(request, [*files, exit_code_writer]) or self._send(
+                    request, [*files, exit_code_writer]
+                )
         finally:
-            os.close(tells)
-        assert answer, "the fork server ends at once: what it printed says why"
-        return ForkedProcess(command, int(answer), exit_code)
+            os.close(exit_code_writer)
+        assert response, "the fork server exited during startup: see its output"
+        return ForkedProcess(command, int(response), exit_code)
 
-    def _ask(self, told: bytes, files: list[int]) -> bytes:
-        """Return the program's number; nothing where the server has ended, and the next call has
-        another one. A test that closes a file twice may end it."""
-        server = self._connected()
+    def _send(self, request: bytes, files: list[int]) -> bytes:
+        """Send a request, and return the new process's PID, or b"" if the server has exited.
+
+        A test that closes a file descriptor twice can close the server's socket by accident. The
+        next call then starts a new server.
+        """
+        server = self._connect()
         with suppress(OSError):
-            socket.send_fds(server, [told], files)
-            if answer := server.recv(16):
-                return answer
-        server.detach()  # The number may be another file's by now.
+            socket.send_fds(server, [request], files)
+            if response := server.recv(16):
+                return response
+        server.detach()  # Don't close the descriptor, because it may have been reused.
         self._socket = None
         return b""
 
-    def typed(self) -> list[str]:
-        """Return a command that does what `python` does, for `-m` and a module."""
+    def client_command(self) -> list[str]:
+        """Return the arguments that replace `python` in a `python -m MODULE` command."""
         self.begin()
         return [
             sys.executable,
@@ -179,53 +185,53 @@ class ForkServer:
         ]
 
     def run(
-        self, command: Sequence[str], typed: str, environment: Mapping[str, str], seconds: float
+        self, command: Sequence[str], input: str, environment: Mapping[str, str], seconds: float
     ) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end, as `subprocess.run` does."""
+        """Run a command to completion, like `subprocess.run`."""
         with ExitStack() as files:
             stdin, stdout, stderr = (files.enter_context(TemporaryFile("w+")) for _ in range(3))
-            stdin.write(typed)
+            stdin.write(input)
             stdin.seek(0)
-            program = self.start(
+            child = self.start(
                 command, (stdin.fileno(), stdout.fileno(), stderr.fileno()), environment
             )
             try:
-                code = program.wait(seconds)
+                code = child.wait(seconds)
             except subprocess.TimeoutExpired:
-                program.kill()
+                child.kill()
                 raise
             stdout.seek(0)
             stderr.seek(0)
             return subprocess.CompletedProcess(command, code, stdout.read(), stderr.read())
 
 
-def serve(requests: socket.socket, typed: socket.socket) -> None:
-    """Fork for each request until the first socket is closed. Returns in each program that runs."""
+def serve(requests: socket.socket, listener: socket.socket) -> None:
+    """Fork for each request until `requests` is closed. Return only in the forked processes."""
     for module in PRELOADED:
         __import__(module)
-    gc.freeze()  # Else each program looks through all of it at its end, for 0.2 s.
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The children in between are not waited for.
+    gc.freeze()  # Otherwise each process spends 0.2 s scanning the imported objects at exit.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reap the intermediate processes automatically.
     while True:
-        asked, _, _ = select.select([requests, typed], [], [])
-        caller = requests if requests in asked else typed.accept()[0]
-        told, files, _, _ = socket.recv_fds(caller, MESSAGE_BYTES, 4)
-        if not told and caller is requests:
+        readable, _, _ = select.select([requests, listener], [], [])
+        caller = requests if requests in readable else listener.accept()[0]
+        request, files, _, _ = socket.recv_fds(caller, MAX_REQUEST_BYTES, 4)
+        if not request and caller is requests:
             os._exit(0)
-        if told and os.fork() == 0:
+        if request and os.fork() == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            typed.close()
-            program = os.fork()
-            if program == 0:
+            listener.close()
+            child = os.fork()
+            if child == 0:
                 requests.close()
                 caller.close()
-                _become(files, *os.fsdecode(told).split("\0"))
+                _set_up_process(files, *os.fsdecode(request).split("\0"))
                 return
-            caller.send(str(program).encode())
+            caller.send(str(child).encode())
             requests.close()
             caller.close()
             for file in files[:3]:
                 os.close(file)
-            _, status = os.waitpid(program, 0)
+            _, status = os.waitpid(child, 0)
             os.write(files[3], str(os.waitstatus_to_exitcode(status)).encode())
             os._exit(0)
         for file in files:
@@ -234,13 +240,15 @@ def serve(requests: socket.socket, typed: socket.socket) -> None:
             caller.close()
 
 
-def _become(files: list[int], folder: str, count: str, *words: str) -> None:
-    """Make this process what `subprocess.Popen` would have made it: so many of the words are its
-    arguments, and the others its environment."""
+def _set_up_process(files: list[int], directory: str, count: str, *words: str) -> None:
+    """Set up the forked process as `subprocess.Popen` would.
+
+    The first `count` words are its arguments, and the rest are its environment variables.
+    """
     # Linux divides CPU time between sessions. In its own session, a node can still send
     # heartbeats while other tests overload the machine.
     os.setsid()
-    os.chdir(folder)
+    os.chdir(directory)
     os.close(files[3])
     for number, file in enumerate(files[:3]):
         os.dup2(file, number)
@@ -259,7 +267,7 @@ def _become(files: list[int], folder: str, count: str, *words: str) -> None:
 
 
 if __name__ == "__main__":
-    # What is imported by now must not have been configured by the environment of a test.
+    # gRPC reads this variable on import, before a forked process gets its own environment.
     os.environ["GRPC_VERBOSITY"] = "NONE"
     exec(sys.argv[1], {})
     serve(*(socket.socket(fileno=int(number)) for number in sys.argv[2:]))

@@ -44,7 +44,7 @@ fork_server: ForkServer | None = None
 """The fork server that starts nodes and commands. Tests set it. Benchmarks use `subprocess`."""
 
 
-def wait_until(done: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
+def wait_until(condition: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
     """Poll `condition` and return its first truthy result. `what` describes it in the error."""
     deadline = time.monotonic() + seconds
     while True:

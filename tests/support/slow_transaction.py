@@ -9,7 +9,7 @@ FLAGS = ("--transaction-timeout-ms", "1000")
 
 
 class Stall:
-    """Call it inside a write transaction: it returns when the node has aborted the transaction.
+    """A callable that blocks inside a write transaction until the node aborts that transaction.
 
     It waits for a write on another connection, which needs the transaction's write lock. Only the
     first call stalls, so a test of code that wrongly retries fails quickly.

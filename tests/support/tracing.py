@@ -26,7 +26,7 @@ from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.node import NodeServer, Tls
 from raftsql.server.settings import ServeSettings
 from raftsql.storage.files import Files
-from tests.server.test_settings import parse_settings
+from tests.support.server import parse_settings
 
 STARTUP_TIMEOUT_SECONDS = 30.0
 

@@ -20,8 +20,8 @@ from raftsql.server.web import HttpServer
 from raftsql.storage.files import Files
 from raftsql_common import scram
 from raftsql_proto import users_pb2
-from tests.server.test_node import create_server, wait_until_leader
 from tests.support.grpc_calls import call_method
+from tests.support.server import create_server, wait_until_leader
 
 SECONDS = 60.0
 PASSWORD = "a long enough word"

@@ -70,7 +70,7 @@ class Transport:
         pass
 
 
-class SingleNode:
+class RunningReplica:
     """A running node, with methods to submit reads and writes."""
 
     def __init__(self, replica_loop: ReplicaLoop) -> None:
@@ -136,12 +136,14 @@ def opened(directory: Path) -> Stores:
 
 
 @asynccontextmanager
-async def running(directory: Path, limits: LogLimits | None = None) -> AsyncIterator[SingleNode]:
+async def running(
+    directory: Path, limits: LogLimits | None = None
+) -> AsyncIterator[RunningReplica]:
     """Start a single-node cluster, wait for it to lead, and stop it after the block."""
     replica_loop = ReplicaLoop(Config(node=1, cluster=7), opened(directory), Transport())
     replica_loop.log_compaction.limits = limits or LogLimits()
     replica_loop.start()
-    single_node = SingleNode(replica_loop)
+    single_node = RunningReplica(replica_loop)
     try:
         await single_node.until_leads()
         yield single_node

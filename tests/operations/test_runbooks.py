@@ -78,7 +78,7 @@ def test_recovers_from_lost_quorum_with_one_survivor(cluster: Cluster) -> None:
     (preview,) = block(LOST_QUORUM, "raftsql recover")
     assert "--yes" in operator.run_all([preview])[0].stdout
     operator.run_all(block(LOST_QUORUM, f"{preview} --yes"))
-    wait_until(survivor.leads, "the survivor to become the leader")
+    wait_until(survivor.is_leader, "the survivor to become the leader")
     (verify,) = block(LOST_QUORUM, "raftsql verify")
     operator.run_all([f"{verify} --file rescued.db"])
 

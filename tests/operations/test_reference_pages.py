@@ -13,7 +13,7 @@ from raftsql.server.settings import SETTINGS
 from raftsql.server.status import MemberStatus, NodeStatus, WriteLockHolder
 from tests.docs.markdown import ROOT
 from tests.operations.page import PAGES
-from tests.server.test_node import running, wait_until_leader
+from tests.support.server import running, wait_until_leader
 
 REFERENCE = ROOT / "docs" / "reference"
 

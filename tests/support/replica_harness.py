@@ -55,7 +55,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from raftsql_common.frames import decode_rows
-from tests.engine.conftest import logged_write
+from tests.support.engine import logged_write
 from tests.support.readers import Readers
 
 

@@ -1,0 +1,246 @@
+"""A fake Raft log, a state machine harness, and helpers that inspect database files."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import weakref
+from collections.abc import Sequence
+from functools import cached_property
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import apsw
+import msgspec
+
+from raftsql.engine import system_tables
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.interrupt import Check
+from raftsql.engine.pipeline import Executed
+from raftsql.engine.transaction import OpenTransaction
+from raftsql.raft.messages import Entry, EntryKind
+from raftsql.replica.requests import CommandReply, Write
+from raftsql.sql import commands
+from raftsql.sql.classify import leading_word
+from raftsql.sql.commands import Batch, CommandKind, Done, ErrorCode, Failed, Many, Statement, Work
+from raftsql_common.exact_rows import exact_rows
+from raftsql_common.tokens import quoted
+
+CLOCK_MS = 1_700_000_000_000
+
+TIMED_OUT = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "statement timeout")
+
+
+def timeout_after(checks: int = 20_000) -> Check:
+    """Return a timeout that counts calls of the progress handler instead of time."""
+    calls = count(1)
+    return lambda: TIMED_OUT if next(calls) > checks else None
+
+
+def request(body: object = None, **fields: Any) -> Write:
+    """Return a client's write, or a COMMIT if there is no body."""
+    work = Work.EXECUTE
+    if isinstance(body, Many | list):
+        work = Work.MANY if isinstance(body, Many) else Work.SCRIPT
+    fields.setdefault("work", work)
+    return Write(CommandKind.WRITE, commands.encode(body), CommandReply(), **fields)
+
+
+def logged_write(sql: str, result: Done, *, clock_ms: int, **header: Any) -> bytes:
+    """Return the log payload for a statement that had the given result on the leader."""
+    body = msgspec.Raw(commands.encode(Statement(sql)))
+    digest = commands.digest_of(commands.encode(result))
+    write = commands.WriteBody([commands.LoggedStatement(Work.EXECUTE, body, clock_ms, 1, digest)])
+    return commands.encode_command(
+        CommandKind.WRITE, commands.encode(write), clock_ms=clock_ms, seed=0, **header
+    )
+
+
+class Log:
+    """A fake Raft log that gives each entry an index, a clock and a seed, as a leader would.
+
+    A write must be executed before it can be logged. Unless the caller passes a state machine for
+    that, the log uses a private database.
+    """
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self.clock_ms = CLOCK_MS
+
+    @cached_property
+    def _leader(self) -> StateMachine:
+        directory = tempfile.mkdtemp(prefix="raftsql-leader-")
+        machine = StateMachine.open(Path(directory, "leader.db"))
+        weakref.finalize(self, shutil.rmtree, directory)
+        weakref.finalize(self, machine.close)
+        return machine
+
+    def _updated_leader(self) -> StateMachine:
+        leader = self._leader
+        while rest := self.entries[leader.applied.index :]:
+            if not leader.apply(rest):
+                leader.skip(rest[0])
+        return leader
+
+    def _pinned(self, header: dict[str, Any]) -> dict[str, int]:
+        self.clock_ms += 7
+        seed = header.pop("seed", pow(3, len(self.entries) + 1, 2**64))
+        return {"clock_ms": header.pop("clock_ms", self.clock_ms), "seed": seed}
+
+    def append(self, kind: CommandKind, body: object, **header: Any) -> Entry:
+        """Append a command that is not executed first."""
+        pinned = self._pinned(header)
+        payload = commands.encode_command(kind, commands.encode(body), **pinned, **header)
+        return self.plain(EntryKind.COMMAND, payload)
+
+    def write(
+        self, body: object, *, on: StateMachine | None = None, checks: int = 20_000, **header: Any
+    ) -> Entry:
+        """Execute a write and append its command. The write times out after `checks` checks."""
+        if isinstance(body, Statement) and leading_word(body.sql) == "VACUUM":
+            return self.append(CommandKind.VACUUM, body, **header)
+        pinned, pipeline = self._pinned(header), (on or self._updated_leader()).pipeline
+        command = pipeline.execute(request(body, **header), check=timeout_after(checks), **pinned)
+        assert command is not None
+        return self.plain(EntryKind.COMMAND, command.payload)
+
+    def begin(self) -> OpenTransaction:
+        """Begin a transaction on the log's private database."""
+        return self._updated_leader().begin_transaction(commands.Settings.FOREIGN_KEYS)
+
+    def commit(self, transaction: OpenTransaction, **header: Any) -> Entry:
+        """Append the command of a transaction."""
+        clock_ms = self._pinned(header)["clock_ms"]
+        write = request(settings=transaction.settings, **header)
+        command = transaction.commit(write, clock_ms=clock_ms)
+        assert isinstance(command, Executed), command
+        return self.plain(EntryKind.COMMAND, command.payload)
+
+    def sql(self, sql: str, parameters: commands.Parameters = None, **header: Any) -> Entry:
+        return self.write(Statement(sql, parameters), **header)
+
+    def script(self, *texts: str, **header: Any) -> Entry:
+        return self.write([Statement(sql) for sql in texts], **header)
+
+    def many(self, sql: str, rows: Sequence[Any], **header: Any) -> Entry:
+        return self.write(Many(sql, list(rows)), **header)
+
+    def open_session(self, nonce: bytes, keep_ms: int = 60_000, **header: Any) -> Entry:
+        return self.append(CommandKind.OPEN_SESSION, commands.OpenSession(nonce, keep_ms), **header)
+
+    def plain(self, kind: EntryKind, payload: bytes = b"") -> Entry:
+        entry = Entry(1, len(self.entries) + 1, kind, payload)
+        self.entries.append(entry)
+        return entry
+
+
+class Harness:
+    """A state machine and its log.
+
+    `sql`, `script` and `many` make the machine act as the leader. `apply` and `batch` make it act
+    as a follower. All of them return decoded results.
+    """
+
+    def __init__(self, path: Path, **settings: Any) -> None:
+        self.path = path
+        self.log = Log()
+        self.machine = StateMachine.open(path, **settings)
+
+    def apply(self, entry: Entry) -> Any:
+        (packed,) = self.machine.apply([entry])
+        return None if packed is None else commands.decode_result(packed)
+
+    def write(self, body: object, **header: Any) -> Any:
+        return self.apply(self.log.write(body, on=self.machine, **header))
+
+    def sql(self, sql: str, parameters: commands.Parameters = None, **header: Any) -> Any:
+        return self.write(Statement(sql, parameters), **header)
+
+    def script(self, *texts: str, **header: Any) -> Any:
+        return self.write([Statement(sql) for sql in texts], **header)
+
+    def many(self, sql: str, rows: Sequence[Any], **header: Any) -> Any:
+        return self.write(Many(sql, list(rows)), **header)
+
+    def commit(self, transaction: OpenTransaction, **header: Any) -> Any:
+        return self.apply(self.log.commit(transaction, **header))
+
+    def batch(self, *entries: Entry) -> list[Any]:
+        """Apply entries that are already in the log, as one batch."""
+        return [
+            None if packed is None else commands.decode_result(packed)
+            for packed in self.machine.apply(entries)
+        ]
+
+    def rows(self, sql: str) -> list[Any]:
+        """Run a query on a separate connection."""
+        return rows(self.path, sql)
+
+    def reopen(self) -> None:
+        self.machine.close()
+        self.machine = StateMachine.open(self.path)
+
+
+def execute(
+    transaction: OpenTransaction, statement: str | Statement | Batch, **options: Any
+) -> Any:
+    """Execute a statement in a transaction. The statement times out after `checks` checks."""
+    if isinstance(statement, str):
+        statement = Statement(statement)
+    check = timeout_after(options.pop("checks", 20_000))
+    return transaction.execute(
+        statement, **{"clock_ms": CLOCK_MS, "seed": 1, "check": check, **options}
+    )
+
+
+def rows(path: Path, sql: str) -> list[Any]:
+    connection = open_connection(path, ConnectionKind.SERVICE)
+    try:
+        return connection.execute(sql).fetchall()
+    finally:
+        connection.close()
+
+
+def dump(path: Path) -> dict[str, list[Any]]:
+    """Return the schema and all rows, with their types and rowids, in key order."""
+    connection = open_connection(path, ConnectionKind.SERVICE)
+    try:
+        return _dump(connection)
+    finally:
+        connection.close()
+
+
+SEGMENT_SUFFIXES = ("_data", "_idx", "_segments", "_segdir", "_stat")
+"""Suffixes of the full-text shadow tables whose layout depends on transaction boundaries."""
+
+
+_VISIBLE_COLUMNS = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
+
+
+def _dump(connection: apsw.Connection) -> dict[str, list[Any]]:
+    schema = connection.execute(
+        "SELECT type, name, tbl_name, sql FROM sqlite_schema"
+        " WHERE name NOT LIKE 'sqlite\\_raftsql\\_%' ESCAPE '\\' ORDER BY type, name"
+    ).fetchall()
+    contents: dict[str, list[Any]] = {"schema": schema}
+    virtual = [str(r[1]) for r in schema if "VIRTUAL TABLE" in str(r[3]).upper()]
+    for kind, name, _, sql in schema:
+        is_segment = any(
+            f"{owner}{suffix}" == name for owner in virtual for suffix in SEGMENT_SUFFIXES
+        )
+        if kind != "table" or is_segment:
+            continue
+        keyed = "WITHOUT ROWID" in str(sql).upper() or "vocab" in str(sql)
+        info = connection.execute(_VISIBLE_COLUMNS, [name])
+        columns = ["rowid"] * (not keyed) + [quoted(str(column)) for (column,) in info]
+        table_rows = exact_rows(connection.execute, quoted(str(name)), columns)
+        contents[str(name)] = [[(type(v).__name__, repr(v)) for v in row] for row in table_rows]
+    return contents
+
+
+def store_position(connection: apsw.Connection, index: int, term: int, clock_ms: int) -> None:
+    """Store the applied log position, as the state machine does after each batch."""
+    connection.execute("DELETE FROM sqlite_raftsql_position WHERE answers = x''")
+    connection.execute(system_tables.INSERT_BATCH, (index, term, clock_ms, b""))
