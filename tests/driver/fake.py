@@ -34,7 +34,7 @@ class Faults:
     """The faults to inject. A counter is the number of remaining occurrences, or -1 for always."""
 
     def __init__(self) -> None:
-        self.drop_answers = 0
+        self.drop_responses = 0
         """Execute the request but never respond."""
         self.break_before = 0
         """Close the stream instead of executing a Run or Commit."""
@@ -42,7 +42,7 @@ class Faults:
         """Execute the request, then close the stream instead of responding."""
         self.refuse: list[f.ErrorResponse] = []
         """Errors to return for the next Run and Commit requests, without executing them."""
-        self.refuse_after: list[f.ErrorResponse] = []
+        self.reject_after: list[f.ErrorResponse] = []
         """Errors to return after executing the request."""
         self.slow_s = 0.0
         self.silent = set[int]()
@@ -302,7 +302,7 @@ class Connection:
             self.db.writer = None
             self.db.freed.set()
 
-    async def answer(self, frame: Any) -> None:
+    async def handle(self, frame: Any) -> None:
         """Handle one frame, injecting the configured faults."""
         faults, node = self.server.faults, self.node
         if isinstance(frame, f.Run | f.Commit):
@@ -329,10 +329,10 @@ class Connection:
         if isinstance(frame, f.Run | f.Commit):
             if faults.strikes("break_after"):
                 return self.out.put_nowait(None)
-            if faults.strikes("drop_answers"):
+            if faults.strikes("drop_responses"):
                 return None
-            if faults.refuse_after:
-                answer = refused(frame, faults.refuse_after.pop(0))
+            if faults.reject_after:
+                answer = refused(frame, faults.reject_after.pop(0))
         return self.out.put_nowait(answer)
 
     async def dispatch(self, frame: Any) -> Any:
@@ -489,7 +489,7 @@ class Node:
             welcome = msgspec.structs.replace(self.welcome(), signature=signature)
             connection.out.put_nowait(welcome)
             return
-        task = asyncio.get_running_loop().create_task(connection.answer(frame))
+        task = asyncio.get_running_loop().create_task(connection.handle(frame))
         connection.tasks.add(task)
         task.add_done_callback(connection.tasks.discard)
 

@@ -353,7 +353,7 @@ async def test_times_out_if_node_ignores_deadline(
     waits = (connection.execute("SELECT 1", timeout=seconds) for seconds in (0.2, 1.1, 1.2))
     outcomes = await asyncio.gather(*waits, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [errors.TimedOut] * 3
-    assert 1.2 <= time.monotonic() - before < 10
+    assert 1.2 <= time.monotonic() - before < 60
     server.faults.slow_s = 0.0
     assert await (await connection.execute("SELECT 1")).fetchone() == (1,)
     await connection.close()

@@ -1,4 +1,4 @@
-"""The driver's pages tell of every public method, and editors know every option."""
+"""Checks that the API reference and docstrings cover every public name and option."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ def test_public_methods_have_docstrings(name: str) -> None:
 
 
 @pytest.mark.parametrize("option", _OPTIONS)
-def test_every_option_is_a_keyword_that_editors_and_help_know(option: str) -> None:
+def test_every_option_is_typed_and_documented(option: str) -> None:
     assert option in Options.__annotations__
     assert re.search(rf"\b{option}\b", raftsql.connect.__doc__ or "")
 
 
-def test_the_blocking_and_the_asyncio_classes_have_the_same_names() -> None:
+def test_blocking_and_async_classes_have_same_members() -> None:
     for sync, aio in [
         (raftsql.Connection, raftsql.AsyncConnection),
         (raftsql.Cursor, raftsql.AsyncCursor),
         (raftsql.ConnectionPool, raftsql.AsyncConnectionPool),
     ]:
         public = [{n for n in dir(kind) if not n.startswith("_")} for kind in (sync, aio)]
-        some = {"connect", "set_isolation_level", "iterdump", "execute_fetchall"}
-        assert public[0] ^ public[1] <= some
+        exceptions = {"connect", "set_isolation_level", "iterdump", "execute_fetchall"}
+        assert public[0] ^ public[1] <= exceptions

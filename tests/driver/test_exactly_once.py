@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.driver.exactly_once.ledger import INSERT, SCHEMA, Fate, Ledger
-from tests.driver.exactly_once.world import World
+from tests.driver.exactly_once.ledger import INSERT, SCHEMA, CommitStatus, Ledger
+from tests.driver.exactly_once.scenario import World
 
 SECONDS = 12.0
 
@@ -47,7 +47,7 @@ def table() -> Any:
     table.close()
 
 
-def anomalies(table: Any, fate: Fate, written: int) -> list[str]:
+def anomalies(table: Any, fate: CommitStatus, written: int) -> list[str]:
     for _ in range(written):
         table.execute(INSERT, (1, "1.1"))
     ledger = Ledger()
@@ -57,18 +57,28 @@ def anomalies(table: Any, fate: Fate, written: int) -> list[str]:
 
 @pytest.mark.parametrize(
     ("fate", "written"),
-    [(Fate.DONE, 0), (Fate.DONE, 2), (Fate.UNKNOWN, 2), (Fate.NEVER, 1)],
+    [
+        (CommitStatus.DONE, 0),
+        (CommitStatus.DONE, 2),
+        (CommitStatus.UNKNOWN, 2),
+        (CommitStatus.NEVER, 1),
+    ],
 )
-def test_ledger_detects_wrong_row_count(table: Any, fate: Fate, written: int) -> None:
+def test_ledger_detects_wrong_row_count(table: Any, fate: CommitStatus, written: int) -> None:
     (found,) = anomalies(table, fate, written)
     assert found == f"1.1: {fate.value}, 1 rows per execution, but found {written}"
 
 
 @pytest.mark.parametrize(
     ("fate", "written"),
-    [(Fate.DONE, 1), (Fate.UNKNOWN, 0), (Fate.UNKNOWN, 1), (Fate.NEVER, 0)],
+    [
+        (CommitStatus.DONE, 1),
+        (CommitStatus.UNKNOWN, 0),
+        (CommitStatus.UNKNOWN, 1),
+        (CommitStatus.NEVER, 0),
+    ],
 )
-def test_ledger_accepts_correct_row_count(table: Any, fate: Fate, written: int) -> None:
+def test_ledger_accepts_correct_row_count(table: Any, fate: CommitStatus, written: int) -> None:
     assert anomalies(table, fate, written) == []
 
 
@@ -81,5 +91,5 @@ def test_ledger_checks_trigger_effects(table: Any) -> None:
 def test_ledger_checks_lastrowid(table: Any) -> None:
     table.execute(INSERT, (1, "1.1"))
     ledger = Ledger()
-    ledger.note(1, "1.1", Fate.DONE, 1, last_row=7)
+    ledger.note(1, "1.1", CommitStatus.DONE, 1, last_row=7)
     assert ledger.anomalies(table) == ["1.1: lastrowid was 7, but the actual rowid is 1"]

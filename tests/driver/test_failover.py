@@ -44,7 +44,7 @@ def test_write_is_applied_once_if_stream_breaks(
 def test_write_without_response_raises_outcome_unknown(
     three: FakeServer, counter: Connection
 ) -> None:
-    three.faults.drop_answers = 1
+    three.faults.drop_responses = 1
     with pytest.raises(errors.OutcomeUnknown):
         counter.execute(INCREMENT, timeout=0.3)
     assert value(three) == 1

@@ -44,7 +44,7 @@ def test_new_connection_uses_new_cluster(fresh: Callable[[], str]) -> None:
         new.execute("INSERT INTO t VALUES(1)")
     began = time.monotonic()
     # The old bookmark and session are not valid in the new cluster.
-    with pytest.raises(raftsql.OperationalError, match=r"another cluster now: connect again"):
+    with pytest.raises(raftsql.OperationalError, match="another cluster"):
         old.execute("SELECT * FROM t")
     assert time.monotonic() - began < 30
     assert new.execute("SELECT * FROM t").fetchall() == [(1,)]

@@ -57,7 +57,7 @@ def test_retried_write_is_one_span(
 def test_span_records_unknown_outcome(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
-    server.faults.drop_answers = -1
+    server.faults.drop_responses = -1
     with pytest.raises(OutcomeUnknown):
         traced.execute("INSERT INTO t VALUES (1, 'x')", timeout=0.3)
     assert shown(only(spans))["error.type"] == "OutcomeUnknown"

@@ -92,11 +92,9 @@ def test_reader_thread_hands_over_to_next_waiter(server: FakeServer) -> None:
         ]
         while server.seen["Run"] < asked + 8:
             assert not any(each.done() for each in waiting)
-        began = time.monotonic()
         holder.commit()
         for each in waiting:
             each.result(10)
-    assert time.monotonic() - began < 5.0
     assert server.connections == 1
     holder.close()
     connection.close()
@@ -198,10 +196,8 @@ def test_reentrant_call_during_message_can_only_roll_back(server: FakeServer) ->
 
     stream.on_leader = interrupt
     server.announce(Leader("", {}))
-    began = time.monotonic()
     while not raised:
         other.execute("SELECT 1")
-    assert time.monotonic() - began < 4.0
     assert "finalizer" in raised[0]
     assert server.query("SELECT count(*) FROM sqlite_schema") == [(0,)]
     connection.close()

@@ -1,4 +1,4 @@
-"""A program that uses the driver passes `mypy --strict`, and is told where it is wrong."""
+"""Checks the driver's type annotations by running `mypy --strict` on sample applications."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.e2e
 pytest.importorskip("mypy")
 
 ROOT = Path(__file__).parents[2]
-SOUND = """
+VALID = """
 import asyncio
 from collections.abc import Iterator
 from typing import Any, assert_type
@@ -83,7 +83,7 @@ raftsql.register_adapter(complex, str)
 raftsql.register_converter("complex", lambda value: complex(value.decode()))
 asyncio.run(tasks())
 """
-WRONG = """
+INVALID = """
 import raftsql
 
 connection = raftsql.connect()
@@ -98,21 +98,21 @@ raftsql.AsyncConnection.connect().execute("SELECT 1")
 """
 
 
-def checked(folder: Path, program: str) -> str:
-    """What mypy says of a program, with the settings and the cache of `make typecheck`."""
-    file = folder / "program.py"
+def run_mypy(directory: Path, program: str) -> str:
+    """Return mypy's output for a program, using the settings and cache of `make typecheck`."""
+    file = directory / "program.py"
     file.write_text(program)
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", str(file)],
         capture_output=True, text=True, cwd=ROOT, timeout=110, check=False,
     )  # fmt: skip
-    assert not done.stderr, done.stderr
-    return done.stdout
+    assert not result.stderr, result.stderr
+    return result.stdout
 
 
-def test_a_sound_program_passes_and_a_wrong_one_is_told_each_line(tmp_path: Path) -> None:
-    out = checked(tmp_path, SOUND)
-    assert out.startswith("Success"), out
-    out = checked(tmp_path, WRONG)
-    lines = {int(line) for line in re.findall(r"program\.py:(\d+): error", out)}
-    assert lines == set(range(5, 13)), out
+def test_mypy_accepts_valid_program_and_reports_each_invalid_line(tmp_path: Path) -> None:
+    output = run_mypy(tmp_path, VALID)
+    assert output.startswith("Success"), output
+    output = run_mypy(tmp_path, INVALID)
+    lines = {int(line) for line in re.findall(r"program\.py:(\d+): error", output)}
+    assert lines == set(range(5, 13)), output

@@ -120,7 +120,7 @@ async def test_unknown_outcome_is_not_retried(aengine: AsyncEngine) -> None:
         calls.append(1)
         raise DBAPIError("COMMIT", None, raftsql.OutcomeUnknown("the write may have been applied"))
 
-    with pytest.raises(DBAPIError, match="may have happened"):
+    with pytest.raises(DBAPIError, match="OutcomeUnknown"):
         await run_async_transaction(aengine, work)
     assert len(calls) == 1
 

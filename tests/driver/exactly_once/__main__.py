@@ -9,7 +9,7 @@ import argparse
 import sys
 import time
 
-from tests.driver.exactly_once.world import World
+from tests.driver.exactly_once.scenario import World
 
 ROUND_S = 30.0
 

@@ -24,7 +24,7 @@ END;
 INSERT: Final = "INSERT INTO ledger(worker, operation) VALUES(?, ?)"
 
 
-class Fate(Enum):
+class CommitStatus(Enum):
     """The outcome of an operation, as reported to the client."""
 
     DONE = "done"
@@ -36,14 +36,14 @@ ROLLED_BACK = (raftsql.SerializationFailure, raftsql.TransactionTimeout)
 """The errors that report that the cluster rolled a transaction back."""
 
 
-def fate_of(error: raftsql.Error) -> Fate:
+def commit_status_of(error: raftsql.Error) -> CommitStatus:
     """Return the outcome that an error guarantees. Re-raise an unexpected error."""
     if isinstance(error, raftsql.OutcomeUnknown):
-        return Fate.UNKNOWN
+        return CommitStatus.UNKNOWN
     if isinstance(error, (*ROLLED_BACK, raftsql.Unavailable, raftsql.TimedOut)):
-        return Fate.NEVER
+        return CommitStatus.NEVER
     if is_suspected_of_crash(error):
-        return Fate.NEVER
+        return CommitStatus.NEVER
     raise error
 
 
@@ -58,13 +58,18 @@ class Ledger:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._rows: dict[str, tuple[int, Fate, int, int | None]] = {}
+        self._rows: dict[str, tuple[int, CommitStatus, int, int | None]] = {}
         """The worker, outcome, row count and reported last rowid of each operation."""
         self.impatient: list[str] = []
         """Unexpected errors reported to clients that use a long timeout."""
 
     def note(
-        self, worker: int, operation: str, fate: Fate, rows: int, last_row: int | None = None
+        self,
+        worker: int,
+        operation: str,
+        fate: CommitStatus,
+        rows: int,
+        last_row: int | None = None,
     ) -> None:
         """Record the outcome of an operation."""
         with self._lock:
@@ -98,12 +103,14 @@ class Ledger:
 
 
 def _contradiction(
-    name: str, told: tuple[int, Fate, int, int | None], written: int, last: int | None
+    name: str, told: tuple[int, CommitStatus, int, int | None], written: int, last: int | None
 ) -> list[str]:
     _, fate, rows, last_row = told
-    right = {Fate.DONE: {rows}, Fate.UNKNOWN: {0, rows}, Fate.NEVER: {0}}[fate]
+    right = {CommitStatus.DONE: {rows}, CommitStatus.UNKNOWN: {0, rows}, CommitStatus.NEVER: {0}}[
+        fate
+    ]
     if written not in right:
         return [f"{name}: {fate.value}, {rows} rows per execution, but found {written}"]
-    if fate is Fate.DONE and last_row is not None and last_row != last:
+    if fate is CommitStatus.DONE and last_row is not None and last_row != last:
         return [f"{name}: lastrowid was {last_row}, but the actual rowid is {last}"]
     return []

@@ -27,7 +27,7 @@ FAULTS: Final = {"cut": 4, "deaf": 6, "mute": 3, "silent": 1}
 - mute: drop requests for a while, then reset the connection.
 - silent: drop responses and leave the connection open.
 """
-LOST_S_MAX: Final = 0.15
+MAX_DROP_S: Final = 0.15
 """Maximum time in seconds for which data is dropped before the connection is reset."""
 
 
@@ -172,4 +172,4 @@ class Proxies:
         if kind == "cut":
             link.cut()
         elif kind != "silent":
-            self._loop.call_later(self._chance.uniform(0.005, LOST_S_MAX), link.cut)
+            self._loop.call_later(self._chance.uniform(0.005, MAX_DROP_S), link.cut)

@@ -13,18 +13,18 @@ import raftsql
 from tests.driver.exactly_once.ledger import (
     INSERT,
     ROLLED_BACK,
-    Fate,
+    CommitStatus,
     Ledger,
-    fate_of,
+    commit_status_of,
     is_suspected_of_crash,
 )
 
-PATIENT_S: Final = 150.0
+LONG_TIMEOUT_S: Final = 150.0
 """Timeout in seconds for workers that must always learn the outcome of a write.
 
 It is much longer than consecutive outages last, even on a busy machine.
 """
-HASTY_S: Final = (0.05, 0.6)
+SHORT_TIMEOUT_RANGE_S: Final = (0.05, 0.6)
 KINDS: Final = ("single", "many", "transaction")
 MANY_ROWS: Final = 5
 
@@ -48,20 +48,20 @@ class Worker:
 
     def timeout(self) -> float:
         """Return the timeout in seconds for the next operation."""
-        return PATIENT_S if self.patient else self.chance.uniform(*HASTY_S)
+        return LONG_TIMEOUT_S if self.patient else self.chance.uniform(*SHORT_TIMEOUT_RANGE_S)
 
     def note(self, operation: str, rows: int, cursor: Any) -> None:
         """Record a successful operation and the counts that its cursor reports."""
         if cursor is None:
-            self.ledger.note(self.number, operation, Fate.DONE, rows)
+            self.ledger.note(self.number, operation, CommitStatus.DONE, rows)
             return
         assert cursor.rowcount == rows, f"{operation}: rowcount {cursor.rowcount}"
         last = cursor.lastrowid if self.kind == "single" else None
-        self.ledger.note(self.number, operation, Fate.DONE, rows, last)
+        self.ledger.note(self.number, operation, CommitStatus.DONE, rows, last)
 
     def failed(self, operation: str, rows: int, error: raftsql.Error) -> None:
         """Record an operation that failed or has an unknown outcome."""
-        fate = fate_of(error)
+        fate = commit_status_of(error)
         self.ledger.note(self.number, operation, fate, rows)
         expected = self.kind == "transaction" and isinstance(error, ROLLED_BACK)
         if self.patient and not expected and not is_suspected_of_crash(error):
@@ -80,7 +80,7 @@ class ThreadWorker(Worker):
         connection = None
         while connection is None:  # Each node is tried once, and all attempts may hit a fault.
             with suppress(raftsql.Unavailable):
-                connection = raftsql.connect(self.url, autocommit=True, timeout=PATIENT_S)
+                connection = raftsql.connect(self.url, autocommit=True, timeout=LONG_TIMEOUT_S)
         while not stop.is_set():
             operation, rows = self.operation(), 1
             connection.timeout = self.timeout()
@@ -121,7 +121,7 @@ class TaskWorker(Worker):
         while connection is None:
             with suppress(raftsql.Unavailable):
                 connection = await raftsql.AsyncConnection.connect(
-                    self.url, autocommit=True, timeout=PATIENT_S
+                    self.url, autocommit=True, timeout=LONG_TIMEOUT_S
                 )
         while not stop():
             connection.timeout = self.timeout()
@@ -141,7 +141,7 @@ class TaskWorker(Worker):
             await task
         except asyncio.CancelledError:
             rows = {"single": 1, "many": MANY_ROWS, "transaction": 2}[self.kind]
-            self.ledger.note(self.number, operation, Fate.UNKNOWN, rows)
+            self.ledger.note(self.number, operation, CommitStatus.UNKNOWN, rows)
         assert not connection.in_transaction, "cancellation must end the transaction"
 
     async def _once(self, connection: raftsql.AsyncConnection, operation: str) -> None:

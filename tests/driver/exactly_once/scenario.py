@@ -15,7 +15,7 @@ import raftsql
 from benchmarks.ports import free_ports
 from tests.driver.exactly_once.ledger import SCHEMA, Ledger
 from tests.driver.exactly_once.proxy import Proxies
-from tests.driver.exactly_once.workers import PATIENT_S, TaskWorker, ThreadWorker
+from tests.driver.exactly_once.workers import LONG_TIMEOUT_S, TaskWorker, ThreadWorker
 from tests.support.nodes import Nodes
 
 WORKERS: Final = 9
@@ -75,7 +75,9 @@ class World:
             self.nodes.proxies.start()
             stack.callback(self.nodes.proxies.stop)
             stack.enter_context(self.nodes)
-            with raftsql.connect(self.nodes.url, autocommit=True, timeout=PATIENT_S) as connection:
+            with raftsql.connect(
+                self.nodes.url, autocommit=True, timeout=LONG_TIMEOUT_S
+            ) as connection:
                 connection.executescript(SCHEMA)
                 connection.close()
             self._stack = stack.pop_all()
@@ -88,7 +90,7 @@ class World:
         """Run one kind of worker under faults for `seconds`, then restore the network and all
         nodes."""
         first, self._first_worker = self._first_worker, self._first_worker + WORKERS
-        with raftsql.connect(self.nodes.url, autocommit=True, timeout=PATIENT_S) as connection:
+        with raftsql.connect(self.nodes.url, autocommit=True, timeout=LONG_TIMEOUT_S) as connection:
             counters = [(first + number,) for number in range(WORKERS)]
             connection.executemany("INSERT INTO counter VALUES(?, 0)", counters)
             connection.close()
@@ -173,7 +175,7 @@ class World:
 
     def anomalies(self) -> list[str]:
         """Return the differences between the tables of each node and the recorded outcomes."""
-        with raftsql.connect(self.nodes.url, autocommit=True, timeout=PATIENT_S) as connection:
+        with raftsql.connect(self.nodes.url, autocommit=True, timeout=LONG_TIMEOUT_S) as connection:
             # Write once more, so that the bookmark covers all earlier writes.
             connection.execute("UPDATE counter SET n = n WHERE worker = 0")
             bookmark = connection.bookmark
@@ -181,7 +183,10 @@ class World:
         found: list[str] = []
         for address in self.nodes.addresses:
             connection = raftsql.connect(
-                f"raftsql://{address}/", autocommit=True, consistency="session", timeout=PATIENT_S
+                f"raftsql://{address}/",
+                autocommit=True,
+                consistency="session",
+                timeout=LONG_TIMEOUT_S,
             )
             connection.bookmark = bookmark
             found += [f"{address}: {anomaly}" for anomaly in self.ledger.anomalies(connection)]
