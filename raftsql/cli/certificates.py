@@ -1,4 +1,4 @@
-"""Certificates for `raftsql up --tls`, which are valid only for this machine (decision 0146)."""
+"""Certificates for `raftsql up --tls`, which are valid only for this machine."""
 
 from __future__ import annotations
 

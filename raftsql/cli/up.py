@@ -3,7 +3,7 @@
 Node k listens on port + k - 1, or on a free port if the port is 0. The first node bootstraps the
 cluster and the others join it. Running the command again with the same data directory restarts the
 same cluster. The nodes are stopped when this process exits. With `--tls`, the command creates
-certificates that only this cluster trusts (decision 0146).
+certificates that only this cluster trusts.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ Staged chunks are not durable, and staging does not advance the position that is
 database. That position is therefore never inside an unfinished series. Restarts, log compaction,
 snapshots and the archive all start from it, so they get every chunk from the log again.
 
-`replica/chunks.py` proposes the chunks. See decision 0340.
+`replica/chunks.py` proposes the chunks. See docs/decisions/0011-large-writes.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ RE2 never backtracks, so a search takes at most the length of the text times the
 compiled pattern. A search cannot be interrupted, so that product is limited. Unlike a timeout, this
 limit has the same outcome on every replica. RE2 releases the GIL while it searches.
 
-See docs/decisions/0300-django-functions-are-built-in.md for the alternatives.
+Python's `re` is unsuitable because it can backtrack for exponential time. The `regex` package has a
+timeout, but that timeout doesn't cover compiling the pattern.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The database itself serves as the Raft snapshot. A checkpoint makes it durable up to some entry, and
 the log up to that entry can then be discarded. A tail of recent entries is kept so that slow
 followers don't need a snapshot. The WAL is synced as it grows, because one large fsync would delay
-the journal's fsyncs (decision 0220).
+the journal's fsyncs. See docs/decisions/0003-database-as-snapshot.md.
 """
 
 from __future__ import annotations
@@ -227,7 +227,7 @@ class Checkpoints:
             self._busy = False
             return
         # A checkpoint that runs concurrently with writes never reaches the end of the WAL. Finish
-        # it between two applies, so that the WAL can restart (decision 0038).
+        # it between two applies, so that the WAL can restart.
         self._database.submit(self._restart_wal, self._idle, short=False)
 
     def apply_submitted(self) -> None:

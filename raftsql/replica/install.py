@@ -5,7 +5,8 @@ A VERIFY entry opens a read snapshot at its index, and computes a checksum in th
 A RESTORE entry identifies a database file by its digest. A node that lacks the file fetches it from
 another node. Until then it applies no further entries, but it continues to serve reads. The file
 is replaced atomically. After a crash, the node has either the old database, and applies the entry
-again, or the new database, which records its own log position (decision 0092).
+again, or the new database, which records its own log position.
+See docs/decisions/0016-restore.md.
 """
 
 from __future__ import annotations

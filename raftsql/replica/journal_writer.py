@@ -3,7 +3,7 @@
 Handing a save to a thread costs more than a small save takes, so small saves run in the event loop.
 A save runs in the thread if it is large, if the disk was recently slow, or if this node is a leader
 with followers. The leader's event loop must be free to replicate the entries while its disk writes.
-See decisions 0070 and 0230.
+See docs/decisions/0012-event-loop.md.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ MAX_BATCH: Final = 64
 """Maximum number of reads in a batch.
 
 A batch's responses are sent before the next batch runs, so that those clients can prepare their
-next requests in the meantime (decision 0230).
+next requests in the meantime.
 """
 
 TURN_SECONDS: Final = 0.01

@@ -26,7 +26,7 @@ has applied the entry votes for the leader's data, because it got the leader's r
   then on. Otherwise, a voter that reaches the entry later would count those nodes as agreeing with
   the leader.
 
-See decision 0268.
+See docs/decisions/0015-divergence.md.
 """
 
 from __future__ import annotations

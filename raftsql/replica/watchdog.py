@@ -5,7 +5,8 @@ other write can run in the meantime, and Python can't kill a thread. If a statem
 grace period after it was interrupted, the watchdog therefore fails it, and the node restarts.
 
 The watchdog also notifies the client when its statement runs for a long time. If the node then
-dies, the driver knows that the statement may be the cause, and doesn't retry it (decision 0280).
+dies, the driver knows that the statement may be the cause, and doesn't retry it.
+See docs/decisions/0010-runaway-writes.md.
 
 The replay of a committed entry has no `StatementCheck`, so it is never watched.
 """

@@ -1,7 +1,7 @@
 """`NodeServer`, which assembles a node's storage, replica and network services.
 
 Without TLS, one port serves both nodes and clients. With TLS there are two ports, because nodes
-must present certificates, while clients may use passwords instead (decision 0130). Behind the
+must present certificates, while clients may use passwords instead. Behind the
 listener, nodes and clients have separate gRPC servers, so that clients can neither reach nor delay
 the `Peers` service.
 """

@@ -1,7 +1,7 @@
 """The HTTP server of a node: /metrics, /livez, /readyz, the console and SQL over HTTP.
 
 The server runs on the node's event loop, so a response from /livez proves that the loop is not
-blocked (decision 0140). `http_connections` adds the limits that uvicorn has no settings for.
+blocked. `http_connections` adds the limits that uvicorn has no settings for.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ This has several advantages:
   which takes exponential time for `int(int(int(...)))`.
 - Statements that differ only in names and values have the same shape, so they are parsed once.
 
-The tree is never turned back into SQL. See docs/decisions/0020-sqlglot-validates-statements.md.
+The tree is never turned back into SQL. See docs/decisions/0007-sql-validation.md.
 """
 
 from __future__ import annotations

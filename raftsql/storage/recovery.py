@@ -11,7 +11,7 @@ unacknowledged. This gives two rules:
 - An invalid last batch is discarded only if it looks like a torn write, which means that it has a
   sector of zeros or its end is missing. Anything else is corruption.
 
-See docs/decisions/0010-torn-or-damaged.md for the reasoning and its limits.
+See docs/decisions/0002-torn-writes-and-corruption.md for the reasoning and its limits.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ copying anything.
 
 The header checksum is seeded with the segment number and the header's offset, so a misdirected
 write is never mistaken for a batch. A header never crosses a sector boundary, so a torn write
-leaves either the whole header or only zeros (docs/decisions/0010-torn-or-damaged.md).
+leaves either the whole header or only zeros (docs/decisions/0002-torn-writes-and-corruption.md).
 """
 
 from __future__ import annotations
