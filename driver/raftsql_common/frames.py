@@ -143,6 +143,9 @@ class Begin(IntEnum):
     """Acquires the write lock before its first statement."""
     CONCURRENT = 3
     """Holds the write lock only while a statement runs, and is validated at COMMIT."""
+    LOCK = 4
+    """Opens no transaction. With the statement BEGIN IMMEDIATE, it makes the open transaction
+    acquire the write lock and keep it."""
 
 
 class Settings(IntFlag):

@@ -301,6 +301,9 @@ CONTROLS: Final = {
 }
 """The keywords that begin transaction control statements."""
 
+BEGIN_MODES: Final = ("DEFERRED", "IMMEDIATE", "EXCLUSIVE", "CONCURRENT")
+"""The words that can follow BEGIN. CONCURRENT is an extension, and not a keyword of SQLite."""
+
 
 def parse_control(tokens: list[Token]) -> tuple[Control, int]:
     """Parse a transaction control statement.
@@ -310,7 +313,7 @@ def parse_control(tokens: list[Token]) -> tuple[Control, int]:
     `Control.NONE`.
     """
     control, index, argument = CONTROLS[word(tokens, 0)], 1, 0
-    if control is Control.BEGIN and word(tokens, 1) in ("DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
+    if control is Control.BEGIN and word(tokens, 1) in BEGIN_MODES:
         index, argument = 2, 1
     takes_name = control in (Control.SAVEPOINT, Control.RELEASE)
     if not takes_name and word(tokens, index) == "TRANSACTION":

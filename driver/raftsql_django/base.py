@@ -68,7 +68,9 @@ class Connection(Database.Connection):
 
     def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
         """Also begin a transaction before a schema change, so that a migration is atomic."""
-        return super()._begins_before(traits, consistency) if traits.reads else Begin.IMMEDIATE
+        if traits.reads:
+            return super()._begins_before(traits, consistency)
+        return self._begin_for_write
 
     @property
     def _has_written(self) -> bool:

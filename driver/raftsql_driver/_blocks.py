@@ -59,7 +59,8 @@ class TransactionBlock(Block[C]):
         self._begin = None if mode is None else BEGINS.get(mode.upper())
         if mode is not None and self._begin is None:
             raise ProgrammingError(
-                f"invalid transaction mode: {mode!r}; expected DEFERRED, IMMEDIATE or EXCLUSIVE"
+                f"invalid transaction mode: {mode!r};"
+                " expected DEFERRED, IMMEDIATE, EXCLUSIVE or CONCURRENT"
             )
         self._name = ""
         """The savepoint's name, or an empty string if this block began the transaction."""

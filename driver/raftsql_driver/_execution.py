@@ -110,7 +110,8 @@ class StatementExecution(TransactionControl):
             begin = self._begins_before(traits, run.consistency)
         if self._trace is not None:
             if begin is not Begin.NO:
-                self._trace_statement(f"BEGIN {self._isolation_level if self._is_legacy else ''}")
+                mode = self._isolation_level if self._isolation_level in BEGINS else ""
+                self._trace_statement(f"BEGIN {mode}")
             for sql in texts:
                 self._trace_statement(sql)
         if begin is not Begin.NO:

@@ -75,15 +75,23 @@ class TransactionControl(Sqlite3Compat):
         write lock immediately, so it can't conflict. Earlier reads and schema changes run in
         autocommit mode.
 
-        With SERIALIZABLE, any statement begins a transaction, except for session and stale reads,
-        which may return old data anyway.
+        With SERIALIZABLE or CONCURRENT, any statement begins a transaction, except for session and
+        stale reads, which may return old data anyway.
         """
-        if traits.counts or traits.locks:
+        if traits.locks:
             return Begin.IMMEDIATE
+        if traits.counts:
+            return self._begin_for_write
         before_read = SERIALIZABLE.get(self._isolation_level)
         if before_read is None or (traits.reads and consistency >= Consistency.SESSION):
             return Begin.NO
-        return before_read if traits.reads else Begin.IMMEDIATE
+        return before_read if traits.reads else self._begin_for_write
+
+    @property
+    def _begin_for_write(self) -> Begin:
+        """The kind of transaction that a write or a savepoint begins implicitly."""
+        is_concurrent = self._isolation_level == "CONCURRENT" and not self._autocommit
+        return Begin.CONCURRENT if is_concurrent else Begin.IMMEDIATE
 
     def _new_transaction(self, begin: Begin) -> RemoteTransaction:
         if self._has_conflicted:  # Lock first, or a faster client could starve every retry.
@@ -93,7 +101,7 @@ class TransactionControl(Sqlite3Compat):
         return self._transaction
 
     def _begin(self, begin: Begin, deadline: float, *, is_block: bool = False) -> Steps[None]:
-        """Begin a transaction. A deferred transaction is sent with its first statement."""
+        """Begin a transaction. Unless it is immediate, it is sent with its first statement."""
         if self._transaction is not None:
             raise errors.OperationalError("cannot start a transaction within a transaction")
         current = self._new_transaction(begin)
@@ -107,12 +115,12 @@ class TransactionControl(Sqlite3Compat):
             current.is_empty = True
 
     def _acquire_write_lock(self, current: RemoteTransaction, deadline: float) -> Steps[None]:
-        """Acquire the write lock for a transaction that may only have read so far."""
-        if not current.open:
-            current.begin = Begin.IMMEDIATE
-        elif current.reads_only:
-            for sql in ("SAVEPOINT raftsql_writer", "RELEASE raftsql_writer"):
-                yield from self._execute_control(current, sql, deadline)
+        """Acquire the write lock for the rest of a transaction, unless it already has the lock."""
+        if current.open and not current.holds_lock:
+            run = self._make_run(conversion.pack("BEGIN IMMEDIATE", None), None)
+            run.begin = Begin.LOCK
+            yield from current.execute(run, deadline, reads=False)
+        current.begin = Begin.IMMEDIATE
 
     def _execute_control(
         self, current: RemoteTransaction, sql: str, deadline: float, *, reads: bool = False
@@ -179,7 +187,7 @@ class TransactionControl(Sqlite3Compat):
         if current is None:
             if traits.control is not Control.SAVEPOINT:
                 raise errors.OperationalError(f"no such savepoint: {traits.argument}")
-            current = self._new_transaction(Begin.IMMEDIATE)
+            current = self._new_transaction(self._begin_for_write)
             current.is_savepoint = self._autocommit or (self._is_legacy and not self._is_managed)
         names = current.savepoints
         index = len(names) - 1 - names[::-1].index(name) if name in names else -1
@@ -212,8 +220,11 @@ class TransactionControl(Sqlite3Compat):
         reads = all(traits.reads and not traits.locks for _, traits, _ in queue)
         commits = current is None and (self._autocommit or (reads and self._is_legacy))
         if current is None:
-            current = self._new_transaction(Begin.DEFERRED if reads else Begin.IMMEDIATE)
-        elif any(traits.locks for _, traits, _ in queue):
+            begin = self._begin_for_write
+            if reads and begin is Begin.IMMEDIATE:
+                begin = Begin.DEFERRED
+            current = self._new_transaction(begin)
+        if any(traits.locks for _, traits, _ in queue):
             yield from self._acquire_write_lock(current, deadline)
         runs = [run for _, _, run in queue]
         for run in runs:

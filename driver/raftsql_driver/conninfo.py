@@ -53,7 +53,7 @@ ConsistencyLevel: TypeAlias = Literal["linearizable", "quorum", "session", "stal
 """
 
 IsolationLevel: TypeAlias = Literal[
-    "", "DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE", "SERIALIZABLE IMMEDIATE"
+    "", "DEFERRED", "IMMEDIATE", "EXCLUSIVE", "SERIALIZABLE", "SERIALIZABLE IMMEDIATE", "CONCURRENT"
 ]
 """The rule by which a connection begins transactions implicitly.
 
@@ -63,14 +63,17 @@ IsolationLevel: TypeAlias = Literal[
   write raises `SerializationFailure` if the rows that it has read have changed.
 - `"SERIALIZABLE IMMEDIATE"` also acquires the write lock before the first statement, so the
   transaction can't conflict with another one.
+- `"CONCURRENT"` begins a concurrent transaction before the first statement. It is serializable and
+  holds no lock between statements. Any statement, or the commit, can raise `SerializationFailure`.
 """
 
-TransactionMode: TypeAlias = Literal["DEFERRED", "IMMEDIATE", "EXCLUSIVE"]
+TransactionMode: TypeAlias = Literal["DEFERRED", "IMMEDIATE", "EXCLUSIVE", "CONCURRENT"]
 """The mode of an explicit transaction.
 
 - `"DEFERRED"` reads from a snapshot, and acquires the write lock at its first write.
 - `"IMMEDIATE"` acquires the write lock when the transaction begins.
 - `"EXCLUSIVE"` is the same as `"IMMEDIATE"`. It never blocks readers.
+- `"CONCURRENT"` holds no lock between statements, and is checked for conflicts when it commits.
 """
 
 PORT: Final = 4001
@@ -322,7 +325,7 @@ def isolation_level(value: Any) -> IsolationLevel:
     if level not in _ISOLATION_LEVELS:
         raise InvalidValue(
             "isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE' as in"
-            f" sqlite3, or 'SERIALIZABLE' or 'SERIALIZABLE IMMEDIATE'; got {value!r}"
+            f" sqlite3, or 'SERIALIZABLE', 'SERIALIZABLE IMMEDIATE' or 'CONCURRENT'; got {value!r}"
         )
     return cast(IsolationLevel, level)
 

@@ -58,12 +58,14 @@ BEGINS: Final = {
     "DEFERRED": Begin.DEFERRED,
     "IMMEDIATE": Begin.IMMEDIATE,
     "EXCLUSIVE": Begin.IMMEDIATE,
+    "CONCURRENT": Begin.CONCURRENT,
 }
 """The kind of transaction for each mode of BEGIN."""
 
 SERIALIZABLE: Final = {
     "SERIALIZABLE": Begin.DEFERRED,
     "SERIALIZABLE IMMEDIATE": Begin.IMMEDIATE,
+    "CONCURRENT": Begin.CONCURRENT,
 }
 """The isolation levels that begin a transaction before a read, and the kind that they begin."""
 
@@ -102,6 +104,11 @@ class RemoteTransaction:
     """Whether only BEGIN IMMEDIATE was sent, so that the transaction can be restarted safely."""
     span: Any = None
     """The transaction's span, and the application's current span when it began. See `tracing`."""
+
+    @property
+    def holds_lock(self) -> bool:
+        """Whether the transaction is known to keep the write lock until it ends."""
+        return not self.reads_only and self.begin is not Begin.CONCURRENT
 
     def _check_usable(self) -> None:
         if self.lost is not None:
@@ -274,9 +281,9 @@ class RemoteTransaction:
             ):
                 self.lost = _rolled_back(outcome.message)
                 raise self.lost
-            if (
-                type(outcome) is ErrorResponse
-                and outcome.error_code == ErrorCode.TRANSACTION_TIMEOUT
+            if type(outcome) is ErrorResponse and outcome.error_code in (
+                ErrorCode.TRANSACTION_TIMEOUT,
+                ErrorCode.SERIALIZATION,
             ):
                 self.lost = from_error_response(outcome)
                 raise self.lost

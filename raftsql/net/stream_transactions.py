@@ -44,6 +44,9 @@ _MODES: dict[int, Mode] = {
     Begin.CONCURRENT: Mode.CONCURRENT,
 }
 
+_LOCKING = Begin.IMMEDIATE, Begin.LOCK
+"""The values of `Run.begin` with which a BEGIN statement waits for the write lock."""
+
 _ENDS = Control.COMMIT, Control.ROLLBACK
 
 _NO_SUCH_TRANSACTION = "the transaction does not exist or has already ended"
@@ -101,9 +104,7 @@ class StreamTransactions:
             self._end(run, control)
         elif admitted.kind is StatementKind.SETTING:
             self._requests.respond(run.id, setting_result(run, admitted, self._identity))
-        elif control is not Control.BEGIN or (
-            run.begin == Begin.IMMEDIATE and transaction.mode is not Mode.DEFERRED
-        ):  # BEGIN IMMEDIATE waits for the write lock, also in an open concurrent transaction.
+        elif control is not Control.BEGIN or run.begin in _LOCKING:
             self._execute(transaction, run, admitted)
         elif run.begin == Begin.NO:
             error = sql_error("cannot start a transaction within a transaction")
@@ -113,7 +114,7 @@ class StreamTransactions:
 
     def _begin(self, run: frames.Run) -> ClientTransaction | None:
         """Begin a local transaction. Return None if the frame was forwarded or rejected."""
-        if run.begin == Begin.NO:
+        if run.begin in (Begin.NO, Begin.LOCK):
             self._requests.reject(run.id, ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
             return None
         if run.begin not in _MODES:

@@ -39,6 +39,7 @@ _ISOLATION_LEVELS: Final[dict[str, str | None]] = {
     "READ COMMITTED": "",
     "SERIALIZABLE": "SERIALIZABLE",
     "IMMEDIATE": "SERIALIZABLE IMMEDIATE",
+    "CONCURRENT": "CONCURRENT",
     "AUTOCOMMIT": None,
 }
 """Maps SQLAlchemy's isolation levels to the driver's. IMMEDIATE is also serializable. It waits for
