@@ -26,14 +26,17 @@ from enum import Enum, auto
 from hashlib import blake2b
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftsql.engine.compiler import CompiledStatement
-from raftsql.engine.interrupt import Check
+from raftsql.engine.interrupt import ABANDONED, Check
 from raftsql.engine.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.engine.read_set import ReadSet, may_expose_other_tables, size_of
-from raftsql.engine.reservations import Reservation, UnsupportedInsert
+from raftsql.engine.reservations import Reservation, packed_form
 from raftsql.engine.transaction import ABORTED, OpenTransaction, conflict
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import WRITES
+from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
     Batch,
     Counters,
@@ -178,7 +181,7 @@ class ConcurrentTransaction:
     def _is_too_long(self, statement: Statement | Batch) -> bool:
         return (
             len(self._history) >= MAX_HISTORY_STATEMENTS
-            or self._size + _size_of(statement) > MAX_HISTORY_BYTES
+            or self._size + len(packed_form(statement)) > MAX_HISTORY_BYTES
         )
 
     def _try(
@@ -188,11 +191,11 @@ class ConcurrentTransaction:
         if failed := self._prepare(self._dependencies(statement), check):
             return failed
         writer = self._writer
-        try:
-            with writer.guard:
-                statement, reservation = self._pipeline.reservations.reserve(statement)
-        except UnsupportedInsert:
+        with writer.guard:
+            rewritten = self._pipeline.reservations.reserve(statement)
+        if rewritten is None:
             return None
+        statement, reservation = rewritten
         if reservation is not None:
             self._reservations.append(reservation)
 
@@ -207,7 +210,7 @@ class ConcurrentTransaction:
             reservation, previous_rowid,
         )  # fmt: skip
         self._history.append(step)
-        self._size += _size_of(statement)
+        self._size += len(packed_form(statement))
         if self._partial is not None:
             self._partial.add(step)
         state = writer.statements.state
@@ -239,6 +242,8 @@ class ConcurrentTransaction:
             self._release_rowids()
         elif command.ended:
             self.roll_back()
+        else:
+            self.lock(check)  # The client has seen this error, which no replay would compare.
         return command
 
     def roll_back(self) -> None:
@@ -257,7 +262,7 @@ class ConcurrentTransaction:
 
     def _tables(self, sql: str) -> _Tables | None:
         compiled = self._pipeline.compiled(sql, self._settings)
-        if compiled is None or self._has_hidden_dependencies(compiled):
+        if compiled is None or self._has_hidden_dependencies(sql, compiled):
             return None
         return _Tables(
             used=frozenset(table for _, table in compiled.uses),
@@ -265,12 +270,12 @@ class ConcurrentTransaction:
             inserts=compiled.inserts,
         )
 
-    def _has_hidden_dependencies(self, compiled: CompiledStatement) -> bool:
+    def _has_hidden_dependencies(self, sql: str, compiled: CompiledStatement) -> bool:
         statements = self._writer.statements
         return (
             compiled.uses_counters
             or statements.schema.uses_counters
-            or not compiled.uses  # A PRAGMA such as foreign_key_check reports no tables.
+            or leading_word(sql) == "PRAGMA"  # foreign_key_check does not report parent tables.
             or any(may_expose_other_tables(table, statements) for _, table in compiled.uses)
         )
 
@@ -332,13 +337,16 @@ class ConcurrentTransaction:
 
     def _prepare(self, steps: list[_Step] | None, check: Check) -> Failed | None:
         """Make the attempt contain `steps`, or make it complete if they are None. If a result has
-        changed, roll back and return the conflict."""
+        changed or `check` has failed, roll back and return the error."""
         if self._contains(steps):
             return None
         failed = self._start_attempt(steps, check)
-        if failed is not None:
-            self._stats.conflicts += 1
-            self.roll_back()
+        if failed is None:
+            return None
+        self.roll_back()
+        if interrupted := check():
+            return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
+        self._stats.conflicts += 1
         return failed
 
     def _start_attempt(self, steps: list[_Step] | None, check: Check) -> Failed | None:
@@ -403,7 +411,3 @@ def _digest(result: Done | Failed) -> bytes:
     else:
         visible = encode(result)
     return blake2b(visible, digest_size=16).digest()
-
-
-def _size_of(statement: Statement | Batch) -> int:
-    return len(statement.body if isinstance(statement, Batch) else encode(statement))

@@ -27,8 +27,8 @@ from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.errors import MALFORMED, is_exhaustion
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, decode_pair, header_of
 from raftsql.engine.interrupt import ABANDONED, Check
-from raftsql.engine.replay import replay, result_digest, run, sql_of
-from raftsql.engine.reservations import RowidReservations
+from raftsql.engine.replay import replay, result_digest, sql_of
+from raftsql.engine.reservations import AutocommitWrite, RowidReservations
 from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry
@@ -141,8 +141,8 @@ class Pipeline:
             writer.start_write(write.settings)
             writer.pinned.set(clock_ms, seed)
             is_cheap = self.is_cheap_request(write.work, write.body, write.settings)
-            body = self.reservations.avoid_in_request(write.work, write.body)
-            result, has_effect = self._run(write, body, check, is_cheap=is_cheap)
+            request = AutocommitWrite(write.work, write.body)
+            result, has_effect = self._run(request, write.counters, check, is_cheap=is_cheap)
             if result is ABANDONED:
                 return None
             packed, count = encode(result), 1 if is_cheap else None
@@ -151,9 +151,9 @@ class Pipeline:
                     self.open()  # There is nothing to replay, so later writes may join.
                 return self.append(write, WriteBody([], result=packed), packed, clock_ms, count)
             digest, failed = result_digest(result, packed), isinstance(result, Failed)
-            logged = LoggedStatement(write.work, Raw(body), clock_ms, seed, digest, failed)
+            logged = LoggedStatement(write.work, Raw(request.body), clock_ms, seed, digest, failed)
             counters = None if write.counters == ZERO_COUNTERS else write.counters
-            if needs_chunks(body):
+            if needs_chunks(request.body):
                 return self._append_large(write, logged, counters, packed)
             return self.append(write, WriteBody([logged], counters), packed, clock_ms, count)
 
@@ -171,7 +171,7 @@ class Pipeline:
         return self.append(write, WriteBody([], counters), result, clock_ms, None, chunks)
 
     def _run(
-        self, write: WriteRequest, body: bytes, check: Check, *, is_cheap: bool
+        self, write: AutocommitWrite, counters: Counters, check: Check, *, is_cheap: bool
     ) -> tuple[Done | Failed, bool]:
         """Run a write. Return its result, and whether its changes were kept.
 
@@ -185,11 +185,11 @@ class Pipeline:
             statements.execute_internal("SAVEPOINT raftsql")
         writer.interrupter.start(check)
         try:
-            result, keep = run(statements, write.work, body, write.counters), True
+            result, keep = self.reservations.run(write, counters), True
         except msgspec.MsgspecError:
             result, keep = MALFORMED, False
         except COMMAND_ERRORS as error:
-            sql = sql_of(write.work, body)
+            sql = sql_of(write.work, write.body)
             result = statements.failure(error, sql)
             keep = write.work is Work.EXECUTE and statements.may_keep_rows(error, sql)
             is_undone = is_cheap and not keep and statements.was_undone(error)

@@ -5,27 +5,39 @@ their rowids to the next INSERT. The leader therefore keeps the highest reserved
 table, and passes explicit rowids above it to later INSERTs (`raftsql.sql.inserts`). The log
 contains the rewritten statements, so followers need no reservations.
 
-Some writes choose rowids where the leader cannot pass one, such as INSERT ... SELECT or a trigger.
-If such a write takes a reserved rowid, the concurrent transaction fails with a conflict.
+A table into which any trigger inserts gets no reservations, so a trigger never takes a reserved
+rowid. An INSERT that cannot be rewritten, such as INSERT ... SELECT, may take one. The concurrent
+transaction then fails with a conflict.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
-import msgspec
-
-from raftsql.engine.chunks import needs_chunks
+from raftsql.engine.chunks import CHUNK_BYTES, needs_chunks
 from raftsql.engine.compiler import CompiledStatement
+from raftsql.engine.replay import run
 from raftsql.engine.rowids import MAX_ROWID
 from raftsql.engine.schema import HAS_ROWID_SQL
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
 from raftsql.engine.writer import Writer
 from raftsql.sql.access import fold_name
 from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import Batch, Many, Statement, Work, decode_many, decode_statement, encode
+from raftsql.sql.commands import (
+    Batch,
+    Counters,
+    Done,
+    Many,
+    Statement,
+    Work,
+    decode_many,
+    decode_script,
+    decode_statement,
+    encode,
+)
 from raftsql.sql.inserts import (
     ROWID_NAMES,
     InsertTemplate,
@@ -36,14 +48,13 @@ from raftsql.sql.inserts import (
 from raftsql_common.tokens import ascii_upper, iter_tokens, quoted
 
 MAX_REWRITTEN_CHARACTERS: Final = 48 << 10
-"""Maximum length of an INSERT that gets explicit rowids. It stays below SQLite's limit on the
-number of parameters even with one more parameter for each row."""
+"""Maximum length of an INSERT that gets explicit rowids."""
 
-MAX_REWRITTEN_ROWS: Final = 10_000
-"""Maximum number of rows that get explicit rowids in one request."""
+MAX_REWRITTEN_ROWS: Final = 100_000
+"""Maximum number of rows that get explicit rowids in one statement or `executemany`."""
 
-MAX_REWRITTEN_REQUEST_BYTES: Final = 256 << 10
-"""Maximum size of an autocommit write that gets explicit rowids."""
+MAX_REWRITTEN_REQUEST_BYTES: Final = 8 << 20
+"""Maximum size of an autocommit write that gets explicit rowids, before and after the rewrite."""
 
 MAX_CACHED_CHARACTERS: Final = 4 << 20
 """Maximum total length of the INSERTs whose templates are cached."""
@@ -75,8 +86,19 @@ class _ReservedTable:
     reservations: int = 0
 
 
-class UnsupportedInsert(Exception):
-    """SQLite may choose rowids for a statement, and the leader cannot choose them instead."""
+@dataclass
+class AutocommitWrite:
+    """The request of an autocommit write, as the log has to contain it."""
+
+    work: Work
+    body: bytes
+
+
+class Rewritten(NamedTuple):
+    """The statement to execute, and the rowids that it is given, if it needs any."""
+
+    statement: Statement | Batch
+    reservation: Reservation | None = None
 
 
 class RowidReservations:
@@ -91,21 +113,18 @@ class RowidReservations:
         self._schema = writer.statements.schema
         """The schema that `_inserts` is valid for."""
 
-    def reserve(self, statement: Statement | Batch) -> tuple[Statement | Batch, Reservation | None]:
-        """Reserve rowids for a statement, and return the statement that uses them.
-
-        Raises:
-            UnsupportedInsert: The statement's rowids cannot be reserved.
-        """
+    def reserve(self, statement: Statement | Batch) -> Rewritten | None:
+        """Reserve rowids for a statement. Return None if SQLite may choose rowids for it, and the
+        leader cannot choose them instead."""
         insert = self._analyze(statement.sql)
         if insert is None:
-            return statement, None
-        statement, reservation = self._rewrite(statement, insert, self._highest_used(insert))
-        if reservation is not None:
+            return Rewritten(statement)
+        rewritten = self._rewrite(statement, insert, self._highest_used(insert))
+        if rewritten is not None and rewritten.reservation is not None:
             table = self._tables.setdefault(insert.table, _ReservedTable())
-            table.highest_rowid = reservation.last
+            table.highest_rowid = rewritten.reservation.last
             table.reservations += 1
-        return statement, reservation
+        return rewritten
 
     def release(self, reservation: Reservation) -> None:
         """End a reservation, because its transaction has committed or rolled back."""
@@ -130,26 +149,41 @@ class RowidReservations:
         highest_used = self._highest_used(insert)
         if highest_used >= self._tables[insert.table].highest_rowid:
             return statement
-        try:
-            return self._rewrite(statement, insert, highest_used)[0]
-        except UnsupportedInsert:
-            return statement
+        rewritten = self._rewrite(statement, insert, highest_used)
+        return statement if rewritten is None else rewritten.statement
 
-    def avoid_in_request(self, work: Work, body: bytes) -> bytes:
-        """Apply `avoid` to the packed body of an autocommit write, unless it is a script."""
-        if not self._tables or work is Work.SCRIPT or len(body) > MAX_REWRITTEN_REQUEST_BYTES:
-            return body
-        try:
-            original = (
-                Batch(decode_many(body), body) if work is Work.MANY else decode_statement(body)
-            )
-        except msgspec.MsgspecError:
-            return body  # Executing the request reports the error.
-        statement = self.avoid(original)
-        if statement is original:
-            return body
-        packed = statement.body if isinstance(statement, Batch) else encode(statement)
-        return body if needs_chunks(packed) else packed
+    def run(self, write: AutocommitWrite, counters: Counters) -> Done:
+        """Run an autocommit write with `avoid` applied to its statements, and update its body.
+
+        Raises:
+            msgspec.MsgspecError: The body is malformed. A failed write raises `COMMAND_ERRORS`.
+        """
+        statements, body = self._writer.statements, write.body
+        if self._tables and len(body) <= MAX_REWRITTEN_REQUEST_BYTES:
+            # A request that fits into one log entry may share its batch, so it must still fit.
+            max_bytes = MAX_REWRITTEN_REQUEST_BYTES if needs_chunks(body) else CHUNK_BYTES
+            if write.work is Work.SCRIPT:
+                script = decode_script(body)
+                done = statements.script(self._avoid_in(script, max_bytes - len(body)), counters)
+                write.body = encode(script)
+                return done
+            is_batch = write.work is Work.MANY
+            original = Batch(decode_many(body), body) if is_batch else decode_statement(body)
+            statement = self.avoid(original)
+            if statement is not original and len(packed := packed_form(statement)) <= max_bytes:
+                write.body = packed
+        return run(statements, write.work, write.body, counters)
+
+    def _avoid_in(self, script: list[Statement], spare_bytes: int) -> Iterator[Statement]:
+        """Rewrite a script in place. Each statement is rewritten just before it runs, because the
+        earlier ones may have changed the schema or used rowids."""
+        for index, original in enumerate(script):
+            statement = self.avoid(original)
+            if statement is not original and isinstance(statement, Statement):
+                spare_bytes -= len(encode(statement)) - len(encode(original))
+                if spare_bytes >= 0:
+                    script[index] = statement
+            yield script[index]
 
     def can_reserve(self, statement: Statement | Batch) -> bool:
         """Return whether `reserve` is known to succeed for an INSERT. This runs no SQL."""
@@ -172,27 +206,27 @@ class RowidReservations:
 
     def _rewrite(
         self, statement: Statement | Batch, insert: Insert, highest_used: int
-    ) -> tuple[Statement | Batch, Reservation | None]:
+    ) -> Rewritten | None:
         template = insert.template
         if template is None:
-            raise UnsupportedInsert
+            return None
         rows = statement.many.rows if isinstance(statement, Batch) else [statement.parameters]
         count = len(rows) * template.row_count
         if count > MAX_REWRITTEN_ROWS:
-            raise UnsupportedInsert
+            return None
         sources = {template.source(row) for row in rows}
         if sources <= {RowidSource.EXPLICIT}:
-            return statement, None
+            return Rewritten(statement)
         reserved = self._tables.get(insert.table, _ReservedTable())
         first = max(highest_used, reserved.highest_rowid) + 1
         if sources != {RowidSource.GENERATED} or first + count > MAX_ROWID:
-            raise UnsupportedInsert
+            return None
         bound = [template.bind(row, first + n * template.row_count) for n, row in enumerate(rows)]
         reservation = Reservation(insert, first, first + count - 1)
         if isinstance(statement, Batch):
             many = Many(template.sql, bound)
-            return Batch(many, encode(many)), reservation
-        return Statement(template.sql, bound[0]), reservation
+            return Rewritten(Batch(many, encode(many)), reservation)
+        return Rewritten(Statement(template.sql, bound[0]), reservation)
 
     def _highest_used(self, insert: Insert) -> int:
         """Return the rowid before the one that SQLite would choose next."""
@@ -219,6 +253,11 @@ class RowidReservations:
             self._inserts[sql] = _analyze_insert(statements, sql, compiled)
             self._cached_characters += len(sql)
         return self._inserts[sql]
+
+
+def packed_form(statement: Statement | Batch) -> bytes:
+    """Return the body of the request that runs a statement."""
+    return statement.body if isinstance(statement, Batch) else encode(statement)
 
 
 def _analyze_insert(statements: Statements, sql: str, compiled: CompiledStatement) -> Insert | None:

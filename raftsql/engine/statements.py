@@ -15,7 +15,7 @@ caller owns the SQLite transaction and rolls back.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import length_hint
 from typing import Any, Final
 
@@ -158,7 +158,7 @@ class Statements:
         statement = self._run_many(sql, iter(rows), result, keep_rows=True)
         return self._autocommit_result(statement, result, counters)
 
-    def script(self, statements: list[Statement], counters: Counters) -> Done:
+    def script(self, statements: Iterable[Statement], counters: Counters) -> Done:
         """Run several statements, and return the sum of their changes."""
         self.counters.load(counters)
         changes, rowid = NO_COUNT, 0

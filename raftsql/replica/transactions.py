@@ -419,7 +419,7 @@ class ClientTransaction:
             self.statement = request.statements[-1].sql
         if request.observer is not None:
             request.observer.reached(RequestStage.RUNS)
-        job = partial(self._execute, self._open, request, self._replica.next_clock())
+        job = partial(self._execute, self._open, request, self._replica.next_clock(), cost)
         self._submit(State.EXECUTING, job, self._executed, is_cheap=cost is ReplayCost.CHEAP)
 
     def _drain(self) -> None:
@@ -460,6 +460,7 @@ class ClientTransaction:
         open_: OpenTransaction | ConcurrentTransaction,
         request: TransactionRequest,
         clock_ms: int,
+        cost: ReplayCost,
     ) -> Done | Failed:
         check, seed, started_ms = self._check_for(request), self._io.seed, self._io.now_ms()
         statements = request.statements
@@ -469,7 +470,9 @@ class ClientTransaction:
         elif statements:
             result = _execute_script(open_, statements, clock_ms, seed, check)
         if isinstance(open_, ConcurrentTransaction) and not open_.aborted:
-            is_slow = self._io.now_ms() - started_ms > MAX_REPLAYABLE_MS
+            # A cheap request is slow only by accident, and must not replay in the event loop.
+            elapsed_ms = self._io.now_ms() - started_ms
+            is_slow = cost is not ReplayCost.CHEAP and elapsed_ms > MAX_REPLAYABLE_MS
             if is_slow or not statements:
                 return open_.lock(self._check_for(request)) or result
         return result
@@ -515,6 +518,8 @@ class ClientTransaction:
     def _prepared(self, write: Write, command: Executed | Failed) -> None:
         if _is_conflict(command):
             self.end(ErrorCode.SERIALIZATION, command.message)
+        elif command is ABANDONED:
+            self._abandon_commit(write, "the transaction was validated")
         elif isinstance(command, Failed):
             self._commit = None
             write.reply.result(encode(command), 0)
@@ -524,6 +529,10 @@ class ClientTransaction:
             self.state = State.SENDING_CHUNKS
             propose = partial(self._propose, write, command)
             self._replica.chunks.start(command, lambda: self.state is State.SENDING_CHUNKS, propose)
+
+    def _abandon_commit(self, write: Write, before: str) -> None:
+        _, reason = out_of_time(before, cancelled=write.cancelled)
+        self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
 
     def _propose(self, write: Write, command: Executed) -> None:
         self._commit = None
@@ -565,8 +574,7 @@ class ClientTransaction:
             self._requests.remove(request)
             self._abandon(request, WRITE_LOCK_AVAILABLE)
         elif self._commit is not None and is_abandoned(self._commit, now_ms):
-            _, reason = out_of_time(WRITE_LOCK_AVAILABLE, cancelled=self._commit.cancelled)
-            self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
+            self._abandon_commit(self._commit, WRITE_LOCK_AVAILABLE)
 
 
 def _is_conflict(result: object) -> TypeGuard[Failed]:

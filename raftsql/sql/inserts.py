@@ -8,8 +8,8 @@ as parameters (see `raftsql.engine.reservations`):
     INSERT INTO t VALUES (NULL, ?)         ->  INSERT INTO t VALUES (?, ?)
     INSERT INTO t DEFAULT VALUES           ->  INSERT INTO t ("id") VALUES (?)
 
-The rewrite works on tokens and leaves all other text unchanged. It supports VALUES lists whose
-parameters are either all anonymous (`?`) or all named and passed in a dict.
+The rewrite works on tokens and leaves all other text unchanged. It supports VALUES lists, with
+any style of parameters unless numbered ones (`?1`) are mixed with others.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ from raftsql_common.tokens import (
 ROWID_NAMES: Final = ("ROWID", "_ROWID_", "OID")
 """The built-in names of the rowid. A column with such a name hides it."""
 
-_PARAMETER_PREFIX: Final = "raftsql_rowid_"
+MAX_PARAMETERS: Final = 32_766
+"""SQLite's limit on the number of parameters in a statement."""
+
+_PARAMETER_PREFIX: Final = ":raftsql_rowid_"
 
 
 @dataclass(frozen=True)
@@ -61,12 +64,22 @@ class RowidSource(Enum):
 
 
 @dataclass(frozen=True)
+class _Parameter:
+    """One occurrence of a parameter in a statement."""
+
+    name: str
+    """Its key in a dict of values. It is empty for `?`."""
+    index: int
+    """Its position in a list of values."""
+
+
+@dataclass(frozen=True)
 class _Slot:
     """The rowid of one row in the VALUES list."""
 
-    position: int
-    """The number of parameters before it in the original statement."""
-    variable: str | None = None
+    marker: str
+    """The parameter that provides it in the rewritten statement."""
+    original: _Parameter | None = None
     """The parameter that provides it in the original statement."""
     is_literal: bool = False
 
@@ -78,7 +91,9 @@ class InsertTemplate:
     sql: str
     _slots: list[_Slot]
     _parameter_count: int
-    _is_named: bool
+    """The length of a list of values for the original statement."""
+    _order: list[int]
+    """For each parameter of `sql`, its position in the original values followed by the rowids."""
 
     @property
     def row_count(self) -> int:
@@ -86,61 +101,124 @@ class InsertTemplate:
 
     def source(self, parameters: Parameters) -> RowidSource:
         """Return where the original statement gets its rowids with these parameters."""
-        if self._is_named:
-            if not isinstance(parameters, dict) or any(
-                slot.variable and slot.variable[1:] not in parameters for slot in self._slots
-            ):
-                return RowidSource.UNKNOWN
-        elif len(parameters or ()) != self._parameter_count or (
-            parameters and isinstance(parameters, dict)
-        ):
+        if not self._fits(parameters):
             return RowidSource.UNKNOWN
-        explicit = sum(self._is_explicit(slot, parameters) for slot in self._slots)
+        explicit = sum(_is_explicit(slot, parameters) for slot in self._slots)
         if explicit == 0:
             return RowidSource.GENERATED
         return RowidSource.EXPLICIT if explicit == self.row_count else RowidSource.UNKNOWN
 
-    @staticmethod
-    def _is_explicit(slot: _Slot, parameters: Parameters) -> bool:
-        if slot.variable is None or parameters is None:
-            return slot.is_literal
-        if isinstance(parameters, dict):
-            return parameters[slot.variable[1:]] is not None
-        return parameters[slot.position] is not None
+    def _fits(self, parameters: Parameters) -> bool:
+        if not isinstance(parameters, dict):
+            return len(parameters or ()) == self._parameter_count
+        if self._slots[0].marker == "?":
+            return self._parameter_count == 0
+        return all(slot.original.name in parameters for slot in self._slots if slot.original)
 
     def bind(self, parameters: Parameters, first_rowid: int) -> list[Value] | dict[str, Value]:
         """Return the parameters for `sql`, with consecutive rowids. `source` must be GENERATED."""
-        if self._is_named:
-            assert isinstance(parameters, dict)
-            rowids = {f"{_PARAMETER_PREFIX}{n}": first_rowid + n for n in range(self.row_count)}
+        if isinstance(parameters, dict) and self._parameter_count:
+            rowids = {slot.marker[1:]: n for n, slot in enumerate(self._slots, first_rowid)}
             return {**parameters, **rowids}
-        values: list[Value] = list(parameters or ())
-        for n, slot in reversed(list(enumerate(self._slots))):
-            replaced = 0 if slot.variable is None else 1
-            values[slot.position : slot.position + replaced] = [first_rowid + n]
-        return values
+        values: list[Value] = list(parameters) if isinstance(parameters, list) else []
+        values += range(first_rowid, first_rowid + self.row_count)
+        return [values[index] for index in self._order]
+
+
+def _is_explicit(slot: _Slot, parameters: Parameters) -> bool:
+    if slot.original is None or parameters is None:
+        return slot.is_literal
+    if isinstance(parameters, dict):
+        return parameters[slot.original.name] is not None
+    return parameters[slot.original.index] is not None
 
 
 def insert_template(sql: str, table: RowidTable) -> InsertTemplate | None:
     """Return the template for a valid INSERT into `table`, or None if its form is unsupported."""
     tokens = list(_all_tokens(sql))
-    variables = [token for token in tokens if token.kind is TokenKind.VARIABLE]
-    is_named = any(token.key != "?" for token in variables)
-    if is_named and any(
-        token.key[0] == "?" or _PARAMETER_PREFIX in token.key for token in variables
-    ):
-        return None
     if word(tokens, 0) not in ("INSERT", "REPLACE") or not table.rowid_names:
         return None
+    places = _rowid_places(tokens, table)
+    variables = [token for token in tokens if token.kind is TokenKind.VARIABLE]
+    if places is None or _PARAMETER_PREFIX[1:] in sql:
+        return None
+    edits, rows = places
+    names = [token.key for token in variables]
+    indexes = _parameter_indexes(names)
+    count = max(indexes, default=-1) + 1
+    markers = _markers(names, count, len(rows))
+    if markers is None or count + len(rows) > MAX_PARAMETERS:
+        return None
+
+    # The parameters of the rewritten statement, by their offset in the original text.
+    parameters = {token.start: (token.key, indexes[n]) for n, token in enumerate(variables)}
+    slots = []
+    for n, (place, marker) in enumerate(zip(rows, markers, strict=True)):
+        edits.append((place.start, place.end, place.text.format(marker)))
+        name, index = parameters.get(place.start, ("", -1))
+        original = _Parameter(name[1:], index) if name else None
+        slots.append(_Slot(marker, original, place.is_literal))
+        parameters[place.start] = marker, count + n
+    rewritten = [parameters[offset] for offset in sorted(parameters)]
+    new_indexes = _parameter_indexes([name for name, _ in rewritten])
+    order = [0] * (max(new_indexes) + 1)  # Numbered parameters may leave positions unused.
+    for new_index, (_, index) in zip(new_indexes, rewritten, strict=True):
+        order[new_index] = index
+    return InsertTemplate(_apply(sql, edits), slots, count, order)
+
+
+def _parameter_indexes(names: list[str]) -> list[int]:
+    """Return the zero-based position that SQLite gives to each occurrence of a parameter."""
+    named: dict[str, int] = {}
+    indexes, count = [], 0
+    for name in names:
+        if name == "?":
+            index = count
+        else:
+            index = int(name[1:]) - 1 if name[0] == "?" else named.setdefault(name, count)
+        indexes.append(index)
+        count = max(count, index + 1)
+    return indexes
+
+
+def _markers(names: list[str], count: int, rows: int) -> list[str] | None:
+    """Return a new parameter for each row, in the style of the statement's `count` parameters."""
+    numbered = sum(name[0] == "?" and name != "?" for name in names)
+    if 0 < numbered < len(names):
+        return None  # A new parameter could shift another one onto a number that is in use.
+    if numbered:
+        return [f"?{count + n + 1}" for n in range(rows)]
+    if not names or "?" in names:
+        return ["?"] * rows
+    return [f"{_PARAMETER_PREFIX}{n}" for n in range(rows)]
+
+
+_Edit = tuple[int, int, str]
+"""The start and end of a range of the SQL, and the text that replaces it."""
+
+
+@dataclass(frozen=True)
+class _Place:
+    """The range of the SQL that is replaced to pass one row's rowid."""
+
+    start: int
+    end: int
+    text: str = "{}"
+    """The replacement, as a format string for the parameter."""
+    is_literal: bool = False
+
+
+def _rowid_places(
+    tokens: list[Token], table: RowidTable
+) -> tuple[list[_Edit], list[_Place]] | None:
+    """Return the edits of the column list, and the place of each row's rowid."""
     closing = matching_parentheses(tokens)
     rowid = quoted(table.rowid_names[0])
-
     index = _after_table_name(tokens)
     if word(tokens, index) == "DEFAULT":
-        if variables:
-            return None
-        edit = (tokens[index].start, tokens[index + 1].end, f"({rowid}) VALUES (?)")
-        return InsertTemplate(_apply(sql, [edit]), [_Slot(0)], 0, False)
+        default, keyword = tokens[index : index + 2]
+        place = _Place(keyword.start, keyword.end, "VALUES ({})")
+        return [(default.start, default.end, f"({rowid})")], [place]
 
     if _is_operator(tokens, index, "("):
         columns = [ascii_upper(token.key) for token in tokens[index + 1 : closing[index] : 2]]
@@ -156,26 +234,17 @@ def insert_template(sql: str, table: RowidTable) -> InsertTemplate | None:
     rows = _rows(tokens, index, closing)
     if rows is None or len(rowid_columns) > 1:
         return None
+    if not rowid_columns:
+        ends = [tokens[closing[row]].start for row in rows]
+        return [add_column], [_Place(end, end, ", {}") for end in ends]
 
-    edits = [] if rowid_columns else [add_column]
-    slots: list[_Slot] = []
-    position = 0
-    for n, row in enumerate(rows):
-        marker = f":{_PARAMETER_PREFIX}{n}" if is_named else "?"
-        if rowid_columns:
-            value = _expressions(tokens, row, closing)[rowid_columns[0]]
-            if len(value) != 1 or not _is_simple_value(value[0]):
-                return None
-            token = value[0]
-            edits.append((token.start, token.end, marker))
-        else:
-            token = tokens[closing[row]]
-            edits.append((token.start, token.start, f", {marker}"))
-        while position < len(variables) and variables[position].start < token.start:
-            position += 1
-        variable = token.key if token.kind is TokenKind.VARIABLE else None
-        slots.append(_Slot(position, variable, token.kind is TokenKind.NUMBER))
-    return InsertTemplate(_apply(sql, edits), slots, len(variables), is_named)
+    values = [_expressions(tokens, row, closing)[rowid_columns[0]] for row in rows]
+    if not all(len(value) == 1 and _is_simple_value(value[0]) for value in values):
+        return None
+    return [], [
+        _Place(token.start, token.end, is_literal=token.kind is TokenKind.NUMBER)
+        for (token,) in values
+    ]
 
 
 def _all_tokens(sql: str) -> Iterator[Token]:
@@ -229,7 +298,7 @@ def _is_operator(tokens: list[Token], index: int, text: str) -> bool:
     return index < len(tokens) and tokens[index].kind is OPERATOR and tokens[index].key == text
 
 
-def _apply(sql: str, edits: Sequence[tuple[int, int, str]]) -> str:
+def _apply(sql: str, edits: Sequence[_Edit]) -> str:
     """Replace ranges of `sql`, which are in ascending order."""
     parts, offset = [], 0
     for start, end, text in edits:

@@ -381,14 +381,10 @@ class ReplicaHarness:
         assert isinstance(result, SessionOpened)
         return result.session
 
-    def begin(self, *, immediate: bool = False) -> Client:
+    def begin(self, *, immediate: bool = False, concurrent: bool = False) -> Client:
         """Begin a transaction."""
-        return Client(
-            self,
-            self.replica.scheduler.begin(
-                Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE if immediate else Mode.DEFERRED
-            ),
-        )
+        mode = Mode.IMMEDIATE if immediate else Mode.CONCURRENT if concurrent else Mode.DEFERRED
+        return Client(self, self.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=mode))
 
     def rows(self, sql: str) -> list[list[Any]]:
         """Query the database directly, bypassing the replica."""
