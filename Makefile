@@ -96,7 +96,7 @@ simulate: $(STAMP) ## Run the deterministic Raft simulator (SEEDS=300)
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS)
 
 mutants: $(STAMP) ## Check that the simulator detects every injected bug
-	$(BIN)/python -m tests.simulator --mutants
+	$(BIN)/python -m tests.simulator --injected-bugs
 
 fuzz: fuzz-replicas fuzz-permissions fuzz-cluster ## Run all three fuzzers (MINUTES=60 each)
 fuzz-replicas: ## Check that two replicas stay identical under random SQL
@@ -113,7 +113,7 @@ faults: $(STAMP) ## Inject faults into real nodes and check the histories (MINUT
 	$(BIN)/python -m tests.faults --mixed --minutes $(MINUTES) --report build/faults
 
 faults-mutants: $(STAMP) ## Check that the fault tests detect every injected bug
-	$(BIN)/python -m tests.faults --hunt --weaker --jobs 2
+	$(BIN)/python -m tests.faults --injected-bugs --weak-levels --jobs 2
 
 soak: $(STAMP) ## Check for resource leaks under steady load (SOAK_MINUTES=30)
 	$(BIN)/python -m tests.faults.soak --minutes $(SOAK_MINUTES) --json build/soak.json --plot build/soak.svg

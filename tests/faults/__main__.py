@@ -1,7 +1,8 @@
-"""Real processes, real faults, checked histories: `python -m tests.faults --minutes 60`.
+"""Run Jepsen-style fault tests against real raftsql processes.
 
-Each round is a cluster of its own with a seed of its own. The first violation ends the program with
-1, after its report is written; the line that repeats it is printed.
+Each round starts a new cluster, runs the workloads while a nemesis injects faults, and checks the
+recorded histories. A seed determines the schedule of faults. At the first violation, the command
+writes a report and exits with status 1.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
-from tests.faults import hunt
-from tests.faults.document import put
-from tests.faults.faults import FAULTS
+from tests.faults import detection
+from tests.faults.document import replace_section
+from tests.faults.injected_bugs import BUGS
+from tests.faults.nemesis import FAULTS
 from tests.faults.networks import network
-from tests.faults.planted import PLANTED
 from tests.faults.report import summary, write
 from tests.faults.results import load, result_of
 from tests.faults.run import Outcome, Run, beyond_drift_bound
@@ -29,114 +30,147 @@ from tests.faults.workloads import WORKLOADS
 ROUND_S = 40.0
 
 
-def options() -> argparse.Namespace:
-    """What can be chosen."""
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m tests.faults", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=0.0, help="run rounds for so long")
-    parser.add_argument("--rounds", type=int, default=1, help="run at least so many")
-    parser.add_argument("--seed", type=int, default=1, help="the first round's (default: 1)")
-    parser.add_argument("--seconds", type=float, default=ROUND_S, help="how long a round is")
-    parser.add_argument("--nodes", type=int, default=3)
-    parser.add_argument(
+    add = parser.add_argument
+    add("--minutes", type=float, default=0.0, help="Start new rounds for this many minutes")
+    add("--rounds", type=int, default=1, help="Minimum number of rounds (default: 1)")
+    add("--seed", type=int, default=1, help="Seed of the first round (default: 1)")
+    add("--seconds", type=float, default=ROUND_S, help="Seconds per round (default: %(default)g)")
+    add("--nodes", type=int, default=3, help="Number of nodes (default: 3)")
+    add(
         "--mixed",
         action="store_true",
-        help="by seed, run every third round with five nodes, every sixth through proxies, and "
-        "every sixth with quorum reads and clock drift beyond the bound",
+        help="Vary the rounds by seed: every third has five nodes, every sixth uses proxies, and "
+        "every sixth checks quorum reads with clock drift beyond the limit",
     )
-    parser.add_argument("--workload", action="append", choices=list(WORKLOADS), default=[])
-    parser.add_argument(
+    add(
+        "--workload",
+        action="append",
+        choices=list(WORKLOADS),
+        default=[],
+        help="Workload to run, repeatable (default: all)",
+    )
+    add(
         "--level",
         action="append",
         default=[],
         metavar="WORKLOAD=LEVEL",
-        help="read at this level; one that promises less breaks the workload's promise",
+        help="Consistency level of a workload's reads. A level that is too weak causes violations",
     )
-    parser.add_argument("--fault", action="append", choices=list(FAULTS), default=[])
-    parser.add_argument("--network", choices=["namespaces", "proxies"], default="")
-    parser.add_argument("--plant", default="", help=f"plant one of {', '.join(PLANTED)}")
-    parser.add_argument("--hunt", action="store_true", help="find the planted bugs, or those")
-    parser.add_argument("--jobs", type=int, default=1, help="hunts at a time (default: 1)")
-    parser.add_argument("--weaker", action="store_true", help="see weaker levels break promises")
-    parser.add_argument("--report", type=Path, default=None, help="write the reports there")
-    parser.add_argument(
-        "--summary", type=Path, default=None, help="only tell what the reports there came to"
+    add(
+        "--fault",
+        action="append",
+        choices=list(FAULTS),
+        default=[],
+        help="Fault to inject, repeatable (default: all that respect the clock drift limit)",
     )
-    parser.add_argument(
-        "--into", type=Path, default=None, help="put the tables into this document, too"
+    add(
+        "--network",
+        choices=["namespaces", "proxies"],
+        default="",
+        help="Kind of network (default: namespaces if available)",
     )
+    add("--inject", default="", metavar="BUG", help=f"Bug to inject: {', '.join(BUGS)}")
+    add(
+        "--injected-bugs",
+        action="store_true",
+        help="Check that injected bugs are detected: all, or the comma-separated list in --inject",
+    )
+    add(
+        "--weak-levels",
+        action="store_true",
+        help="Check that the checkers reject consistency levels that are too weak",
+    )
+    add("--jobs", type=int, default=1, help="Number of bugs to check concurrently (default: 1)")
+    add("--report", type=Path, metavar="DIR", help="Directory to write the reports to")
+    add("--summary", type=Path, metavar="DIR", help="Summarize the reports in DIR, and exit")
+    add("--into", type=Path, metavar="FILE", help="Also write the tables into this Markdown file")
     return parser.parse_args()
 
 
 def main() -> int:
-    """Do what was asked for; the exit code."""
-    chosen = options()
-    if chosen.summary is not None:
-        told = str(Totals(load(chosen.summary)))
-        print(told)
-        if chosen.into is not None:
-            put(chosen.into, "runs", told)
+    """Run the command, and return its exit status."""
+    options = parse_options()
+    if options.summary is not None:
+        tables = str(Totals(load(options.summary)))
+        print(tables)
+        if options.into is not None:
+            replace_section(options.into, "runs", tables)
         return 0
-    # Whoever ends this program ends its nodes, and gives its network back.
+    # Turn SIGTERM into KeyboardInterrupt, so that the nodes and the network are cleaned up.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    return _hunt(chosen) if chosen.hunt or chosen.weaker else _rounds(chosen)
+    return (
+        _detect_bugs(options)
+        if options.injected_bugs or options.weak_levels
+        else _run_rounds(options)
+    )
 
 
-def _hunt(chosen: argparse.Namespace) -> int:
-    """Planted bugs, and levels that are too weak: all have to be found."""
-    names = chosen.plant.split(",") if chosen.plant else list(PLANTED)
-    hunts = [partial(hunt.planted, name, kind=chosen.network) for name in names if chosen.hunt]
-    if chosen.weaker:
-        hunts += [partial(hunt.weaker, case, kind=chosen.network) for case in hunt.WEAKER]
-    catches = []
-    with ProcessPoolExecutor(chosen.jobs, mp_context=get_context("spawn")) as pool:
-        for catch in pool.map(partial(hunt.caught, chosen.report), hunts):
-            catches.append(catch)
-            print(catch, flush=True)
-    told = "\n".join(["| what | seed | found as |\n|---|---|---|", *(c.row() for c in catches)])
-    print(f"\n{told}")
-    if chosen.into is not None:
-        put(chosen.into, "hunts", told)
-    return 1 if any(catch.violation is None for catch in catches) else 0
+def _detect_bugs(options: argparse.Namespace) -> int:
+    """Check injected bugs and weak consistency levels. Return 1 if any goes undetected."""
+    names = options.inject.split(",") if options.inject else list(BUGS)
+    searches = [
+        partial(detection.find_bug, name, kind=options.network)
+        for name in names
+        if options.injected_bugs
+    ]
+    if options.weak_levels:
+        searches += [
+            partial(detection.find_weak_level_violation, case, kind=options.network)
+            for case in detection.WEAK_LEVELS
+        ]
+    detections = []
+    with ProcessPoolExecutor(options.jobs, mp_context=get_context("spawn")) as pool:
+        for result in pool.map(partial(detection.run_search, options.report), searches):
+            detections.append(result)
+            print(result, flush=True)
+    header = "| injected bug | seed | detected as |\n|---|---|---|"
+    tables = "\n".join([header, *(result.row() for result in detections)])
+    print(f"\n{tables}")
+    if options.into is not None:
+        replace_section(options.into, "bugs", tables)
+    return 1 if any(result.violation is None for result in detections) else 0
 
 
-def _rounds(chosen: argparse.Namespace) -> int:
-    """Run rounds until the time is up."""
-    end, seed = time.monotonic() + chosen.minutes * 60, chosen.seed
+def _run_rounds(options: argparse.Namespace) -> int:
+    """Run rounds until the time is up or a violation is found, and print the totals."""
+    end, seed = time.monotonic() + options.minutes * 60, options.seed
     totals = Totals()
     try:
-        return _until(end, seed, chosen, totals)
+        return _run_until(end, seed, options, totals)
     finally:
         print(f"\n{totals}")
 
 
-def _until(end: float, seed: int, chosen: argparse.Namespace, totals: Totals) -> int:
-    last = seed + chosen.rounds
+def _run_until(end: float, seed: int, options: argparse.Namespace, totals: Totals) -> int:
+    last = seed + options.rounds
     while True:
-        outcome = _round(seed, chosen)
+        outcome = _run_round(seed, options)
         result = result_of(outcome)
         print(summary(result), flush=True)
         totals.add(result)
-        if chosen.report is not None or outcome.violations:
-            print(f"report: {write(outcome, chosen.report)}", flush=True)
+        if options.report is not None or outcome.violations:
+            print(f"report: {write(outcome, options.report)}", flush=True)
         seed += 1
         if outcome.violations or (seed >= last and time.monotonic() >= end):
             return 1 if outcome.violations else 0
 
 
-def _round(seed: int, chosen: argparse.Namespace) -> Outcome:
-    five, through_proxies = chosen.mixed and seed % 3 == 0, chosen.mixed and seed % 6 == 5
-    with network("proxies" if through_proxies else chosen.network) as net:
-        if chosen.mixed and seed % 6 == 2:
-            return beyond_drift_bound(seed, chosen.seconds, net).run()
+def _run_round(seed: int, options: argparse.Namespace) -> Outcome:
+    five_nodes, through_proxies = options.mixed and seed % 3 == 0, options.mixed and seed % 6 == 5
+    with network("proxies" if through_proxies else options.network) as net:
+        if options.mixed and seed % 6 == 2:
+            return beyond_drift_bound(seed, options.seconds, net).run()
         return Run(
             seed,
-            chosen.seconds,
+            options.seconds,
             network=net,
-            workloads=chosen.workload,
-            faults=chosen.fault,
-            levels=dict(each.split("=", 1) for each in chosen.level),
-            nodes=5 if five else chosen.nodes,
-            plant=chosen.plant,
+            workloads=options.workload,
+            faults=options.fault,
+            levels=dict(pair.split("=", 1) for pair in options.level),
+            nodes=5 if five_nodes else options.nodes,
+            bug=options.inject,
         ).run()
 
 

@@ -1,4 +1,4 @@
-"""A node's clocks: the wall clock jumps, the steady one runs a little fast or slow."""
+"""Clock faults inside a node process: wall-clock jumps and monotonic clock drift."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.faults.knobs import Knobs
 
 
 def install(knobs: Knobs) -> None:
-    """From now on this process reads its time through the knobs."""
+    """Patch this process's clocks to follow the knobs."""
     from raftsql.replica import loop
 
     wall, wall_ns = time.time, time.time_ns
@@ -20,17 +20,17 @@ def install(knobs: Knobs) -> None:
 
 
 class DriftingClock:
-    """A steady clock in nanoseconds, whose speed can be changed. It never goes back."""
+    """A monotonic clock in nanoseconds whose rate follows the knobs."""
 
     def __init__(self, true_ns: Callable[[], int], knobs: Knobs) -> None:
         self._true_ns, self._knobs = true_ns, knobs
         self._ppm = 0
-        self._true = self._shown = true_ns()
+        self._true = self._reading = true_ns()
         self._lock = threading.Lock()
 
     def __call__(self) -> int:
         with self._lock:
             true = self._true_ns()
-            self._shown += (true - self._true) * (1_000_000 + self._ppm) // 1_000_000
-            self._true, self._ppm = true, self._knobs.steady_ppm
-            return self._shown
+            self._reading += (true - self._true) * (1_000_000 + self._ppm) // 1_000_000
+            self._true, self._ppm = true, self._knobs.monotonic_ppm
+            return self._reading

@@ -1,4 +1,4 @@
-"""Tables go into documents by program: no number there is typed."""
+"""Writes generated tables into Markdown pages, so that no figure is copied by hand."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import re
 from pathlib import Path
 
 
-def put(path: Path, name: str, text: str) -> None:
-    """Replace what stands in the document between the marks of this name."""
+def replace_section(path: Path, name: str, text: str) -> None:
+    """Replace the text between the `begin` and `end` markers with this name."""
     begin, end = f"<!-- begin {name} -->", f"<!-- end {name} -->"
     before = path.read_text()
     pattern = re.compile(f"{re.escape(begin)}.*?{re.escape(end)}", re.DOTALL)
     after, count = pattern.subn(lambda _: f"{begin}\n{text.strip()}\n{end}", before)
     if count != 1:
-        raise ValueError(f"{path} has {count} places that are marked {name!r}, not one")
+        raise ValueError(f"{path} has {count} sections marked {name!r}, expected one")
     path.write_text(after)

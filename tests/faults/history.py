@@ -1,4 +1,4 @@
-"""What clients did and were told: the material of every checker."""
+"""Histories: the operations that clients invoked, and their outcomes. Checkers read these."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.driver.exactly_once.ledger import Fate
+from tests.driver.exactly_once.ledger import CommitStatus
 
 NEVER_ENDED = math.inf
 
 
 @dataclass(slots=True, eq=False)
 class Operation:
-    """One call of a client, from before it was sent until after it was answered."""
+    """One client operation, from its invocation to its completion."""
 
     client: int
     name: str
@@ -24,26 +24,26 @@ class Operation:
     argument: Any
     start: float
     end: float = NEVER_ENDED
-    """When the answer was there. What is unknown may happen at any time after `start`."""
-    fate: Fate = Fate.UNKNOWN
-    answer: Any = None
+    """Time of completion. An indeterminate operation never completes."""
+    status: CommitStatus = CommitStatus.UNKNOWN
+    result: Any = None
     level: str = ""
-    place: str = ""
-    """The node that was asked, where that matters."""
+    node: str = ""
+    """The node that served the operation, if it is relevant."""
 
     @property
     def done(self) -> bool:
-        """Whether it certainly happened."""
-        return self.fate is Fate.DONE
+        """Whether the operation definitely succeeded."""
+        return self.status is CommitStatus.DONE
 
     def __str__(self) -> str:
         end = "?" if self.end == NEVER_ENDED else f"{self.end:.4f}"
-        where = f" at {self.place}" if self.place else ""
+        where = f" at {self.node}" if self.node else ""
         level = f" {self.level}" if self.level else ""
-        told = f"-> {self.answer!r}" if self.done else self.fate.value
+        outcome = f"-> {self.result!r}" if self.done else self.status.value
         return (
             f"[{self.start:9.4f} {end:>9}] client {self.client}: "
-            f"{self.name}{level} {self.key!r} {_short(self.argument)} {told}{where}"
+            f"{self.name}{level} {self.key!r} {_short(self.argument)} {outcome}{where}"
         )
 
 
@@ -53,47 +53,47 @@ def _short(argument: Any) -> str:
 
 @dataclass(slots=True)
 class Violation:
-    """A promise that was broken, and the fewest operations that show it."""
+    """A violated guarantee, with a small set of operations that proves the violation."""
 
-    what: str
-    story: list[Operation] = field(default_factory=list)
+    message: str
+    witness: list[Operation] = field(default_factory=list)
 
     def __str__(self) -> str:
-        lines = [str(operation) for operation in sorted(self.story, key=lambda one: one.start)]
-        return "\n    ".join([self.what, *lines])
+        lines = [str(operation) for operation in sorted(self.witness, key=lambda op: op.start)]
+        return "\n    ".join([self.message, *lines])
 
 
 class History:
-    """What one workload's clients did, in the order in which they began it."""
+    """The operations of one workload, in order of invocation."""
 
-    def __init__(self, began: float | None = None) -> None:
-        self.began = time.monotonic() if began is None else began
+    def __init__(self, started_at: float | None = None) -> None:
+        self.started_at = time.monotonic() if started_at is None else started_at
         self.operations: list[Operation] = []
         self._lock = threading.Lock()
 
     def now(self) -> float:
-        """Seconds since the run began, by the one clock of all clients."""
-        return time.monotonic() - self.began
+        """Return the seconds since the start of the run. All clients share this clock."""
+        return time.monotonic() - self.started_at
 
     def begin(
-        self, client: int, name: str, key: Any, argument: Any = None, **more: Any
+        self, client: int, name: str, key: Any, argument: Any = None, **options: Any
     ) -> Operation:
-        """A client is about to ask."""
-        operation = Operation(client, name, key, argument, self.now(), **more)
+        """Record the invocation of an operation."""
+        operation = Operation(client, name, key, argument, self.now(), **options)
         with self._lock:
             self.operations.append(operation)
         return operation
 
-    def end(self, operation: Operation, fate: Fate, answer: Any = None) -> None:
-        """It was told something."""
-        if fate is not Fate.UNKNOWN:
+    def end(self, operation: Operation, status: CommitStatus, result: Any = None) -> None:
+        """Record the outcome of an operation."""
+        if status is not CommitStatus.UNKNOWN:
             operation.end = self.now()
-        operation.fate, operation.answer = fate, answer
+        operation.status, operation.result = status, result
 
 
 def by_key(operations: Iterable[Operation]) -> dict[Any, list[Operation]]:
-    """The operations of each key."""
-    found: dict[Any, list[Operation]] = {}
+    """Group operations by key."""
+    groups: dict[Any, list[Operation]] = {}
     for operation in operations:
-        found.setdefault(operation.key, []).append(operation)
-    return found
+        groups.setdefault(operation.key, []).append(operation)
+    return groups

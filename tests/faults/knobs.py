@@ -1,7 +1,7 @@
-"""What a running node can be told of its disk and clock: a small file, mapped by both sides.
+"""Disk and clock fault settings that the harness shares with a node in a memory-mapped file.
 
-The harness writes, the node's test entry point (`node`) looks at every call: there is no message to
-be lost, and a paused or busy node needs no thread to listen.
+The harness writes the settings, and the node's patched disk and clock functions read them on every
+call. This needs no messages and no listener thread, so it also works while the node is paused.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Final
 
 LAYOUT: Final = struct.Struct("<BBHqq")
-"""fsync fails, the disk is full, milliseconds a sync takes longer, the wall clock's error in
-milliseconds, the steady clock's in millionths."""
+"""The fields: whether syncs fail, whether the disk is full, the added sync latency in milliseconds,
+the wall-clock offset in milliseconds, and the monotonic clock drift in ppm.
+"""
 
 
 class Knobs:
-    """The settings of one node's faults."""
+    """The fault settings of one node."""
 
     def __init__(self, path: Path) -> None:
         if not path.exists():
@@ -28,12 +29,12 @@ class Knobs:
     def close(self) -> None:
         self._map.close()
 
-    def _field(self, at: int) -> int:
-        return int(LAYOUT.unpack(self._map[:])[at])
+    def _field(self, index: int) -> int:
+        return int(LAYOUT.unpack(self._map[:])[index])
 
-    def _set(self, at: int, value: int) -> None:
+    def _set(self, index: int, value: int) -> None:
         fields = list(LAYOUT.unpack(self._map[:]))
-        fields[at] = value
+        fields[index] = value
         self._map[:] = LAYOUT.pack(*fields)
 
     @property
@@ -69,9 +70,9 @@ class Knobs:
         self._set(3, milliseconds)
 
     @property
-    def steady_ppm(self) -> int:
+    def monotonic_ppm(self) -> int:
         return self._field(4)
 
-    @steady_ppm.setter
-    def steady_ppm(self, millionths: int) -> None:
-        self._set(4, millionths)
+    @monotonic_ppm.setter
+    def monotonic_ppm(self, ppm: int) -> None:
+        self._set(4, ppm)

@@ -1,9 +1,8 @@
-"""Each node in a network namespace of its own, on a bridge: packets that are dropped are dropped.
+"""A test network that runs each node in its own Linux network namespace, connected by a bridge.
 
-Cuts and losses are rules of the receiving namespace's firewall. A delay is a detour: the sender's
-route to the receiver leads into a device whose other end is this process, which lets packets wait
-(see `detour`). The bridge has a namespace of its own too: on the host there is one interface, by
-which clients reach it, whatever nodes come and go. Names tell whose it is.
+Partitions and packet loss are nftables rules in the receiving namespace. A delayed link is routed
+through a TUN device (see `packet_delay`). The bridge has its own namespace, so the host has only
+one extra interface, through which clients connect. All names contain the harness's process ID.
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ import subprocess
 from contextlib import ExitStack, suppress
 from typing import Final
 
-from tests.faults.detour import DEVICE, Detour, inside
 from tests.faults.network import Link
+from tests.faults.packet_delay import DEVICE, PacketDelayer, run_in_namespace
 from tests.support.network_lock import changing_network
 
 COMMAND_S: Final = 10.0
@@ -24,13 +23,13 @@ PORT: Final = 4001
 
 
 def run(*command: str, text: str = "") -> str:
-    """Run a command of the system; a failure is told with what it said."""
-    done = subprocess.run(
+    """Run a command and return its output. Raise OSError with its stderr if it fails."""
+    process = subprocess.run(
         command, input=text, capture_output=True, text=True, timeout=COMMAND_S, check=False
     )
-    if done.returncode:
-        raise OSError(f"{' '.join(command)}: {done.stderr.strip()}")
-    return done.stdout
+    if process.returncode:
+        raise OSError(f"{' '.join(command)}: {process.stderr.strip()}")
+    return process.stdout
 
 
 class Namespaces:
@@ -39,36 +38,39 @@ class Namespaces:
     name = "namespaces"
 
     def __init__(self) -> None:
-        """Make the bridge, and two nodes; OSError where that may not be done."""
+        """Create the bridge and two namespaces. Raise OSError if the host doesn't allow it."""
         if os.geteuid() != 0 or not os.access(DEVICE, os.R_OK | os.W_OK):
-            raise OSError("only root may make network namespaces, with devices in them")
-        self._mark = f"{os.getpid() % 1_000_000:06d}"
-        self._clients = f"rsf{self._mark}"
-        """The host's end of the clients' way to the bridge."""
-        self._hub = f"rsf{self._mark}h"
-        """Where the bridge is."""
+            raise OSError("network namespaces require root and access to /dev/net/tun")
+        self._suffix = f"{os.getpid() % 1_000_000:06d}"
+        self._clients = f"rsf{self._suffix}"
+        """The host's interface, which connects clients to the bridge."""
+        self._hub = f"rsf{self._suffix}h"
+        """The namespace that contains the bridge."""
         self._subnet = f"10.{213 + os.getpid() % 16}.{os.getpid() // 16 % 256}"
-        self._spaces: dict[int, str] = {}
+        self._namespaces: dict[int, str] = {}
         self._cut: set[Link] = set()
-        self._lost = 0
-        self._slow: set[Link] = set()
-        self._detour = Detour()
+        self._loss_percent = 0
+        self._delayed: set[Link] = set()
+        self._delayer = PacketDelayer()
         try:
             run("ip", "netns", "add", self._hub)
             run("ip", "-n", self._hub, "-batch", "-", text=_BRIDGE)
             with changing_network():
-                run("ip", "-batch", "-", text=self._way())
+                run("ip", "-batch", "-", text=self._host_link_commands())
             run("ip", "-n", self._hub, "link", "set", "clients", "master", "bridge", "up")
             self._add(1)
             self._add(2)
-            self._try_it()
+            self._check_connectivity()
         except (OSError, subprocess.TimeoutExpired):
             self.close()
             raise
 
-    def _way(self) -> str:
-        """The clients' way to the bridge. It has no address but ours: one that the kernel finds
-        for itself comes later, when others may mind that the host's addresses change."""
+    def _host_link_commands(self) -> str:
+        """Return the `ip` commands that connect the host to the bridge.
+
+        Automatic IPv6 addresses are disabled. The kernel would add one later, which can disturb
+        other tests that react to changes of the host's addresses.
+        """
         return (
             f"link add {self._clients} type veth peer name clients netns {self._hub}\n"
             f"link set {self._clients} addrgenmode none\n"
@@ -80,15 +82,15 @@ class Namespaces:
         return f"{self._subnet}.{node}"
 
     def address(self, node: int) -> str:
-        if node not in self._spaces:
+        if node not in self._namespaces:
             self._add(node)
         return f"{self._host(node)}:{PORT}"
 
     def _add(self, node: int) -> None:
-        space = f"rsf{self._mark}n{node}"
-        run("ip", "netns", "add", space)
-        self._spaces[node] = space
-        pair = f"link add node{node} type veth peer name bridge netns {space}\n"
+        namespace = f"rsf{self._suffix}n{node}"
+        run("ip", "netns", "add", namespace)
+        self._namespaces[node] = namespace
+        pair = f"link add node{node} type veth peer name bridge netns {namespace}\n"
         run(
             "ip",
             "-n",
@@ -98,24 +100,27 @@ class Namespaces:
             text=f"{pair}link set node{node} master bridge up\n",
         )
         up = f"addr add {self._host(node)}/24 dev bridge\nlink set bridge up\nlink set lo up\n"
-        run("ip", "-n", space, "-batch", "-", text=up)
-        # Answers come back the straight way when requests took a detour, and the reverse.
-        run(*self.wrap(node, ["sysctl", "-qw", *_LOOSE]))
-        self._rules(node)
+        run("ip", "-n", namespace, "-batch", "-", text=up)
+        # Routes are asymmetric when a link is delayed in only one direction.
+        run(*self.wrap(node, ["sysctl", "-qw", *_NO_REVERSE_PATH_FILTER]))
+        self._update_firewall(node)
 
-    def _try_it(self) -> None:
-        """OSError where the host keeps namespaces from speaking, as some firewalls do."""
+    def _check_connectivity(self) -> None:
+        """Raise OSError if the namespaces can't communicate, such as behind a host firewall."""
         with ExitStack() as stack:
-            one, two = (stack.enter_context(inside(self._spaces[node], _socket)) for node in (1, 2))
-            here = stack.enter_context(_socket())
+            one, two = (
+                stack.enter_context(run_in_namespace(self._namespaces[node], _socket))
+                for node in (1, 2)
+            )
+            host = stack.enter_context(_socket())
             two.bind((self._host(2), PORT))
-            for source in (one, here):
+            for source in (one, host):
                 source.sendto(b"?", (self._host(2), PORT))
                 two.sendto(b"!", two.recvfrom(10)[1])
                 source.recv(10)
 
     def wrap(self, node: int, command: list[str]) -> list[str]:
-        return ["ip", "netns", "exec", self._spaces[node], *command]
+        return ["ip", "netns", "exec", self._namespaces[node], *command]
 
     def flags(self, node: int) -> list[str]:
         return ["--listen", self.address(node), "--insecure"]
@@ -127,62 +132,69 @@ class Namespaces:
         changed = {target for _, target in self._cut ^ links}
         self._cut = set(links)
         for node in changed:
-            self._rules(node)
+            self._update_firewall(node)
 
     def lose(self, percent: int) -> None:
-        self._lost = percent
-        for node in self._spaces:
-            self._rules(node)
+        self._loss_percent = percent
+        for node in self._namespaces:
+            self._update_firewall(node)
 
     def delay(self, links: set[Link], seconds: float) -> None:
-        self._detour.seconds = seconds
+        self._delayer.seconds = seconds
         for source in {source for source, _ in links}:
-            if not self._detour.leads_from(source):
-                self._detour.open(source, self._spaces[source])
+            if not self._delayer.has_device(source):
+                self._delayer.open(source, self._namespaces[source])
         for _, target in links:
-            if not self._detour.leads_from(target):
-                self._detour.open(target, self._spaces[target])
-        for source, target in links - self._slow:
-            place = f"{self._host(target)}/32"
-            run("ip", "-n", self._spaces[source], "route", "replace", place, "dev", "detour",
-                "src", self._host(source))  # fmt: skip
-            self._detour.targets[self._host(target)] = target
-        for source, target in self._slow - links:
-            with suppress(OSError):  # It is gone already.
-                run("ip", "-n", self._spaces[source], "route", "del", f"{self._host(target)}/32")
-        self._slow = set(links)
+            if not self._delayer.has_device(target):
+                self._delayer.open(target, self._namespaces[target])
+        for source, target in links - self._delayed:
+            destination = f"{self._host(target)}/32"
+            run("ip", "-n", self._namespaces[source], "route", "replace", destination,
+                "dev", "delay", "src", self._host(source))  # fmt: skip
+            self._delayer.targets[self._host(target)] = target
+        for source, target in self._delayed - links:
+            with suppress(OSError):  # The route may already be gone.
+                run(
+                    "ip", "-n", self._namespaces[source], "route", "del", f"{self._host(target)}/32"
+                )
+        self._delayed = set(links)
 
-    def _rules(self, node: int) -> None:
-        """The node's firewall, as a whole, in one step."""
+    def _update_firewall(self, node: int) -> None:
+        """Replace a node's firewall rules atomically."""
         cut = [self._host(source) for source, target in self._cut if target == node]
         lines = [f"ip saddr {host} drop" for host in sorted(cut)]
-        if self._lost:
-            # Between nodes only: a client's connection is no part of the fault.
+        if self._loss_percent:
+            # Drop only packets between nodes, not those of clients.
             others = f"ip saddr {self._subnet}.0/24 ip saddr != {self._subnet}.254"
-            some = f"numgen random mod 100 < {self._lost}" if self._lost < 100 else ""
-            lines.append(f"{others} {some} drop")
+            match = (
+                f"numgen random mod 100 < {self._loss_percent}" if self._loss_percent < 100 else ""
+            )
+            lines.append(f"{others} {match} drop")
         body = "\n".join(lines)
         text = (
-            "flush ruleset\ntable ip faults {\nchain come {\n"
+            "flush ruleset\ntable ip faults {\nchain inbound {\n"
             f"type filter hook input priority 0;\n{body}\n}}\n}}\n"
         )
         run(*self.wrap(node, ["nft", "-f", "-"]), text=text)
 
     def close(self) -> None:
-        self._detour.close()
-        # The interface goes now, and not when the kernel comes round to it.
+        self._delayer.close()
+        # Delete the interface explicitly, because the kernel cleans up namespaces asynchronously.
         with changing_network(), suppress(OSError, subprocess.TimeoutExpired):
             run("ip", "link", "del", self._clients)
-        for space in (*self._spaces.values(), self._hub):
+        for namespace in (*self._namespaces.values(), self._hub):
             with suppress(OSError, subprocess.TimeoutExpired):
-                run("ip", "netns", "del", space)
+                run("ip", "netns", "del", namespace)
 
 
 def _socket() -> socket.socket:
-    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    made.settimeout(TRY_S)
-    return made
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock.settimeout(TRY_S)
+    return sock
 
 
-_LOOSE: Final = ("net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.default.rp_filter=0")
+_NO_REVERSE_PATH_FILTER: Final = (
+    "net.ipv4.conf.all.rp_filter=0",
+    "net.ipv4.conf.default.rp_filter=0",
+)
 _BRIDGE: Final = "link add bridge type bridge\nlink set bridge up\n"

@@ -1,8 +1,9 @@
-"""The network between the nodes: what any kind of it can do to the packets on one directed link.
+"""The interface of a test network, and functions that compute partitions.
 
-Namespaces are the real thing, for which one has to be root on Linux; proxies do nearly the same
-anywhere, to connections instead of packets. A client reaches every node always: faults are between
-nodes, so that a leader who is cut off still has somebody to tell old news to.
+There are two implementations. Network namespaces act on packets, and require root on Linux. Proxies
+approximate the same faults on TCP connections, and work anywhere. Faults affect only the links
+between nodes. Clients can always reach every node, so they can observe stale reads from an isolated
+leader.
 """
 
 from __future__ import annotations
@@ -10,68 +11,71 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 Link = tuple[int, int]
-"""From a node to a node."""
+"""A directed link, as (source, target)."""
 
 LINKS_VARIABLE: Final = "RAFTSQL_FAULTS_LINKS"
-"""In a node's environment: the addresses through which it reaches others, where there are any."""
+"""Environment variable that maps the addresses of a node's peers to their proxies, as JSON."""
 
 
 class Network(Protocol):
-    """What a fault needs of it."""
+    """A network that can inject faults between nodes."""
 
     name: str
 
     def address(self, node: int) -> str:
-        """Where everybody finds the node, now or when it is made."""
+        """Return the address of a node, which may not have been started yet."""
 
     def wrap(self, node: int, command: list[str]) -> list[str]:
-        """The command that runs a node's program where the node lives."""
+        """Return a command line that runs `command` in the node's part of the network."""
 
     def flags(self, node: int) -> list[str]:
-        """What the node has to be told to live there."""
+        """Return the `raftsql serve` options that the node needs in this network."""
 
     def environment(self, node: int) -> dict[str, str]:
-        """What stands in the node's environment for the same."""
+        """Return the environment variables that the node needs in this network."""
 
     def cut(self, links: set[Link]) -> None:
-        """Nothing passes on exactly these links, until told otherwise."""
+        """Cut these links, and restore all others."""
 
     def lose(self, percent: int) -> None:
-        """So many of a hundred packets between nodes vanish; 0: none."""
+        """Drop this percentage of the packets between nodes."""
 
     def delay(self, links: set[Link], seconds: float) -> None:
-        """What passes these links, and only these, takes so much longer, or nearly."""
+        """Delay these links by about `seconds`, and remove the delay from all others."""
 
     def close(self) -> None:
-        """Leave nothing behind."""
+        """Release all resources of the network."""
 
 
 def halves(nodes: list[int], alone: int) -> set[Link]:
-    """All links between the first `alone` nodes and the others, both ways."""
+    """Return the links between the first `alone` nodes and the rest, in both directions."""
     left, right = nodes[:alone], nodes[alone:]
     return {link for a in left for b in right for link in ((a, b), (b, a))}
 
 
 def one_way(source: int, nodes: list[int]) -> set[Link]:
-    """The node hears everybody, and nobody hears it."""
+    """Return the outbound links of `source`."""
     return {(source, other) for other in nodes if other != source}
 
 
 def bridge(nodes: list[int], middle: int) -> set[Link]:
-    """Only the node in the middle sees everybody; the others form two sides that do not."""
+    """Return the links to cut so that only `middle` can reach both halves of the other nodes."""
     others = [node for node in nodes if node != middle]
     return halves(others, len(others) // 2)
 
 
 def ring(nodes: list[int]) -> set[Link]:
-    """Each node sees its two neighbours only; with three nodes, one neighbour and one way round."""
+    """Return the links to cut so that each node reaches only its neighbors.
+
+    With three nodes, the ring is unidirectional.
+    """
     count = len(nodes)
-    place = {node: at for at, node in enumerate(nodes)}
+    position = {node: index for index, node in enumerate(nodes)}
     if count <= 3:
-        return {(a, b) for a in nodes for b in nodes if (place[b] - place[a]) % count == 2}
+        return {(a, b) for a in nodes for b in nodes if (position[b] - position[a]) % count == 2}
     return {
         (a, b)
         for a in nodes
         for b in nodes
-        if a != b and (place[b] - place[a]) % count not in (1, count - 1)
+        if a != b and (position[b] - position[a]) % count not in (1, count - 1)
     }

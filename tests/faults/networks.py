@@ -1,4 +1,4 @@
-"""Which network there is on this machine."""
+"""Selects a test network that works on this machine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.faults.network import Network
 from tests.faults.proxies import Proxies
 
 
-def _made(name: str) -> Network:
+def _create(name: str) -> Network:
     if name == "proxies":
         return Proxies()
     try:
@@ -24,9 +24,9 @@ def _made(name: str) -> Network:
 
 @contextmanager
 def network(name: str = "") -> Iterator[Network]:
-    """The one that was asked for, or the best there is; nothing of it is left behind."""
-    made = _made(name)
+    """Create the named network, or else the best available one, and close it afterward."""
+    created = _create(name)
     try:
-        yield made
+        yield created
     finally:
-        made.close()
+        created.close()

@@ -1,8 +1,7 @@
-"""A node as the suite starts it: the real program, with a disk and a clock that can be spoiled.
+"""The entry point of a node under test: the real server, with disk and clock fault injection.
 
-`python -m tests.faults.node FOLDER [--plant NAME] -- serve …` puts its layers between the product
-and the system, plants a bug if it is told to, and then runs the program's own `main` in this
-process. The product knows nothing of it: what is here is put around it from outside.
+`python -m tests.faults.node DIRECTORY [--inject BUG] -- serve ...` patches the disk and clock
+functions, optionally injects a bug, and calls raftsql's `main`. The product has no test hooks.
 """
 
 from __future__ import annotations
@@ -16,35 +15,35 @@ from typing import Any, Final
 
 from tests.faults import clocks, disks
 from tests.faults.knobs import Knobs
-from tests.faults.lives import What, diary
+from tests.faults.lifecycle import EventKind, event_writer
 from tests.faults.network import LINKS_VARIABLE
 
-DIARY: Final = "life"
-"""The file in which a node notes what becomes of it."""
+EVENTS_FILE: Final = "events"
+"""The file in which a node records its lifecycle events."""
 
 
 def main(arguments: list[str]) -> int:
-    """Prepare this process, and become a node."""
+    """Install the patches, and run the server."""
     split = arguments.index("--")
     own, serve = arguments[:split], arguments[split + 1 :]
-    folder = Path(own[0])
-    knobs = Knobs(folder / "knobs")
+    directory = Path(own[0])
+    knobs = Knobs(directory / "knobs")
     clocks.install(knobs)
-    disks.install(knobs, folder / "undo")
-    keep_a_diary(diary(folder / DIARY))
+    disks.install(knobs, directory / "undo")
+    record_lifecycle(event_writer(directory / EVENTS_FILE))
     if LINKS_VARIABLE in os.environ:
         dial_through(json.loads(os.environ[LINKS_VARIABLE]))
-    if own[1:2] == ["--plant"]:
-        from tests.faults.planted import plant
+    if own[1:2] == ["--inject"]:
+        from tests.faults.injected_bugs import inject
 
-        plant(own[2])
-    from raftsql.cli.main import main as program
+        inject(own[2])
+    from raftsql.cli.main import main as raftsql_main
 
-    return program(serve)
+    return raftsql_main(serve)
 
 
-def keep_a_diary(note: Callable[[What, str], None]) -> None:
-    """Note when it takes part, in which role, with whom, and when it gives up."""
+def record_lifecycle(record: Callable[[EventKind, str], None]) -> None:
+    """Patch the replica to record its start, role changes, membership changes and fatal errors."""
     from raftsql.raft.ready import RoleName
     from raftsql.replica.applier import Applier
     from raftsql.replica.loop import ReplicaLoop
@@ -53,42 +52,42 @@ def keep_a_diary(note: Callable[[What, str], None]) -> None:
     applied, fail = Applier._applied, ReplicaLoop.fail
     known: list[Any] = [None]
 
-    def noted_start(self: Any) -> None:
+    def recording_start(self: Any) -> None:
         start(self)
-        note(What.SERVES, "")
+        record(EventKind.SERVING, "")
 
-    def noted_role_changed(self: Any, change: Any) -> None:
+    def recording_role_changed(self: Any, change: Any) -> None:
         leads = change.role is RoleName.LEADER
-        note(What.LEADS if leads else What.FOLLOWS, str(change.term))
+        record(EventKind.LEADER if leads else EventKind.FOLLOWER, str(change.term))
         role_changed(self, change)
 
-    def noted_applied(self: Any, entries: Any, answers: Any) -> None:
-        applied(self, entries, answers)
+    def recording_applied(self: Any, entries: Any, results: Any) -> None:
+        applied(self, entries, results)
         if self._replica.node.membership is not known[0]:
             known[0] = self._replica.node.membership
-            note(What.VOTERS, ",".join(map(str, sorted(known[0].voters))))
+            record(EventKind.VOTERS, ",".join(map(str, sorted(known[0].voters))))
 
-    def noted_fail(self: Any, error: BaseException) -> None:
-        note(What.ENDED, "")
+    def recording_fail(self: Any, error: BaseException) -> None:
+        record(EventKind.STOPPED, "")
         fail(self, error)
 
-    ReplicaLoop.start = noted_start  # type: ignore[method-assign]
-    ReplicaLoop.role_changed = noted_role_changed  # type: ignore[method-assign]
-    Applier._applied = noted_applied  # type: ignore[method-assign]
-    ReplicaLoop.fail = noted_fail  # type: ignore[method-assign]
+    ReplicaLoop.start = recording_start  # type: ignore[method-assign]
+    ReplicaLoop.role_changed = recording_role_changed  # type: ignore[method-assign]
+    Applier._applied = recording_applied  # type: ignore[method-assign]
+    ReplicaLoop.fail = recording_fail  # type: ignore[method-assign]
 
 
-def dial_through(doors: dict[str, str]) -> None:
-    """Reach other nodes by these addresses instead of their own."""
+def dial_through(proxy_addresses: dict[str, str]) -> None:
+    """Patch the dialer to connect to peers through their proxies."""
     from raftsql.net.dialer import Dialer
 
-    right = Dialer.peer_address
+    original = Dialer.peer_address
 
-    def place(self: Any, address: str) -> str:
-        there = right(self, address)
-        return doors.get(there, there)
+    def peer_address(self: Any, address: str) -> str:
+        direct = original(self, address)
+        return proxy_addresses.get(direct, direct)
 
-    Dialer.peer_address = place  # type: ignore[method-assign]
+    Dialer.peer_address = peer_address  # type: ignore[method-assign]
 
 
 if __name__ == "__main__":

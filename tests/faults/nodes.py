@@ -1,4 +1,4 @@
-"""The nodes under test: real processes in a network and on disks that do what the suite wants."""
+"""The cluster under test: real node processes with controllable networks, disks and clocks."""
 
 from __future__ import annotations
 
@@ -12,67 +12,67 @@ from typing import Any, Final
 
 from tests.faults import disks
 from tests.faults.knobs import Knobs
-from tests.faults.lives import Lives, What
+from tests.faults.lifecycle import EventKind, EventLog
 from tests.faults.network import Link, Network
-from tests.faults.node import DIARY
+from tests.faults.node import EVENTS_FILE
 from tests.support.nodes import Nodes, launch
 
 WAIT_S: Final = 60.0
-"""How long a healed node may take to be as far as the others."""
-COMPLAINT: Final = "raftsql serve:"
+"""Maximum time for the nodes to converge after all faults are healed."""
+FATAL_ERROR_PREFIX: Final = "raftsql serve:"
 PROJECT: Final = Path(__file__).parents[2]
 
 
 class FaultyNodes(Nodes):
-    """A cluster that can be hurt. Ends what it started, whatever happened in between."""
+    """A cluster that supports fault injection. Leaving its context stops all nodes."""
 
-    def __init__(
-        self, network: Network, count: int, *, plant: str = "", flags: tuple[str, ...] = ()
-    ):
+    def __init__(self, network: Network, count: int, *, bug: str = "", flags: tuple[str, ...] = ()):
         super().__init__(0, *flags)
-        self.network, self._plant = network, plant
+        self.network, self._bug = network, bug
         self.addresses = [network.address(number) for number in range(1, count + 1)]
         self.knobs: dict[int, Knobs] = {}
         self.paused: set[int] = set()
         self.removed: set[int] = set()
-        self.lives = Lives()
+        self.event_log = EventLog()
 
     def __exit__(self, *reason: Any) -> None:
         for number in list(self.paused):
             self.resume(number)
         for number in self.processes:
-            self.lives.read(number, self.place(number) / DIARY)
+            self.event_log.read(number, self.harness_directory(number) / EVENTS_FILE)
         super().__exit__(*reason)
         for knobs in self.knobs.values():
             knobs.close()
 
-    def place(self, number: int) -> Path:
-        """Where the node's own things of this suite are."""
+    def harness_directory(self, number: int) -> Path:
+        """Return the directory that holds a node's knobs, undo log and lifecycle events."""
         return self.directory / f"faults{number}"
 
-    def last_words(self, number: int) -> str:
-        """Why it stopped, if it stopped by itself; else the last line it said."""
-        lines = self.log(number).strip().splitlines() or ["it said nothing"]
-        return next((line for line in reversed(lines) if line.startswith(COMPLAINT)), lines[-1])
+    def exit_reason(self, number: int) -> str:
+        """Return the node's fatal error message, or else the last line of its log."""
+        lines = self.log(number).strip().splitlines() or ["the log is empty"]
+        return next(
+            (line for line in reversed(lines) if line.startswith(FATAL_ERROR_PREFIX)), lines[-1]
+        )
 
     def start(self, number: int) -> None:
-        """Start, or start again, a node; its disk and clock are sound."""
+        """Start or restart a node."""
         while number > len(self.addresses):
             self.addresses.append(self.network.address(len(self.addresses) + 1))
-        place = self.place(number)
-        place.mkdir(exist_ok=True)
+        directory = self.harness_directory(number)
+        directory.mkdir(exist_ok=True)
         if number not in self.knobs:
-            self.knobs[number] = Knobs(place / "knobs")
-        plant = ["--plant", self._plant] if self._plant else []
+            self.knobs[number] = Knobs(directory / "knobs")
+        inject = ["--inject", self._bug] if self._bug else []
         command = [
-            sys.executable, "-m", "tests.faults.node", str(place), *plant, "--", "serve",
+            sys.executable, "-m", "tests.faults.node", str(directory), *inject, "--", "serve",
             "--data-dir", str(self.data(number)), "--node-id", str(number),
             *self.network.flags(number), *self._flags,
         ]  # fmt: skip
         if number > 1:
             command += ["--join", ",".join(self.addresses[:number])]
         environment = {**os.environ, **self.network.environment(number)}
-        self.lives.note(number, What.STARTED)
+        self.event_log.record(number, EventKind.STARTED)
         log = self.directory / f"node{number}.log"
         self.processes[number] = launch(
             self.network.wrap(number, command), log, environment, PROJECT
@@ -80,92 +80,97 @@ class FaultyNodes(Nodes):
 
     @property
     def members(self) -> list[int]:
-        """The nodes that belong to the cluster."""
+        """The nodes that have not been removed from the cluster."""
         return [number for number in self.processes if number not in self.removed]
 
     def is_up(self, number: int) -> bool:
         return self.processes[number].poll() is None
 
     def pause(self, number: int) -> None:
-        """Let it sleep, however busy it is."""
+        """Pause a node with SIGSTOP."""
         self.paused.add(number)
-        self.lives.note(number, What.PAUSED)
+        self.event_log.record(number, EventKind.PAUSED)
         self.processes[number].send_signal(signal.SIGSTOP)
 
     def resume(self, number: int) -> None:
-        """Wake it."""
+        """Resume a paused node."""
         self.paused.discard(number)
         self.processes[number].send_signal(signal.SIGCONT)
-        self.lives.note(number, What.RESUMED)
+        self.event_log.record(number, EventKind.RESUMED)
 
     def kill(self, number: int) -> None:
         self.kill_all([number])
 
     def stop(self, number: int) -> None:
         if number in self.paused:
-            self.resume(number)  # It could not hear that it shall stop.
+            self.resume(number)  # A paused process can't handle SIGTERM.
         super().stop(number)
-        self.lives.note(number, What.ENDED)
+        self.event_log.record(number, EventKind.STOPPED)
 
     def kill_all(self, numbers: list[int]) -> None:
-        """All of them at one moment, as when the power goes."""
+        """Kill several nodes simultaneously."""
         for number in numbers:
-            self.lives.note(number, What.ENDED)
+            self.event_log.record(number, EventKind.STOPPED)
             self.processes[number].kill()
         for number in numbers:
             self.processes[number].wait()
 
     def cut(self, links: set[Link]) -> None:
-        """Nothing passes on exactly these links, until told otherwise."""
-        self.lives.note_links(links)
+        """Cut these links, and restore all others."""
+        self.event_log.record_links(links)
         self.network.cut(links)
 
-    def lose_unsynced(self, number: int, chance: random.Random, *, everything: bool = False) -> int:
-        """Let a dead node's disk be as after a power cut; how many writes are gone."""
-        undo = self.place(number) / "undo"
-        return disks.lose(undo, self.data(number), chance, everything=everything)
+    def lose_unsynced(self, number: int, rng: random.Random, *, everything: bool = False) -> int:
+        """Revert unsynced writes of a killed node, and return how many were lost."""
+        undo = self.harness_directory(number) / "undo"
+        return disks.lose(undo, self.data(number), rng, everything=everything)
 
-    def soothe(self, number: int) -> None:
-        """Its disk and clocks are sound from now on."""
+    def reset_knobs(self, number: int) -> None:
+        """Clear a node's disk and clock faults."""
         knobs = self.knobs[number]
         knobs.sync_fails = knobs.full = False
-        knobs.slow_ms = knobs.wall_ms = knobs.steady_ppm = 0
+        knobs.slow_ms = knobs.wall_ms = knobs.monotonic_ppm = 0
 
     def leader(self) -> int:
-        """The node that leads in the latest term, or 0: one that sleeps or was cut off may think
-        that it leads still."""
-        found = (0, 0)
+        """Return the leader with the highest term among the running nodes, or 0 if there is
+        none."""
+        newest = (0, 0)
         for number in self.members:
             if number not in self.paused and self.is_up(number):
-                told = self.status(number)
-                if told.get("role") == "leader":
-                    found = max(found, (int(told["term"]), number))
-        return found[1]
+                status = self.status(number)
+                if status.get("role") == "leader":
+                    newest = max(newest, (int(status["term"]), number))
+        return newest[1]
 
     def wait_until_caught_up(self) -> None:
-        """Until all members are up, know one leader and have applied the same."""
-        give_up_at = time.monotonic() + WAIT_S
-        told: list[dict[str, Any]] = []
-        while time.monotonic() < give_up_at:
+        """Wait until all members report the same leader and the same applied index."""
+        deadline = time.monotonic() + WAIT_S
+        statuses: list[dict[str, Any]] = []
+        while time.monotonic() < deadline:
             for number in self.members:
                 if not self.is_up(number):
-                    raise AssertionError(f"node {number} has ended: {self.last_words(number)}")
-            told = self.notice_removed()
-            if all(told) and len({(one["leader"], one["applied_index"]) for one in told}) == 1:
+                    raise AssertionError(f"node {number} has exited: {self.exit_reason(number)}")
+            statuses = self.detect_removed()
+            if (
+                all(statuses)
+                and len({(status["leader"], status["applied_index"]) for status in statuses}) == 1
+            ):
                 return
             time.sleep(0.05)
-        raise AssertionError(f"the nodes do not come together: {told}")
+        raise AssertionError(f"the nodes did not converge: {statuses}")
 
-    def notice_removed(self) -> list[dict[str, Any]]:
-        """What all members say of themselves. A removal may have happened although nobody could be
-        told so."""
-        told = {
+    def detect_removed(self) -> list[dict[str, Any]]:
+        """Stop the nodes that report that they were removed, and return the members' statuses.
+
+        A removal can succeed even though its request returned an error.
+        """
+        statuses = {
             number: self.status(number)
             for number in self.members
             if number not in self.paused and self.is_up(number)
         }
-        for number, status in told.items():
+        for number, status in statuses.items():
             if status.get("role") == "removed":
                 self.removed.add(number)
                 self.kill(number)
-        return [told.get(number, {}) for number in self.members]
+        return [statuses.get(number, {}) for number in self.members]

@@ -1,4 +1,4 @@
-"""What one run tells a person: a line, a page of text and a timeline."""
+"""Writes the report of a run: a summary line, a text report and an HTML timeline."""
 
 from __future__ import annotations
 
@@ -7,54 +7,57 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from tests.faults.results import ENDING, Result, result_of
+from tests.faults.results import SUFFIX, Result, result_of
 from tests.faults.run import Outcome
 from tests.faults.timeline import page
 
-VIOLATIONS_MAX: Final = 20
+MAX_VIOLATIONS: Final = 20
 
 
 def summary(result: Result) -> str:
-    """One line."""
-    struck = Counter(one.fault for one in result.faults)
-    faults = ", ".join(f"{name} {count}" for name, count in sorted(struck.items()))
+    """Return a one-line summary of a run."""
+    counts = Counter(impact.fault for impact in result.faults)
+    faults = ", ".join(f"{name} {count}" for name, count in sorted(counts.items()))
     return (
         f"seed {result.seed}: {result.nodes} nodes, {result.seconds:.0f} s, "
-        f"{result.operations} operations, {result.writes} writes done, "
-        f"longest without a write {result.longest}; "
-        f"{faults or 'no fault'}; {len(result.violations)} violations"
+        f"{result.operations} operations, {result.writes} writes applied, "
+        f"longest write pause {result.longest}; "
+        f"{faults or 'no faults'}; {len(result.violations)} violations"
     )
 
 
 def text(outcome: Outcome) -> str:
-    """The whole story."""
+    """Return the full text report of a run."""
     result = result_of(outcome)
-    lines = [summary(result), "", f"network: {outcome.network}", "", "plan"]
-    lines += [f"  {strike}" for strike in outcome.plan]
-    lines += ["", "faults, and the longest time without a write that each made"]
-    for one in result.faults:
+    lines = [summary(result), "", f"network: {outcome.network}", "", "schedule"]
+    lines += [f"  {scheduled}" for scheduled in outcome.plan]
+    lines += ["", "faults, with the longest write pause that each caused"]
+    for impact in result.faults:
         lines.append(
-            f"  {one.begun:7.2f} - {one.ended:7.2f}  {one.fault:<16} no write for {one.gap}"
-            f"  {one.note}"
+            f"  {impact.start:7.2f} - {impact.end:7.2f}  {impact.fault:<16} "
+            f"write pause {impact.pause}  {impact.note}"
         )
     lines += ["", "workloads"]
     for workload in outcome.workloads:
-        lines.append(f"  {workload.name:<14} {workload.level:<13} {workload.told()}")
+        lines.append(f"  {workload.name:<14} {workload.level:<13} {workload.summary()}")
     lines += ["", "violations" if outcome.violations else "no violations"]
-    lines += [f"  {violation}" for violation in outcome.violations[:VIOLATIONS_MAX]]
-    if len(outcome.violations) > VIOLATIONS_MAX:
-        lines.append(f"  and {len(outcome.violations) - VIOLATIONS_MAX} more")
+    lines += [f"  {violation}" for violation in outcome.violations[:MAX_VIOLATIONS]]
+    if len(outcome.violations) > MAX_VIOLATIONS:
+        lines.append(f"  and {len(outcome.violations) - MAX_VIOLATIONS} more")
     return "\n".join(lines) + "\n"
 
 
-def write(outcome: Outcome, folder: Path | None) -> Path:
-    """Write it into a folder, or into a new one: as text, as a timeline, and for the tables."""
-    folder = folder or Path(tempfile.mkdtemp(prefix="raftsql-faults-"))
-    folder.mkdir(parents=True, exist_ok=True)
-    path, result = folder / f"seed-{outcome.seed}.txt", result_of(outcome)
+def write(outcome: Outcome, directory: Path | None) -> Path:
+    """Write the text, HTML and JSON reports and the node logs. Return the text report's path.
+
+    If `directory` is None, a temporary directory is created.
+    """
+    directory = directory or Path(tempfile.mkdtemp(prefix="raftsql-faults-"))
+    directory.mkdir(parents=True, exist_ok=True)
+    path, result = directory / f"seed-{outcome.seed}.txt", result_of(outcome)
     path.write_text(text(outcome))
     path.with_suffix(".html").write_text(page(outcome, result, text(outcome)))
-    result.save(path.with_suffix(ENDING))
+    result.save(path.with_suffix(SUFFIX))
     for number, log in outcome.logs.items():
         path.with_name(f"seed-{outcome.seed}-node{number}.log").write_text(log)
     return path

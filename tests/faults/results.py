@@ -1,4 +1,4 @@
-"""What is kept of a run when its history is gone: small, as JSON, and enough for every table."""
+"""The statistics of a run, which are saved as JSON and used for the summary tables."""
 
 from __future__ import annotations
 
@@ -13,104 +13,105 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from tests.faults.lives import OURS, Phase, shares, stretches
-from tests.faults.run import Outcome, Struck
+from tests.faults.lifecycle import RECOVERY_PHASES, Phase, phase_durations, phase_intervals
+from tests.faults.run import FaultRecord, Outcome
 
 GRACE_S: Final = 0.7
-"""What stands still so soon after a fault ended is counted as its doing."""
-JUST_BEFORE_S: Final = 0.2
-"""The last write before a fault was so near to it, or it was not the fault that stopped them."""
-SHORT_S: Final = 0.005
-"""Nobody would call that a time without a write."""
-ENDING: Final = ".json"
+"""A write pause that starts within this time after a fault ends is attributed to the fault."""
+LEAD_S: Final = 0.2
+"""A write pause that starts within this time before a fault begins is attributed to the fault."""
+MIN_PAUSE_S: Final = 0.005
+"""Minimum interval between two writes that counts as a pause."""
+SUFFIX: Final = ".json"
 
 
 @dataclass(frozen=True, slots=True)
-class Gap:
-    """A time without an acknowledged write, and what the cluster was meanwhile."""
+class WritePause:
+    """A period without an acknowledged write, and the seconds spent in each phase."""
 
-    begun: float = 0.0
-    ended: float = 0.0
+    start: float = 0.0
+    end: float = 0.0
     phases: dict[str, float] = field(default_factory=dict)
 
     @property
     def seconds(self) -> float:
-        return self.ended - self.begun
+        return self.end - self.start
 
-    def share(self, *phases: Phase) -> float:
-        """How long these phases were."""
+    def time_in(self, *phases: Phase) -> float:
+        """Return the total seconds spent in the given phases."""
         return sum(self.phases.get(phase.value, 0.0) for phase in phases)
 
     @property
-    def beyond(self) -> float:
-        """What was neither the fault itself nor the start of processes."""
-        return self.share(*OURS)
+    def recovery_time(self) -> float:
+        """The part of the pause in which a majority was available."""
+        return self.time_in(*RECOVERY_PHASES)
 
     def __str__(self) -> str:
-        told = [
-            f"{phase.value} {self.share(phase):.2f}"
+        parts = [
+            f"{phase.value} {self.time_in(phase):.2f}"
             for phase in Phase
-            if self.share(phase) >= 0.005
+            if self.time_in(phase) >= 0.005
         ]
-        return f"{self.seconds:.2f} s ({', '.join(told)})"
+        return f"{self.seconds:.2f} s ({', '.join(parts)})"
 
 
 @dataclass(frozen=True, slots=True)
-class Faced:
-    """A fault that happened, and the longest time without a write that it made."""
+class FaultImpact:
+    """An injected fault, and the longest write pause that it caused."""
 
     fault: str
-    begun: float
-    ended: float
+    start: float
+    end: float
     note: str
     alone: bool
-    """No other fault was there meanwhile."""
-    gap: Gap
-    beyond: float
-    """The longest of its times without a write that was not inevitable."""
+    """Whether no other fault overlapped with this one."""
+    pause: WritePause
+    recovery_time: float
+    """The longest recovery time among the pauses that the fault caused."""
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
-    """What became of a workload's operations."""
+class WorkloadCounts:
+    """The number of operations of a workload, in total and by status."""
 
     name: str
     level: str
     operations: int
-    fates: dict[str, int]
+    status_counts: dict[str, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One run."""
+    """The statistics of one run."""
 
     seed: int
     network: str
     nodes: int
     seconds: float
     writes: int
-    work: list[Work]
-    faults: list[Faced]
-    longest: Gap
-    """The longest time without a write, whoever made it."""
+    work: list[WorkloadCounts]
+    faults: list[FaultImpact]
+    longest: WritePause
+    """The longest write pause of the run, regardless of its cause."""
     violations: list[str]
     machine: str
     commit: str
 
     @property
     def operations(self) -> int:
-        return sum(one.operations for one in self.work)
+        return sum(item.operations for item in self.work)
 
     def save(self, path: Path) -> None:
         path.write_text(json.dumps(asdict(self), indent=1) + "\n")
 
 
 def result_of(outcome: Outcome) -> Result:
-    """What is kept of it."""
-    gaps = _gaps(outcome)
-    faults = [_faced(struck, gaps, outcome) for struck in outcome.struck]
+    """Compute the statistics of a run."""
+    pauses = _write_pauses(outcome)
+    faults = [_impact_of(injected, pauses, outcome) for injected in outcome.injected]
     work = [
-        Work(one.name, one.level, one.operations, dict(one.fates())) for one in outcome.workloads
+        WorkloadCounts(item.name, item.level, item.operations, dict(item.status_counts()))
+        for item in outcome.workloads
     ]
     return Result(
         seed=outcome.seed,
@@ -120,82 +121,90 @@ def result_of(outcome: Outcome) -> Result:
         writes=len(outcome.writes()),
         work=work,
         faults=faults,
-        longest=longest_of(gaps),
-        violations=[violation.what for violation in outcome.violations],
+        longest=longest_of(pauses),
+        violations=[violation.message for violation in outcome.violations],
         machine=machine(),
         commit=commit(),
     )
 
 
-def _faced(struck: Struck, gaps: list[Gap], outcome: Outcome) -> Faced:
-    """A fault, and the times without a write that began with it, or under it.
+def _impact_of(injected: FaultRecord, pauses: list[WritePause], outcome: Outcome) -> FaultImpact:
+    """Summarize the write pauses that started during a fault.
 
-    One that had begun before is another fault's doing.
+    A pause that started earlier is attributed to another fault.
     """
-    first, last = struck.begun - JUST_BEFORE_S, struck.ended + GRACE_S
-    own = [gap for gap in gaps if first <= gap.begun < last]
-    return Faced(
-        struck.fault,
-        struck.begun,
-        struck.ended,
-        struck.note,
-        is_alone(struck, outcome),
+    first, last = injected.start - LEAD_S, injected.end + GRACE_S
+    own = [pause for pause in pauses if first <= pause.start < last]
+    return FaultImpact(
+        injected.fault,
+        injected.start,
+        injected.end,
+        injected.note,
+        is_alone(injected, outcome),
         longest_of(own),
-        max((gap.beyond for gap in own), default=0.0),
+        max((pause.recovery_time for pause in own), default=0.0),
     )
 
 
-def _gaps(outcome: Outcome) -> list[Gap]:
-    """The times between two writes that were acknowledged one after the other."""
-    phases = stretches(outcome.events)
-    moments = [0.0, *outcome.writes(), outcome.seconds]
+def _write_pauses(outcome: Outcome) -> list[WritePause]:
+    """Return the pauses between consecutive acknowledged writes."""
+    phases = phase_intervals(outcome.events)
+    times = [0.0, *outcome.writes(), outcome.seconds]
     return [
-        Gap(first, last, {p.value: round(s, 4) for p, s in shares(phases, first, last).items()})
-        for first, last in pairwise(moments)
-        if last - first > SHORT_S
+        WritePause(
+            first,
+            last,
+            {p.value: round(s, 4) for p, s in phase_durations(phases, first, last).items()},
+        )
+        for first, last in pairwise(times)
+        if last - first > MIN_PAUSE_S
     ]
 
 
-def longest_of(gaps: Iterable[Gap]) -> Gap:
-    return max(gaps, key=lambda gap: gap.seconds, default=Gap())
+def longest_of(pauses: Iterable[WritePause]) -> WritePause:
+    return max(pauses, key=lambda pause: pause.seconds, default=WritePause())
 
 
-def is_alone(struck: Struck, outcome: Outcome) -> bool:
-    """Whether no other fault was there meanwhile, so that the gap is this one's."""
-    first, last = struck.begun - GRACE_S, struck.ended + GRACE_S
-    others = [one for one in outcome.struck if one is not struck]
-    return all(one.begun > last or one.ended < first for one in others)
+def is_alone(injected: FaultRecord, outcome: Outcome) -> bool:
+    """Return whether no other fault overlapped with this one."""
+    first, last = injected.start - GRACE_S, injected.end + GRACE_S
+    others = [item for item in outcome.injected if item is not injected]
+    return all(item.start > last or item.end < first for item in others)
 
 
-def load(place: Path) -> list[Result]:
-    """The results in a file, or in a folder and those below it, by their seeds."""
-    paths = sorted(place.rglob("seed-*" + ENDING)) if place.is_dir() else [place]
-    return sorted(map(_loaded, paths), key=lambda result: (result.seed, result.nodes))
+def load(path: Path) -> list[Result]:
+    """Load the results from a file or a directory tree, sorted by seed."""
+    paths = sorted(path.rglob("seed-*" + SUFFIX)) if path.is_dir() else [path]
+    return sorted(map(_load_file, paths), key=lambda result: (result.seed, result.nodes))
 
 
-def _loaded(path: Path) -> Result:
-    told: dict[str, Any] = json.loads(path.read_text())
-    faults = [Faced(**{**one, "gap": Gap(**one["gap"])}) for one in told["faults"]]
-    work = [Work(**one) for one in told["work"]]
-    return Result(**{**told, "faults": faults, "work": work, "longest": Gap(**told["longest"])})
+def _load_file(path: Path) -> Result:
+    data: dict[str, Any] = json.loads(path.read_text())
+    faults = [
+        FaultImpact(**{**item, "pause": WritePause(**item["pause"])}) for item in data["faults"]
+    ]
+    work = [WorkloadCounts(**item) for item in data["work"]]
+    return Result(
+        **{**data, "faults": faults, "work": work, "longest": WritePause(**data["longest"])}
+    )
 
 
 @cache
 def machine() -> str:
-    """On what it ran."""
+    """Return a description of this machine."""
     return f"{os.cpu_count()} cores, {platform.system()}, Python {platform.python_version()}"
 
 
 @cache
 def commit() -> str:
-    """Of which commit the program was, if that can be known."""
-    if named := os.environ.get("RAFTSQL_COMMIT"):
-        return named
+    """Return the commit under test, or "unknown"."""
+    if override := os.environ.get("RAFTSQL_COMMIT"):
+        return override
     command = ["git", "rev-parse", "--short=8", "HEAD"]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, cwd=Path(__file__).parent, capture_output=True, text=True, check=True
         )
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
-    return done.stdout.strip()
+    return process.stdout.strip()

@@ -1,4 +1,4 @@
-"""One run: a cluster, its clients, the faults of one plan, and the verdict."""
+"""One test run: start a cluster, run the workloads and the nemesis, and check the histories."""
 
 from __future__ import annotations
 
@@ -16,63 +16,63 @@ from typing import Any, Final
 import raftsql
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
-from tests.faults.faults import FAULTS, Fault, Scene
 from tests.faults.history import Violation
-from tests.faults.lives import Event
+from tests.faults.lifecycle import Event
+from tests.faults.nemesis import FAULTS, Fault, FaultContext
 from tests.faults.network import Network
 from tests.faults.nodes import FaultyNodes
-from tests.faults.schedule import Strike, plan
+from tests.faults.schedule import ScheduledFault, plan
 from tests.faults.workloads import WORKLOADS
-from tests.faults.workloads.workload import Reached, Workload
+from tests.faults.workloads.workload import Endpoints, Workload
 from tests.support.nodes import call_admin
 
 END_S: Final = 90.0
-"""How long clients may take to end once all is healed: patient ones wait for a minute."""
+"""Time limit for clients to finish after healing. It exceeds their longest operation timeout."""
 VERIFY_S: Final = 30.0
 VERIFY_TRIES: Final = 3
-"""A comparison in which a node is missing, though none is down, is asked for again."""
-HOPELESS: Final = (AssertionError, TimeoutError, subprocess.TimeoutExpired, raftsql.Error)
-"""What ends a run early: a node that ended by itself, or that does not stop, or is never level."""
+"""Attempts per node to compare the replicas. A comparison is repeated if it missed a node."""
+FATAL_ERRORS: Final = (AssertionError, TimeoutError, subprocess.TimeoutExpired, raftsql.Error)
+"""Errors that abort a run, such as a node that exits, fails to stop or never converges."""
 
 
 @dataclass(slots=True)
-class Struck:
-    """A fault that happened."""
+class FaultRecord:
+    """A fault that was injected, with its actual start and end times."""
 
     fault: str
-    begun: float
-    ended: float
+    start: float
+    end: float
     note: str
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What a run came to."""
+    """The histories, faults and violations of a run."""
 
     seed: int
     network: str
     seconds: float
-    plan: list[Strike]
+    plan: list[ScheduledFault]
     nodes: int = 3
     events: list[Event] = field(default_factory=list)
-    """What became of the nodes."""
-    struck: list[Struck] = field(default_factory=list)
+    """The lifecycle events of the nodes."""
+    injected: list[FaultRecord] = field(default_factory=list)
     workloads: list[Workload] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)
     logs: dict[int, str] = field(default_factory=dict)
-    """What the nodes said."""
+    """The log of each node."""
 
     @property
     def operations(self) -> int:
-        return sum(one.operations for one in self.workloads)
+        return sum(workload.operations for workload in self.workloads)
 
     def writes(self) -> list[float]:
-        """When any write was known to have happened, in order."""
-        return sorted(at for one in self.workloads for at in one.writes())
+        """Return the sorted completion times of all acknowledged writes."""
+        return sorted(at for workload in self.workloads for at in workload.writes())
 
 
 class Run:
-    """A seed, made real."""
+    """A test run whose workloads and fault schedule are derived from a seed."""
 
     def __init__(
         self,
@@ -84,45 +84,45 @@ class Run:
         faults: Sequence[str] = (),
         levels: dict[str, str] | None = None,
         nodes: int = 3,
-        plant: str = "",
+        bug: str = "",
         flags: tuple[str, ...] = (),
     ) -> None:
-        self.network, self._count, self._plant, self._flags = network, nodes, plant, flags
+        self.network, self._count, self._bug, self._flags = network, nodes, bug, flags
         levels = levels or {}
-        chosen = [
-            WORKLOADS[name](seed, levels.get(name) or usual_level(name, seed))
+        selected = [
+            WORKLOADS[name](seed, levels.get(name) or default_level(name, seed))
             for name in workloads or WORKLOADS
         ]
         self.outcome = Outcome(
-            seed, network.name, seconds, plan(seed, seconds, faults), nodes, workloads=chosen
+            seed, network.name, seconds, plan(seed, seconds, faults), nodes, workloads=selected
         )
-        self._began = 0.0
-        self._ended = False
+        self._started_at = 0.0
+        self._finished = False
 
     def run(self) -> Outcome:
-        """All of it; the outcome says what was found."""
-        nodes = FaultyNodes(self.network, self._count, plant=self._plant, flags=self._flags)
+        """Run the test, and return its outcome."""
+        nodes = FaultyNodes(self.network, self._count, bug=self._bug, flags=self._flags)
         with nodes:
             asyncio.run(self._run(nodes))
-        nodes.lives.began = self._began
-        self.outcome.events = nodes.lives.ordered()
+        nodes.event_log.started_at = self._started_at
+        self.outcome.events = nodes.event_log.ordered()
         return self.outcome
 
     async def _run(self, nodes: FaultyNodes) -> None:
-        outcome, reached = self.outcome, Reached(nodes.addresses)
-        connection = await reached.connect(0)
+        outcome, endpoints = self.outcome, Endpoints(nodes.addresses)
+        connection = await endpoints.connect(0)
         for workload in outcome.workloads:
             await workload.prepare(connection)
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         for workload in outcome.workloads:
-            workload.history.began = self._began
+            workload.history.started_at = self._started_at
         clients = [
-            asyncio.create_task(workload.work(client, reached), name=f"{workload.name} {client}")
+            asyncio.create_task(workload.work(client, endpoints), name=f"{workload.name} {client}")
             for workload in outcome.workloads
             for client in range(workload.clients)
         ]
         try:
-            await self._strike_while(nodes, clients)
+            await self._run_nemesis(nodes, clients)
             for workload in outcome.workloads:
                 workload.stopped = True
             async with asyncio.timeout(END_S):
@@ -130,77 +130,81 @@ class Run:
             await asyncio.to_thread(nodes.wait_until_caught_up)
             for workload in outcome.workloads:
                 await workload.finish(connection)
-        except HOPELESS as error:
-            told = str(error) or type(error).__name__
-            told += "".join(f"\n  {client.get_name()}: {_place(client)}" for client in clients)
-            outcome.violations.append(Violation(f"it did not come to its end: {told}"))
+        except FATAL_ERRORS as error:
+            message = str(error) or type(error).__name__
+            message += "".join(
+                f"\n  {client.get_name()}: {_await_stack(client)}" for client in clients
+            )
+            outcome.violations.append(Violation(f"the run was aborted: {message}"))
         finally:
-            self._ended = True
+            self._finished = True
             for client in clients:
                 client.cancel()
             await asyncio.gather(*clients, return_exceptions=True)
         for workload in outcome.workloads:
             outcome.violations += await asyncio.to_thread(workload.violations)
-            outcome.violations += workload.strange
-        outcome.violations += await asyncio.to_thread(different, nodes)
+            outcome.violations += workload.unexpected_errors
+        outcome.violations += await asyncio.to_thread(check_replicas_equal, nodes)
         await connection.close()
         outcome.logs = {number: nodes.log(number) for number in nodes.processes}
 
-    async def _strike_while(self, nodes: FaultyNodes, clients: list[asyncio.Task[None]]) -> None:
-        """Follow the plan as long as no client has failed in a way that none may."""
-        striking = asyncio.create_task(asyncio.to_thread(self._follow, nodes, clients))
-        await striking
+    async def _run_nemesis(self, nodes: FaultyNodes, clients: list[asyncio.Task[None]]) -> None:
+        """Run the nemesis, and reraise the exception of any client that failed."""
+        nemesis = asyncio.create_task(asyncio.to_thread(self._follow_schedule, nodes, clients))
+        await nemesis
         for client in clients:
             if client.done():
                 client.result()
 
-    def _follow(self, nodes: FaultyNodes, clients: list[asyncio.Task[None]]) -> None:
-        """In a thread: begin and end each fault at its time; leave everything healed.
+    def _follow_schedule(self, nodes: FaultyNodes, clients: list[asyncio.Task[None]]) -> None:
+        """Inject and heal each fault at its scheduled time. This method runs in a thread.
 
-        Some faults take a while to begin or end. That time postpones the rest of the plan, so that
-        faults never overlap by accident. Faults that are postponed beyond the end are skipped.
+        Some faults take a while to inject or heal. That time postpones the rest of the schedule, so
+        that faults never overlap by accident. Faults that are postponed beyond the end are skipped.
         """
-        begun: list[tuple[float, Fault, Scene, Struck]] = []
-        strikes = list(self.outcome.plan)
+        active: list[tuple[float, Fault, FaultContext, FaultRecord]] = []
+        schedule = list(self.outcome.plan)
         postponed = 0.0
-        with healed(nodes, begun):
-            while begun or self._now() < self.outcome.seconds:
-                if self._ended or any(client.done() for client in clients):
+        with healed(nodes, active):
+            while active or self._now() < self.outcome.seconds:
+                if self._finished or any(client.done() for client in clients):
                     return
                 now = self._now()
-                for entry in [entry for entry in begun if entry[0] <= now]:
-                    begun.remove(entry)
-                    _, fault, scene, struck = entry
-                    fault.end(scene)
-                    struck.ended, struck.note = self._now(), scene.note
-                if strikes and strikes[0].at + postponed <= now < self.outcome.seconds:
-                    begun.append(self._begin(nodes, strikes.pop(0)))
+                for entry in [entry for entry in active if entry[0] <= now]:
+                    active.remove(entry)
+                    _, fault, context, injected = entry
+                    fault.end(context)
+                    injected.end, injected.note = self._now(), context.note
+                if schedule and schedule[0].at + postponed <= now < self.outcome.seconds:
+                    active.append(self._begin(nodes, schedule.pop(0)))
                 postponed += self._now() - now
                 time.sleep(0.02)
 
-    def _begin(self, nodes: FaultyNodes, strike: Strike) -> tuple[float, Fault, Scene, Struck]:
-        scene = Scene(nodes, random.Random(strike.seed))
+    def _begin(
+        self, nodes: FaultyNodes, scheduled: ScheduledFault
+    ) -> tuple[float, Fault, FaultContext, FaultRecord]:
+        context = FaultContext(nodes, random.Random(scheduled.seed))
         at = self._now()
-        FAULTS[strike.fault].begin(scene)
-        struck = Struck(strike.fault, at, at + strike.lasts, scene.note)
-        self.outcome.struck.append(struck)
-        return at + strike.lasts, FAULTS[strike.fault], scene, struck
+        FAULTS[scheduled.fault].begin(context)
+        injected = FaultRecord(scheduled.fault, at, at + scheduled.duration, context.note)
+        self.outcome.injected.append(injected)
+        return at + scheduled.duration, FAULTS[scheduled.fault], context, injected
 
     def _now(self) -> float:
-        return time.monotonic() - self._began
+        return time.monotonic() - self._started_at
 
 
-def _place(client: asyncio.Task[None]) -> str:
-    """Where a client waits: the lines from the workload to the driver."""
+def _await_stack(client: asyncio.Task[None]) -> str:
+    """Return the source locations at which a client task is waiting."""
     if client.done():
-        return "has ended"
-    places: list[str] = []
-    waits: Any = client.get_coro()
-    while isinstance(waits, CoroutineType) and waits.cr_frame is not None:
-        frame = waits.cr_frame
-        places.append(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
-        waits = waits.cr_await
-    return " ".join(places)
+        return "finished"
+    frames: list[str] = []
+    awaited: Any = client.get_coro()
+    while isinstance(awaited, CoroutineType) and awaited.cr_frame is not None:
+        frame = awaited.cr_frame
+        frames.append(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}")
+        awaited = awaited.cr_await
+    return " ".join(frames)
 
 
 def beyond_drift_bound(seed: int, seconds: float, network: Network) -> Run:
@@ -210,34 +214,36 @@ def beyond_drift_bound(seed: int, seconds: float, network: Network) -> Run:
     return Run(seed, seconds, network=network, workloads=list(levels), faults=faults, levels=levels)
 
 
-def usual_level(workload: str, seed: int) -> str:
-    """One of the levels that make the workload's promise, each in its turn."""
+def default_level(workload: str, seed: int) -> str:
+    """Choose by seed among the consistency levels that provide the workload's guarantee."""
     levels = WORKLOADS[workload].levels
     return levels[seed % len(levels)]
 
 
 @contextmanager
-def healed(nodes: FaultyNodes, begun: list[tuple[float, Fault, Scene, Struck]]) -> Iterator[None]:
-    """Afterwards no fault is left, whatever happened."""
+def healed(
+    nodes: FaultyNodes, active: list[tuple[float, Fault, FaultContext, FaultRecord]]
+) -> Iterator[None]:
+    """Heal all faults and restart all nodes when the block exits, even after an error."""
     try:
         yield
     finally:
-        for _, fault, scene, _ in begun:
-            fault.end(scene)
+        for _, fault, context, _ in active:
+            fault.end(context)
         nodes.cut(set())
         nodes.network.lose(0)
         nodes.network.delay(set(), 0.0)
         for number in nodes.members:
             nodes.resume(number)
-            nodes.soothe(number)
+            nodes.reset_knobs(number)
             if not nodes.is_up(number):
                 nodes.start(number)
 
 
-def different(nodes: FaultyNodes) -> list[Violation]:
-    """Whether the nodes' checksums of schema and rows at one index differ."""
+def check_replicas_equal(nodes: FaultyNodes) -> list[Violation]:
+    """Compare the checksums of all replicas at one log index, and return any violation."""
     request = admin_pb2.VerifyRequest(timeout_ms=int(VERIFY_S * 1000))
-    problem = "nobody answered"
+    problem = "no node responded"
     for number in nodes.members * VERIFY_TRIES:
         try:
             report = call_admin(nodes.addresses[number - 1], "Verify", request, VERIFY_S + 5)
@@ -248,5 +254,5 @@ def different(nodes: FaultyNodes) -> list[Violation]:
             return [Violation(f"the replicas are not equal: {report}")]
         if report["complete"]:
             return []
-        problem = f"not all were compared: {report}"
+        problem = f"some nodes were missing: {report}"
     return [Violation(f"the replicas could not be compared: {problem}")]

@@ -1,7 +1,8 @@
-"""Which faults come when: all of it from one seed.
+"""Generates the schedule of faults from a seed.
 
-A plan is made before anything runs. What it can't know (who leads then) it names by role, and the
-same seed names the same roles at the same times. Two faults may overlap: that is the mixture.
+The schedule is fixed before the run starts, so a seed always yields the same faults at the same
+times. Victims are chosen at injection time, because they depend on which node is the leader. Up to
+two faults may overlap.
 """
 
 from __future__ import annotations
@@ -11,52 +12,54 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tests.faults.faults import FAULTS
+from tests.faults.nemesis import FAULTS
 
-FIRST_S: Final = 1.0
-"""Some time of peace in the beginning, to compare with."""
-LAST_S: Final = 2.0
-"""And in the end: faults that come later would show nothing."""
-LASTS_S: Final = (0.5, 3.5)
-PEACE_S: Final = (0.8, 2.5)
-MIXED: Final = 0.3
-"""How often a second fault joins the first."""
+WARM_UP_S: Final = 1.0
+"""Time without faults at the start of a run, as a baseline."""
+COOL_DOWN_S: Final = 2.0
+"""Time without faults at the end of a run. A later fault would have no observable effect."""
+DURATION_S: Final = (0.5, 3.5)
+QUIET_S: Final = (0.8, 2.5)
+OVERLAP_PROBABILITY: Final = 0.3
+"""Probability that a second fault overlaps with the first."""
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
-    """One fault at its time."""
+class ScheduledFault:
+    """A fault with its start time and duration, in seconds."""
 
     at: float
     fault: str
-    lasts: float
+    duration: float
     seed: int
-    """From which the fault draws what it leaves open: the node, the percentage, the direction."""
+    """Seed for the fault's own choices, such as the victim or the loss rate."""
 
     def __str__(self) -> str:
-        return f"{self.at:6.2f} s  {self.fault} for {self.lasts:.2f} s"
+        return f"{self.at:6.2f} s  {self.fault} for {self.duration:.2f} s"
 
 
-def plan(seed: int, seconds: float, kinds: Sequence[str] = ()) -> list[Strike]:
-    """The strikes of a run, in the order of their times."""
-    chance = random.Random(f"schedule {seed}")
+def plan(seed: int, seconds: float, kinds: Sequence[str] = ()) -> list[ScheduledFault]:
+    """Return the faults of a run, ordered by start time."""
+    rng = random.Random(f"schedule {seed}")
     names = list(kinds) or [name for name, fault in FAULTS.items() if not fault.breaks_leases]
     weights = [FAULTS[name].weight for name in names]
-    strikes, at = [], FIRST_S
-    while at < seconds - LAST_S:
-        fault = chance.choices(names, weights)[0]
-        lasts = min(chance.uniform(*LASTS_S), seconds - LAST_S - at)
-        strikes.append(Strike(at, fault, lasts, chance.getrandbits(32)))
-        second = chance.choices(names, weights)[0]
-        later = chance.uniform(0, lasts * 0.7)
-        if chance.random() < MIXED and _go_together(fault, second):
-            # It ends with the first, so that it never meets the next one of its own layer.
-            strikes.append(Strike(at + later, second, lasts - later, chance.getrandbits(32)))
-        at += lasts + chance.uniform(*PEACE_S)
-    return sorted(strikes, key=lambda strike: strike.at)
+    schedule, at = [], WARM_UP_S
+    while at < seconds - COOL_DOWN_S:
+        fault = rng.choices(names, weights)[0]
+        duration = min(rng.uniform(*DURATION_S), seconds - COOL_DOWN_S - at)
+        schedule.append(ScheduledFault(at, fault, duration, rng.getrandbits(32)))
+        second = rng.choices(names, weights)[0]
+        offset = rng.uniform(0, duration * 0.7)
+        if rng.random() < OVERLAP_PROBABILITY and _can_overlap(fault, second):
+            # End both together, so that the second can't overlap with the next fault of its layer.
+            schedule.append(
+                ScheduledFault(at + offset, second, duration - offset, rng.getrandbits(32))
+            )
+        at += duration + rng.uniform(*QUIET_S)
+    return sorted(schedule, key=lambda scheduled: scheduled.at)
 
 
-def _go_together(one: str, other: str) -> bool:
-    """Whether ending one of two faults leaves the other as it was."""
-    layers = {FAULTS[one].layer, FAULTS[other].layer}
+def _can_overlap(first: str, other: str) -> bool:
+    """Return whether each of two faults can be healed without affecting the other."""
+    layers = {FAULTS[first].layer, FAULTS[other].layer}
     return len(layers) == 2 and "everything" not in layers

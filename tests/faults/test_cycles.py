@@ -1,4 +1,4 @@
-"""The checker of transactions, by hand-made histories of each anomaly."""
+"""Tests of the strict serializability checker, with a handwritten history for each anomaly."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.driver.exactly_once.ledger import Fate
+from tests.driver.exactly_once.ledger import CommitStatus
 from tests.faults.checkers.cycles import strong_components, violations
 from tests.faults.history import NEVER_ENDED, Operation
 
@@ -15,129 +15,133 @@ def appended(key: str, value: int) -> tuple[tuple[str, str, Any], Any]:
     return ("append", key, value), None
 
 
-def saw(key: str, *values: int) -> tuple[tuple[str, str, Any], Any]:
+def read(key: str, *values: int) -> tuple[tuple[str, str, Any], Any]:
     return ("read", key, None), list(values)
 
 
-def transaction(start: float, end: float, *steps: Any, fate: Fate = Fate.DONE) -> Operation:
-    argument, answer = [step for step, _ in steps], [answer for _, answer in steps]
-    end = NEVER_ENDED if fate is Fate.UNKNOWN else end
-    return Operation(0, "transaction", None, argument, start, end, fate, answer)
+def transaction(
+    start: float, end: float, *steps: Any, status: CommitStatus = CommitStatus.DONE
+) -> Operation:
+    argument, result = [step for step, _ in steps], [result for _, result in steps]
+    end = NEVER_ENDED if status is CommitStatus.UNKNOWN else end
+    return Operation(0, "transaction", None, argument, start, end, status, result)
 
 
-RIGHT = {
-    "nothing": [],
-    "one after another": [
+VALID = {
+    "empty": [],
+    "sequential": [
         transaction(0, 1, appended("x", 1)),
-        transaction(2, 3, saw("x", 1), appended("x", 2)),
-        transaction(4, 5, saw("x", 1, 2)),
+        transaction(2, 3, read("x", 1), appended("x", 2)),
+        transaction(4, 5, read("x", 1, 2)),
     ],
-    "beside each other, either way": [
+    "concurrent appends in either order": [
         transaction(0, 9, appended("x", 1)),
         transaction(0, 9, appended("x", 2)),
-        transaction(0, 9, saw("x")),
-        transaction(10, 11, saw("x", 2, 1)),
+        transaction(0, 9, read("x")),
+        transaction(10, 11, read("x", 2, 1)),
     ],
-    "own appends are seen": [
-        transaction(0, 1, appended("x", 1), saw("x", 1), appended("x", 2), saw("x", 1, 2)),
+    "reads its own appends": [
+        transaction(0, 1, appended("x", 1), read("x", 1), appended("x", 2), read("x", 1, 2)),
     ],
-    "a doubtful one that happened": [
-        transaction(0, 0, appended("x", 1), fate=Fate.UNKNOWN),
-        transaction(5, 6, saw("x", 1)),
+    "indeterminate transaction that committed": [
+        transaction(0, 0, appended("x", 1), status=CommitStatus.UNKNOWN),
+        transaction(5, 6, read("x", 1)),
     ],
-    "a doubtful one that did not": [
-        transaction(0, 0, appended("x", 1), fate=Fate.UNKNOWN),
-        transaction(5, 6, saw("x")),
+    "indeterminate transaction that aborted": [
+        transaction(0, 0, appended("x", 1), status=CommitStatus.UNKNOWN),
+        transaction(5, 6, read("x")),
     ],
-    "an aborted one that nobody saw": [
-        transaction(0, 1, appended("x", 1), fate=Fate.NEVER),
-        transaction(5, 6, saw("x")),
+    "aborted transaction that is never read": [
+        transaction(0, 1, appended("x", 1), status=CommitStatus.NEVER),
+        transaction(5, 6, read("x")),
     ],
 }
 
-WRONG = {
+INVALID = {
     "aborted read (G1a)": [
-        transaction(0, 1, appended("x", 1), fate=Fate.NEVER),
-        transaction(2, 3, saw("x", 1)),
+        transaction(0, 1, appended("x", 1), status=CommitStatus.NEVER),
+        transaction(2, 3, read("x", 1)),
     ],
     "intermediate read (G1b)": [
         transaction(0, 9, appended("x", 1), appended("x", 2)),
-        transaction(1, 2, saw("x", 1)),
-        transaction(10, 11, saw("x", 1, 2)),
+        transaction(1, 2, read("x", 1)),
+        transaction(10, 11, read("x", 1, 2)),
     ],
     "incompatible orders": [
         transaction(0, 9, appended("x", 1)),
         transaction(0, 9, appended("x", 2)),
-        transaction(1, 2, saw("x", 1)),
-        transaction(10, 11, saw("x", 2, 1)),
+        transaction(1, 2, read("x", 1)),
+        transaction(10, 11, read("x", 2, 1)),
     ],
-    "is 2 times": [transaction(0, 1, appended("x", 1)), transaction(2, 3, saw("x", 1, 1))],
-    "by nobody": [transaction(2, 3, saw("x", 7))],
-    "lost append": [transaction(0, 1, appended("x", 1)), transaction(2, 3, saw("x"))],
-    "own appends": [transaction(0, 1, appended("x", 1), saw("x"))],
+    "appears 2 times": [transaction(0, 1, appended("x", 1)), transaction(2, 3, read("x", 1, 1))],
+    "never appended": [transaction(2, 3, read("x", 7))],
+    "lost append": [transaction(0, 1, appended("x", 1)), transaction(2, 3, read("x"))],
+    "own appends": [transaction(0, 1, appended("x", 1), read("x"))],
     "G0:": [
         transaction(0, 9, appended("x", 1), appended("y", 1)),
         transaction(0, 9, appended("x", 2), appended("y", 2)),
-        transaction(10, 11, saw("x", 1, 2)),
-        transaction(10, 11, saw("y", 2, 1)),
+        transaction(10, 11, read("x", 1, 2)),
+        transaction(10, 11, read("y", 2, 1)),
     ],
     "G1c:": [
-        transaction(0, 9, appended("x", 1), saw("y", 2)),
-        transaction(0, 9, appended("y", 2), saw("x", 1)),
+        transaction(0, 9, appended("x", 1), read("y", 2)),
+        transaction(0, 9, appended("y", 2), read("x", 1)),
     ],
     "G-single (a stale read):": [
         transaction(0, 9, appended("x", 1), appended("y", 1)),
-        transaction(0, 9, saw("x", 1), saw("y")),
-        transaction(10, 11, saw("y", 1)),
+        transaction(0, 9, read("x", 1), read("y")),
+        transaction(10, 11, read("y", 1)),
     ],
     "G2 (write skew):": [
-        transaction(0, 9, saw("x"), appended("y", 1)),
-        transaction(0, 9, saw("y"), appended("x", 2)),
-        transaction(10, 11, saw("x", 2), saw("y", 1)),
+        transaction(0, 9, read("x"), appended("y", 1)),
+        transaction(0, 9, read("y"), appended("x", 2)),
+        transaction(10, 11, read("x", 2), read("y", 1)),
     ],
     "G-single (a stale read) in real time:": [
         transaction(0, 1, appended("x", 1)),
-        transaction(2, 3, saw("x")),
-        transaction(4, 5, saw("x", 1)),
+        transaction(2, 3, read("x")),
+        transaction(4, 5, read("x", 1)),
     ],
     "G0 in real time:": [
         transaction(0, 1, appended("x", 1)),
         transaction(2, 3, appended("x", 2)),
-        transaction(4, 5, saw("x", 2, 1)),
+        transaction(4, 5, read("x", 2, 1)),
     ],
     "G1c in real time:": [  # A read from the future.
-        transaction(0, 1, saw("x", 1)),
+        transaction(0, 1, read("x", 1)),
         transaction(2, 3, appended("x", 1)),
     ],
 }
 
 
-@pytest.mark.parametrize("name", RIGHT)
-def test_a_serializable_history_passes(name: str) -> None:
-    assert violations(RIGHT[name]) == []
+@pytest.mark.parametrize("name", VALID)
+def test_accepts_serializable_history(name: str) -> None:
+    assert violations(VALID[name]) == []
 
 
-@pytest.mark.parametrize("name", WRONG)
-def test_each_anomaly_is_found_by_its_name(name: str) -> None:
-    found = violations(WRONG[name])
-    assert any(name in each.what for each in found), [each.what for each in found]
-
-
-@pytest.mark.parametrize("name", [name for name in WRONG if "real time" in name])
-def test_without_real_time_a_stale_history_is_still_serializable(name: str) -> None:
-    assert violations(WRONG[name], strict=False) == []
-
-
-def test_a_cycle_is_told_by_its_shortest_way_round() -> None:
-    chain = [
-        transaction(n * 2, n * 2 + 1, appended("x", n), saw("x", *range(n + 1))) for n in range(50)
+@pytest.mark.parametrize("name", INVALID)
+def test_detects_and_names_anomaly(name: str) -> None:
+    found_violations = violations(INVALID[name])
+    assert any(name in violation.message for violation in found_violations), [
+        violation.message for violation in found_violations
     ]
-    stale = transaction(200, 201, saw("x", *range(49)))
-    (found,) = violations([*chain, stale, transaction(202, 203, saw("x", *range(50)))])
-    assert set(map(id, found.story)) == {id(stale), id(chain[49])}
 
 
-def test_components_are_found_without_recursion() -> None:
+@pytest.mark.parametrize("name", [name for name in INVALID if "real time" in name])
+def test_accepts_stale_history_without_real_time_order(name: str) -> None:
+    assert violations(INVALID[name], strict=False) == []
+
+
+def test_reports_shortest_cycle() -> None:
+    chain = [
+        transaction(n * 2, n * 2 + 1, appended("x", n), read("x", *range(n + 1))) for n in range(50)
+    ]
+    stale = transaction(200, 201, read("x", *range(49)))
+    (violation,) = violations([*chain, stale, transaction(202, 203, read("x", *range(50)))])
+    assert set(map(id, violation.witness)) == {id(stale), id(chain[49])}
+
+
+def test_finds_large_component_without_recursion() -> None:
     ring = {n: {(n + 1) % 50_000} for n in range(50_000)}
     (component,) = strong_components(ring)
     assert len(component) == 50_000

@@ -1,4 +1,4 @@
-"""The layer that loses unsynced writes, on real files; and the knobs of disks and clocks."""
+"""Tests of the simulated power loss on real files, and of the disk and clock knobs."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ import pytest
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.replica import loop
 from tests.faults import clocks
-from tests.faults.disks import Undo, lose
+from tests.faults.disks import UndoLog, lose
 from tests.faults.knobs import Knobs
 from tests.faults.nodes import PROJECT
 
 
-class Always(random.Random):
-    """A chance that loses everything that may be lost."""
+class LoseEverything(random.Random):
+    """An rng that always chooses to lose all unsynced writes."""
 
     def choice(self, choices: Any) -> Any:
         return choices[-1]
@@ -30,10 +30,10 @@ class Always(random.Random):
         return 0.0
 
 
-class Written:
-    """A file that is written through the notes, as the layer writes it."""
+class LoggedFile:
+    """A file whose writes and syncs are recorded in the undo log."""
 
-    def __init__(self, path: Path, undo: Undo) -> None:
+    def __init__(self, path: Path, undo: UndoLog) -> None:
         self.path, self._undo = path, undo
         self._file = os.open(path, os.O_RDWR | os.O_CREAT)
         self._inode = os.fstat(self._file).st_ino
@@ -50,36 +50,36 @@ class Written:
 
 
 @pytest.fixture
-def written(tmp_path: Path) -> Any:
+def file(tmp_path: Path) -> Any:
     (tmp_path / "data").mkdir()
-    file = Written(tmp_path / "data" / "file", Undo(tmp_path / "undo"))
-    yield file
-    file.close()
+    logged = LoggedFile(tmp_path / "data" / "file", UndoLog(tmp_path / "undo"))
+    yield logged
+    logged.close()
 
 
-def lost(written: Written) -> int:
-    folder = written.path.parent
-    return lose(folder.parent / "undo", folder, Always())
+def lost(file: LoggedFile) -> int:
+    directory = file.path.parent
+    return lose(directory.parent / "undo", directory, LoseEverything())
 
 
-def test_what_was_synced_stays(written: Written) -> None:
-    written.write(0, b"abc")
-    written.sync()
-    assert lost(written) == 0
-    assert written.path.read_bytes() == b"abc"
+def test_synced_write_survives(file: LoggedFile) -> None:
+    file.write(0, b"abc")
+    file.sync()
+    assert lost(file) == 0
+    assert file.path.read_bytes() == b"abc"
 
 
-def test_what_was_never_synced_goes_and_the_file_is_as_long_as_before(written: Written) -> None:
-    written.write(0, b"abc")
-    written.sync()
-    written.write(1, b"XYZ")
-    written.write(4, b"!")
-    assert lost(written) == 2
-    assert written.path.read_bytes() == b"abc"
+def test_unsynced_writes_are_lost_and_size_is_restored(file: LoggedFile) -> None:
+    file.write(0, b"abc")
+    file.sync()
+    file.write(1, b"XYZ")
+    file.write(4, b"!")
+    assert lost(file) == 2
+    assert file.path.read_bytes() == b"abc"
 
 
-def test_syncs_that_overlap_count_each_write_once(tmp_path: Path) -> None:
-    undo = Undo(tmp_path / "undo")
+def test_overlapping_syncs_count_each_write_once(tmp_path: Path) -> None:
+    undo = UndoLog(tmp_path / "undo")
     with (tmp_path / "file").open("w+b") as file:
         inode = os.fstat(file.fileno()).st_ino
         undo.before(file.fileno(), 0, 1)
@@ -89,37 +89,37 @@ def test_syncs_that_overlap_count_each_write_once(tmp_path: Path) -> None:
         undo.before(file.fileno(), 2, 1)
         undo.synced(inode, second)
         undo.synced(inode, first)
-    assert lose(tmp_path / "undo", tmp_path, Always()) == 1
+    assert lose(tmp_path / "undo", tmp_path, LoseEverything()) == 1
 
 
-def test_a_write_during_a_sync_is_not_synced_by_it(written: Written) -> None:
-    written.write(0, b"abc")
-    undo, inode = written._undo, written._inode
+def test_sync_does_not_cover_concurrent_write(file: LoggedFile) -> None:
+    file.write(0, b"abc")
+    undo, inode = file._undo, file._inode
     marker = undo.marker(inode)
-    written.write(0, b"xyz")
+    file.write(0, b"xyz")
     undo.synced(inode, marker)
-    assert lost(written) == 1
-    assert written.path.read_bytes() == b"abc"
+    assert lost(file) == 1
+    assert file.path.read_bytes() == b"abc"
 
 
-def test_any_part_may_stay(tmp_path: Path) -> None:
+def test_write_may_survive_partially(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     kept = set()
     for seed in range(60):
-        file = Written(tmp_path / "data" / f"file{seed}", Undo(tmp_path / "undo"))
+        file = LoggedFile(tmp_path / "data" / f"file{seed}", UndoLog(tmp_path / "undo"))
         file.write(0, b"a" * 2048)
         file.sync()
         file.write(0, b"b" * 2048)
         lose(tmp_path / "undo", tmp_path / "data", random.Random(seed))
         kept.add(file.path.read_bytes().count(b"b") // 512)
         file.close()
-    assert {0, 4} < kept, "all, nothing, and something in between"
+    assert {0, 4} < kept, "expected complete, lost and torn writes"
 
 
-def test_a_file_that_is_gone_is_no_matter(written: Written) -> None:
-    written.write(0, b"abc")
-    written.path.unlink()
-    assert lost(written) == 0
+def test_ignores_deleted_file(file: LoggedFile) -> None:
+    file.write(0, b"abc")
+    file.path.unlink()
+    assert lost(file) == 0
 
 
 WRITER = """
@@ -128,13 +128,13 @@ from pathlib import Path
 os.environ["TZ"] = "UTC"
 from tests.faults import disks
 from tests.faults.knobs import Knobs
-folder = Path(sys.argv[1])
-knobs = Knobs(folder / "knobs")
-disks.install(knobs, folder / "undo")
+directory = Path(sys.argv[1])
+knobs = Knobs(directory / "knobs")
+disks.install(knobs, directory / "undo")
 from raftsql.engine.snapshot import Disk
 from raftsql.engine.connection import ConnectionKind, open_connection
 import apsw
-path = folder / "data" / "database.db"
+path = directory / "data" / "database.db"
 connection = open_connection(path, ConnectionKind.WRITER)
 connection.execute("CREATE TABLE item(number)")
 connection.execute("INSERT INTO item VALUES (1)")
@@ -150,40 +150,40 @@ except apsw.FullError:
 
 
 @pytest.mark.e2e
-def test_sqlite_loses_what_was_not_synced_and_is_sound_afterwards(tmp_path: Path) -> None:
+def test_sqlite_recovers_after_losing_unsynced_writes(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     command = [sys.executable, "-c", WRITER, str(tmp_path)]
-    done = subprocess.run(command, cwd=PROJECT, capture_output=True, timeout=60, check=False)
-    assert done.returncode == 9, done.stderr.decode()
-    assert lose(tmp_path / "undo", tmp_path / "data", Always()) >= 48
+    process = subprocess.run(command, cwd=PROJECT, capture_output=True, timeout=60, check=False)
+    assert process.returncode == 9, process.stderr.decode()
+    assert lose(tmp_path / "undo", tmp_path / "data", LoseEverything()) >= 48
     connection = open_connection(tmp_path / "data" / "database.db", ConnectionKind.SERVICE)
     assert connection.execute("SELECT number FROM item").fetchall() == [(1,)]
     connection.close()
 
 
-def test_knobs_are_seen_by_who_else_has_them(tmp_path: Path) -> None:
-    ours, theirs = Knobs(tmp_path / "knobs"), Knobs(tmp_path / "knobs")
-    ours.sync_fails, ours.full, ours.slow_ms = True, True, 70
-    ours.wall_ms, ours.steady_ppm = -3_600_000, 40_000
-    assert (theirs.sync_fails, theirs.full, theirs.slow_ms) == (True, True, 70)
-    assert (theirs.wall_ms, theirs.steady_ppm) == (-3_600_000, 40_000)
-    ours.close()
-    theirs.close()
+def test_knobs_are_shared_through_file(tmp_path: Path) -> None:
+    harness, node = Knobs(tmp_path / "knobs"), Knobs(tmp_path / "knobs")
+    harness.sync_fails, harness.full, harness.slow_ms = True, True, 70
+    harness.wall_ms, harness.monotonic_ppm = -3_600_000, 40_000
+    assert (node.sync_fails, node.full, node.slow_ms) == (True, True, 70)
+    assert (node.wall_ms, node.monotonic_ppm) == (-3_600_000, 40_000)
+    harness.close()
+    node.close()
 
 
-def test_the_clock_that_leases_live_by_drifts_with_its_knob_and_never_goes_back(
+def test_monotonic_clock_drifts_without_going_backward(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     knobs, true_ms = Knobs(tmp_path / "knobs"), 100_000
     monkeypatch.setattr(loop, "_clock_ns", lambda: true_ms * 1_000_000)
-    monkeypatch.setattr(time, "time", time.time)  # The end of the test undoes `install`.
+    monkeypatch.setattr(time, "time", time.time)  # Lets monkeypatch undo `install`.
     monkeypatch.setattr(time, "time_ns", time.time_ns)
     clocks.install(knobs)
-    knobs.steady_ppm = 100_000
+    knobs.monotonic_ppm = 100_000
     assert loop.now_ms() == 100_000
     true_ms = 110_000
     assert loop.now_ms() == 111_000
-    knobs.steady_ppm = 0
+    knobs.monotonic_ppm = 0
     assert loop.now_ms() == 111_000
     true_ms = 111_000
     assert loop.now_ms() == 112_000

@@ -1,17 +1,18 @@
-"""A short run of the whole suite, with real processes: the long ones are `make faults`."""
+"""Short fault tests with real processes, and tests of the harness. `make faults` runs longer."""
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from raftsql.raft.leader import Leader
-from tests.faults import hunt
-from tests.faults.faults import FAULTS
+from tests.faults import detection
+from tests.faults.injected_bugs import BUGS, _disable_check_quorum
+from tests.faults.nemesis import FAULTS
 from tests.faults.network import bridge, halves, one_way, ring
 from tests.faults.networks import network
-from tests.faults.planted import _never_give_up
 from tests.faults.report import text, write
 from tests.faults.run import Run
 from tests.faults.schedule import plan
@@ -20,19 +21,19 @@ from tests.raft.helpers import leading
 
 SECONDS = 12.0
 SEED = 35
-"""A sleep, a power failure, a newcomer, a majority that is shifted, a partition."""
+"""A seed whose schedule mixes process, power, membership and network faults."""
 
 
 @pytest.mark.e2e
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_every_promise_is_kept_under_mixed_faults(tmp_path: Path) -> None:
+def test_guarantees_hold_under_mixed_faults(tmp_path: Path) -> None:
     with network() as net:
         outcome = Run(SEED, SECONDS, network=net).run()
     assert outcome.violations == [], text(outcome)
-    # It was a fight, and things were done by everybody.
-    assert len(outcome.struck) >= 2
-    assert all(one.operations for one in outcome.workloads), text(outcome)
+    # Check that faults were injected and that every workload made progress.
+    assert len(outcome.injected) >= 2
+    assert all(item.operations for item in outcome.workloads), text(outcome)
     path = write(outcome, tmp_path)
     assert "no violations" in path.read_text()
     assert path.with_suffix(".html").read_text().count("<rect") > 50
@@ -41,61 +42,78 @@ def test_every_promise_is_kept_under_mixed_faults(tmp_path: Path) -> None:
 @pytest.mark.e2e
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_planted_bug_is_found_and_told_by_a_short_story() -> None:
-    # A busy machine does less in a seed's time, and then needs more of them.
-    catch = hunt.planted("reads-before-applied", start=1, bound=16)
-    assert catch.violation is not None, str(catch)
-    assert len(catch.violation.story) < 20
-    assert catch.outcome is not None
-    assert catch.violation.what in text(catch.outcome)
+def test_detects_injected_bug_with_short_witness() -> None:
+    # A busy machine runs fewer operations per seed, so it may need more seeds.
+    result = detection.find_bug("reads-before-applied", start=1, max_seeds=16)
+    assert result.violation is not None, str(result)
+    assert len(result.violation.witness) < 20
+    assert result.outcome is not None
+    assert result.violation.message in text(result.outcome)
 
 
 @pytest.mark.e2e
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("bug", ["lease-without-end", "lease-ignores-pauses"])
+@pytest.mark.parametrize("bug", ["lease-never-expires", "lease-ignores-pauses"])
 def test_finds_injected_lease_bug_with_default_reads(bug: str) -> None:
-    catch = hunt.planted(bug, bound=4)
-    assert catch.violation is not None, str(catch)
-    assert catch.violation.story, "the violation must come from the linearizability checker"
+    result = detection.find_bug(bug, max_seeds=4)
+    assert result.violation is not None, str(result)
+    assert result.violation.witness, "the violation must come from the linearizability checker"
 
 
-def test_a_leader_under_a_planted_bug_of_reads_leads_on_without_a_quorum(
+@pytest.mark.parametrize("name", BUGS)
+def test_injected_bug_patches_existing_code(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with ExitStack() as patches:
+        monkeypatch.setattr("tests.faults.injected_bugs._patches", patches)
+        BUGS[name].install()
+    assert set(BUGS[name].faults) <= set(FAULTS)
+    assert set(BUGS[name].workloads) <= set(WORKLOADS)
+
+
+def test_leader_keeps_role_without_quorum_when_check_is_disabled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Leader, "tick", Leader.tick)  # It is put back at the end.
-    _never_give_up()
-    cluster = leading(1, 2, 3)
-    cluster.advance(5_000, paused=(2, 3))
+    with ExitStack() as patches:
+        monkeypatch.setattr("tests.faults.injected_bugs._patches", patches)
+        _disable_check_quorum()
+        cluster = leading(1, 2, 3)
+        cluster.advance(5_000, paused=(2, 3))
     assert isinstance(cluster[1].role, Leader)
 
 
-def test_a_plan_follows_from_its_seed_alone() -> None:
+def test_schedule_depends_only_on_seed() -> None:
     assert plan(7, 60.0) == plan(7, 60.0)
     assert plan(7, 60.0) != plan(8, 60.0)
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_plan_ends_in_peace_and_no_layer_is_struck_twice_at_once(seed: int) -> None:
-    strikes = plan(seed, 60.0)
-    assert strikes
-    assert all(strike.at + strike.lasts <= 60.0 for strike in strikes if strike.lasts > 3.5)
-    for one in strikes:
-        for other in strikes:
-            if one is not other and FAULTS[one.fault].layer == FAULTS[other.fault].layer:
-                assert one.at + one.lasts <= other.at or other.at + other.lasts <= one.at
+def test_faults_of_same_layer_never_overlap(seed: int) -> None:
+    schedule = plan(seed, 60.0)
+    assert schedule
+    assert all(
+        scheduled.at + scheduled.duration <= 60.0
+        for scheduled in schedule
+        if scheduled.duration > 3.5
+    )
+    for item in schedule:
+        for other in schedule:
+            if item is not other and FAULTS[item.fault].layer == FAULTS[other.fault].layer:
+                assert item.at + item.duration <= other.at or other.at + other.duration <= item.at
 
 
-def test_only_the_faults_that_were_asked_for_are_planned() -> None:
-    assert {strike.fault for strike in plan(1, 120.0, ["kill", "isolate"])} == {"kill", "isolate"}
+def test_schedules_only_requested_faults() -> None:
+    assert {scheduled.fault for scheduled in plan(1, 120.0, ["kill", "isolate"])} == {
+        "kill",
+        "isolate",
+    }
 
 
 def test_default_plan_stays_within_the_drift_bound() -> None:
-    planned = {strike.fault for strike in plan(1, 3_600.0)}
+    planned = {scheduled.fault for scheduled in plan(1, 3_600.0)}
     assert set(FAULTS) - planned == {"stalled leader clock"}
 
 
-def test_partitions_cut_what_their_names_say() -> None:
+def test_partitions_cut_expected_links() -> None:
     assert halves([1, 2, 3], 1) == {(1, 2), (2, 1), (1, 3), (3, 1)}
     assert one_way(2, [1, 2, 3]) == {(2, 1), (2, 3)}
     assert bridge([1, 2, 3], 2) == {(1, 3), (3, 1)}
@@ -104,13 +122,13 @@ def test_partitions_cut_what_their_names_say() -> None:
     assert ring([1, 2, 3, 4]) == {(1, 3), (3, 1), (2, 4), (4, 2)}
 
 
-def test_every_workload_names_its_promise_and_its_levels() -> None:
+def test_every_workload_declares_guarantee_and_levels() -> None:
     for name, workload in WORKLOADS.items():
         assert workload.name == name
-        assert workload.promise
+        assert workload.guarantee
         assert workload.levels
 
 
-def test_every_fault_says_what_it_is() -> None:
+def test_every_fault_has_description_and_layer() -> None:
     assert len(FAULTS) >= 20
-    assert all(fault.story and fault.layer for fault in FAULTS.values())
+    assert all(fault.description and fault.layer for fault in FAULTS.values())

@@ -1,4 +1,4 @@
-"""Both networks do to bytes what a fault asks of them, and leave nothing behind."""
+"""Tests that both kinds of network inject faults correctly and clean up afterward."""
 
 from __future__ import annotations
 
@@ -17,133 +17,133 @@ from tests.faults.namespaces import Namespaces, run
 from tests.faults.network import LINKS_VARIABLE
 from tests.faults.proxies import Proxies
 
-PATIENCE_S = 10.0
-SILENCE_S = 0.4
-"""How long nothing has to come before a way is called cut."""
+TIMEOUT_S = 10.0
+NO_RESPONSE_S = 0.4
+"""Time without a response after which a link is considered cut."""
 
 
 @pytest.fixture
 def proxies() -> Iterator[Proxies]:
-    made = Proxies()
-    yield made
-    made.close()
+    created = Proxies()
+    yield created
+    created.close()
 
 
 class Echo:
-    """A connection from node 1 to node 2, which says back what it hears."""
+    """A connection from node 1 to an echo server on node 2."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
-        self.heard: list[bytes] = []
+        self.received: list[bytes] = []
 
-    def say(self, text: bytes) -> None:
+    def send(self, text: bytes) -> None:
         self._writer.write(text)
 
-    async def answer(self, seconds: float = PATIENCE_S) -> bytes:
+    async def receive(self, seconds: float = TIMEOUT_S) -> bytes:
         async with asyncio.timeout(seconds):
             return await self._reader.read(100)
 
 
 @asynccontextmanager
 async def echo(network: Proxies) -> AsyncIterator[Echo]:
-    heard: list[bytes] = []
+    received: list[bytes] = []
     serving: list[asyncio.StreamWriter] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         serving.append(writer)
         while data := await reader.read(100):
-            heard.append(data)
+            received.append(data)
             writer.write(data)
 
     port = int(network.address(2).rpartition(":")[2])
     server = await asyncio.start_server(serve, "127.0.0.1", port)
-    doors = json.loads(network.environment(1)[LINKS_VARIABLE])
-    door = int(doors[network.address(2)].rpartition(":")[2])
-    reader, writer = await asyncio.open_connection("127.0.0.1", door)
-    made = Echo(reader, writer)
-    made.heard = heard
+    proxy_addresses = json.loads(network.environment(1)[LINKS_VARIABLE])
+    proxy_port = int(proxy_addresses[network.address(2)].rpartition(":")[2])
+    reader, writer = await asyncio.open_connection("127.0.0.1", proxy_port)
+    created = Echo(reader, writer)
+    created.received = received
     try:
-        yield made
+        yield created
     finally:
-        for each in (writer, *serving):
-            each.transport.abort()
+        for stream in (writer, *serving):
+            stream.transport.abort()
             with suppress(OSError):
-                await each.wait_closed()
+                await stream.wait_closed()
         server.close()
         await server.wait_closed()
 
 
-async def test_a_proxy_passes_on_what_no_fault_forbids(proxies: Proxies) -> None:
-    async with echo(proxies) as there:
-        there.say(b"one")
-        assert await there.answer() == b"one"
+async def test_proxy_forwards_data_without_faults(proxies: Proxies) -> None:
+    async with echo(proxies) as client:
+        client.send(b"one")
+        assert await client.receive() == b"one"
 
 
-@pytest.mark.parametrize(("way", "arrives"), [((1, 2), False), ((2, 1), True)])
-async def test_a_cut_is_of_one_direction_and_what_was_said_comes_after_it(
-    proxies: Proxies, way: tuple[int, int], arrives: bool
+@pytest.mark.parametrize(("link", "arrives"), [((1, 2), False), ((2, 1), True)])
+async def test_proxy_cuts_one_direction_and_delivers_after_healing(
+    proxies: Proxies, link: tuple[int, int], arrives: bool
 ) -> None:
-    async with echo(proxies) as there:
-        there.say(b"one")
-        assert await there.answer() == b"one"
-        proxies.cut({way})
-        there.say(b"two")
+    async with echo(proxies) as client:
+        client.send(b"one")
+        assert await client.receive() == b"one"
+        proxies.cut({link})
+        client.send(b"two")
         with pytest.raises(TimeoutError):
-            await there.answer(SILENCE_S)
-        assert (there.heard[-1] == b"two") is arrives
+            await client.receive(NO_RESPONSE_S)
+        assert (client.received[-1] == b"two") is arrives
         proxies.cut(set())
-        assert await there.answer() == b"two"
+        assert await client.receive() == b"two"
 
 
-async def test_a_slow_way_takes_its_time(proxies: Proxies) -> None:
-    async with echo(proxies) as there:
+async def test_proxy_delays_link(proxies: Proxies) -> None:
+    async with echo(proxies) as client:
         proxies.delay({(1, 2)}, 0.2)
-        began = time.monotonic()
-        there.say(b"one")
-        assert await there.answer() == b"one"
-        assert time.monotonic() - began >= 0.2
+        started_at = time.monotonic()
+        client.send(b"one")
+        assert await client.receive() == b"one"
+        assert time.monotonic() - started_at >= 0.2
 
 
 @pytest.fixture
 def namespaces() -> Iterator[Namespaces]:
     try:
-        made = Namespaces()
+        created = Namespaces()
     except (OSError, subprocess.TimeoutExpired) as error:
-        pytest.skip(f"no namespaces can be made here: {error}")
+        pytest.skip(f"cannot create network namespaces: {error}")
     try:
-        made.address(2)
-        yield made
+        created.address(2)
+        yield created
     finally:
-        made.close()
+        created.close()
 
 
-SAY = """
+PING = """
 import socket, sys, time
-heard = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-heard.settimeout(float(sys.argv[2]))
+sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+sock.settimeout(float(sys.argv[2]))
 began = time.monotonic()
-heard.sendto(b"one", (sys.argv[1], 5000))
+sock.sendto(b"one", (sys.argv[1], 5000))
 try:
-    heard.recv(10)
+    sock.recv(10)
     print(time.monotonic() - began)
 except TimeoutError:
-    print("silence")
+    print("timeout")
 """
-LISTEN = """
+ECHO = """
 import socket, sys
-heard = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-heard.bind(("0.0.0.0", 5000))
+sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+sock.bind(("0.0.0.0", 5000))
 print("ready", flush=True)
 while True:
-    data, place = heard.recvfrom(10)
-    print("heard", flush=True)
-    heard.sendto(data, place)
+    data, address = sock.recvfrom(10)
+    print("received", flush=True)
+    sock.sendto(data, address)
 """
 
 
 @pytest.fixture
 def listener(namespaces: Namespaces) -> Iterator[Any]:
-    command = namespaces.wrap(2, [sys.executable, "-c", LISTEN])
+    command = namespaces.wrap(2, [sys.executable, "-c", ECHO])
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     assert process.stdout.readline() == "ready\n"
@@ -153,49 +153,45 @@ def listener(namespaces: Namespaces) -> Iterator[Any]:
     process.stdout.close()
 
 
-def said(namespaces: Namespaces, patience: float = PATIENCE_S) -> str:
+def ping(namespaces: Namespaces, timeout: float = TIMEOUT_S) -> str:
     host = namespaces.address(2).rpartition(":")[0]
-    command = [sys.executable, "-c", SAY, host, str(patience)]
+    command = [sys.executable, "-c", PING, host, str(timeout)]
     return run(*namespaces.wrap(1, command)).strip()
 
 
 @pytest.mark.e2e
-def test_a_packet_passes_between_namespaces_unless_its_way_is_cut(
-    namespaces: Namespaces, listener: Any
-) -> None:
-    assert said(namespaces) != "silence"
-    assert listener.stdout.readline() == "heard\n"
+def test_namespaces_drop_packets_on_cut_link(namespaces: Namespaces, listener: Any) -> None:
+    assert ping(namespaces) != "timeout"
+    assert listener.stdout.readline() == "received\n"
     namespaces.cut({(1, 2)})
-    assert said(namespaces, SILENCE_S) == "silence"
+    assert ping(namespaces, NO_RESPONSE_S) == "timeout"
     namespaces.cut({(2, 1)})
-    assert said(namespaces, SILENCE_S) == "silence"
-    assert listener.stdout.readline() == "heard\n", "the other way was open, this time"
+    assert ping(namespaces, NO_RESPONSE_S) == "timeout"
+    assert listener.stdout.readline() == "received\n", "only the response should be dropped"
     namespaces.cut(set())
-    assert said(namespaces) != "silence"
+    assert ping(namespaces) != "timeout"
 
 
 @pytest.mark.e2e
-def test_a_packet_takes_a_detour_while_its_way_is_slow(
-    namespaces: Namespaces, listener: Any
-) -> None:
+def test_namespaces_delay_link(namespaces: Namespaces, listener: Any) -> None:
     namespaces.delay({(1, 2), (2, 1)}, 0.1)
-    assert float(said(namespaces)) >= 0.15
+    assert float(ping(namespaces)) >= 0.15
     namespaces.delay(set(), 0.0)
-    assert said(namespaces) != "silence"
+    assert ping(namespaces) != "timeout"
 
 
 @pytest.mark.e2e
-def test_all_packets_may_be_lost(namespaces: Namespaces, listener: Any) -> None:
+def test_namespaces_can_drop_all_packets(namespaces: Namespaces, listener: Any) -> None:
     namespaces.lose(100)
-    assert said(namespaces, SILENCE_S) == "silence"
+    assert ping(namespaces, NO_RESPONSE_S) == "timeout"
     namespaces.lose(0)
-    assert said(namespaces) != "silence"
+    assert ping(namespaces) != "timeout"
 
 
 @pytest.mark.e2e
-def test_nothing_of_a_network_is_left_behind(namespaces: Namespaces) -> None:
-    names = namespaces.wrap(1, [])[3]
-    assert names in run("ip", "netns")
+def test_close_removes_namespaces_and_interface(namespaces: Namespaces) -> None:
+    namespace = namespaces.wrap(1, [])[3]
+    assert namespace in run("ip", "netns")
     namespaces.close()
-    assert names not in run("ip", "netns")
-    assert names.rpartition("n")[0] not in run("ip", "link")
+    assert namespace not in run("ip", "netns")
+    assert namespace.rpartition("n")[0] not in run("ip", "link")

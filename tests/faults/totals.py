@@ -1,25 +1,21 @@
-"""Many runs in three tables: the rounds, the work, and what each kind of fault cost.
-
-The harness makes them from the results it has kept, so that no number in a document is typed.
-"""
+"""Summarizes saved results in three Markdown tables: rounds, workloads and faults."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
 
-from tests.faults.lives import Phase
-from tests.faults.results import Faced, Result, longest_of
+from tests.faults.lifecycle import Phase
+from tests.faults.results import FaultImpact, Result, longest_of
 
 
 class Totals:
-    """Many runs in tables."""
+    """The results of several runs. `str()` formats them as tables."""
 
     def __init__(self, results: Iterable[Result] = ()) -> None:
         self.results = list(results)
 
     def add(self, result: Result) -> None:
-        """One more run."""
         self.results.append(result)
 
     def __str__(self) -> str:
@@ -30,7 +26,7 @@ class Totals:
         violations = sum(len(result.violations) for result in results)
         lines = [
             f"{len(results)} rounds, {minutes:.1f} minutes under load, {operations} operations, "
-            f"{faults} faults, {violations} violations ({', '.join(self._places())})",
+            f"{faults} faults, {violations} violations ({', '.join(self._environments())})",
             "",
             *self._rounds(),
             "",
@@ -40,75 +36,78 @@ class Totals:
         ]
         return "\n".join(lines)
 
-    def _places(self) -> list[str]:
-        """Where, and of which commit, it all was."""
-        return sorted({f"{one.machine}, commit {one.commit}" for one in self.results})
+    def _environments(self) -> list[str]:
+        """Return the distinct machines and commits of the runs."""
+        return sorted({f"{item.machine}, commit {item.commit}" for item in self.results})
 
     def _rounds(self) -> list[str]:
         lines = [
-            "| seed | nodes | network | operations | writes done | faults | no write for, longest "
-            "| beyond the inevitable: longest | violations |",
+            "| seed | nodes | network | operations | writes applied | faults | longest write pause "
+            "| longest recovery time | violations |",
             "|---|---|---|---|---|---|---|---|---|",
         ]
-        for one in self.results:
-            beyond = max((faced.beyond for faced in one.faults), default=0.0)
+        for item in self.results:
+            recovery_time = max((impact.recovery_time for impact in item.faults), default=0.0)
             lines.append(
-                f"| {one.seed} | {one.nodes} | {one.network} | {one.operations} | {one.writes} | "
-                f"{len(one.faults)} | {one.longest} | {beyond:.2f} s | {len(one.violations)} |"
+                f"| {item.seed} | {item.nodes} | {item.network} | {item.operations} | "
+                f"{item.writes} | {len(item.faults)} | {item.longest} | "
+                f"{recovery_time:.2f} s | {len(item.violations)} |"
             )
         return lines
 
     def _work(self) -> list[str]:
         totals: dict[str, Counter[str]] = {}
         for result in self.results:
-            for one in result.work:
-                total = totals.setdefault(one.name, Counter())
-                total.update(one.fates)
-                total["operations"] += one.operations
+            for item in result.work:
+                total = totals.setdefault(item.name, Counter())
+                total.update(item.status_counts)
+                total["operations"] += item.operations
         lines = [
-            "| workload | operations | done | outcome unknown | certainly not done |",
+            "| workload | operations | succeeded | outcome unknown | failed |",
             "|---|---|---|---|---|",
         ]
         for name, total in totals.items():
-            fates = " | ".join(str(total[fate]) for fate in ("done", "unknown", "never"))
-            lines.append(f"| {name} | {total['operations']} | {fates} |")
+            status_counts = " | ".join(
+                str(total[status]) for status in ("done", "unknown", "never")
+            )
+            lines.append(f"| {name} | {total['operations']} | {status_counts} |")
         return lines
 
     def _faults(self) -> list[str]:
-        faced: dict[str, list[Faced]] = {}
+        by_fault: dict[str, list[FaultImpact]] = {}
         for result in self.results:
-            for one in result.faults:
-                faced.setdefault(one.fault, []).append(one)
+            for item in result.faults:
+                by_fault.setdefault(item.fault, []).append(item)
         lines = [
-            "| fault | times | no write for: median, longest | of the longest: down or cut off, "
-            "starting, electing, led | beyond the inevitable: median, longest | "
-            "when no other fault was there |",
+            "| fault | count | write pause: median, longest | phases of the longest pause: "
+            "down or partitioned, starting, electing, resuming | recovery time: median, longest | "
+            "recovery time without overlapping faults: median, longest |",
             "|---|---|---|---|---|---|",
         ]
-        for name, all_ in sorted(faced.items(), key=lambda item: -len(item[1])):
-            lines.append(f"| {name} | {len(all_)} | {_told(all_)} |")
+        for name, impacts in sorted(by_fault.items(), key=lambda entry: -len(entry[1])):
+            lines.append(f"| {name} | {len(impacts)} | {_format_impacts(impacts)} |")
         return lines
 
 
-def _told(faced: list[Faced]) -> str:
-    worst = longest_of(one.gap for one in faced)
+def _format_impacts(impacts: list[FaultImpact]) -> str:
+    worst = longest_of(item.pause for item in impacts)
     parts = (
-        worst.share(Phase.DOWN, Phase.CUT),
-        worst.share(Phase.STARTING),
-        worst.share(Phase.ELECTING),
-        worst.share(Phase.LED),
+        worst.time_in(Phase.DOWN, Phase.PARTITIONED),
+        worst.time_in(Phase.STARTING),
+        worst.time_in(Phase.ELECTING),
+        worst.time_in(Phase.RESUMING),
     )
-    alone = [one.beyond for one in faced if one.alone]
+    alone = [item.recovery_time for item in impacts if item.alone]
     return " | ".join(
         (
-            _middle_and_most([one.gap.seconds for one in faced]),
+            _median_and_maximum([item.pause.seconds for item in impacts]),
             ", ".join(f"{part:.2f}" for part in parts),
-            _middle_and_most([one.beyond for one in faced]),
-            _middle_and_most(alone),
+            _median_and_maximum([item.recovery_time for item in impacts]),
+            _median_and_maximum(alone),
         )
     )
 
 
-def _middle_and_most(values: list[float]) -> str:
+def _median_and_maximum(values: list[float]) -> str:
     values = sorted(values)
     return f"{values[len(values) // 2]:.2f} s, {values[-1]:.2f} s" if values else ""

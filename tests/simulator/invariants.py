@@ -52,7 +52,9 @@ class Invariants:
             self._committed(process, process.seen.committed + 1, node.log.committed)
             process.seen.committed = node.log.committed
 
-    def after_step(self, process: Process, envelopes: list[Envelope], save: Save | None) -> None:
+    def after_step(
+        self, process: Process, envelopes: Sequence[Envelope], save: Save | None
+    ) -> None:
         """Check a node's state, outgoing messages and save after a step."""
         node = process.node
         assert node is not None
@@ -95,7 +97,7 @@ class Invariants:
             else:
                 known_entry, known_before = known
                 assert known_entry is entry or known_entry == entry, (
-                    f"log matching: two different entries have index {entry.index} and term {entry.term}"
+                    f"log matching: different entries at index {entry.index} and term {entry.term}"
                 )
                 assert before is None or known_before is None or known_before == before, (
                     f"log matching: entry {entry.index} of term {entry.term} follows term "

@@ -32,7 +32,7 @@ QUICK_BUGS = [
     "truncates_without_conflict",
     "votes_before_sync",
 ]
-"""Injected bugs that the first few seeds detect. `make simulate-bugs` checks all bugs."""
+"""Injected bugs that the first few seeds detect. `make mutants` checks all bugs."""
 
 
 @pytest.mark.parametrize("start", sample(range(1, 301, SEEDS_PER_TEST)))

@@ -1,11 +1,12 @@
-"""Whether transactions over lists are strictly serializable: no cycle of who must come before whom.
+"""A strict serializability checker for list-append transactions, modeled on Jepsen's Elle.
 
-Values are appended to lists, each value once. A list that was read tells the order of its writers,
-and so, in Adya's words, which transaction wrote after which (ww), which read what another wrote
-(wr), and which read before another wrote (rw). With the times of calls (one that had ended before
-another began comes before it), any cycle among these is a violation; its kinds of steps name the
-anomaly. What is no cycle is looked for apart: reads of what was aborted, of the middle of a
-transaction, lists that do not agree, values that are there twice, or not at all.
+Every value is appended once, so a list that was read reveals the order of its writers. From these
+orders, the checker builds Adya's dependency graph, with write-write (ww), write-read (wr) and
+read-write (rw) edges. It adds a real-time edge wherever one transaction ended before another began.
+Every cycle is a violation, and its edge types name the anomaly.
+
+Anomalies that are not cycles are checked separately: aborted reads, intermediate reads,
+incompatible orders, duplicate values and lost appends.
 """
 
 from __future__ import annotations
@@ -16,275 +17,283 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from tests.driver.exactly_once.ledger import Fate
+from tests.driver.exactly_once.ledger import CommitStatus
 from tests.faults.history import Operation, Violation
 
 Key = Any
-Place = tuple[Key, Any]
-Kinds = dict[int, str]
-"""By the operation a step leads to: which kind of step it is."""
+Element = tuple[Key, Any]
+Edges = dict[int, str]
+"""The outgoing edges of a transaction: the edge type by the index of the target."""
 
 
 def steps(operation: Operation) -> list[tuple[str, Key, Any]]:
-    """What a transaction did: ("append", key, value), or ("read", key, the list it saw)."""
+    """Return a transaction's steps as ("append", key, value) or ("read", key, list)."""
     if not operation.done:
         return [step for step in operation.argument if step[0] == "append"]
     return [
         (name, key, tuple(seen) if name == "read" else value)
-        for (name, key, value), seen in zip(operation.argument, operation.answer, strict=True)
+        for (name, key, value), seen in zip(operation.argument, operation.result, strict=True)
     ]
 
 
 @dataclass(slots=True)
-class Facts:
-    """What a history tells, before any cycle is looked for."""
+class Analysis:
+    """The information extracted from a history, and the violations found so far."""
 
     operations: list[Operation]
-    writers: dict[Place, int] = field(default_factory=dict)
-    """Who appended a value: the place of the transaction among `operations`."""
+    writers: dict[Element, int] = field(default_factory=dict)
+    """The index in `operations` of the transaction that appended each (key, value)."""
     orders: dict[Key, tuple[Any, ...]] = field(default_factory=dict)
-    """The longest list that anybody saw."""
-    found: list[Violation] = field(default_factory=list)
+    """The longest list that was read for each key."""
+    violations: list[Violation] = field(default_factory=list)
 
-    def wrong(self, what: str, *story: Operation) -> None:
-        self.found.append(Violation(what, list(story)))
+    def report(self, message: str, *witness: Operation) -> None:
+        self.violations.append(Violation(message, list(witness)))
 
 
 def violations(operations: Iterable[Operation], *, strict: bool = True) -> list[Violation]:
-    """All that is wrong; without `strict`, the times of calls mean nothing."""
-    facts = Facts(list(operations))
-    _note_writers(facts)
-    reads = list(_reads(facts))
-    for at, key, seen in reads:
-        _look_at(facts, at, key, seen)
-        if len(seen) > len(facts.orders.get(key, ())):
-            facts.orders[key] = seen
-    for at, key, seen in reads:
-        order = facts.orders.get(key, ())
+    """Return the anomalies in a history. Without `strict`, omit the real-time edges."""
+    analysis = Analysis(list(operations))
+    _index_writers(analysis)
+    reads = list(_reads(analysis))
+    for index, key, seen in reads:
+        _check_read(analysis, index, key, seen)
+        if len(seen) > len(analysis.orders.get(key, ())):
+            analysis.orders[key] = seen
+    for index, key, seen in reads:
+        order = analysis.orders.get(key, ())
         if order[: len(seen)] != seen:
             longest = next(r for r, k, s in reads if k == key and s == order)
-            facts.wrong(
+            analysis.report(
                 f"incompatible orders of list {key!r}: {seen} and {order}",
-                facts.operations[at],
-                facts.operations[longest],
+                analysis.operations[index],
+                analysis.operations[longest],
             )
-    _look_for_lost(facts, reads)
-    if not facts.found:
-        facts.found += _cycles(facts, reads, strict=strict)
-    return facts.found
+    _check_lost_appends(analysis, reads)
+    if not analysis.violations:
+        analysis.violations += _cycles(analysis, reads, strict=strict)
+    return analysis.violations
 
 
-def _note_writers(facts: Facts) -> None:
-    for at, operation in enumerate(facts.operations):
+def _index_writers(analysis: Analysis) -> None:
+    for index, operation in enumerate(analysis.operations):
         for name, key, value in operation.argument:
             if name == "append":
-                assert (key, value) not in facts.writers, "a value is appended once"
-                facts.writers[key, value] = at
+                assert (key, value) not in analysis.writers, "a value must be appended only once"
+                analysis.writers[key, value] = index
 
 
-def _reads(facts: Facts) -> Iterator[tuple[int, Key, tuple[Any, ...]]]:
-    """What was read of others: the lists without what the transaction itself had put there."""
-    for at, operation in enumerate(facts.operations):
+def _reads(analysis: Analysis) -> Iterator[tuple[int, Key, tuple[Any, ...]]]:
+    """Yield the external reads, which exclude the reading transaction's own appends."""
+    for index, operation in enumerate(analysis.operations):
         own: dict[Key, list[Any]] = {}
         for name, key, value in steps(operation):
-            mine = own.setdefault(key, [])
+            own_appends = own.setdefault(key, [])
             if name == "append":
-                mine.append(value)
+                own_appends.append(value)
                 continue
             seen = value
-            if mine:
-                if list(seen[-len(mine) :]) != mine:
-                    facts.wrong(f"own appends {mine} are not at the end of {seen}", operation)
+            if own_appends:
+                if list(seen[-len(own_appends) :]) != own_appends:
+                    analysis.report(
+                        f"own appends {own_appends} are not at the end of {seen}", operation
+                    )
                     continue
-                seen = seen[: -len(mine)]
-            yield at, key, seen
+                seen = seen[: -len(own_appends)]
+            yield index, key, seen
 
 
-def _look_at(facts: Facts, at: int, key: Key, seen: tuple[Any, ...]) -> None:
-    """Whether one list alone may be."""
-    reader = facts.operations[at]
-    for value, times in Counter(seen).items():
-        if times > 1:
-            facts.wrong(f"{value!r} is {times} times in list {key!r}", reader)
-        writer = facts.writers.get((key, value))
+def _check_read(analysis: Analysis, index: int, key: Key, seen: tuple[Any, ...]) -> None:
+    """Check one read for duplicate, unknown, aborted and intermediate values."""
+    reader = analysis.operations[index]
+    for value, count in Counter(seen).items():
+        if count > 1:
+            analysis.report(f"{value!r} appears {count} times in list {key!r}", reader)
+        writer = analysis.writers.get((key, value))
         if writer is None:
-            facts.wrong(f"{value!r} in list {key!r} was appended by nobody", reader)
-        elif facts.operations[writer].fate is Fate.NEVER:
-            facts.wrong(f"aborted read (G1a): {value!r}", facts.operations[writer], reader)
+            analysis.report(f"{value!r} in list {key!r} was never appended", reader)
+        elif analysis.operations[writer].status is CommitStatus.NEVER:
+            analysis.report(f"aborted read (G1a): {value!r}", analysis.operations[writer], reader)
     if seen:
-        _look_at_last(facts, at, key, seen[-1])
+        _check_intermediate_read(analysis, index, key, seen[-1])
 
 
-def _look_at_last(facts: Facts, at: int, key: Key, last: Any) -> None:
-    writer = facts.writers.get((key, last))
-    if writer is None or writer == at:
+def _check_intermediate_read(analysis: Analysis, index: int, key: Key, last: Any) -> None:
+    writer = analysis.writers.get((key, last))
+    if writer is None or writer == index:
         return
-    theirs = [
+    appended = [
         value
-        for name, k, value in facts.operations[writer].argument
+        for name, k, value in analysis.operations[writer].argument
         if (name, k) == ("append", key)
     ]
-    if theirs[-1] != last:
-        facts.wrong(
-            f"intermediate read (G1b): {last!r} of {theirs}",
-            facts.operations[writer],
-            facts.operations[at],
+    if appended[-1] != last:
+        analysis.report(
+            f"intermediate read (G1b): {last!r} of {appended}",
+            analysis.operations[writer],
+            analysis.operations[index],
         )
 
 
-def _look_for_lost(facts: Facts, reads: list[tuple[int, Key, tuple[Any, ...]]]) -> None:
-    """An append that was acknowledged, and that a later read of its list does not have, at all."""
+def _check_lost_appends(analysis: Analysis, reads: list[tuple[int, Key, tuple[Any, ...]]]) -> None:
+    """Report acknowledged appends that no read observed, although a read began afterward."""
     latest: dict[Key, tuple[float, int]] = {}
-    for at, key, _ in reads:
-        latest[key] = max(latest.get(key, (0.0, at)), (facts.operations[at].start, at))
-    for (key, value), writer in facts.writers.items():
-        one = facts.operations[writer]
-        if not one.done or value in facts.orders.get(key, ()) or key not in latest:
+    for index, key, _ in reads:
+        latest[key] = max(latest.get(key, (0.0, index)), (analysis.operations[index].start, index))
+    for (key, value), writer in analysis.writers.items():
+        op = analysis.operations[writer]
+        if not op.done or value in analysis.orders.get(key, ()) or key not in latest:
             continue
         start, reader = latest[key]
-        if one.end < start:
-            what = f"lost append: {value!r} in list {key!r}"
-            facts.wrong(what, one, facts.operations[reader])
+        if op.end < start:
+            message = f"lost append: {value!r} in list {key!r}"
+            analysis.report(message, op, analysis.operations[reader])
 
 
 def _cycles(
-    facts: Facts, reads: list[tuple[int, Key, tuple[Any, ...]]], *, strict: bool
+    analysis: Analysis, reads: list[tuple[int, Key, tuple[Any, ...]]], *, strict: bool
 ) -> list[Violation]:
-    edges = _edges(facts, reads)
-    graph = {at: set(targets) for at, targets in edges.items()}
+    edges = _edges(analysis, reads)
+    graph = {index: set(targets) for index, targets in edges.items()}
     if strict:
-        _add_times(facts, graph)
-    found = []
+        _add_realtime_edges(analysis, graph)
+    violations = []
     for component in strong_components(graph):
-        members = {at for at in component if at >= 0}
+        members = {index for index in component if index >= 0}
         if len(members) > 1:
-            found.append(_told(facts, edges, members, strict=strict))
-    return found
+            violations.append(_describe_cycle(analysis, edges, members, strict=strict))
+    return violations
 
 
-def _edges(facts: Facts, reads: list[tuple[int, Key, tuple[Any, ...]]]) -> dict[int, Kinds]:
-    edges: dict[int, Kinds] = {at: {} for at in range(len(facts.operations))}
+def _edges(analysis: Analysis, reads: list[tuple[int, Key, tuple[Any, ...]]]) -> dict[int, Edges]:
+    edges: dict[int, Edges] = {index: {} for index in range(len(analysis.operations))}
 
     def add(source: int | None, target: int | None, kind: str) -> None:
         if source is not None and target is not None and source != target:
             edges[source].setdefault(target, kind)
 
-    for key, order in facts.orders.items():
-        writers = [facts.writers.get((key, value)) for value in order]
+    for key, order in analysis.orders.items():
+        writers = [analysis.writers.get((key, value)) for value in order]
         for before, after in pairwise(writers):
             add(before, after, "ww")
-    for at, key, seen in reads:
-        order = facts.orders.get(key, ())
+    for index, key, seen in reads:
+        order = analysis.orders.get(key, ())
         if seen:
-            add(facts.writers.get((key, seen[-1])), at, "wr")
+            add(analysis.writers.get((key, seen[-1])), index, "wr")
         if len(seen) < len(order):
-            add(at, facts.writers.get((key, order[len(seen)])), "rw")
+            add(index, analysis.writers.get((key, order[len(seen)])), "rw")
     return edges
 
 
-def _add_times(facts: Facts, graph: dict[int, set[int]]) -> None:
-    """Steps from each end to all later starts, by a chain of moments (the negative numbers)."""
-    ends = sorted((one.end, at) for at, one in enumerate(facts.operations) if one.done)
-    for moment, (_, at) in enumerate(ends, 1):
-        graph[-moment] = {-moment - 1} if moment < len(ends) else set()
-        graph[at].add(-moment)
-    starts = sorted((one.start, at) for at, one in enumerate(facts.operations))
-    moment = 0
-    for start, at in starts:
-        while moment < len(ends) and ends[moment][0] < start:
-            moment += 1
-        if moment:
-            graph[-moment].add(at)
+def _add_realtime_edges(analysis: Analysis, graph: dict[int, set[int]]) -> None:
+    """Add edges from each transaction to all that began after it ended.
+
+    The edges go through a chain of auxiliary nodes with negative numbers, one for each end time, so
+    that their number is linear instead of quadratic.
+    """
+    ends = sorted((op.end, index) for index, op in enumerate(analysis.operations) if op.done)
+    for time_node, (_, index) in enumerate(ends, 1):
+        graph[-time_node] = {-time_node - 1} if time_node < len(ends) else set()
+        graph[index].add(-time_node)
+    starts = sorted((op.start, index) for index, op in enumerate(analysis.operations))
+    time_node = 0
+    for start, index in starts:
+        while time_node < len(ends) and ends[time_node][0] < start:
+            time_node += 1
+        if time_node:
+            graph[-time_node].add(index)
 
 
 def strong_components(graph: dict[int, set[int]]) -> list[list[int]]:
-    """Tarjan's, without recursion."""
+    """Return the strongly connected components, using an iterative Tarjan's algorithm."""
     index: dict[int, int] = {}
     low: dict[int, int] = {}
-    waiting: list[int] = []
-    is_waiting: set[int] = set()
-    found: list[list[int]] = []
+    stack: list[int] = []
+    on_stack: set[int] = set()
+    components: list[list[int]] = []
     for root in graph:
         if root in index:
             continue
         work = [(root, iter(graph[root]))]
         index[root] = low[root] = len(index)
-        waiting.append(root)
-        is_waiting.add(root)
+        stack.append(root)
+        on_stack.add(root)
         while work:
-            at, targets = work[-1]
+            node, targets = work[-1]
             for target in targets:
                 if target not in index:
                     index[target] = low[target] = len(index)
-                    waiting.append(target)
-                    is_waiting.add(target)
+                    stack.append(target)
+                    on_stack.add(target)
                     work.append((target, iter(graph[target])))
                     break
-                if target in is_waiting:
-                    low[at] = min(low[at], index[target])
+                if target in on_stack:
+                    low[node] = min(low[node], index[target])
             else:
                 work.pop()
                 if work:
-                    low[work[-1][0]] = min(low[work[-1][0]], low[at])
-                if low[at] == index[at]:
+                    low[work[-1][0]] = min(low[work[-1][0]], low[node])
+                if low[node] == index[node]:
                     component = []
-                    while not component or component[-1] != at:
-                        component.append(waiting.pop())
-                        is_waiting.discard(component[-1])
-                    found.append(component)
-    return found
+                    while not component or component[-1] != node:
+                        component.append(stack.pop())
+                        on_stack.discard(component[-1])
+                    components.append(component)
+    return components
 
 
-def _told(facts: Facts, edges: dict[int, Kinds], members: set[int], *, strict: bool) -> Violation:
-    """The shortest cycle among these, and what it is called."""
+def _describe_cycle(
+    analysis: Analysis, edges: dict[int, Edges], members: set[int], *, strict: bool
+) -> Violation:
+    """Return a violation that shows and names the shortest cycle in a component."""
     shortest: list[tuple[int, str]] = []
     for start in members:
-        cycle = _shortest_back(facts, edges, members, start, strict=strict)
+        cycle = _shortest_cycle(analysis, edges, members, start, strict=strict)
         if cycle and (not shortest or len(cycle) < len(shortest)):
             shortest = cycle
     kinds = [kind for _, kind in shortest]
-    story = [facts.operations[at] for at, _ in shortest]
-    return Violation(f"{_named(kinds)}: a cycle of {', '.join(kinds)}", story)
+    witness = [analysis.operations[index] for index, _ in shortest]
+    return Violation(f"{_anomaly_name(kinds)}: a cycle of {', '.join(kinds)}", witness)
 
 
-def _shortest_back(
-    facts: Facts, edges: dict[int, Kinds], members: set[int], start: int, *, strict: bool
+def _shortest_cycle(
+    analysis: Analysis, edges: dict[int, Edges], members: set[int], start: int, *, strict: bool
 ) -> list[tuple[int, str]]:
-    """From `start` to itself: each operation with the kind of the step that leaves it."""
-    came: dict[int, tuple[int, str]] = {}
+    """Return the shortest cycle through `start`, as (transaction, outgoing edge type) pairs."""
+    predecessors: dict[int, tuple[int, str]] = {}
     queue = deque([start])
     while queue:
-        at = queue.popleft()
-        for target, kind in _leaving(facts, edges, members, at, strict=strict):
-            if target in came:
+        index = queue.popleft()
+        for target, kind in _outgoing_edges(analysis, edges, members, index, strict=strict):
+            if target in predecessors:
                 continue
-            came[target] = (at, kind)
+            predecessors[target] = (index, kind)
             if target == start:
-                cycle = [came[start]]
+                cycle = [predecessors[start]]
                 while cycle[-1][0] != start:
-                    cycle.append(came[cycle[-1][0]])
+                    cycle.append(predecessors[cycle[-1][0]])
                 return cycle[::-1]
             queue.append(target)
     return []
 
 
-def _leaving(
-    facts: Facts, edges: dict[int, Kinds], members: set[int], at: int, *, strict: bool
+def _outgoing_edges(
+    analysis: Analysis, edges: dict[int, Edges], members: set[int], index: int, *, strict: bool
 ) -> Iterator[tuple[int, str]]:
-    for target, kind in edges[at].items():
+    for target, kind in edges[index].items():
         if target in members:
             yield target, kind
-    if strict and facts.operations[at].done:
-        end = facts.operations[at].end
+    if strict and analysis.operations[index].done:
+        end = analysis.operations[index].end
         for target in members:
-            if facts.operations[target].start > end:
+            if analysis.operations[target].start > end:
                 yield target, "time"
 
 
-def _named(kinds: list[str]) -> str:
-    """Adya's name of a cycle, by its steps."""
-    timed = " in real time" if "time" in kinds else ""
-    against = kinds.count("rw")
-    if against == 0:
-        return ("G1c" if "wr" in kinds else "G0") + timed
-    return ("G-single (a stale read)" if against == 1 else "G2 (write skew)") + timed
+def _anomaly_name(kinds: list[str]) -> str:
+    """Return Adya's name for a cycle with these edge types."""
+    suffix = " in real time" if "time" in kinds else ""
+    anti_dependencies = kinds.count("rw")
+    if anti_dependencies == 0:
+        return ("G1c" if "wr" in kinds else "G0") + suffix
+    return ("G-single (a stale read)" if anti_dependencies == 1 else "G2 (write skew)") + suffix

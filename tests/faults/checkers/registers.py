@@ -1,10 +1,12 @@
-"""Whether registers are linearizable: each operation seems to happen at one moment of its own.
+"""A linearizability checker for registers.
 
-Wing and Gong's search with Lowe's memory of states, as Porcupine has it: take any operation that
-may come next (nobody else had ended before it began), see whether its answer fits the value there
-is now, go on; come back when stuck. What was tried before (the set of those taken, and the value)
-is not tried again. Keys are checked apart, since what is linearizable apart is so together. An
-operation whose fate is unknown may be taken at any time from its start on, or never.
+It uses Wing and Gong's search with Lowe's memoization, as Porcupine does. The search picks an
+operation that may be linearized next, checks its result against the register's value, and
+backtracks when no operation fits. It never revisits a state, which is the set of linearized
+operations and the value.
+
+Each key is checked separately, because linearizability is compositional. An indeterminate operation
+(one with an unknown outcome) may take effect at any time after it starts, or never.
 """
 
 from __future__ import annotations
@@ -13,211 +15,220 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final
 
-from tests.driver.exactly_once.ledger import Fate
+from tests.driver.exactly_once.ledger import CommitStatus
 from tests.faults.history import NEVER_ENDED, Operation, Violation, by_key
 
-STATES_MAX: Final = 2_000_000
-"""States that a key's search may see; a history beyond it is too hard, and that is a failure."""
+MAX_STATES: Final = 2_000_000
+"""Maximum number of search states per key. Exceeding it is reported as a violation."""
 
 IMPOSSIBLE: Final = object()
 
 UNSEEN: Final = object()
-"""A value that no operation saw."""
+"""A placeholder for any value that no operation observed."""
 
 
-class TooHard(Exception):
-    """The search saw too many states to go on."""
+class SearchLimitExceeded(Exception):
+    """The search exceeded `MAX_STATES`."""
 
 
-def after(value: Any, operation: Operation) -> Any:
-    """The register's value after the operation, or IMPOSSIBLE where its answer does not fit.
+def apply_operation(value: Any, operation: Operation) -> Any:
+    """Return the register's value after an operation, or IMPOSSIBLE if its result doesn't fit.
 
-    `read` answers the value. `write` sets its argument. `swap` has (expected, new) and answers
-    whether it found what it expected.
+    A `read` returns the value, and a `write` sets it. A `swap` is a compare-and-swap that takes
+    (expected, new) and returns whether it succeeded.
     """
     match operation.name:
         case "read":
-            return value if operation.answer == value else IMPOSSIBLE
+            return value if operation.result == value else IMPOSSIBLE
         case "write":
             return operation.argument
         case "swap":
             expected, new = operation.argument
-            if operation.done and operation.answer != (value == expected):
+            if operation.done and operation.result != (value == expected):
                 return IMPOSSIBLE
             return new if value == expected else value
-    raise ValueError(f"a register knows no {operation.name}")
+    raise ValueError(f"unknown register operation: {operation.name}")
 
 
 def relevant(operations: Iterable[Operation]) -> list[Operation]:
-    """Those that say anything: a read without an answer or a write that never was says nothing."""
+    """Drop failed operations and indeterminate reads, which don't constrain the register."""
     return [
-        one for one in operations if one.done or (one.fate is Fate.UNKNOWN and one.name != "read")
+        op
+        for op in operations
+        if op.done or (op.status is CommitStatus.UNKNOWN and op.name != "read")
     ]
 
 
 def is_linearizable(operations: list[Operation], initial: Any = None) -> bool:
-    """Whether one register's history is. Each value is written once.
+    """Return whether the history of one register is linearizable. Written values must be unique.
 
-    A doubtful write whose value was never seen may not have happened. It is needed only right
-    before a swap that missed the value which would be there otherwise, so it takes no part in the
-    search: each of them would double the states.
+    An indeterminate write whose value was never observed can only matter as the reason why a swap
+    failed. Each such write would double the number of states, so the search leaves them out and
+    consumes one only when a failed swap needs it.
     """
     ops = relevant(operations)
-    seen = {one.answer for one in ops if one.name == "read"}
-    seen |= {one.argument[0] for one in ops if one.name == "swap"}
-    unseen = [one for one in ops if not one.done and _written(one) not in seen]
-    writes = sorted(one.start for one in unseen if one.name == "write")
+    seen = {op.result for op in ops if op.name == "read"}
+    seen |= {op.argument[0] for op in ops if op.name == "swap"}
+    unseen = [op for op in ops if not op.done and _written(op) not in seen]
+    writes = sorted(op.start for op in unseen if op.name == "write")
     swaps: dict[Any, float] = {}
-    for one in unseen:
-        if one.name == "swap":  # Of several that expect a value the first is as good as any.
-            expected = one.argument[0]
-            swaps[expected] = min(one.start, swaps.get(expected, NEVER_ENDED))
-    gone = set(map(id, unseen))
-    ops = sorted((one for one in ops if id(one) not in gone), key=lambda one: one.start)
-    must = sum(1 << at for at, one in enumerate(ops) if one.done)
+    for op in unseen:
+        if op.name == "swap":  # For each expected value, the earliest swap suffices.
+            expected = op.argument[0]
+            swaps[expected] = min(op.start, swaps.get(expected, NEVER_ENDED))
+    excluded = set(map(id, unseen))
+    ops = sorted((op for op in ops if id(op) not in excluded), key=lambda op: op.start)
+    required = sum(1 << index for index, op in enumerate(ops) if op.done)
     visited: set[tuple[int, Any, int]] = set()
-    # Each frame: those taken so far, the value now, the unseen writes used, and who may come next.
+    # A frame is (bit set of linearized operations, value, unseen writes used, candidates).
     stack = [(0, initial, 0, _candidates(ops, 0))]
     while stack:
-        taken, value, used, nexts = stack[-1]
-        if taken & must == must:
+        linearized, value, used, candidates = stack[-1]
+        if linearized & required == required:
             return True
-        if not nexts:
+        if not candidates:
             stack.pop()
             continue
-        at = nexts.pop()
-        one = ops[at]
-        now = after(value, one)
-        if now is IMPOSSIBLE:
-            if one.name != "swap" or one.answer:
+        index = candidates.pop()
+        op = ops[index]
+        new_value = apply_operation(value, op)
+        if new_value is IMPOSSIBLE:
+            if op.name != "swap" or op.result:
                 continue
-            last = min(each.end for n, each in enumerate(ops) if not taken >> n & 1)
+            last = min(other.end for n, other in enumerate(ops) if not linearized >> n & 1)
             if swaps.get(value, NEVER_ENDED) > last:
                 if used == len(writes) or writes[used] > last:
                     continue
                 used += 1
-            now = UNSEEN
-        elif not one.done and now == value:
-            continue  # It changes nothing, as if it had never been.
-        state = (taken | 1 << at, now, used)
+            new_value = UNSEEN
+        elif not op.done and new_value == value:
+            continue  # An indeterminate operation without an effect can be left out.
+        state = (linearized | 1 << index, new_value, used)
         if state in visited:
             continue
         visited.add(state)
-        if len(visited) > STATES_MAX:
-            raise TooHard(f"{len(ops)} operations of one key made {STATES_MAX} states")
+        if len(visited) > MAX_STATES:
+            raise SearchLimitExceeded(
+                f"{len(ops)} operations on one key exceeded {MAX_STATES} states"
+            )
         stack.append((*state, _candidates(ops, state[0])))
-    return not must
+    return not required
 
 
 def _written(operation: Operation) -> Any:
     return operation.argument if operation.name == "write" else operation.argument[1]
 
 
-def _candidates(ops: list[Operation], taken: int) -> list[int]:
-    """Who may come next, the likeliest last: nobody untaken ended before it began."""
-    found: list[int] = []
+def _candidates(ops: list[Operation], linearized: int) -> list[int]:
+    """Return the operations that may be linearized next, with the most likely one last.
+
+    An operation qualifies if no other pending operation ended before it began.
+    """
+    candidates: list[int] = []
     first_end = float("inf")
-    at = _first_untaken(taken)
-    while at < len(ops):
-        one = ops[at]
-        if one.start > first_end:
+    index = _first_pending(linearized)
+    while index < len(ops):
+        op = ops[index]
+        if op.start > first_end:
             break
-        if not taken >> at & 1:
-            found.append(at)
-            first_end = min(first_end, one.end)
-        at += 1
-    # Doubtful ones are tried last: most of them never happened, or happened at their time.
-    return sorted(found, key=lambda at: (not ops[at].done, ops[at].end), reverse=True)
+        if not linearized >> index & 1:
+            candidates.append(index)
+            first_end = min(first_end, op.end)
+        index += 1
+    # Try indeterminate operations last, because they are never required.
+    return sorted(candidates, key=lambda index: (not ops[index].done, ops[index].end), reverse=True)
 
 
-def _first_untaken(taken: int) -> int:
-    return (~taken & taken + 1).bit_length() - 1
+def _first_pending(linearized: int) -> int:
+    return (~linearized & linearized + 1).bit_length() - 1
 
 
 def violations(operations: Iterable[Operation], initial: Any = None) -> list[Violation]:
-    """What is not linearizable, key by key, each with the fewest operations that show it."""
-    found = []
+    """Return one violation, with a minimized history, for each key that is not linearizable."""
+    violations = []
     for key, ops in by_key(operations).items():
         try:
-            fits = is_linearizable(ops, initial)
-        except TooHard as error:
-            found.append(Violation(f"register {key!r} could not be checked: {error}", ops))
+            linearizable = is_linearizable(ops, initial)
+        except SearchLimitExceeded as error:
+            violations.append(Violation(f"register {key!r} could not be checked: {error}", ops))
             continue
-        if not fits:
-            found.append(Violation(f"register {key!r} is not linearizable", shortest(ops, initial)))
-    return found
+        if not linearizable:
+            violations.append(
+                Violation(f"register {key!r} is not linearizable", shortest(ops, initial))
+            )
+    return violations
 
 
 def shortest(operations: list[Operation], initial: Any = None) -> list[Operation]:
-    """A smaller history that is wrong for the same reason.
+    """Shrink a history that is not linearizable.
 
-    Only what leaves a right history right is taken out: all that came after some moment, a read, or
-    a value with its write and all who saw it. (A write alone may not go: those who read it would
-    seem to be wrong.)
+    Only removals that keep a valid history valid are tried: a suffix, the failed swaps, a value
+    with all operations that involve it, or a read. A write is never removed alone, because that
+    would invalidate the reads of its value.
     """
-    kept = _until_it_is_wrong(relevant(operations), initial)
-    kept = _still_wrong(
-        kept, [one for one in kept if one.name == "swap" and one.answer is False], initial
+    kept = _shortest_invalid_prefix(relevant(operations), initial)
+    kept = _remove_if_still_invalid(
+        kept, [op for op in kept if op.name == "swap" and op.result is False], initial
     )
-    for values in _values(kept):
-        kept = _still_wrong(kept, [one for one in kept if touched(one) & values], initial)
-    for one in list(kept):
-        if one.name == "read":
-            kept = _still_wrong(kept, [one], initial)
+    for values in _value_groups(kept):
+        kept = _remove_if_still_invalid(kept, [op for op in kept if touched(op) & values], initial)
+    for op in list(kept):
+        if op.name == "read":
+            kept = _remove_if_still_invalid(kept, [op], initial)
     return kept
 
 
-def _until_it_is_wrong(operations: list[Operation], initial: Any) -> list[Operation]:
-    """What had been seen when it became wrong; what was under way then may still have happened."""
-    ends = sorted(one.end for one in operations if one.done)
+def _shortest_invalid_prefix(operations: list[Operation], initial: Any) -> list[Operation]:
+    """Find the shortest invalid prefix. Writes in flight at its end become indeterminate."""
+    ends = sorted(op.end for op in operations if op.done)
     low, high = 0, len(ends) - 1
     while low < high:
         middle = (low + high) // 2
-        if is_linearizable(_before(operations, ends[middle]), initial):
+        if is_linearizable(_prefix(operations, ends[middle]), initial):
             low = middle + 1
         else:
             high = middle
-    return _before(operations, ends[low]) if ends else operations
+    return _prefix(operations, ends[low]) if ends else operations
 
 
-def _before(operations: list[Operation], moment: float) -> list[Operation]:
-    found = []
-    for one in operations:
-        if one.end <= moment:
-            found.append(one)
-        elif one.start < moment and one.name != "read":
-            found.append(replace(one, end=NEVER_ENDED, fate=Fate.UNKNOWN, answer=None))
-    return found
+def _prefix(operations: list[Operation], instant: float) -> list[Operation]:
+    prefix = []
+    for op in operations:
+        if op.end <= instant:
+            prefix.append(op)
+        elif op.start < instant and op.name != "read":
+            prefix.append(replace(op, end=NEVER_ENDED, status=CommitStatus.UNKNOWN, result=None))
+    return prefix
 
 
 def touched(operation: Operation) -> set[Any]:
-    """The values that an operation wrote, saw or expected."""
+    """Return the values that an operation wrote, read or expected."""
     if operation.name == "read":
-        return {operation.answer}
+        return {operation.result}
     if operation.name == "write":
         return {operation.argument}
     return set(operation.argument)
 
 
-def _values(operations: list[Operation]) -> list[set[Any]]:
-    """Groups of values that stand or fall together, since an operation touches several."""
+def _value_groups(operations: list[Operation]) -> list[set[Any]]:
+    """Return the groups of values that swaps connect, which can only be removed together."""
     groups: list[set[Any]] = []
-    for one in operations:
-        own = touched(one)
+    for op in operations:
+        own = touched(op)
         joined = [group for group in groups if group & own]
         groups = [group for group in groups if not group & own]
         groups.append(own.union(*joined))
-    # What was there in the beginning was written by nobody, and can't be taken out.
+    # No operation wrote the initial value, so its group can't be removed.
     return [group for group in groups if None not in group]
 
 
-def _still_wrong(
+def _remove_if_still_invalid(
     operations: list[Operation], without: list[Operation], initial: Any
 ) -> list[Operation]:
-    """The operations without these, if they are wrong still; else all of them."""
-    gone = set(map(id, without))
-    fewer = [one for one in operations if id(one) not in gone]
+    """Remove the operations in `without` if the history stays invalid without them."""
+    excluded = set(map(id, without))
+    fewer = [op for op in operations if id(op) not in excluded]
     try:
-        return operations if not gone or is_linearizable(fewer, initial) else fewer
-    except TooHard:
+        return operations if not excluded or is_linearizable(fewer, initial) else fewer
+    except SearchLimitExceeded:
         return operations

@@ -1,8 +1,9 @@
-"""Steady load for a long time, and nothing grows: `python -m tests.faults.soak --minutes 30`.
+"""Run a soak test, which checks for resource leaks under a steady load.
 
-Three real nodes, one client process, all on this machine. Every few seconds each node's memory,
-handles, threads and files are looked at, and the latencies since then. In the end each series has
-to be flat after warm-up, by a bound that a planted leak does not keep (`--leak memory`).
+The test runs three real nodes and one client process on this machine. Every few seconds, it samples
+each node's memory, file descriptors, threads and disk use, and the client's latencies. After a
+warm-up, each series must stay within its growth limit. Use --leak to check that an injected leak
+exceeds the limits.
 """
 
 from __future__ import annotations
@@ -15,76 +16,79 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from tests.faults.document import put
+from tests.faults.document import replace_section
 from tests.faults.results import commit, machine
-from tests.faults.soak.flat import Bound, Points, Verdict, judge
 from tests.faults.soak.leaks import LEAKS
 from tests.faults.soak.load import Load
-from tests.faults.soak.picture import Panel, picture
+from tests.faults.soak.plot import Panel, plot
 from tests.faults.soak.samples import sample, stolen_seconds
+from tests.faults.soak.trend import Limit, Points, Trend, fit_trend
 from tests.support.nodes import Nodes
 
-LOG: Final = ("--max-log-entries", "10000", "--log-tail-entries", "1000")
-"""The log is shortened every minute, and not every twenty."""
-NODE_BOUNDS: Final = {
-    "memory_mb": ("memory, MB", Bound(0.06, 4)),
-    "handles": ("open files and sockets", Bound(0.03, 2)),
-    "threads": ("threads", Bound(0.03, 1)),
-    "disk_mb": ("on the disk, MB", Bound(0.1, 8)),
-    "journal_mb": ("of it the journal, MB", Bound(0.15, 8)),
+LOG_FLAGS: Final = ("--max-log-entries", "10000", "--log-tail-entries", "1000")
+"""Options that make the nodes compact their logs about once a minute."""
+NODE_LIMITS: Final = {
+    "memory_mb": ("memory, MB", Limit(0.06, 4)),
+    "handles": ("open files and sockets", Limit(0.03, 2)),
+    "threads": ("threads", Limit(0.03, 1)),
+    "disk_mb": ("disk use, MB", Limit(0.1, 8)),
+    "journal_mb": ("journal size, MB", Limit(0.15, 8)),
 }
-CLIENT_BOUNDS: Final = {
-    "writes_p50_ms": ("writes, p50 ms", Bound(0.3, 1)),
-    "writes_p99_ms": ("writes, p99 ms", Bound(0.5, 15)),
-    "reads_p50_ms": ("reads, p50 ms", Bound(0.3, 1)),
-    "reads_p99_ms": ("reads, p99 ms", Bound(0.5, 15)),
+CLIENT_LIMITS: Final = {
+    "writes_p50_ms": ("writes, p50 ms", Limit(0.3, 1)),
+    "writes_p99_ms": ("writes, p99 ms", Limit(0.5, 15)),
+    "reads_p50_ms": ("reads, p50 ms", Limit(0.3, 1)),
+    "reads_p99_ms": ("reads, p99 ms", Limit(0.5, 15)),
 }
 
 
-def options() -> argparse.Namespace:
-    """What can be chosen."""
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m tests.faults.soak", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=30.0)
-    parser.add_argument("--rate", type=float, default=300.0, help="operations a second")
-    parser.add_argument("--every", type=float, default=5.0, help="seconds between two looks")
-    parser.add_argument("--leak", choices=list(LEAKS), default="", help="plant one into the nodes")
-    parser.add_argument("--json", type=Path, default=Path("build/soak.json"))
-    parser.add_argument("--plot", type=Path, default=None, help="write a picture there, as SVG")
-    parser.add_argument("--tell", action="store_true", help="only tell what the JSON file holds")
-    parser.add_argument(
-        "--into", type=Path, default=None, help="put the table into this document, too"
+    add = parser.add_argument
+    add("--minutes", type=float, default=30.0, help="Duration in minutes (default: 30)")
+    add("--rate", type=float, default=300.0, help="Operations per second (default: 300)")
+    add("--interval", type=float, default=5.0, help="Seconds between samples (default: 5)")
+    add("--leak", choices=list(LEAKS), default="", help="Leak to inject into the nodes")
+    add(
+        "--json",
+        type=Path,
+        default=Path("build/soak.json"),
+        help="File for the samples (default: %(default)s)",
     )
+    add("--plot", type=Path, metavar="FILE", help="Write an SVG plot to this file")
+    add("--summary", action="store_true", help="Summarize the existing JSON file, and exit")
+    add("--into", type=Path, metavar="FILE", help="Also write the table into this Markdown file")
     return parser.parse_args()
 
 
-class Leaking(Nodes):
-    """Nodes with a leak."""
+class LeakingNodes(Nodes):
+    """A cluster whose nodes have an injected leak."""
 
     def __init__(self, count: int, leak: str, *flags: str) -> None:
         super().__init__(count, *flags)
         self.program = (sys.executable, "-m", "tests.faults.soak.leaks", leak)
 
 
-async def soak(nodes: Nodes, chosen: argparse.Namespace) -> dict[str, Any]:
-    """Run the load, look at the nodes, and keep what was seen."""
-    load = Load(nodes.url, chosen.rate)
+async def soak(nodes: Nodes, options: argparse.Namespace) -> dict[str, Any]:
+    """Run the load while sampling the nodes, and return the measurements."""
+    load = Load(nodes.url, options.rate)
     await load.prepare()
-    began, samples, stolen = time.monotonic(), [], stolen_seconds()
-    working = asyncio.create_task(load.run())
+    started_at, samples, stolen = time.monotonic(), [], stolen_seconds()
+    load_task = asyncio.create_task(load.run())
     load.latencies()
-    while (at := time.monotonic() - began) < chosen.minutes * 60 and not working.done():
-        await asyncio.sleep(chosen.every - at % chosen.every)
+    while (at := time.monotonic() - started_at) < options.minutes * 60 and not load_task.done():
+        await asyncio.sleep(options.interval - at % options.interval)
         seen = [await asyncio.to_thread(sample, nodes, number) for number in nodes.processes]
-        now = time.monotonic() - began
+        now = time.monotonic() - started_at
         before, stolen = stolen, stolen_seconds()
         client = load.latencies() | {"stolen_seconds": stolen - before}
         samples.append({"at": now, "client": client, "nodes": seen})
     load.stopped = True
-    await working
+    await load_task
     return {
-        "minutes": chosen.minutes,
-        "rate": chosen.rate,
-        "leak": chosen.leak,
+        "minutes": options.minutes,
+        "rate": options.rate,
+        "leak": options.leak,
         "machine": machine(),
         "commit": commit(),
         "operations": dict(load.operations),
@@ -93,86 +97,91 @@ async def soak(nodes: Nodes, chosen: argparse.Namespace) -> dict[str, Any]:
     }
 
 
-def series(kept: dict[str, Any]) -> dict[tuple[str, str], Points]:
-    """By measure and whose it is, what was seen when."""
-    found: dict[tuple[str, str], list[tuple[float, float]]] = {}
-    for one in kept["samples"]:
-        for name, value in one["client"].items():
-            found.setdefault((name, "client"), []).append((one["at"], value))
-        for number, node in enumerate(one["nodes"], 1):
+def series(data: dict[str, Any]) -> dict[tuple[str, str], Points]:
+    """Return the time series for each (measurement, process)."""
+    result: dict[tuple[str, str], list[tuple[float, float]]] = {}
+    for item in data["samples"]:
+        for name, value in item["client"].items():
+            result.setdefault((name, "client"), []).append((item["at"], value))
+        for number, node in enumerate(item["nodes"], 1):
             for name, value in node.items():
-                found.setdefault((name, f"node {number}"), []).append((one["at"], value))
-    return dict(found)
+                result.setdefault((name, f"node {number}"), []).append((item["at"], value))
+    return dict(result)
 
 
-def verdicts(kept: dict[str, Any]) -> dict[tuple[str, str], Verdict]:
-    """Whether each series that has a bound is flat."""
-    bounds = NODE_BOUNDS | CLIENT_BOUNDS
+def trends(data: dict[str, Any]) -> dict[tuple[str, str], Trend]:
+    """Return the trend of each series that has a limit."""
+    limits = NODE_LIMITS | CLIENT_LIMITS
     return {
-        (name, whose): judge(points, bounds[name][1])
-        for (name, whose), points in series(kept).items()
-        if name in bounds
+        (name, process): fit_trend(points, limits[name][1])
+        for (name, process), points in series(data).items()
+        if name in limits
     }
 
 
-def told(kept: dict[str, Any]) -> str:
-    """The verdicts as a table."""
-    operations = sum(kept["operations"].values())
-    errors = ", ".join(f"{count} {name}" for name, count in kept["errors"].items())
-    last = kept["samples"][-1]["nodes"]
-    shortened = ", ".join(f"{node.get('compactions', 0):.0f}" for node in last)
+def format_table(data: dict[str, Any]) -> str:
+    """Return the trends as a Markdown table."""
+    operations = sum(data["operations"].values())
+    errors = ", ".join(f"{count} {name}" for name, count in data["errors"].items())
+    last = data["samples"][-1]["nodes"]
+    compactions = ", ".join(f"{node.get('compactions', 0):.0f}" for node in last)
     lines = [
-        f"{kept['minutes']:g} minutes at {kept['rate']:g} operations a second: {operations} "
-        f"operations, {errors or 'no error'}; logs shortened {shortened} times; "
-        f"{kept['machine']}, commit {kept['commit']}",
+        f"{data['minutes']:g} minutes at {data['rate']:g} operations per second: {operations} "
+        f"operations, {errors or 'no errors'}; logs compacted {compactions} times; "
+        f"{data['machine']}, commit {data['commit']}",
         "",
-        "| measure | of | median | growth after warm-up | bound | in an hour | |",
+        "| measurement | process | median | growth after warm-up | limit | growth per hour "
+        "| result |",
         "|---|---|---|---|---|---|---|",
     ]
-    names = {name: title for name, (title, _) in (NODE_BOUNDS | CLIENT_BOUNDS).items()}
-    for (name, whose), one in sorted(verdicts(kept).items()):
+    names = {name: title for name, (title, _) in (NODE_LIMITS | CLIENT_LIMITS).items()}
+    for (name, process), item in sorted(trends(data).items()):
         lines.append(
-            f"| {names[name]} | {whose} | {one.level:.1f} | {one.growth:+.2f} | {one.bound:.1f} | "
-            f"{one.hourly:+.1f} | {'flat' if one.is_flat else 'GROWS'} |"
+            f"| {names[name]} | {process} | {item.median_value:.1f} | {item.growth:+.2f} | "
+            f"{item.limit:.1f} | {item.hourly:+.1f} | {'flat' if item.is_flat else 'GROWS'} |"
         )
     return "\n".join(lines)
 
 
-def panels(kept: dict[str, Any]) -> list[Panel]:
-    """What is drawn."""
-    seen = series(kept)
-    found: list[Panel] = []
-    for name, (title, _) in NODE_BOUNDS.items():
-        lines = {whose: points for (n, whose), points in seen.items() if n == name}
-        found.append((title, lines))
-    for name, title in (("wal_mb", "of it the WAL, MB"), ("full_collections", "full collections")):
-        found.append((title, {whose: points for (n, whose), points in seen.items() if n == name}))
+def panels(data: dict[str, Any]) -> list[Panel]:
+    """Return the panels of the plot."""
+    seen = series(data)
+    result: list[Panel] = []
+    for name, (title, _) in NODE_LIMITS.items():
+        lines = {process: points for (n, process), points in seen.items() if n == name}
+        result.append((title, lines))
+    for name, title in (("wal_mb", "WAL size, MB"), ("full_collections", "full GC runs")):
+        result.append(
+            (title, {process: points for (n, process), points in seen.items() if n == name})
+        )
     for part in ("p50", "p99"):
         lines = {kind: seen[f"{kind}_{part}_ms", "client"] for kind in ("writes", "reads")}
-        found.append((f"latency {part}, ms", lines))
+        result.append((f"latency {part}, ms", lines))
     if stolen := seen.get(("stolen_seconds", "client")):
-        title = "seconds of processors that other machines had"
-        found.append((title, {"of this machine": stolen}))
-    return found
+        title = "CPU steal time, s"
+        result.append((title, {"machine": stolen}))
+    return result
 
 
 def main() -> int:
-    """Soak, or tell of a soak; 1 if something grew."""
-    chosen = options()
-    if not chosen.tell:
-        nodes = Leaking(3, chosen.leak, *LOG) if chosen.leak else Nodes(3, *LOG)
+    """Run or summarize a soak test. Return 1 if any series exceeds its limit."""
+    options = parse_options()
+    if not options.summary:
+        nodes = LeakingNodes(3, options.leak, *LOG_FLAGS) if options.leak else Nodes(3, *LOG_FLAGS)
         with nodes:
-            kept = asyncio.run(soak(nodes, chosen))
-        chosen.json.parent.mkdir(parents=True, exist_ok=True)
-        chosen.json.write_text(json.dumps(kept) + "\n")
-    kept = json.loads(chosen.json.read_text())
-    print(told(kept))
-    if chosen.into is not None:
-        put(chosen.into, "soak", told(kept))
-    if chosen.plot is not None:
-        title = f"{kept['minutes']:g} minutes at {kept['rate']:g} operations a second, three nodes"
-        chosen.plot.write_text(picture(title, panels(kept)))
-    return 0 if all(one.is_flat for one in verdicts(kept).values()) else 1
+            data = asyncio.run(soak(nodes, options))
+        options.json.parent.mkdir(parents=True, exist_ok=True)
+        options.json.write_text(json.dumps(data) + "\n")
+    data = json.loads(options.json.read_text())
+    print(format_table(data))
+    if options.into is not None:
+        replace_section(options.into, "soak", format_table(data))
+    if options.plot is not None:
+        title = (
+            f"{data['minutes']:g} minutes at {data['rate']:g} operations per second, three nodes"
+        )
+        options.plot.write_text(plot(title, panels(data)))
+    return 0 if all(item.is_flat for item in trends(data).values()) else 1
 
 
 if __name__ == "__main__":

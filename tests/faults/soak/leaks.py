@@ -1,6 +1,6 @@
-"""A node that leaks: who says that nothing grows must have seen something grow.
+"""Leaks that are injected into nodes to verify that the soak test detects them.
 
-`python -m tests.faults.soak.leaks NAME serve …` is the program with a leak, put in from outside.
+`python -m tests.faults.soak.leaks NAME serve ...` runs the server with the named leak.
 """
 
 from __future__ import annotations
@@ -9,58 +9,59 @@ import os
 import sys
 from collections.abc import Callable
 from typing import Any, Final
+from unittest.mock import patch
 
 LEAK_BYTES: Final = 2_000
-OPENED_EVERY: Final = 100
+BATCHES_PER_LEAKED_FILE: Final = 100
 
 
 def _around_applied(leak: Callable[[int], None]) -> None:
-    """Leak a little whenever something was applied."""
+    """Call `leak` with a running count whenever a batch is applied."""
     from raftsql.replica.applier import Applier
 
-    right, count = Applier._applied, 0
+    original, count = Applier._applied, 0
 
-    def applied(self: Any, entries: Any, answers: Any) -> None:
+    def applied(self: Any, entries: Any, results: Any) -> None:
         nonlocal count
         count += 1
         leak(count)
-        right(self, entries, answers)
+        original(self, entries, results)
 
     Applier._applied = applied  # type: ignore[method-assign]
 
 
 def memory() -> None:
-    """Each applied batch leaves some bytes behind."""
-    kept: list[bytes] = []
-    _around_applied(lambda _: kept.append(os.urandom(LEAK_BYTES)))
+    """Leak memory for every applied batch."""
+    leaked: list[bytes] = []
+    _around_applied(lambda _: leaked.append(os.urandom(LEAK_BYTES)))
 
 
 def handles() -> None:
-    """Some applied batches leave an open file behind."""
+    """Leak a file descriptor at regular intervals."""
 
     def leak(count: int) -> None:
-        if count % OPENED_EVERY == 0:
+        if count % BATCHES_PER_LEAKED_FILE == 0:
             os.open(os.devnull, os.O_RDONLY)
 
     _around_applied(leak)
 
 
 def disk() -> None:
-    """The log is never shortened."""
+    """Disable log compaction."""
     from raftsql.replica.compaction import LogCompaction
 
-    LogCompaction.check = lambda self: None  # type: ignore[method-assign]
+    patch.object(LogCompaction, "check", lambda self: None).start()
 
 
 LEAKS: Final = {"memory": memory, "handles": handles, "disk": disk}
 
 
 def main(arguments: list[str]) -> int:
-    """Put the leak in, and become a node."""
+    """Inject the leak, and run the server."""
     LEAKS[arguments[0]]()
-    from raftsql.cli.main import main as program
+    from raftsql.cli.main import main as raftsql_main
 
-    return program(arguments[1:])
+    return raftsql_main(arguments[1:])
 
 
 if __name__ == "__main__":

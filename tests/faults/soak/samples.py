@@ -1,4 +1,4 @@
-"""What a soak looks at every few seconds: each node's process, its files, and what it counts."""
+"""Samples a node's process, files and metrics for the soak test."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from raftsql_shell.output import CommandError
 from tests.support.nodes import Nodes, call_admin
 
 MB: Final = 1_000_000
-ASK_S: Final = 5.0
-COUNTED: Final = {
+METRICS_TIMEOUT_S: Final = 5.0
+METRIC_PATTERNS: Final = {
     "compactions": r"^raftsql_raft_log_compactions_total (\S+)",
     "full_collections": r'^python_gc_collections_total\{generation="2"\} (\S+)',
     "sessions": r"^raftsql_sessions (\S+)",
     "waiting": r"^raftsql_pending_writes (\S+)",
 }
-"""What a node says of itself, and where that stands in its metrics."""
+"""Regular expressions that extract the sampled values from a node's metrics."""
 
 Sample = dict[str, float]
 
 
 def sample(nodes: Nodes, number: int) -> Sample:
-    """One node, now."""
-    pid, folder = nodes.processes[number].pid, nodes.directory / f"node{number}"
-    sizes = dict(_sizes(folder))
-    found = {
+    """Return the current measurements of a node."""
+    pid, directory = nodes.processes[number].pid, nodes.directory / f"node{number}"
+    sizes = dict(_sizes(directory))
+    values = {
         "memory_mb": resident_mb(pid),
         "handles": float(len(os.listdir(f"/proc/{pid}/fd"))),
         "threads": float(len(os.listdir(f"/proc/{pid}/task"))),
@@ -39,18 +39,18 @@ def sample(nodes: Nodes, number: int) -> Sample:
         "journal_mb": sum(size for path, size in sizes.items() if "journal" in path.parts) / MB,
         "wal_mb": sum(size for path, size in sizes.items() if path.name.endswith("-wal")) / MB,
     }
-    return found | _counted(nodes.addresses[number - 1])
+    return values | _read_metrics(nodes.addresses[number - 1])
 
 
 def stolen_seconds() -> float:
-    """How long the machine's processors have been given to other machines, where it is told so."""
+    """Return the CPU steal time since boot, which the hypervisor gave to other machines."""
     with open("/proc/stat") as stat:
         return int(stat.readline().split()[8]) / os.sysconf("SC_CLK_TCK")
 
 
-def _sizes(folder: Path) -> Iterator[tuple[Path, int]]:
-    """What each file takes on the disk; files come and go while one looks."""
-    for path in folder.rglob("*"):
+def _sizes(directory: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the disk use of each file. Skip files that are deleted during the scan."""
+    for path in directory.rglob("*"):
         try:
             stat = path.stat()
         except FileNotFoundError:
@@ -59,14 +59,14 @@ def _sizes(folder: Path) -> Iterator[tuple[Path, int]]:
             yield path, stat.st_blocks * 512
 
 
-def _counted(address: str) -> Sample:
+def _read_metrics(address: str) -> Sample:
     try:
-        reply = call_admin(address, "Metrics", admin_pb2.MetricsRequest(), ASK_S)
+        response = call_admin(address, "Metrics", admin_pb2.MetricsRequest(), METRICS_TIMEOUT_S)
     except CommandError:
         return {}
-    found = {}
-    for name, pattern in COUNTED.items():
-        match = re.search(pattern, reply["text"], re.MULTILINE)
+    values = {}
+    for name, pattern in METRIC_PATTERNS.items():
+        match = re.search(pattern, response["text"], re.MULTILINE)
         if match:
-            found[name] = float(match[1])
-    return found
+            values[name] = float(match[1])
+    return values

@@ -1,4 +1,4 @@
-"""What a soak calls flat, what it calls growing, and what it draws and tells of it."""
+"""Tests of the soak test's trend detection and reports."""
 
 from __future__ import annotations
 
@@ -7,44 +7,44 @@ from typing import Any
 
 import pytest
 
-from tests.faults.soak.__main__ import told, verdicts
-from tests.faults.soak.flat import Bound, judge
+from tests.faults.soak.__main__ import format_table, trends
 from tests.faults.soak.leaks import LEAKS
 from tests.faults.soak.load import KINDS, READS, WEIGHTS, Load
-from tests.faults.soak.picture import picture
-from tests.faults.soak.samples import COUNTED
+from tests.faults.soak.plot import plot
+from tests.faults.soak.samples import METRIC_PATTERNS
+from tests.faults.soak.trend import Limit, fit_trend
 
-BOUND = Bound(0.06, 4)
+LIMIT = Limit(0.06, 4)
 
 
 def series(value: Any, seconds: int = 1800) -> list[tuple[float, float]]:
     return [(float(at), value(at)) for at in range(0, seconds, 5)]
 
 
-def test_noise_and_saw_teeth_are_flat() -> None:
-    chance = random.Random(1)
-    assert judge(series(lambda at: 100 + chance.gauss(0, 10)), BOUND).is_flat
-    assert judge(series(lambda at: 80 + at % 50), Bound(0.1, 8)).is_flat
+def test_noise_and_sawtooth_are_flat() -> None:
+    rng = random.Random(1)
+    assert fit_trend(series(lambda at: 100 + rng.gauss(0, 10)), LIMIT).is_flat
+    assert fit_trend(series(lambda at: 80 + at % 50), Limit(0.1, 8)).is_flat
 
 
-def test_a_slow_leak_under_noise_grows() -> None:
-    chance = random.Random(1)
-    verdict = judge(series(lambda at: 100 + at * 0.01 + chance.gauss(0, 3)), BOUND)
-    assert not verdict.is_flat
-    assert verdict.hourly == pytest.approx(36, rel=0.1)
-    assert verdict.growth == pytest.approx(13.5, rel=0.1)
+def test_detects_slow_leak_under_noise() -> None:
+    rng = random.Random(1)
+    trend = fit_trend(series(lambda at: 100 + at * 0.01 + rng.gauss(0, 3)), LIMIT)
+    assert not trend.is_flat
+    assert trend.hourly == pytest.approx(36, rel=0.1)
+    assert trend.growth == pytest.approx(13.5, rel=0.1)
 
 
-def test_what_grows_only_while_it_warms_up_is_flat() -> None:
-    assert judge(series(lambda at: min(at, 400) / 4), BOUND).is_flat
+def test_ignores_growth_during_warm_up() -> None:
+    assert fit_trend(series(lambda at: min(at, 400) / 4), LIMIT).is_flat
 
 
-def test_a_few_outliers_do_not_make_a_slope_and_falling_is_no_problem() -> None:
-    assert judge(series(lambda at: 1000.0 if at > 1700 else 10.0), Bound(0.3, 1)).is_flat
-    assert judge(series(lambda at: 100 - at / 100), BOUND).is_flat
+def test_outliers_and_falling_series_are_flat() -> None:
+    assert fit_trend(series(lambda at: 1000.0 if at > 1700 else 10.0), Limit(0.3, 1)).is_flat
+    assert fit_trend(series(lambda at: 100 - at / 100), LIMIT).is_flat
 
 
-def kept(leak: float) -> dict[str, Any]:
+def measurements(leak: float) -> dict[str, Any]:
     node = {"memory_mb": 70.0, "handles": 30.0, "compactions": 12.0}
     samples = [
         {
@@ -60,35 +60,35 @@ def kept(leak: float) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def test_the_node_that_leaks_is_named() -> None:
-    assert all(one.is_flat for one in verdicts(kept(0.0)).values())
-    leaky = kept(0.1)
-    assert [key for key, one in verdicts(leaky).items() if not one.is_flat] == [
+def test_report_names_leaking_node() -> None:
+    assert all(item.is_flat for item in trends(measurements(0.0)).values())
+    leaky = measurements(0.1)
+    assert [key for key, item in trends(leaky).items() if not item.is_flat] == [
         ("memory_mb", "node 2")
     ]
-    table = told(leaky)
-    assert "7 operations, 1 TimedOut; logs shortened 12, 12 times" in table
+    table = format_table(leaky)
+    assert "7 operations, 1 TimedOut; logs compacted 12, 12 times" in table
     assert "| memory, MB | node 2 |" in table
     assert table.count("GROWS") == 1
 
 
-def test_a_picture_has_a_panel_for_each_measure_and_a_line_for_each_node() -> None:
+def test_plot_has_panel_per_measurement_and_line_per_node() -> None:
     lines = {"node 1": [(0.0, 1.0), (60.0, 2.0)], "node 2": [(0.0, 0.0), (60.0, 0.0)]}
-    drawn = picture("a soak", [("memory, <MB>", lines), ("threads", lines)])
-    assert drawn.count("<g ") == 2
-    assert drawn.count('fill="none"') == 4
-    assert "memory, &lt;MB&gt;" in drawn
+    svg = plot("a soak", [("memory, <MB>", lines), ("threads", lines)])
+    assert svg.count("<g ") == 2
+    assert svg.count('fill="none"') == 4
+    assert "memory, &lt;MB&gt;" in svg
 
 
-def test_latencies_are_asked_for_once() -> None:
+def test_latencies_reset_after_each_sample() -> None:
     load = Load("raftsql://nowhere/", 100)
-    load._took = {"writes": [3.0, 1.0, 2.0]}
+    load._latencies = {"writes": [3.0, 1.0, 2.0]}
     assert load.latencies() == {"writes_p50_ms": 2.0, "writes_p99_ms": 3.0}
     assert load.latencies() == {}
 
 
-def test_every_operation_has_a_weight() -> None:
+def test_every_operation_has_weight() -> None:
     assert len(KINDS) == len(WEIGHTS)
     assert set(KINDS) >= READS
     assert LEAKS
-    assert COUNTED
+    assert METRIC_PATTERNS

@@ -17,4 +17,4 @@ from tests.faults.workloads.workload import Workload
 WORKLOAD_CLASSES: Final = (
     Registers, Lists, Bank, Sets, Counters, Sessions, Staleness, Watches,
 )  # fmt: skip
-WORKLOADS: Final[dict[str, type[Workload]]] = {one.name: one for one in WORKLOAD_CLASSES}
+WORKLOADS: Final[dict[str, type[Workload]]] = {cls.name: cls for cls in WORKLOAD_CLASSES}

@@ -1,4 +1,4 @@
-"""Money moved between accounts by interactive transactions that read before they write."""
+"""The bank workload: interactive transactions that read two balances and transfer money."""
 
 from __future__ import annotations
 
@@ -6,80 +6,80 @@ import random
 from itertools import count
 from typing import Any, Final
 
-from tests.faults.checkers import promises
+from tests.faults.checkers import invariants
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Reached, Workload, patience, rows
+from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
 
 ACCOUNTS: Final = 8
-EACH: Final = 20
-AMOUNT_MAX: Final = 10
+INITIAL_BALANCE: Final = 20
+MAX_AMOUNT: Final = 10
 BALANCES: Final = "SELECT balance FROM account ORDER BY id"
 BALANCE: Final = "SELECT balance FROM account WHERE id = ?"
 UPDATE: Final = "UPDATE account SET balance = ? WHERE id = ?"
-PAID: Final = "INSERT INTO transfer(number, source, target, amount) VALUES(?, ?, ?, ?)"
-LOOK_LEVELS: Final = ("linearizable", "quorum", "session", "stale")
-"""Whatever a read may miss, it sees one moment's balances."""
+RECORD_TRANSFER: Final = "INSERT INTO transfer(number, source, target, amount) VALUES(?, ?, ?, ?)"
+READ_LEVELS: Final = ("linearizable", "quorum", "session", "stale")
+"""The levels at which balances are read. Even a stale read must see a consistent snapshot."""
 
 
 class Bank(Workload):
     name = "bank"
-    promise = "the total never changes, no balance is below zero, each transfer happens once"
+    guarantee = "the total is constant, no balance is negative, and transfers apply exactly once"
     clients = 3
 
     def __init__(self, seed: int, level: str = "linearizable") -> None:
         super().__init__(seed, level)
         self._numbers = count(1)
-        self._end: tuple[list[Any], dict[int, int]] | None = None
+        self._final_state: tuple[list[Any], dict[int, int]] | None = None
 
     async def prepare(self, connection: Any) -> None:
         await connection.executescript(
             "CREATE TABLE account(id INTEGER PRIMARY KEY, balance INTEGER NOT NULL);"
-            "CREATE TABLE transfer(place INTEGER PRIMARY KEY, number, source, target, amount)"
+            "CREATE TABLE transfer(position INTEGER PRIMARY KEY, number, source, target, amount)"
         )
-        accounts = [(number, EACH) for number in range(ACCOUNTS)]
+        accounts = [(number, INITIAL_BALANCE) for number in range(ACCOUNTS)]
         await connection.executemany("INSERT INTO account VALUES(?, ?)", accounts)
 
-    async def work(self, client: int, reached: Reached) -> None:
-        chance = self.chance(client)
-        connection = await reached.connect(client)
+    async def work(self, client: int, endpoints: Endpoints) -> None:
+        rng = self.rng(client)
+        connection = await endpoints.connect(client)
         while not self.stopped:
-            connection.timeout = patience(chance)
-            if chance.random() < 0.4:
-                level = chance.choice(LOOK_LEVELS)
-                operation = self.history.begin(client, "look", None, level=level)
-                async with self.noted(operation) as answer:
-                    found = await rows(connection, BALANCES, consistency=level)
-                    answer([balance for (balance,) in found])
+            connection.timeout = random_timeout(rng)
+            if rng.random() < 0.4:
+                level = rng.choice(READ_LEVELS)
+                operation = self.history.begin(client, "read", None, level=level)
+                async with self.recording(operation) as set_result:
+                    result_rows = await rows(connection, BALANCES, consistency=level)
+                    set_result([balance for (balance,) in result_rows])
             else:
-                await self._transfer(client, connection, chance)
-            await self.pause(chance)
+                await self._transfer(client, connection, rng)
+            await self.think(rng)
         await connection.close()
 
-    async def _transfer(self, client: int, connection: Any, chance: random.Random) -> None:
-        source, target = chance.sample(range(ACCOUNTS), 2)
-        amount, number = chance.randint(1, AMOUNT_MAX), next(self._numbers)
+    async def _transfer(self, client: int, connection: Any, rng: random.Random) -> None:
+        source, target = rng.sample(range(ACCOUNTS), 2)
+        amount, number = rng.randint(1, MAX_AMOUNT), next(self._numbers)
         operation = self.history.begin(client, "transfer", number, (source, target, amount))
-        mode = chance.choice(["DEFERRED", "IMMEDIATE"])
-        async with self.noted(operation), connection.transaction(mode):
-            # Others may move money between other accounts meanwhile, and between these not.
-            ((left,),) = await rows(connection, BALANCE, source)
-            ((had,),) = await rows(connection, BALANCE, target)
-            if left < amount:
+        mode = rng.choice(["DEFERRED", "IMMEDIATE"])
+        async with self.recording(operation), connection.transaction(mode):
+            # A concurrent transfer that changes either of these accounts must conflict.
+            ((source_balance,),) = await rows(connection, BALANCE, source)
+            ((target_balance,),) = await rows(connection, BALANCE, target)
+            if source_balance < amount:
                 amount = 0
-            await connection.execute(UPDATE, (left - amount, source))
-            await connection.execute(UPDATE, (had + amount, target))
-            await connection.execute(PAID, (number, source, target, amount))
+            await connection.execute(UPDATE, (source_balance - amount, source))
+            await connection.execute(UPDATE, (target_balance + amount, target))
+            await connection.execute(RECORD_TRANSFER, (number, source, target, amount))
 
     async def finish(self, connection: Any) -> None:
-        query = "SELECT number, source, target, amount FROM transfer ORDER BY place"
+        query = "SELECT number, source, target, amount FROM transfer ORDER BY position"
         transfers = await rows(connection, query)
         balances = dict(await rows(connection, "SELECT id, balance FROM account"))
-        self._end = (transfers, balances)
+        self._final_state = (transfers, balances)
 
     def violations(self) -> list[Violation]:
         operations = self.history.operations
-        found = promises.bank(operations, ACCOUNTS * EACH)
-        if self._end is not None:
-            start = dict.fromkeys(range(ACCOUNTS), EACH)
-            found += promises.transfers(operations, start, *self._end)
-        return found
+        violations = invariants.bank(operations, ACCOUNTS * INITIAL_BALANCE)
+        if self._final_state is not None:
+            start = dict.fromkeys(range(ACCOUNTS), INITIAL_BALANCE)
+            violations += invariants.transfers(operations, start, *self._final_state)
+        return violations

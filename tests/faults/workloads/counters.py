@@ -1,7 +1,7 @@
-"""Counters, and a ledger of who raised them: everything exactly once, by retries of the driver.
+"""The counter workload, which checks that the driver's retries apply each write exactly once.
 
-The workers and their ledger are those of the exactly-once test; here nodes and disks are hurt, and
-not the streams.
+It reuses the workers and the ledger of the exactly-once test, which injects faults into client
+connections instead of nodes and disks.
 """
 
 from __future__ import annotations
@@ -12,46 +12,46 @@ from typing import Any
 
 import raftsql
 from tests.driver.exactly_once.ledger import SCHEMA, Ledger
-from tests.driver.exactly_once.workers import PATIENT_S, TaskWorker
+from tests.driver.exactly_once.workers import LONG_TIMEOUT_S, TaskWorker
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Reached, Workload
+from tests.faults.workloads.workload import Endpoints, Workload
 
 
 class Counters(Workload):
     name = "counters"
-    promise = "each acknowledged write happened once, each doubtful one at most once"
+    guarantee = "acknowledged writes apply exactly once, and indeterminate writes at most once"
     clients = 3
 
     def __init__(self, seed: int, level: str = "linearizable") -> None:
         super().__init__(seed, level)
         self.ledger = Ledger()
-        self._found: list[str] = []
-        self._reached = Reached([])
+        self._anomaly_messages: list[str] = []
+        self._endpoints = Endpoints([])
 
     async def prepare(self, connection: Any) -> None:
         await connection.executescript(SCHEMA)
         numbers = [(number,) for number in range(self.clients)]
         await connection.executemany("INSERT INTO counter VALUES(?, 0)", numbers)
 
-    async def work(self, client: int, reached: Reached) -> None:
-        self._reached = reached
-        worker = TaskWorker(client, reached.url, self.ledger, self.seed)
+    async def work(self, client: int, endpoints: Endpoints) -> None:
+        self._endpoints = endpoints
+        worker = TaskWorker(client, endpoints.url, self.ledger, self.seed)
         await worker.work(lambda: self.stopped)
 
     async def finish(self, connection: Any) -> None:
-        self._found = await asyncio.to_thread(self._anomalies)
+        self._anomaly_messages = await asyncio.to_thread(self._anomalies)
 
     def _anomalies(self) -> list[str]:
-        connection = raftsql.connect(self._reached.url, autocommit=True, timeout=PATIENT_S)
+        connection = raftsql.connect(self._endpoints.url, autocommit=True, timeout=LONG_TIMEOUT_S)
         try:
             return self.ledger.anomalies(connection)
         finally:
             connection.close()
 
     def violations(self) -> list[Violation]:
-        return [Violation(f"counters: {each}") for each in self._found]
+        return [Violation(f"counters: {message}") for message in self._anomaly_messages]
 
-    def fates(self) -> Counter[str]:
+    def status_counts(self) -> Counter[str]:
         return self.ledger.fates()
 
     @property

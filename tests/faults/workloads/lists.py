@@ -1,6 +1,7 @@
-"""Lists that transactions read and append to: strict serializability across several keys.
+"""The list-append workload, which checks strict serializability across several keys.
 
-Some transactions are single statements; the others are interactive, deferred or immediate.
+A transaction is either a single autocommit statement, or an interactive deferred or immediate
+transaction.
 """
 
 from __future__ import annotations
@@ -11,57 +12,57 @@ from typing import Any, Final
 
 from tests.faults.checkers import cycles
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Reached, Workload, patience, rows
+from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
 
 KEYS: Final = 3
-TRANSACTIONS_A_KEY: Final = 60
-STEPS_MAX: Final = 4
+TRANSACTIONS_PER_KEY: Final = 60
+MAX_STEPS: Final = 4
 APPEND: Final = "INSERT INTO list(key, value) VALUES(?, ?)"
-READ: Final = "SELECT value FROM list WHERE key = ? ORDER BY place"
+READ: Final = "SELECT value FROM list WHERE key = ? ORDER BY position"
 
 Step = tuple[str, int, int | None]
 
 
 class Lists(Workload):
     name = "lists"
-    promise = "strictly serializable transactions over lists"
+    guarantee = "strictly serializable transactions over lists"
     levels = ("quorum", "linearizable")
     clients = 3
 
     def __init__(self, seed: int, level: str = "linearizable") -> None:
         super().__init__(seed, level)
         self._values = count(1)
-        self._begun = 0
+        self._invoked = 0
 
     async def prepare(self, connection: Any) -> None:
-        await connection.execute("CREATE TABLE list(place INTEGER PRIMARY KEY, key, value)")
+        await connection.execute("CREATE TABLE list(position INTEGER PRIMARY KEY, key, value)")
         await connection.execute("CREATE INDEX list_key ON list(key)")
 
-    async def work(self, client: int, reached: Reached) -> None:
-        chance = self.chance(client)
-        connection = await reached.connect(client)
+    async def work(self, client: int, endpoints: Endpoints) -> None:
+        rng = self.rng(client)
+        connection = await endpoints.connect(client)
         while not self.stopped:
-            steps = self._steps(chance)
+            steps = self._steps(rng)
             operation = self.history.begin(client, "transaction", None, steps)
-            connection.timeout = patience(chance)
-            async with self.noted(operation) as answer:
+            connection.timeout = random_timeout(rng)
+            async with self.recording(operation) as set_result:
                 if len(steps) == 1:
-                    answer([await self._step(connection, steps[0])])
+                    set_result([await self._step(connection, steps[0])])
                 else:
-                    mode = chance.choice(["DEFERRED", "IMMEDIATE"])
+                    mode = rng.choice(["DEFERRED", "IMMEDIATE"])
                     async with connection.transaction(mode):
                         seen = [await self._step(connection, step) for step in steps]
-                    answer(seen)
-            await self.pause(chance)
+                    set_result(seen)
+            await self.think(rng)
         await connection.close()
 
-    def _steps(self, chance: random.Random) -> list[Step]:
-        self._begun += 1
-        first = self._begun // (KEYS * TRANSACTIONS_A_KEY) * KEYS
+    def _steps(self, rng: random.Random) -> list[Step]:
+        self._invoked += 1
+        first = self._invoked // (KEYS * TRANSACTIONS_PER_KEY) * KEYS
         steps: list[Step] = []
-        for _ in range(chance.randint(1, STEPS_MAX)):
-            key = first + chance.randrange(KEYS)
-            if chance.random() < 0.5:
+        for _ in range(rng.randint(1, MAX_STEPS)):
+            key = first + rng.randrange(KEYS)
+            if rng.random() < 0.5:
                 steps.append(("append", key, next(self._values)))
             else:
                 steps.append(("read", key, None))
@@ -75,12 +76,12 @@ class Lists(Workload):
         return [row[0] for row in await rows(connection, READ, key, consistency=self.level)]
 
     async def finish(self, connection: Any) -> None:
-        keys = {step[1] for one in self.history.operations for step in one.argument}
+        keys = {step[1] for op in self.history.operations for step in op.argument}
         for key in sorted(keys):
             step: Step = ("read", key, None)
             operation = self.history.begin(-1, "transaction", None, [step])
-            async with self.noted(operation) as answer:
-                answer([await self._step(connection, step)])
+            async with self.recording(operation) as set_result:
+                set_result([await self._step(connection, step)])
 
     def violations(self) -> list[Violation]:
         return cycles.violations(self.history.operations)

@@ -1,20 +1,23 @@
-"""Sessions: a client goes from node to node with its bookmark, and never sees anything go back."""
+"""The session workload, which checks read-your-writes and monotonic reads.
+
+Each client switches between nodes at random, and carries its bookmark along.
+"""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from tests.faults.checkers import promises
+from tests.faults.checkers import invariants
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Reached, Workload, patience, rows
+from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
 
 RAISE: Final = "UPDATE pulse SET number = max(number, ?) WHERE client = ?"
-"""A doubtful write may still come late: it must not undo a newer one."""
+"""Uses `max` so that an indeterminate write that is applied late can't undo a newer one."""
 
 
 class Sessions(Workload):
     name = "sessions"
-    promise = "a session sees its own writes, and nothing goes back, through any node"
+    guarantee = "read-your-writes and monotonic reads on any node"
     levels = ("session", "session", "linearizable", "quorum")
     clients = 2
 
@@ -23,30 +26,32 @@ class Sessions(Workload):
         numbers = [(number, 0) for number in range(self.clients)]
         await connection.executemany("INSERT INTO pulse VALUES(?, ?)", numbers)
 
-    async def work(self, client: int, reached: Reached) -> None:
-        chance, number, bookmark = self.chance(client), 0, ""
-        nodes = range(len(reached.addresses))
-        connections = [await reached.connect(node, only=True) for node in nodes]
+    async def work(self, client: int, endpoints: Endpoints) -> None:
+        rng, number, bookmark = self.rng(client), 0, ""
+        nodes = range(len(endpoints.addresses))
+        connections = [await endpoints.connect(node, only=True) for node in nodes]
         while not self.stopped:
-            connection, wait = chance.choice(connections), patience(chance)
+            connection, timeout = rng.choice(connections), random_timeout(rng)
             if bookmark:
                 connection.bookmark = bookmark
-            if chance.random() < 0.4:
+            if rng.random() < 0.4:
                 number += 1
                 operation = self.history.begin(client, "write", client, number)
-                async with self.noted(operation):
-                    await connection.execute(RAISE, (number, client), timeout=wait)
+                async with self.recording(operation):
+                    await connection.execute(RAISE, (number, client), timeout=timeout)
             else:
-                operation = self.history.begin(client, "look", None, level=self.level)
+                operation = self.history.begin(client, "read", None, level=self.level)
                 query = "SELECT client, number FROM pulse"
-                async with self.noted(operation) as answer:
-                    found = await rows(connection, query, timeout=wait, consistency=self.level)
-                    operation.place = connection.node
-                    answer(dict(found))
+                async with self.recording(operation) as set_result:
+                    result_rows = await rows(
+                        connection, query, timeout=timeout, consistency=self.level
+                    )
+                    operation.node = connection.node
+                    set_result(dict(result_rows))
             bookmark = connection.bookmark
-            await self.pause(chance)
+            await self.think(rng)
         for connection in connections:
             await connection.close()
 
     def violations(self) -> list[Violation]:
-        return promises.sessions(self.history.operations)
+        return invariants.sessions(self.history.operations)

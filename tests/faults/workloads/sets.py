@@ -1,4 +1,4 @@
-"""Sets: nothing that was acknowledged is lost, nothing is there twice."""
+"""The set workload, which checks that acknowledged inserts are neither lost nor duplicated."""
 
 from __future__ import annotations
 
@@ -6,36 +6,36 @@ import random
 from itertools import count
 from typing import Any, Final
 
-from tests.faults.checkers import promises
+from tests.faults.checkers import invariants
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Reached, Workload, patience, rows
+from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
 
-VALUES_A_SET: Final = 200
+VALUES_PER_SET: Final = 200
 HEAVY: Final = 0.03
 HEAVY_BYTES: Final = 70_000
 SLOW: Final = 0.01
-"""The share of writes that take so long that they may reach their timeout while they execute."""
+"""Fraction of writes that are slow enough to time out while they execute."""
 SLOW_TIMEOUT_S: Final = 0.05
 SLOW_ADD: Final = """
-INSERT INTO element(owner, value, weight)
+INSERT INTO element(owner, value, padding)
 WITH RECURSIVE turn(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM turn WHERE n < ?3)
 SELECT ?1, ?2, count(*) FROM turn
 """
 CURRENT: Final = {"linearizable", "quorum"}
-"""The levels whose reads have all that was acknowledged before."""
+"""The levels at which a read must observe every previously acknowledged write."""
 TABLE: Final = """
 CREATE TABLE element(
-    owner, value, weight,
-    at DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now')), chance DEFAULT (random())
+    owner, value, padding,
+    at DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now')), nonce DEFAULT (random())
 )
 """
-"""Clock and chance stand in each row, so that replicas that compute them apart are not equal."""
+"""Each row stores the time and a random number, so that nondeterminism causes divergence."""
 READ: Final = "SELECT value FROM element WHERE owner = ?"
 
 
 class Sets(Workload):
     name = "sets"
-    promise = "nothing acknowledged is lost, nothing is there twice"
+    guarantee = "no acknowledged insert is lost, and no insert is duplicated"
     levels = ("linearizable", "quorum", "stale", "session")
     clients = 2
 
@@ -47,53 +47,56 @@ class Sets(Workload):
         await connection.execute(TABLE)
         await connection.execute("CREATE INDEX element_owner ON element(owner)")
 
-    def _weight(self, chance: random.Random) -> bytes | None:
-        """Sometimes much: a node writes and applies little things in place, and much in threads."""
-        return chance.randbytes(HEAVY_BYTES) if chance.random() < HEAVY else None
+    def _padding(self, rng: random.Random) -> bytes | None:
+        """Occasionally return a large blob, because nodes handle large writes in separate
+        threads."""
+        return rng.randbytes(HEAVY_BYTES) if rng.random() < HEAVY else None
 
-    async def work(self, client: int, reached: Reached) -> None:
-        chance, value = self.chance(client), 0
-        connection = await reached.connect(client)
+    async def work(self, client: int, endpoints: Endpoints) -> None:
+        rng, value = self.rng(client), 0
+        connection = await endpoints.connect(client)
         while not self.stopped:
-            if chance.random() < 0.6:
+            if rng.random() < 0.6:
                 value = next(self._values)
-                operation = self.history.begin(client, "add", value // VALUES_A_SET, value)
-                async with self.noted(operation):
-                    await self._add(connection, chance, value)
+                operation = self.history.begin(client, "add", value // VALUES_PER_SET, value)
+                async with self.recording(operation):
+                    await self._add(connection, rng, value)
             else:
-                await self._look(client, connection, value // VALUES_A_SET, patience(chance))
-            await self.pause(chance)
+                await self._read(client, connection, value // VALUES_PER_SET, random_timeout(rng))
+            await self.think(rng)
         await connection.close()
 
-    async def _add(self, connection: Any, chance: random.Random, value: int) -> None:
-        key = value // VALUES_A_SET
-        if chance.random() < SLOW:
-            turns = chance.randrange(500_000)
-            await connection.execute(SLOW_ADD, (key, value, turns), timeout=SLOW_TIMEOUT_S)
+    async def _add(self, connection: Any, rng: random.Random, value: int) -> None:
+        key = value // VALUES_PER_SET
+        if rng.random() < SLOW:
+            iterations = rng.randrange(500_000)
+            await connection.execute(SLOW_ADD, (key, value, iterations), timeout=SLOW_TIMEOUT_S)
             return
         await connection.execute(
-            "INSERT INTO element(owner, value, weight) VALUES(?, ?, ?)",
-            (key, value, self._weight(chance)),
-            timeout=patience(chance),
+            "INSERT INTO element(owner, value, padding) VALUES(?, ?, ?)",
+            (key, value, self._padding(rng)),
+            timeout=random_timeout(rng),
         )
 
-    async def _look(self, client: int, connection: Any, key: int, wait: float) -> None:
-        operation = self.history.begin(client, "look", key, level=self.level)
-        async with self.noted(operation) as answer:
-            found = await rows(connection, READ, key, timeout=wait, consistency=self.level)
-            operation.place = connection.node
-            answer([value for (value,) in found])
+    async def _read(self, client: int, connection: Any, key: int, timeout_s: float) -> None:
+        operation = self.history.begin(client, "read", key, level=self.level)
+        async with self.recording(operation) as set_result:
+            result_rows = await rows(
+                connection, READ, key, timeout=timeout_s, consistency=self.level
+            )
+            operation.node = connection.node
+            set_result([value for (value,) in result_rows])
 
     async def finish(self, connection: Any) -> None:
-        self.level, asked = "linearizable", self.level
-        for key in range(next(self._values) // VALUES_A_SET + 1):
-            await self._look(-1, connection, key, 30.0)
-        self.level = asked
+        self.level, configured_level = "linearizable", self.level
+        for key in range(next(self._values) // VALUES_PER_SET + 1):
+            await self._read(-1, connection, key, 30.0)
+        self.level = configured_level
 
     def violations(self) -> list[Violation]:
-        return promises.sets(self.history.operations, current=self.claims_currency)
+        return invariants.sets(self.history.operations, current=self.requires_current_reads)
 
     @property
-    def claims_currency(self) -> bool:
-        """Whether its level promises that reads are current."""
+    def requires_current_reads(self) -> bool:
+        """Whether reads at this level must observe every previously acknowledged write."""
         return self.level in CURRENT

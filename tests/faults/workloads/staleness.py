@@ -1,24 +1,24 @@
-"""Stale reads with a bound: whatever the node that answers, it misses nothing older than that."""
+"""The staleness workload, which checks that stale reads on every node respect `max_staleness`."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from tests.faults.checkers import promises
+from tests.faults.checkers import invariants
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Reached, Workload, patience, rows
+from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
 
-BOUNDS_S: Final = (0.3, 1.0, 3.0)
-CLOCKS_DIFFER: Final = 0.06
-"""The part of a bound by which a node's clock may be wrong under the faults of this suite."""
+MAX_STALENESS_S: Final = (0.3, 1.0, 3.0)
+DRIFT_MARGIN: Final = 0.06
+"""Fraction of the staleness limit that is allowed for the clock drift that the nemesis injects."""
 RAISE: Final = "UPDATE latest SET number = max(number, ?)"
 
 
 class Staleness(Workload):
-    """With the level `stale` the bound is kept; with `unbounded` it is told to nobody."""
+    """At level `unbounded`, the limit is checked but not sent, so the checker must fail."""
 
     name = "staleness"
-    promise = "a stale read misses nothing older than max_staleness"
+    guarantee = "a stale read observes every write older than max_staleness"
     levels = ("stale",)
     clients = 3
 
@@ -26,40 +26,43 @@ class Staleness(Workload):
         await connection.execute("CREATE TABLE latest(number INTEGER NOT NULL)")
         await connection.execute("INSERT INTO latest VALUES(0)")
 
-    async def work(self, client: int, reached: Reached) -> None:
-        await (self._write(client, reached) if client == 0 else self._look(client, reached))
+    async def work(self, client: int, endpoints: Endpoints) -> None:
+        await (self._write(client, endpoints) if client == 0 else self._read(client, endpoints))
 
-    async def _write(self, client: int, reached: Reached) -> None:
-        chance, number = self.chance(client), 0
-        connection = await reached.connect(client)
+    async def _write(self, client: int, endpoints: Endpoints) -> None:
+        rng, number = self.rng(client), 0
+        connection = await endpoints.connect(client)
         while not self.stopped:
             number += 1
             operation = self.history.begin(client, "write", None, number)
-            async with self.noted(operation):
-                await connection.execute(RAISE, (number,), timeout=patience(chance))
-            await self.pause(chance)
+            async with self.recording(operation):
+                await connection.execute(RAISE, (number,), timeout=random_timeout(rng))
+            await self.think(rng)
         await connection.close()
 
-    async def _look(self, client: int, reached: Reached) -> None:
-        chance, bounded = self.chance(client), self.level == "stale"
-        nodes = range(len(reached.addresses))
+    async def _read(self, client: int, endpoints: Endpoints) -> None:
+        rng, is_limited = self.rng(client), self.level == "stale"
+        nodes = range(len(endpoints.addresses))
         connections = [
-            (bound, await reached.connect(node, only=True, max_staleness=bound if bounded else 0))
+            (
+                limit,
+                await endpoints.connect(node, only=True, max_staleness=limit if is_limited else 0),
+            )
             for node in nodes
-            for bound in BOUNDS_S
+            for limit in MAX_STALENESS_S
         ]
         while not self.stopped:
-            bound, connection = chance.choice(connections)
-            operation = self.history.begin(client, "look", None, bound, level=self.level)
-            async with self.noted(operation) as answer:
+            limit, connection = rng.choice(connections)
+            operation = self.history.begin(client, "read", None, limit, level=self.level)
+            async with self.recording(operation) as set_result:
                 query = "SELECT number FROM latest"
-                wait = patience(chance)
-                found = await rows(connection, query, timeout=wait, consistency="stale")
-                operation.place = connection.node
-                answer(found[0][0])
-            await self.pause(chance)
+                timeout = random_timeout(rng)
+                result_rows = await rows(connection, query, timeout=timeout, consistency="stale")
+                operation.node = connection.node
+                set_result(result_rows[0][0])
+            await self.think(rng)
         for _, connection in connections:
             await connection.close()
 
     def violations(self) -> list[Violation]:
-        return promises.staleness(self.history.operations, CLOCKS_DIFFER)
+        return invariants.staleness(self.history.operations, DRIFT_MARGIN)

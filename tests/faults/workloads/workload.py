@@ -1,4 +1,4 @@
-"""What all workloads have in common: clients in one event loop, with connections of their own."""
+"""The base class of workloads. All clients share one event loop and have their own connections."""
 
 from __future__ import annotations
 
@@ -10,20 +10,19 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, ClassVar, Final
 
 import raftsql
-from tests.driver.exactly_once.ledger import Fate, fate_of
-from tests.driver.exactly_once.workers import HASTY_S, PATIENT_S
+from tests.driver.exactly_once.ledger import CommitStatus, commit_status_of
+from tests.driver.exactly_once.workers import LONG_TIMEOUT_S, SHORT_TIMEOUT_RANGE_S
 from tests.faults.history import History, Operation, Violation
 
-PATIENT: Final = 0.6
-"""The part of the operations that wait as long as it takes; the others give up soon, and leave
-doubtful writes behind."""
-PAUSE_S_MAX: Final = 0.012
+LONG_TIMEOUT_PROBABILITY: Final = 0.6
+"""Probability that an operation has a long timeout. Short timeouts produce indeterminate writes."""
+MAX_THINK_S: Final = 0.012
 
 
-class Reached:
-    """How clients reach the cluster: one set of addresses, each client with another one first.
+class Endpoints:
+    """The addresses of the nodes. Each client starts with a different one.
 
-    The list grows as nodes join: those that were there first may all be gone in the end.
+    The list grows as nodes join, because all of the original nodes may eventually be removed.
     """
 
     def __init__(self, addresses: list[str]) -> None:
@@ -31,126 +30,137 @@ class Reached:
 
     @property
     def url(self) -> str:
-        """For whoever connects now."""
+        """A connection URL that lists all current addresses."""
         return f"raftsql://{','.join(self.addresses)}/"
 
     async def connect(self, first: int, *, only: bool = False, **options: Any) -> Any:
-        """A connection whose home is one node. With `only`, it is told of no other."""
-        at = first % len(self.addresses)
-        turned = [self.addresses[at]] if only else self.addresses[at:] + self.addresses[:at]
-        while True:  # It tries each node once, and all of them may be hurt just now.
+        """Connect with one node as the home node. With `only`, list no other nodes in the URL."""
+        index = first % len(self.addresses)
+        rotated = (
+            [self.addresses[index]] if only else self.addresses[index:] + self.addresses[:index]
+        )
+        while True:  # `connect` tries each node once, and all of them may be down.
             with suppress(raftsql.Unavailable, raftsql.TimedOut):
                 return await raftsql.AsyncConnection.connect(
-                    f"raftsql://{','.join(turned)}/", autocommit=True, timeout=PATIENT_S, **options
+                    f"raftsql://{','.join(rotated)}/",
+                    autocommit=True,
+                    timeout=LONG_TIMEOUT_S,
+                    **options,
                 )
             await asyncio.sleep(0.05)
 
 
 class Workload:
-    """One kind of work, and what has to be true of it."""
+    """A set of clients, with a checker for their history."""
 
     name: ClassVar[str]
     clients: ClassVar[int] = 3
     levels: ClassVar[tuple[str, ...]] = ("linearizable",)
-    """Those that make the promise: each seed takes another."""
-    promise: ClassVar[str]
-    """In a few words, for the report."""
+    """The consistency levels that provide the guarantee. The seed selects one."""
+    guarantee: ClassVar[str]
+    """A short description of the guarantee, for the report."""
 
     def __init__(self, seed: int, level: str = "linearizable") -> None:
         self.level = level
         self.seed = seed
         self.history = History()
         self.stopped = False
-        self.strange: list[Violation] = []
-        """Errors that no client should ever see."""
+        self.unexpected_errors: list[Violation] = []
+        """Errors that no fault can explain."""
 
-    def chance(self, client: int) -> random.Random:
-        """A client's own chance."""
+    def rng(self, client: int) -> random.Random:
+        """Return the rng of a client."""
         return random.Random(f"{self.name} {self.seed} {client}")
 
     async def prepare(self, connection: Any) -> None:
-        """Make the tables."""
+        """Create the tables."""
         raise NotImplementedError
 
-    async def work(self, client: int, reached: Reached) -> None:
-        """One client, until `stopped`."""
+    async def work(self, client: int, endpoints: Endpoints) -> None:
+        """Run one client until `stopped` is set."""
         raise NotImplementedError
 
     async def finish(self, connection: Any) -> None:
-        """When all is healed: look at what there is."""
+        """Perform the final reads, after all faults are healed."""
 
     def violations(self) -> list[Violation]:
-        """What was not as promised."""
+        """Check the history, and return the violations."""
         raise NotImplementedError
 
     @property
     def operations(self) -> int:
-        """How many there were."""
+        """The number of invoked operations."""
         return len(self.history.operations)
 
-    def told(self) -> str:
-        """What became of them, for the report."""
-        fates = self.fates()
-        return ", ".join(f"{fates[fate.value]} {fate.value}" for fate in Fate)
+    def summary(self) -> str:
+        """Return the operation counts by status, formatted for the report."""
+        counts = self.status_counts()
+        return ", ".join(f"{counts[status.value]} {status.value}" for status in CommitStatus)
 
-    def fates(self) -> Counter[str]:
-        """How many of each fate."""
-        return Counter(one.fate.value for one in self.history.operations)
+    def status_counts(self) -> Counter[str]:
+        """Return the number of operations with each status."""
+        return Counter(op.status.value for op in self.history.operations)
 
     def writes(self) -> list[float]:
-        """When a write was known to have happened."""
-        return [one.end for one in self.history.operations if one.done and is_write(one)]
+        """Return the completion times of the acknowledged writes."""
+        return [op.end for op in self.history.operations if op.done and is_write(op)]
 
-    async def pause(self, chance: random.Random) -> None:
-        """Between two operations."""
-        await asyncio.sleep(chance.uniform(0, PAUSE_S_MAX))
+    async def think(self, rng: random.Random) -> None:
+        """Sleep for a random think time."""
+        await asyncio.sleep(rng.uniform(0, MAX_THINK_S))
 
     @asynccontextmanager
-    async def noted(self, operation: Operation) -> AsyncIterator[Callable[[Any], None]]:
-        """Keep what becomes of an operation: its answer, or what its error promises."""
-        answers: list[Any] = []
+    async def recording(self, operation: Operation) -> AsyncIterator[Callable[[Any], None]]:
+        """Record the outcome of the operation in the block. Yield a function that sets its
+        result."""
+        results: list[Any] = []
         try:
-            yield answers.append
+            yield results.append
         except raftsql.TooStale:
-            self.history.end(operation, Fate.NEVER)
+            self.history.end(operation, CommitStatus.NEVER)
         except raftsql.OperationalError as error:
             if operation.level == "stale" and "no such table" in str(error):
-                # What a node has may be nothing yet: it is new, or lost power and reads its log.
-                self.history.end(operation, Fate.NEVER)
+                # A node that is new or is replaying its log after a power loss may lack the table.
+                self.history.end(operation, CommitStatus.NEVER)
             else:
-                self.history.end(operation, self._fate(operation, error))
+                self.history.end(operation, self._status_of_error(operation, error))
         except raftsql.Error as error:
-            self.history.end(operation, self._fate(operation, error))
+            self.history.end(operation, self._status_of_error(operation, error))
         else:
-            self.history.end(operation, Fate.DONE, answers[-1] if answers else None)
+            self.history.end(operation, CommitStatus.DONE, results[-1] if results else None)
 
-    def _fate(self, operation: Operation, error: raftsql.Error) -> Fate:
-        """What an error promises. One that no fault excuses is a finding by itself."""
+    def _status_of_error(self, operation: Operation, error: raftsql.Error) -> CommitStatus:
+        """Classify an error as failed or indeterminate. Record an unexpected error as a
+        violation."""
         try:
-            return fate_of(error)
+            return commit_status_of(error)
         except raftsql.Error:
-            what = f"a client was told {type(error).__name__}: {error}"
-            self.strange.append(Violation(what, [operation]))
-            return Fate.NEVER
+            message = f"unexpected {type(error).__name__}: {error}"
+            self.unexpected_errors.append(Violation(message, [operation]))
+            return CommitStatus.NEVER
 
 
-READS: Final = {"read", "look"}
+READ: Final = "read"
 
 
 def is_write(operation: Operation) -> bool:
-    """Whether it changed something, or could have."""
+    """Return whether an operation may modify the database."""
     if operation.name == "transaction":
         return any(step[0] == "append" for step in operation.argument)
-    return operation.name not in READS
+    return operation.name != READ
 
 
-def patience(chance: random.Random) -> float:
-    """How long an operation waits for its answer."""
-    return PATIENT_S if chance.random() < PATIENT else chance.uniform(*HASTY_S)
+def random_timeout(rng: random.Random) -> float:
+    """Return a random timeout for an operation, in seconds."""
+    return (
+        LONG_TIMEOUT_S
+        if rng.random() < LONG_TIMEOUT_PROBABILITY
+        else rng.uniform(*SHORT_TIMEOUT_RANGE_S)
+    )
 
 
 async def rows(connection: Any, sql: str, *parameters: Any, **options: Any) -> list[Any]:
-    """A query's rows."""
+    """Execute a query, and return all of its rows."""
     cursor = await connection.execute(sql, parameters, **options)
-    found: Awaitable[list[Any]] = cursor.fetchall()
-    return await found
+    pending: Awaitable[list[Any]] = cursor.fetchall()
+    return await pending

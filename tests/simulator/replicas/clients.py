@@ -316,7 +316,8 @@ class Client:
             since = sent_at - int((response.age_ms * 1.05 + 5) * MS)
             minimum_at_age = oracle.acknowledged_at(key, since)
             assert value >= minimum_at_age, (
-                f"reads: read {value}, but the counter was {minimum_at_age} over {response.age_ms} ms earlier"
+                f"reads: read {value}, but the counter was {minimum_at_age} "
+                f"more than {response.age_ms} ms earlier"
             )
             assert not max_staleness_ms or response.age_ms <= max_staleness_ms + DEADLINE_MS, (
                 "reads: too stale"

@@ -158,7 +158,9 @@ CHUNK_BUGS: dict[str, Patch] = {
 """Bugs that are detectable only with a tiny chunk size."""
 
 BUGS: dict[str, Patch] = {
-    "a read is served before its read index is applied": (PendingReads, "_wait", _reads_do_not_wait),
+    "a read is served before its read index is applied": (
+        PendingReads, "_wait", _reads_do_not_wait,
+    ),
     "an outdated speculative read result is returned": (
         Read, "early_result", _returns_outdated_result,
     ),

@@ -106,7 +106,8 @@ class ReplicaSimulation:
         self.network = Network(self.timeline, self.rng, self._arrive)
         self.network.conditions = NetworkConditions(
             drop=pick([0.0, 0.0, 0.02, 0.1]), duplicate=pick([0.0, 0.05]),
-            delay_us=pick([100, 500, 3000]), straggler=pick([0.0, 0.05]), ordered=pick([True, False]),
+            delay_us=pick([100, 500, 3000]), straggler=pick([0.0, 0.05]),
+            ordered=pick([True, False]),
         )  # fmt: skip
         self._disk_us = pick([100, 1000, 5000])
         self._apply_us = pick([50, 500, 3000])
@@ -384,7 +385,8 @@ class ReplicaSimulation:
             assert isinstance(page, Page)
             counts = dict(decode_rows(page.rows))
             assert counts == self.oracle.acknowledged, (
-                f"sessions: node {process.id} has counters {counts}, expected {self.oracle.acknowledged}"
+                f"sessions: node {process.id} has counters {counts}, "
+                f"expected {self.oracle.acknowledged}"
             )
             page = process.readers.read("SELECT json_group_array(id) FROM marks")
             assert isinstance(page, Page)

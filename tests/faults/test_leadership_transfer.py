@@ -1,4 +1,4 @@
-"""A lead that is handed to a node which can't take it costs an election timeout, and no more."""
+"""Tests that a failed leadership transfer blocks writes for only about one election timeout."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ pytestmark = pytest.mark.e2e
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_a_target_that_sleeps_does_not_keep_writes_waiting() -> None:
+def test_transfer_to_paused_node_does_not_block_writes() -> None:
     with Nodes(3) as nodes, raftsql.connect(nodes.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t(a)")
         leader = nodes.leader()
         target = leader % 3 + 1
         nodes.processes[target].send_signal(signal.SIGSTOP)
         request, address = admin_pb2.TransferRequest(node=target), nodes.addresses[leader - 1]
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             with pytest.raises(CommandError, match="leadership transfer"):
                 call_admin(address, "Transfer", request, 2 * MAX_TRANSFER_SECONDS)
-            assert time.monotonic() - began < MAX_TRANSFER_SECONDS - 1
+            assert time.monotonic() - started_at < MAX_TRANSFER_SECONDS - 1
             connection.execute("INSERT INTO t VALUES (1)")
         finally:
             nodes.processes[target].send_signal(signal.SIGCONT)

@@ -1,0 +1,387 @@
+"""The nemesis: every fault that the tests inject, with the action that heals it.
+
+Each fault belongs to a layer, such as processes, links or disks. Two faults of the same layer never
+overlap, because healing one would partly heal the other. A fault of the layer "everything" overlaps
+with no other fault.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftsql_proto import admin_pb2
+from raftsql_shell.output import CommandError
+from tests.faults.network import Link, bridge, halves, one_way, ring
+from tests.faults.nodes import FaultyNodes
+from tests.support.nodes import call_admin
+
+ADMIN_S: Final = 8.0
+SETTLE_S: Final = 6.0
+"""Maximum time to wait for an election before a fault is healed anyway."""
+SUCCESSOR_S: Final = 1.5
+"""Time for which a new leader accepts writes before the old leader can learn of it."""
+
+
+@dataclass(slots=True)
+class FaultContext:
+    """The cluster that a fault acts on, and the state that the fault keeps until it is healed."""
+
+    nodes: FaultyNodes
+    rng: random.Random
+    victims: list[int] = field(default_factory=list)
+    note: str = ""
+    """Details of the fault, for the report."""
+
+    @property
+    def all(self) -> list[int]:
+        return self.nodes.members
+
+    def choose_victim(self) -> int:
+        """Choose a random node, with a bias toward the leader."""
+        leader = self.nodes.leader()
+        victim = leader if leader and self.rng.random() < 0.6 else self.rng.choice(self.all)
+        self.victims = [victim]
+        self.note = f"node {victim}{' (leader)' if victim == leader else ''}"
+        return victim
+
+    def shuffled(self) -> list[int]:
+        """Return the members in random order, with a bias toward the leader being first."""
+        leader, nodes = self.nodes.leader(), list(self.all)
+        self.rng.shuffle(nodes)
+        if leader and self.rng.random() < 0.5:
+            nodes.remove(leader)
+            nodes.insert(0, leader)
+        return nodes
+
+
+Action = Callable[[FaultContext], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A kind of fault, with the actions that inject and heal it."""
+
+    layer: str
+    description: str
+    begin: Action
+    end: Action
+    weight: int = 2
+    breaks_leases: bool = False
+    """Whether it violates the clock assumption. Such a fault is planned only when it is named."""
+
+
+FAULTS: dict[str, Fault] = {}
+
+
+def fault(
+    layer: str, description: str, end: Action, weight: int = 2, *, breaks_leases: bool = False
+) -> Callable[[Action], Action]:
+    """Register a function that injects a fault, under the function's name. `end` heals it."""
+
+    def register(begin: Action) -> Action:
+        name = begin.__name__.strip("_").replace("_", " ")
+        FAULTS[name] = Fault(layer, description, begin, end, weight, breaks_leases)
+        return begin
+
+    return register
+
+
+# Processes.
+
+
+def _restart(context: FaultContext) -> None:
+    for number in context.victims:
+        if not context.nodes.is_up(number):
+            context.nodes.reset_knobs(number)
+            context.nodes.start(number)
+
+
+def _resume(context: FaultContext) -> None:
+    for number in context.victims:
+        context.nodes.resume(number)
+
+
+@fault("processes", "one node is killed with SIGKILL", _restart, weight=5)
+def kill(context: FaultContext) -> None:
+    context.nodes.kill(context.choose_victim())
+
+
+@fault("processes", "one node is shut down gracefully", _restart)
+def terminate(context: FaultContext) -> None:
+    context.nodes.stop(context.choose_victim())
+
+
+@fault("processes", "one node is paused with SIGSTOP", _resume, weight=4)
+def pause(context: FaultContext) -> None:
+    context.nodes.pause(context.choose_victim())
+
+
+@fault("processes", "all nodes are killed with SIGKILL", _restart)
+def kill_all(context: FaultContext) -> None:
+    context.victims = list(context.all)
+    context.nodes.kill_all(context.victims)
+
+
+@fault("processes", "all nodes lose power and may lose unsynced writes", _restart, 3)
+def power_failure(context: FaultContext) -> None:
+    context.victims = list(context.all)
+    context.nodes.kill_all(context.victims)
+    lost = [context.nodes.lose_unsynced(number, context.rng) for number in context.victims]
+    context.note = f"writes lost: {', '.join(map(str, lost))}"
+
+
+def _restart_after_election(context: FaultContext) -> None:
+    """Restart the victims after the remaining nodes have elected a leader."""
+    deadline = time.monotonic() + SETTLE_S
+    while not context.nodes.leader() and time.monotonic() < deadline:
+        time.sleep(0.05)
+    _restart(context)
+
+
+@fault("everything", "the majority shifts to nodes that missed writes", _restart_after_election)
+def shifted_majority(context: FaultContext) -> None:
+    """Check that every acknowledged write is on the disks of a majority.
+
+    A minority is partitioned from the leader and misses writes. The majority is then killed, and
+    one of its nodes loses its unsynced writes. Only that node restarts, so it must form a new
+    majority with the nodes that missed the writes.
+    """
+    nodes, members = context.nodes, context.shuffled()
+    if leader := nodes.leader():
+        members.remove(leader)
+        members.insert(0, leader)
+    majority = members[: len(members) // 2 + 1]
+    victim = context.rng.choice(majority[:2])
+    nodes.cut({link for link in halves(members, len(majority)) if members[0] in link})
+    nodes.knobs[victim].slow_ms = 400
+    time.sleep(context.rng.uniform(0.5, 1.0))
+    nodes.kill_all(majority)
+    lost = nodes.lose_unsynced(victim, context.rng, everything=True)
+    nodes.cut(set())
+    nodes.reset_knobs(victim)
+    nodes.start(victim)
+    context.victims = [number for number in majority if number != victim]
+    context.note = f"node {victim} lost {lost} writes, and continues without {context.victims}"
+
+
+# Links.
+
+
+def _heal_links(context: FaultContext) -> None:
+    context.nodes.cut(set())
+
+
+def _cut(context: FaultContext, links: set[Link]) -> None:
+    context.note = ", ".join(f"{a}-/->{b}" for a, b in sorted(links))
+    context.nodes.cut(links)
+
+
+@fault("links", "one node is partitioned in both directions", _heal_links, weight=5)
+def isolate(context: FaultContext) -> None:
+    _cut(context, halves(context.shuffled(), 1))
+
+
+@fault("links", "the cluster is partitioned into two halves", _heal_links, weight=3)
+def split(context: FaultContext) -> None:
+    nodes = context.shuffled()
+    _cut(context, halves(nodes, len(nodes) // 2))
+
+
+@fault("links", "one node's outbound packets are dropped", _heal_links)
+def drop_outbound(context: FaultContext) -> None:
+    nodes = context.shuffled()
+    _cut(context, one_way(nodes[0], nodes))
+
+
+@fault("links", "one node's inbound packets are dropped", _heal_links)
+def drop_inbound(context: FaultContext) -> None:
+    nodes = context.shuffled()
+    _cut(context, {(b, a) for a, b in one_way(nodes[0], nodes)})
+
+
+@fault("links", "only one node can reach both halves", _heal_links)
+def bridge_partition(context: FaultContext) -> None:
+    nodes = context.shuffled()
+    _cut(context, bridge(nodes, context.rng.choice(nodes)))
+
+
+@fault("links", "each node can reach only its neighbors", _heal_links)
+def ring_partition(context: FaultContext) -> None:
+    _cut(context, ring(context.shuffled()))
+
+
+def _stop_packet_loss(context: FaultContext) -> None:
+    context.nodes.network.lose(0)
+
+
+@fault("loss", "packets between nodes are dropped at random", _stop_packet_loss)
+def packet_loss(context: FaultContext) -> None:
+    percent = context.rng.choice((2, 10, 30))
+    context.note = f"{percent} %"
+    context.nodes.network.lose(percent)
+
+
+def _stop_packet_delay(context: FaultContext) -> None:
+    context.nodes.network.delay(set(), 0.0)
+
+
+@fault("delay", "packets between nodes are delayed", _stop_packet_delay)
+def packet_delay(context: FaultContext) -> None:
+    seconds = context.rng.choice((0.005, 0.03, 0.12))
+    links = {(a, b) for a in context.all for b in context.all if a != b}
+    if context.rng.random() < 0.5:
+        slow = context.choose_victim()
+        links = {link for link in links if slow in link}
+    context.note = f"{seconds * 1000:.0f} ms {context.note}"
+    context.nodes.network.delay(links, seconds)
+
+
+# Disks.
+
+
+def _heal_nodes(context: FaultContext) -> None:
+    for number in context.victims:
+        context.nodes.reset_knobs(number)
+    _restart(context)
+
+
+@fault("disks", "one disk syncs slowly", _heal_nodes)
+def slow_disk(context: FaultContext) -> None:
+    number, slow = context.choose_victim(), context.rng.choice((20, 100, 400))
+    context.note += f", {slow} ms per sync"
+    context.nodes.knobs[number].slow_ms = slow
+
+
+@fault("disks", "one disk is full, which stops its node", _heal_nodes)
+def full_disk(context: FaultContext) -> None:
+    context.nodes.knobs[context.choose_victim()].full = True
+
+
+@fault("disks", "one disk fails to sync, which stops its node", _heal_nodes)
+def failing_sync(context: FaultContext) -> None:
+    context.nodes.knobs[context.choose_victim()].sync_fails = True
+
+
+# Clocks.
+
+
+@fault("clocks", "one wall clock jumps in either direction by up to an hour", _heal_nodes)
+def clock_jump(context: FaultContext) -> None:
+    number = context.choose_victim()
+    jump = context.rng.choice((-3_600_000, -60_000, -500, 500, 60_000, 3_600_000))
+    context.note += f", {jump} ms"
+    context.nodes.knobs[number].wall_ms = jump
+
+
+@fault("clocks", "one monotonic clock drifts within the lease's limit", _heal_nodes)
+def clock_drift(context: FaultContext) -> None:
+    number = context.choose_victim()
+    ppm = context.rng.choice((-40_000, 40_000))
+    context.note += f", {ppm / 10_000:+.0f} %"
+    context.nodes.knobs[number].monotonic_ppm = ppm
+
+
+# Leases. Each of these faults lasts until another node has been elected and has accepted writes,
+# so that a read from the old leader's lease would be stale.
+
+
+def _choose_leader(context: FaultContext) -> int:
+    leader = context.nodes.leader() or context.rng.choice(context.all)
+    context.victims = [leader]
+    context.note = f"node {leader}"
+    return leader
+
+
+def _restore_after_election(context: FaultContext) -> None:
+    deadline = time.monotonic() + SETTLE_S
+    while context.nodes.leader() in (0, *context.victims) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    time.sleep(SUCCESSOR_S)
+    _resume(context)
+    _heal_nodes(context)
+    _heal_links(context)
+
+
+def _isolate_slow_leader(context: FaultContext, ppm: int) -> None:
+    """Slow down the leader's clock, which stretches its lease, and isolate the leader."""
+    leader = _choose_leader(context)
+    context.nodes.knobs[leader].monotonic_ppm = ppm
+    _cut(context, halves([leader, *(number for number in context.all if number != leader)], 1))
+
+
+@fault("everything", "the leader is paused until it has been replaced", _restore_after_election)
+def paused_leader(context: FaultContext) -> None:
+    context.nodes.pause(_choose_leader(context))
+
+
+@fault("everything", "the leader is isolated while its clock runs 5% slow", _restore_after_election)
+def slow_leader_clock(context: FaultContext) -> None:
+    _isolate_slow_leader(context, -50_000)
+
+
+@fault(
+    "everything", "the leader is isolated while its clock is almost stopped",
+    _restore_after_election, weight=8, breaks_leases=True,
+)  # fmt: skip
+def stalled_leader_clock(context: FaultContext) -> None:
+    _isolate_slow_leader(context, -980_000)
+
+
+# Members.
+
+
+def _nothing(context: FaultContext) -> None:
+    """Do nothing, for a fault that needs no healing."""
+
+
+def _admin(context: FaultContext, method: str, request: Any) -> bool:
+    leader = context.nodes.leader()
+    if not leader:
+        return False
+    address = context.nodes.addresses[leader - 1]
+    with suppress(CommandError):
+        call_admin(address, method, request, ADMIN_S)
+        return True
+    return False
+
+
+@fault("members", "leadership is transferred", _nothing, weight=3)
+def transfer(context: FaultContext) -> None:
+    done = _admin(context, "Transfer", admin_pb2.TransferRequest())
+    context.note = "" if done else "rejected"
+
+
+def _remove(context: FaultContext) -> None:
+    """Permanently remove a random member, if more than three remain."""
+    nodes = context.nodes
+    candidates = [number for number in context.all if number not in nodes.paused]
+    if len(context.all) <= 3:
+        return
+    victim = context.rng.choice(candidates)
+    if _admin(context, "RemoveMember", admin_pb2.RemoveMemberRequest(node=victim)):
+        nodes.removed.add(victim)
+        context.note += f", node {victim} removed"
+        if nodes.is_up(victim):
+            nodes.kill(victim)
+    else:
+        # The removal may still have been applied: a leader that removes itself can't always
+        # respond.
+        nodes.detect_removed()
+
+
+@fault("members", "a node joins, and one is removed", _remove)
+def membership_churn(context: FaultContext) -> None:
+    if len(context.all) > 3 or len(context.nodes.processes) >= MAX_NODE_ID:
+        return
+    number = len(context.nodes.processes) + 1
+    context.nodes.start(number)
+    context.note = f"node {number} joins"
+
+
+MAX_NODE_ID: Final = 8
+"""Maximum node ID in a run. IDs are never reused, so every new node adds a data directory."""

@@ -1,0 +1,75 @@
+"""Detects growth in a series of measurements by fitting a line to the samples after warm-up.
+
+Compaction causes a sawtooth pattern, and other processes cause outliers. To be robust against both,
+the samples are averaged in blocks, and the slope is the median of the slopes between all pairs of
+blocks (the Theil-Sen estimator). A series is flat if the line rises by no more than a limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import combinations, pairwise
+from statistics import fmean, median
+from typing import Final
+
+WARM_UP: Final = 0.25
+"""Fraction of the run that is ignored, while caches fill and compaction starts."""
+BLOCKS: Final = 12
+SECONDS_PER_HOUR: Final = 3600.0
+
+Points = Sequence[tuple[float, float]]
+
+
+@dataclass(frozen=True, slots=True)
+class Limit:
+    """A growth limit: the larger of a fraction of the median and an absolute amount."""
+
+    fraction: float
+    amount: float
+
+    def for_level(self, median_value: float) -> float:
+        return max(self.fraction * median_value, self.amount)
+
+
+@dataclass(frozen=True, slots=True)
+class Trend:
+    """The trend of a series after warm-up."""
+
+    median_value: float
+    """The median of the samples."""
+    growth: float
+    """The rise of the fitted line from its start to its end."""
+    limit: float
+    hourly: float
+    """The rise of the fitted line per hour."""
+
+    @property
+    def is_flat(self) -> bool:
+        """Whether the growth is within the limit. A falling series counts as flat."""
+        return self.growth <= self.limit
+
+
+def fit_trend(points: Points, limit: Limit) -> Trend:
+    """Fit a line to the (time, value) points after warm-up."""
+    first, last = points[0][0], points[-1][0]
+    warm = [point for point in points if point[0] >= first + (last - first) * WARM_UP]
+    median_value = median(value for _, value in warm)
+    seconds = warm[-1][0] - warm[0][0]
+    slope = _slope(_blocks(warm))
+    return Trend(
+        median_value, slope * seconds, limit.for_level(median_value), slope * SECONDS_PER_HOUR
+    )
+
+
+def _blocks(points: Points) -> list[tuple[float, float]]:
+    """Split the points into equal blocks, and return the mean time and value of each."""
+    count = min(BLOCKS, len(points))
+    cuts = [len(points) * at // count for at in range(count + 1)]
+    parts = [points[begin:end] for begin, end in pairwise(cuts)]
+    return [(fmean(at for at, _ in part), fmean(value for _, value in part)) for part in parts]
+
+
+def _slope(points: Points) -> float:
+    slopes = [(b[1] - a[1]) / (b[0] - a[0]) for a, b in combinations(points, 2) if b[0] > a[0]]
+    return median(slopes) if slopes else 0.0

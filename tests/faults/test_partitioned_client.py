@@ -1,0 +1,45 @@
+"""Tests that the write lock is released when its holder's node is partitioned from the leader."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+import raftsql
+from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
+from tests.faults.network import halves
+from tests.faults.networks import network
+from tests.faults.nodes import FaultyNodes
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+def test_releases_write_lock_of_partitioned_client() -> None:
+    with network() as net:
+        nodes = FaultyNodes(net, 3)
+        with nodes:
+            leader = nodes.leader()
+            follower = leader % 3 + 1
+            others = [number for number in (1, 2, 3) if number != follower]
+            via_follower = raftsql.connect(
+                f"raftsql://{nodes.addresses[follower - 1]}/", autocommit=True
+            )
+            direct = raftsql.connect(f"raftsql://{nodes.addresses[leader - 1]}/", autocommit=True)
+            direct.execute("CREATE TABLE t(a)")
+            via_follower._cluster.state.routes.leader = ""  # Force the driver to use the follower.
+            via_follower.execute("BEGIN IMMEDIATE")
+            via_follower.execute("INSERT INTO t VALUES (1)")
+            assert direct.execute("SELECT count(*) FROM t").fetchone() == (0,)
+            nodes.cut(halves([follower, *others], 1))
+            started_at = time.monotonic()
+            direct.execute("INSERT INTO t VALUES (2)", timeout=60)
+            assert time.monotonic() - started_at < 2 * DEFAULT_TIMEOUTS.idle_ms / 1000
+            nodes.cut(set())
+            with pytest.raises(raftsql.Error):
+                via_follower.execute("INSERT INTO t VALUES (3)")
+            assert direct.execute("SELECT a FROM t").fetchall() == [(2,)]
+            via_follower.close()
+            direct.close()
