@@ -1,1 +1,1 @@
-"""Measurements anyone can repeat: `python -m benchmarks.core`, `.apply`, `.journal`, ..."""
+"""Reproducible benchmarks. Run `python -m benchmarks`, or one module such as `benchmarks.core`."""

@@ -1,19 +1,19 @@
-"""How fast the machine applies, beside bare apsw that runs the same statements.
+"""Compare the state machine's apply rate with plain APSW running the same statements.
 
     python -m benchmarks.apply [--entries 200000]
 
-Each row of the table inserts the same rows through `StateMachine.apply` and through bare apsw with
-one transaction a batch, in three forms:
+Each table row inserts the same data through `StateMachine.apply` and through APSW, with one
+transaction per batch. There are three APSW baselines:
 
-* "ready": `connection.execute` with parameters that lie ready. It does less: nothing is decoded,
-  nothing answered, and nothing is kept that would let a write be asked again.
-* "same work": the same loop over the same payloads. It decodes header and body of each, executes,
-  and packs the answer; no sessions, no pinned clock and seed, no digest, no position.
-* "cursor": the same work again, with one cursor for all instead of one an execute.
+* "ready": calls `connection.execute` with prepared parameters. It decodes nothing, encodes no
+  result and stores nothing for retries.
+* "same work": decodes and executes each payload and encodes the result. It skips sessions, the
+  pinned clock and seed, the digest and the log position.
+* "cursor": like "same work", but reuses one cursor.
 
-The machine's noise is many times the difference that matters, so the four take turns, a few
-batches each, in one process, and the median turn of each is compared. Wall time and CPU time are
-shown apart. Choose the disk with TMPDIR.
+System noise is much larger than the differences being measured. The four variants therefore
+alternate in one process, a few batches at a time, and their medians are compared. Wall time and CPU
+time are reported separately. Set TMPDIR to choose the disk.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ from raftsql.sql.commands import CommandKind, Done, Work, encode
 INSERT = "INSERT INTO t(a, b) VALUES (?, ?)"
 TABLE = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b)"
 TURN_ENTRIES = 5_000
-"""What one contestant does before the next has its turn, or one batch if that is larger."""
+"""Number of entries that each variant applies per turn. A turn is at least one batch."""
 MANY_ROUNDS = 7
 
 Turn = list[list[Entry]]
 """Batches that are applied one after another."""
 
 
-class Spent(NamedTuple):
-    """What one turn took, in seconds."""
+class Timing(NamedTuple):
+    """The wall time and CPU time of one turn, in seconds."""
 
     wall: float
     cpu: float
@@ -55,7 +55,7 @@ class Spent(NamedTuple):
 def entry(
     index: int, body: object, result: Done, *, work: Work = Work.EXECUTE, flight: int = 1
 ) -> Entry:
-    """A write of a client that waits for the results of `flight` writes at once."""
+    """Return a log entry from a client that keeps `flight` writes in flight."""
     clock_ms, digest = 1_700_000_000_000 + index, commands.digest_of(encode(result))
     logged = commands.LoggedStatement(work, Raw(encode(body)), clock_ms, index, digest)
     payload = commands.encode_command(
@@ -70,8 +70,8 @@ def entry(
     return Entry(1, index, EntryKind.COMMAND, payload)
 
 
-def opened(folder: str) -> StateMachine:
-    machine = StateMachine.open(Path(folder) / "machine.db")
+def open_state_machine(directory: str) -> StateMachine:
+    machine = StateMachine.open(Path(directory) / "machine.db")
     body = encode(commands.OpenSession(b"n", 1))
     session = commands.encode_command(CommandKind.OPEN_SESSION, body, clock_ms=0, seed=0)
     table = entry(2, commands.Statement(TABLE), Done(-1, 0))
@@ -79,8 +79,8 @@ def opened(folder: str) -> StateMachine:
     return machine
 
 
-def bare(folder: str, name: str) -> apsw.Connection:
-    connection = apsw.Connection(str(Path(folder) / f"{name}.db"))
+def open_baseline(directory: str, name: str) -> apsw.Connection:
+    connection = apsw.Connection(str(Path(directory) / f"{name}.db"))
     connection.execute("PRAGMA journal_mode = WAL").fetchall()
     connection.execute("PRAGMA synchronous = NORMAL")
     connection.wal_autocheckpoint(0)
@@ -89,7 +89,7 @@ def bare(folder: str, name: str) -> apsw.Connection:
 
 
 def turns(entries: int, batch: int) -> Iterator[Turn]:
-    """The log in turns of a few batches."""
+    """Yield the log in turns of a few batches each."""
     batches = max(1, TURN_ENTRIES // batch)
     index = 3
     for _ in range(entries // (batches * batch)):
@@ -110,13 +110,13 @@ def turns(entries: int, batch: int) -> Iterator[Turn]:
         yield turn
 
 
-def timed(action: Callable[[], object]) -> Spent:
+def timed(action: Callable[[], object]) -> Timing:
     wall, cpu = perf_counter(), process_time()
     action()
-    return Spent(perf_counter() - wall, process_time() - cpu)
+    return Timing(perf_counter() - wall, process_time() - cpu)
 
 
-def through_machine(machine: StateMachine, turn: Turn) -> Spent:
+def apply_turn(machine: StateMachine, turn: Turn) -> Timing:
     def run() -> None:
         for batch in turn:
             machine.apply(batch)
@@ -124,7 +124,7 @@ def through_machine(machine: StateMachine, turn: Turn) -> Spent:
     return timed(run)
 
 
-def ready(connection: apsw.Connection, turn: Turn) -> Spent:
+def ready(connection: apsw.Connection, turn: Turn) -> Timing:
     rows = [[(e.index, f"value {e.index}") for e in batch] for batch in turn]
     execute = connection.execute
 
@@ -138,66 +138,68 @@ def ready(connection: apsw.Connection, turn: Turn) -> Spent:
     return timed(run)
 
 
-def same_work(connection: apsw.Connection, turn: Turn, *, one_cursor: bool) -> Spent:
+def same_work(connection: apsw.Connection, turn: Turn, *, one_cursor: bool) -> Timing:
     execute = connection.cursor().execute if one_cursor else connection.execute
     unpack = commands.HEADER.unpack_from
     changes, last_insert_rowid = connection.changes, connection.last_insert_rowid
 
     def run() -> None:
         for batch in turn:
-            answers = []
+            results = []
             execute("BEGIN IMMEDIATE")
             for each in batch:
                 unpack(each.payload)
                 (logged,) = commands.decode_write(each.payload[HEADER_BYTES:]).statements
                 sql, parameters = decode_pair(logged.body)
                 execute(sql, parameters)
-                answers.append(encode((0, changes(), last_insert_rowid(), None, None, None)))
+                results.append(encode((0, changes(), last_insert_rowid(), None, None, None)))
             execute("COMMIT")
 
     return timed(run)
 
 
-def contest(entries: int, batch: int) -> dict[str, list[Spent]]:
-    """Let all take turns at the same log."""
-    found: dict[str, list[Spent]] = {"machine": [], "ready": [], "same": [], "cursor": []}
-    with tempfile.TemporaryDirectory() as folder:
-        machine = opened(folder)
-        connections = {name: bare(folder, name) for name in ("ready", "same", "cursor")}
+def compare(entries: int, batch: int) -> dict[str, list[Timing]]:
+    """Apply the same log with each variant in alternation, and return the timings."""
+    timings: dict[str, list[Timing]] = {"machine": [], "ready": [], "same": [], "cursor": []}
+    with tempfile.TemporaryDirectory() as directory:
+        machine = open_state_machine(directory)
+        connections = {name: open_baseline(directory, name) for name in ("ready", "same", "cursor")}
         for turn in turns(entries, batch):
-            found["machine"].append(through_machine(machine, turn))
-            found["ready"].append(ready(connections["ready"], turn))
-            found["same"].append(same_work(connections["same"], turn, one_cursor=False))
-            found["cursor"].append(same_work(connections["cursor"], turn, one_cursor=True))
+            timings["machine"].append(apply_turn(machine, turn))
+            timings["ready"].append(ready(connections["ready"], turn))
+            timings["same"].append(same_work(connections["same"], turn, one_cursor=False))
+            timings["cursor"].append(same_work(connections["cursor"], turn, one_cursor=True))
         machine.close()
         for connection in connections.values():
             connection.close()
-    return found
+    return timings
 
 
-def show(entries: int, batch: int, found: dict[str, list[Spent]]) -> None:
-    """One line for each clock: entries a second, and by what the machine's time is divided."""
+def show(entries: int, batch: int, timings: dict[str, list[Timing]]) -> None:
+    """Print entries per second and the ratio to each baseline, for wall time and CPU time."""
     size = max(1, TURN_ENTRIES // batch) * batch
-    for clock in Spent._fields:
-        middle = {name: median(getattr(s, clock) for s in spent) for name, spent in found.items()}
-        rates = "".join(f" {size / seconds:>11,.0f}" for seconds in middle.values())
+    for clock in Timing._fields:
+        medians = {
+            name: median(getattr(s, clock) for s in timing) for name, timing in timings.items()
+        }
+        rates = "".join(f" {size / seconds:>11,.0f}" for seconds in medians.values())
         ratios = "".join(
-            f" {middle['machine'] / middle[name]:>6.2f}" for name in ("ready", "same", "cursor")
+            f" {medians['machine'] / medians[name]:>6.2f}" for name in ("ready", "same", "cursor")
         )
         print(f"{batch:>6} {clock:>5}{rates}  {ratios}", flush=True)
 
 
 def many(rows: int) -> None:
-    """One command of many rows, beside `executemany` of ready rows."""
-    ours: list[Spent] = []
-    theirs: list[Spent] = []
+    """Compare one multi-row command with APSW's `executemany`."""
+    ours: list[Timing] = []
+    theirs: list[Timing] = []
     body: Sequence[list[object]] = [[n, f"value {n}"] for n in range(rows)]
     for _ in range(MANY_ROUNDS):
-        with tempfile.TemporaryDirectory() as folder:
-            machine, connection = opened(folder), bare(folder, "bare")
+        with tempfile.TemporaryDirectory() as directory:
+            machine, connection = open_state_machine(directory), open_baseline(directory, "bare")
             result = Done(rows, rows, counted=(1, rows))
             command = entry(3, commands.Many(INSERT, list(body)), result, work=Work.MANY)
-            ours.append(through_machine(machine, [[command]]))
+            ours.append(apply_turn(machine, [[command]]))
 
             def run(connection: apsw.Connection = connection) -> None:
                 with connection:
@@ -206,12 +208,12 @@ def many(rows: int) -> None:
             theirs.append(timed(run))
             machine.close()
             connection.close()
-    for clock in Spent._fields:
+    for clock in Timing._fields:
         mine = median(getattr(s, clock) for s in ours)
-        bares = median(getattr(s, clock) for s in theirs)
+        baselines = median(getattr(s, clock) for s in theirs)
         print(
             f"executemany of {rows:,} rows, {clock}: {rows / mine:,.0f} rows/s,"
-            f" bare {rows / bares:,.0f}/s, ratio {mine / bares:.2f}"
+            f" bare {rows / baselines:,.0f}/s, ratio {mine / baselines:.2f}"
         )
 
 
@@ -220,10 +222,10 @@ def main() -> None:
     parser.add_argument("--entries", type=int, default=100_000)
     entries = parser.parse_args().entries
     names = "".join(f" {name + '/s':>11}" for name in ("machine", "ready", "same work", "cursor"))
-    print(f"{'batch':>6} {'clock':>5}{names}   machine's time by ready, same work, cursor")
+    print(f"{'batch':>6} {'clock':>5}{names}   time relative to ready, same work, cursor")
     for batch in (1, 10, 100, 1000):
         count = max(TURN_ENTRIES, entries if batch > 1 else entries // 5)
-        show(count, batch, contest(count, batch))
+        show(count, batch, compare(count, batch))
     for rows in (1_000, 100_000):
         many(rows)
 

@@ -1,12 +1,11 @@
-"""What it costs a cluster that a page of the console is open on every node.
+"""Measure the cost of keeping a console page open on every node.
 
     python -m benchmarks.console [--turns 20] [--seconds 2] [--clients 64]
 
-A page gets a picture of the cluster each second, which costs less than a machine's speed changes
-from one second to the next. So the nodes measured here make pictures as fast as they can, dozens
-each second, and what these take from the writes is divided by their number. Turns with and without
-pages alternate in one run, under as many inserts as the machine takes, so that what else goes on
-meets both alike.
+A page receives one status update per second, which costs less than the measurement noise. The nodes
+here therefore send dozens of updates per second, and the loss in write throughput is divided by
+that rate. Turns with and without pages alternate under full insert load, so that background load
+affects both equally.
 """
 
 from __future__ import annotations
@@ -22,38 +21,38 @@ from http.client import HTTPConnection
 from pathlib import Path
 from statistics import mean, median, stdev
 
-from benchmarks.ours import Cluster
 from benchmarks.ports import free_ports
+from benchmarks.raftsql_loads import Cluster
 from benchmarks.work import Work
 
 SETTLE_SECONDS = 0.5
 IDLE_SECONDS = 10.0
-HURRIED = """
+FAST_UPDATES = """
 from raftsql.cli.main import main
 from raftsql.console import monitor
 
 monitor.POLL_INTERVAL_SECONDS = 0.02
 raise SystemExit(main())
 """
-"""The program, with a clock for its pictures that runs too fast."""
+"""A program that runs raftsql with a much shorter status update interval."""
 
 
 class Consoles(Cluster):
-    """Nodes that serve consoles, and hurry with what they show."""
+    """A cluster whose nodes serve the console and send status updates as fast as possible."""
 
-    program = (sys.executable, "-c", HURRIED)
+    program = (sys.executable, "-c", FAST_UPDATES)
 
     def __init__(self, count: int) -> None:
         super().__init__(count)
         self.ports = free_ports(count)
 
     def start(self, number: int) -> None:
-        """Each has a port of its own for pages."""
+        """Start a node with its own console port."""
         self._flags = ("--http", f"127.0.0.1:{self.ports[number - 1]}", "--console")
         super().start(number)
 
     def used(self) -> float:
-        """The processor seconds that all nodes have used, to the nanosecond."""
+        """Return the total CPU time of the nodes in seconds, with nanosecond resolution."""
         return sum(_used(pid) for pid in self.pids())
 
 
@@ -65,7 +64,7 @@ def _used(pid: int) -> float:
 
 
 class Page:
-    """A page that looks on: it reads what comes and does nothing with it."""
+    """A simulated console page that reads and discards status updates."""
 
     def __init__(self, port: int) -> None:
         self._connection = HTTPConnection("127.0.0.1", port, timeout=30)
@@ -75,14 +74,14 @@ class Page:
         reply.read()
         self._connection.request("GET", "/console/api/events", headers={"Cookie": cookie})
         self._reply = self._connection.getresponse()
-        self.pictures = 0
+        self.updates = 0
         self._thread = threading.Thread(target=self._read)
         self._thread.start()
 
     def _read(self) -> None:
-        with suppress(ConnectionResetError):  # A picture was on its way when the page closed.
+        with suppress(ConnectionResetError):  # An update was in flight when the page closed.
             while line := self._reply.readline():
-                self.pictures += line == b"event: cluster\n"
+                self.updates += line == b"event: cluster\n"
 
     def __enter__(self) -> Page:
         return self
@@ -95,7 +94,7 @@ class Page:
 
 
 class Pages:
-    """One on every node, or none."""
+    """One page for each of the given ports."""
 
     def __init__(self, ports: list[int]) -> None:
         self._ports = ports
@@ -109,66 +108,66 @@ class Pages:
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
-        assert all(page.pictures for page in self._open), "pages that saw nothing cost nothing"
+        assert all(page.updates for page in self._open), "every page must receive updates"
 
     @property
-    def pictures(self) -> float:
-        """How many each page has got."""
-        return sum(page.pictures for page in self._open) / max(1, len(self._open))
+    def updates(self) -> float:
+        """Return the average number of updates that a page has received."""
+        return sum(page.updates for page in self._open) / max(1, len(self._open))
 
 
 def turns(cluster: Consoles, *, number: int, seconds: float, clients: int) -> None:
-    """Alternate, and print what came out."""
+    """Measure write throughput with and without pages, and print the ratio."""
     client, work = cluster.clients[0], Work("insert")
     client.run(work, clients=clients, seconds=seconds)
     rates: dict[bool, list[float]] = {False: [], True: []}
     hurry: list[float] = []
     for turn in range(2 * number):
-        # Without, with, with, without: what drifts meets both alike.
+        # The order without, with, with, without cancels out drift.
         looked_at = turn % 4 in (1, 2)
         with Pages(cluster.ports if looked_at else []) as pages:
-            before = pages.pictures
+            before = pages.updates
             measured = client.run(work, clients=clients, seconds=seconds)
             assert measured is not None
             if looked_at:
-                hurry.append((pages.pictures - before) / measured.elapsed)
+                hurry.append((pages.updates - before) / measured.elapsed)
         rates[looked_at].append(measured.count / measured.elapsed)
     pairs = [math.log(b / a) for a, b in zip(rates[False], rates[True], strict=True)]
-    each = median(hurry)
+    update_rate = median(hurry)
     print(
         f"{median(rates[False]):,.0f} writes/s without pages, {median(rates[True]):,.0f} with one "
-        f"on every node that gets {each:.1f} pictures a second: ratio {math.exp(mean(pairs)):.3f}"
-        f" (mean of {number} pairs, of which it is sure to {_unsure(pairs):.3f})"
+        f"on every node at {update_rate:.1f} updates per second: ratio {math.exp(mean(pairs)):.3f}"
+        f" (mean of {number} pairs, margin of error {_margin_of_error(pairs):.3f})"
     )
     print(
-        f"with one picture a second, as pages get them: ratio {math.exp(mean(pairs) / each):.4f}"
-        f" (sure to {_unsure(pairs) / each:.4f})"
+        f"at one update per second: ratio {math.exp(mean(pairs) / update_rate):.4f}"
+        f" (margin of error {_margin_of_error(pairs) / update_rate:.4f})"
     )
 
 
-def _unsure(found: list[float]) -> float:
-    """Two standard errors of a mean."""
-    return 2 * stdev(found) / math.sqrt(len(found))
+def _margin_of_error(samples: list[float]) -> float:
+    """Return twice the standard error of the mean."""
+    return 2 * stdev(samples) / math.sqrt(len(samples))
 
 
 def idle(cluster: Consoles) -> None:
-    """What pages make nodes use that have nothing else to do."""
-    found, pictures = {}, 0.0
+    """Measure the CPU cost of status updates on idle nodes."""
+    samples, updates = {}, 0.0
     for looked_at in (False, True):
         with Pages(cluster.ports if looked_at else []) as pages:
-            used, seen = cluster.used(), pages.pictures
+            used, seen = cluster.used(), pages.updates
             time.sleep(IDLE_SECONDS)
-            found[looked_at] = (cluster.used() - used) / IDLE_SECONDS
-            pictures = (pages.pictures - seen) / IDLE_SECONDS
-    cost = (found[True] - found[False]) / pictures
+            samples[looked_at] = (cluster.used() - used) / IDLE_SECONDS
+            updates = (pages.updates - seen) / IDLE_SECONDS
+    cost = (samples[True] - samples[False]) / updates
     print(
-        f"a picture on every node costs {cost * 1e3:.1f} ms of processor in all: "
-        f"once a second, {cost / 2:.2%} of two processors"
+        f"one update on every node costs {cost * 1e3:.1f} ms of CPU in total: "
+        f"at one update per second, {cost / 2:.2%} of two CPUs"
     )
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--turns", type=int, default=20)
     parser.add_argument("--seconds", type=float, default=2.0)

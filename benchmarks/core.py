@@ -1,11 +1,10 @@
-"""The Raft core alone: proposals a second through three nodes in memory, without disk or network.
+"""Measure proposals per second through three in-memory Raft nodes, without disk or network.
 
     python -m benchmarks.core [--seconds 2]
 
-Seconds are those of the processor, so that a busy machine does little to them. The figures are what
-consensus itself costs in Python; the rest of a write's time is left for the disk, the wire and
-SQLite. Each batch is proposed, replicated to both followers, committed and handed out for apply on
-all three before the next one.
+The benchmark measures CPU time, so other load has little effect. The results are the cost of
+consensus alone, excluding disk, network and SQLite. Each batch is proposed, replicated, committed
+and applied on all three nodes before the next batch starts.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ BATCHES = (1, 10, 100, 1000)
 COMPACT_EVERY = 20_000
 
 
-class Memory:
-    """A node whose disk is a list and whose state machine only counts."""
+class MemoryNode:
+    """A node with an in-memory log and a state machine that only counts entries."""
 
-    def __init__(self, number: int, membership: Membership, chance: random.Random) -> None:
+    def __init__(self, number: int, membership: Membership, rng: random.Random) -> None:
         self.applied = 0
         self.disk = [first_membership_entry(membership)]
         self.node = Node(
@@ -38,15 +37,15 @@ class Memory:
             log=Log(runs=[Position(1, 1)], last_index=1, applied=0, read=self.read),
             membership=Membership(),
             now=0,
-            random_below=chance.randrange,
+            random_below=rng.randrange,
         )
 
     def read(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """The first entry is the only one ever read back."""
+        """Return log entries. Only the first entry is ever read back."""
         return self.disk[first - 1 : last]
 
     def pump(self) -> list[Envelope]:
-        """Save and apply at once; what is to be sent."""
+        """Save and apply the pending entries, and return the messages to send."""
         sent: list[Envelope] = []
         while self.node.has_ready:
             ready = self.node.ready()
@@ -59,13 +58,13 @@ class Memory:
         return sent
 
 
-class Trio:
-    """Three nodes and the wires between them."""
+class MemoryCluster:
+    """Three nodes connected in memory."""
 
     def __init__(self) -> None:
-        chance = random.Random(7)
+        rng = random.Random(7)
         membership = Membership({n: Member(f"n{n}", f"d{n}") for n in (1, 2, 3)})
-        self.nodes = {n: Memory(n, membership, chance) for n in (1, 2, 3)}
+        self.nodes = {n: MemoryNode(n, membership, rng) for n in (1, 2, 3)}
         self.now = 0
         while not any(m.node.leader == n for n, m in self.nodes.items()):
             self.now += 10
@@ -75,31 +74,31 @@ class Trio:
         self.leader = next(m for n, m in self.nodes.items() if m.node.leader == n)
 
     def settle(self) -> None:
-        """Deliver until nothing is left to deliver."""
-        mail = [envelope for memory in self.nodes.values() for envelope in memory.pump()]
-        while mail:
-            for envelope in mail:
+        """Deliver messages until none remain."""
+        messages = [envelope for memory in self.nodes.values() for envelope in memory.pump()]
+        while messages:
+            for envelope in messages:
                 self.nodes[envelope.target].node.step(envelope, self.now)
-            mail = [envelope for memory in self.nodes.values() for envelope in memory.pump()]
+            messages = [envelope for memory in self.nodes.values() for envelope in memory.pump()]
 
     def propose(self, count: int) -> None:
-        """One batch, all the way to every node."""
+        """Propose a batch and replicate it to every node."""
         self.leader.node.propose([PAYLOAD] * count)
         self.settle()
 
 
 def measure(batch: int, seconds: float) -> tuple[float, float]:
-    """Proposals a second, and microseconds of one batch."""
-    trio = Trio()
-    trio.propose(batch)
+    """Return proposals per second and microseconds per batch."""
+    cluster = MemoryCluster()
+    cluster.propose(batch)
     done, compacted = 0, 0
-    began = time.process_time()
-    while (elapsed := time.process_time() - began) < seconds:
-        trio.propose(batch)
+    started = time.process_time()
+    while (elapsed := time.process_time() - started) < seconds:
+        cluster.propose(batch)
         done += batch
         if done - compacted > COMPACT_EVERY:
             compacted = done
-            for memory in trio.nodes.values():
+            for memory in cluster.nodes.values():
                 memory.node.compact(min(memory.applied, memory.node.log.stored))
     return done / elapsed, elapsed / done * batch * 1e6
 
@@ -107,7 +106,7 @@ def measure(batch: int, seconds: float) -> tuple[float, float]:
 def main() -> None:
     """Print a line for each batch size."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, help="for each batch size")
+    parser.add_argument("--seconds", type=float, default=2.0, help="Seconds per batch size")
     options = parser.parse_args()
     print(f"{'batch':>6} {'proposals/s':>13} {'µs a batch':>11} {'µs a proposal':>14}")
     for batch in BATCHES:

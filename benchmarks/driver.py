@@ -1,11 +1,12 @@
-"""The driver in both colours, beside plain sqlite3 on a local file, in one run.
+"""Compare the blocking and asyncio drivers with sqlite3 on a local file.
 
     python -m benchmarks.driver [--nodes 3] [--seconds 3] [--rows 1000000] [--json FILE]
 
-Three nodes on loopback, with fsync, share the machine with the client. sqlite3 writes one file with
-WAL and synchronous=FULL, without a network and without copies: it is there to show what those cost.
-Latencies are of single requests in milliseconds; `client µs` is the client's processor time for a
-request or a row; `MB` is how much the client grew while it read a large result.
+Three nodes run on loopback with fsync and share the machine with the client. sqlite3 uses WAL and
+synchronous=FULL, so the difference is the cost of networking and replication.
+
+Latencies are in milliseconds per request. `client µs` is the client's CPU time per request or row.
+`MB` is the growth in the client's memory while it reads a large result.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from benchmarks.driver_loads import (
     SCHEMA,
     Measured,
     Memory,
-    alone,
     insert,
     local,
     many_rows,
     rows_measured,
+    run_single_client,
     select,
     select_async,
     select_local,
@@ -42,13 +43,13 @@ LEVELS = ("linearizable", "quorum", "session", "stale")
 THREADS = 64
 TASKS = 256
 MANY_ROWS = 50_000
-MEMORY_MB_MAX = 48.0
-"""A large result must not cost more than a few pages, however many rows it has."""
+MAX_MEMORY_MB = 48.0
+"""Maximum memory growth in megabytes while reading a result, regardless of its size."""
 TIMEOUT_S = 120.0
 
 
 class Table:
-    """The results so far."""
+    """The table of results."""
 
     def __init__(self) -> None:
         self.results: list[Measured] = []
@@ -59,16 +60,16 @@ class Table:
         )
 
     def add(self, measured: Measured) -> None:
-        """Print a line; sqlite3's comes first for each kind of work."""
+        """Record and print a result. For each workload, add the sqlite3 baseline first."""
         for other in self.results:
-            if other.what == measured.what and other.by == "sqlite3":
+            if other.label == measured.label and other.by == "sqlite3":
                 measured.ratio = measured.rate / other.rate
         self.results.append(measured)
         print(measured.line(), flush=True)
 
 
 class Bench:
-    """One cluster, one local file, and what is done to both."""
+    """Runs the same workloads on a cluster and on a local file."""
 
     def __init__(self, nodes: Nodes, table: Table, options: argparse.Namespace) -> None:
         self.url = nodes.url
@@ -81,59 +82,63 @@ class Bench:
             connection.close()
 
     def connect(self) -> raftsql.Connection:
-        """The blocking colour."""
+        """Open a blocking connection."""
         return raftsql.connect(self.url, autocommit=True, timeout=TIMEOUT_S)
 
     def connect_async(self) -> Awaitable[raftsql.AsyncConnection]:
-        """The other one."""
+        """Open an asyncio connection."""
         return raftsql.AsyncConnection.connect(self.url, autocommit=True, timeout=TIMEOUT_S)
 
     def local(self) -> Any:
-        """sqlite3."""
+        """Open an sqlite3 connection."""
         return local(self.file)
 
-    def tasks(self, what: str, ask: Callable[[Any], Awaitable[object]], clients: int) -> None:
-        """A load of tasks in an event loop of its own."""
-        load = tasks(what, self.connect_async, ask, clients=clients, seconds=self.seconds)
+    def tasks(
+        self, label: str, send_request: Callable[[Any], Awaitable[object]], clients: int
+    ) -> None:
+        """Run an asyncio workload in a new event loop."""
+        load = tasks(label, self.connect_async, send_request, clients=clients, seconds=self.seconds)
         self.table.add(asyncio.run(load))
 
     def writes(self) -> None:
-        """Inserts, each a transaction of its own."""
-        what = "insert, 1 client"
-        self.table.add(alone(what, "sqlite3", self.local, insert, self.seconds))
-        self.table.add(alone(what, "sync", self.connect, insert, self.seconds))
-        self.tasks(what, insert, 1)
-        what = f"insert, {THREADS} threads"
+        """Measure autocommit inserts."""
+        label = "insert, 1 client"
+        self.table.add(run_single_client(label, "sqlite3", self.local, insert, self.seconds))
+        self.table.add(run_single_client(label, "sync", self.connect, insert, self.seconds))
+        self.tasks(label, insert, 1)
+        label = f"insert, {THREADS} threads"
         for by, connect in (("sqlite3", self.local), ("sync", self.connect)):
-            load = threads(what, by, connect, insert, clients=THREADS, seconds=self.seconds)
+            load = threads(label, by, connect, insert, clients=THREADS, seconds=self.seconds)
             self.table.add(load)
         self.tasks(f"insert, {TASKS} tasks", insert, TASKS)
 
     def reads(self) -> None:
-        """One row by its key, at each level."""
-        alone_there = alone("", "sqlite3", self.local, select_local, self.seconds)
+        """Measure reads by primary key at each consistency level."""
+        alone_there = run_single_client("", "sqlite3", self.local, select_local, self.seconds)
         many_there = threads(
             "", "sqlite3", self.local, select_local, clients=THREADS, seconds=self.seconds
         )
         for level in LEVELS:
-            alone_there.what = what = f"{level} read, 1 client"
+            alone_there.label = label = f"{level} read, 1 client"
             self.table.add(Measured(**asdict(alone_there)))
-            self.table.add(alone(what, "sync", self.connect, select(level), self.seconds))
-            self.tasks(what, select_async(level), 1)
-            many_there.what = what = f"{level} read, {THREADS} threads"
+            self.table.add(
+                run_single_client(label, "sync", self.connect, select(level), self.seconds)
+            )
+            self.tasks(label, select_async(level), 1)
+            many_there.label = label = f"{level} read, {THREADS} threads"
             self.table.add(Measured(**asdict(many_there)))
             load = threads(
-                what, "sync", self.connect, select(level), clients=THREADS, seconds=self.seconds
+                label, "sync", self.connect, select(level), clients=THREADS, seconds=self.seconds
             )
             self.table.add(load)
             self.tasks(f"{level} read, {TASKS} tasks", select_async(level), TASKS)
 
     def batches(self) -> None:
-        """`executemany`, on its own and in a transaction."""
-        for what, inside in (("executemany", False), ("executemany in a transaction", True)):
+        """Measure `executemany`, in autocommit mode and in a transaction."""
+        for label, inside in (("executemany", False), ("executemany in a transaction", True)):
             for by, connect in (("sqlite3", self.local), ("sync", self.connect)):
                 connection = connect()
-                with rows_measured(what, by, MANY_ROWS) as measured:
+                with rows_measured(label, by, MANY_ROWS) as measured:
                     if inside or by == "sqlite3":
                         connection.execute("BEGIN")
                     connection.executemany(MANY, many_rows(MANY_ROWS))
@@ -141,11 +146,11 @@ class Bench:
                         connection.execute("COMMIT")
                 connection.close()
                 self.table.add(measured)
-            asyncio.run(self._batch_async(what, inside=inside))
+            asyncio.run(self._batch_async(label, inside=inside))
 
-    async def _batch_async(self, what: str, *, inside: bool) -> None:
+    async def _batch_async(self, label: str, *, inside: bool) -> None:
         connection = await self.connect_async()
-        with rows_measured(what, "async", MANY_ROWS) as measured:
+        with rows_measured(label, "async", MANY_ROWS) as measured:
             if inside:
                 await connection.execute("BEGIN")
             await connection.executemany(MANY, many_rows(MANY_ROWS))
@@ -155,20 +160,20 @@ class Bench:
         self.table.add(measured)
 
     def fetches(self) -> None:
-        """A large result, by iteration: its time and the memory it takes."""
-        sql, what = NUMBERS.format(rows=self.rows), f"fetch {self.rows:,} rows of 4"
+        """Measure the time and memory needed to iterate over a large result."""
+        sql, label = NUMBERS.format(rows=self.rows), f"fetch {self.rows:,} rows of 4"
         for by, connect in (("sqlite3", self.local), ("sync", self.connect)):
             connection, memory = connect(), Memory()
-            with rows_measured(what, by, self.rows) as measured:
+            with rows_measured(label, by, self.rows) as measured:
                 for _ in connection.execute(sql):
                     memory.look()
             connection.close()
             self._fetched(measured, memory)
-        asyncio.run(self._fetch_async(sql, what))
+        asyncio.run(self._fetch_async(sql, label))
 
-    async def _fetch_async(self, sql: str, what: str) -> None:
+    async def _fetch_async(self, sql: str, label: str) -> None:
         connection, memory = await self.connect_async(), Memory()
-        with rows_measured(what, "async", self.rows) as measured:
+        with rows_measured(label, "async", self.rows) as measured:
             async for _ in await connection.execute(sql):
                 memory.look()
         await connection.close()
@@ -177,11 +182,11 @@ class Bench:
     def _fetched(self, measured: Measured, memory: Memory) -> None:
         measured.memory_mb = memory.grown_mb
         self.table.add(measured)
-        assert memory.grown_mb < MEMORY_MB_MAX, "a result is read in constant memory"
+        assert memory.grown_mb < MAX_MEMORY_MB, "reading a result must use constant memory"
 
 
 def main() -> None:
-    """Measure, print, and write what was measured."""
+    """Run the benchmarks and write the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

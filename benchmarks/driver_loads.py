@@ -1,4 +1,4 @@
-"""Loads for `benchmarks.driver`: the same work through both colours of the driver and sqlite3."""
+"""Workloads for `benchmarks.driver`, for blocking, asyncio and sqlite3 connections."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from benchmarks.loads import asked_again
+from benchmarks.loads import run_closed_loop
 from benchmarks.usage import own_cpu_seconds, resident_mb
 
 INSERT = "INSERT INTO foo(name) VALUES(?)"
@@ -27,9 +27,9 @@ SAMPLE_ROWS = 20_000
 
 @dataclass(slots=True)
 class Measured:
-    """What one load came to; what was not measured is 0."""
+    """The measurements of one workload. Fields that were not measured are 0."""
 
-    what: str
+    label: str
     by: str
     rate: float
     unit: str = "/s"
@@ -37,34 +37,34 @@ class Measured:
     p95: float = 0.0
     p99: float = 0.0
     client_us: float = 0.0
-    """Processor time of the client for each request or row."""
+    """Client CPU time per request or row, in microseconds."""
     memory_mb: float = 0.0
-    """By how much the client grew at most while it worked."""
+    """Peak growth of the client's memory, in megabytes."""
     ratio: float = field(default=0.0)
     """The rate divided by that of sqlite3."""
 
     def line(self) -> str:
-        """One line of the table."""
-        cells = f"{self.what:34}{self.by:9}{self.rate:>11,.0f}{self.unit:6}"
+        """Format the measurements as a table row."""
+        cells = f"{self.label:34}{self.by:9}{self.rate:>11,.0f}{self.unit:6}"
         cells += f"{self.p50:8.2f}{self.p95:8.2f}{self.p99:8.2f}" if self.p50 else " " * 24
         cells += f"{self.client_us:9.2f}" if self.client_us else " " * 9
         cells += f"{self.memory_mb:7.1f}" if self.memory_mb else " " * 7
         return cells + (f"{self.ratio:10.3f}" if self.ratio else "")
 
 
-def summed_up(what: str, by: str, latencies: list[float], elapsed: float, cpu: float) -> Measured:
-    """Rate and quantiles of requests."""
+def summarize(label: str, by: str, latencies: list[float], elapsed: float, cpu: float) -> Measured:
+    """Compute the rate and the latency quantiles."""
     latencies.sort()
     count = len(latencies)
     p50, p95, p99 = (latencies[min(count - 1, int(count * q))] * 1e3 for q in (0.5, 0.95, 0.99))
-    return Measured(what, by, count / elapsed, "/s", p50, p95, p99, cpu / count * 1e6)
+    return Measured(label, by, count / elapsed, "/s", p50, p95, p99, cpu / count * 1e6)
 
 
 def threads(
-    what: str, by: str, connect: Callable[[], Any], ask: Callable[[Any], object],
+    label: str, by: str, connect: Callable[[], Any], send_request: Callable[[Any], object],
     *, clients: int, seconds: float,
 ) -> Measured:  # fmt: skip
-    """So many threads with a connection each, asking again as soon as they have an answer."""
+    """Run threads in a closed loop, with one connection each."""
     latencies: list[float] = []
     start = threading.Barrier(clients + 1)
     failures: list[BaseException] = []
@@ -72,13 +72,13 @@ def threads(
     def one() -> None:
         try:
             connection = connect()
-            ask(connection)
+            send_request(connection)
             mine: list[float] = []
             start.wait()
             now = time.perf_counter()
             stop_at = now + seconds
             while now < stop_at:
-                ask(connection)
+                send_request(connection)
                 then, now = now, time.perf_counter()
                 mine.append(now - then)
             latencies.extend(mine)
@@ -92,53 +92,63 @@ def threads(
     for worker in workers:
         worker.start()
     start.wait()
-    began, cpu = time.perf_counter(), own_cpu_seconds()
+    started, cpu = time.perf_counter(), own_cpu_seconds()
     for worker in workers:
         worker.join()
-    elapsed, cpu = time.perf_counter() - began, own_cpu_seconds() - cpu
+    elapsed, cpu = time.perf_counter() - started, own_cpu_seconds() - cpu
     assert not failures, failures[0]
-    return summed_up(what, by, latencies, elapsed, cpu)
+    return summarize(label, by, latencies, elapsed, cpu)
 
 
-def alone(
-    what: str, by: str, connect: Callable[[], Any], ask: Callable[[Any], object], seconds: float
+def run_single_client(
+    label: str,
+    by: str,
+    connect: Callable[[], Any],
+    send_request: Callable[[Any], object],
+    seconds: float,
 ) -> Measured:
-    """One client, in this thread."""
+    """Run one client in the current thread."""
     connection = connect()
-    ask(connection)
+    send_request(connection)
     latencies: list[float] = []
-    began, cpu = time.perf_counter(), own_cpu_seconds()
-    now, stop_at = began, began + seconds
+    started, cpu = time.perf_counter(), own_cpu_seconds()
+    now, stop_at = started, started + seconds
     while now < stop_at:
-        ask(connection)
+        send_request(connection)
         then, now = now, time.perf_counter()
         latencies.append(now - then)
-    measured = summed_up(what, by, latencies, now - began, own_cpu_seconds() - cpu)
+    measured = summarize(label, by, latencies, now - started, own_cpu_seconds() - cpu)
     connection.close()
     return measured
 
 
 async def tasks(
-    what: str, connect: Callable[[], Awaitable[Any]], ask: Callable[[Any], Awaitable[object]],
-    *, clients: int, seconds: float,
-) -> Measured:  # fmt: skip
-    """So many tasks with a connection each."""
-    latencies, elapsed, cpu = await asked_again(connect, ask, clients=clients, seconds=seconds)
-    return summed_up(what, "async", latencies, elapsed, cpu)
+    label: str,
+    connect: Callable[[], Awaitable[Any]],
+    send_request: Callable[[Any], Awaitable[object]],
+    *,
+    clients: int,
+    seconds: float,
+) -> Measured:
+    """Run tasks in a closed loop, with one connection each."""
+    latencies, elapsed, cpu = await run_closed_loop(
+        connect, send_request, clients=clients, seconds=seconds
+    )
+    return summarize(label, "async", latencies, elapsed, cpu)
 
 
 @contextmanager
-def rows_measured(what: str, by: str, rows: int) -> Iterator[Measured]:
-    """Time what is done with so many rows."""
-    measured = Measured(what, by, 0.0, " rows")
-    began, cpu = time.perf_counter(), own_cpu_seconds()
+def rows_measured(label: str, by: str, rows: int) -> Iterator[Measured]:
+    """Time a block that processes `rows` rows."""
+    measured = Measured(label, by, 0.0, " rows")
+    started, cpu = time.perf_counter(), own_cpu_seconds()
     yield measured
-    elapsed, cpu = time.perf_counter() - began, own_cpu_seconds() - cpu
+    elapsed, cpu = time.perf_counter() - started, own_cpu_seconds() - cpu
     measured.rate, measured.client_us = rows / elapsed, cpu / rows * 1e6
 
 
 class Memory:
-    """How much the process grows while it iterates."""
+    """Tracks the memory growth of this process during iteration."""
 
     def __init__(self) -> None:
         self._before = resident_mb()
@@ -146,52 +156,53 @@ class Memory:
         self._seen = 0
 
     def look(self) -> None:
-        """Call it for each row; it looks now and then."""
+        """Count a row, and sample the memory usage periodically."""
         self._seen += 1
         if self._seen % SAMPLE_ROWS == 0:
             self._most = max(self._most, resident_mb())
 
     @property
     def grown_mb(self) -> float:
-        """At most."""
+        """Return the peak growth in megabytes."""
         return max(0.1, self._most - self._before)
 
 
 def insert(connection: Any) -> Any:
-    """One row; the same call for all three."""
+    """Insert one row through any kind of connection."""
     return connection.execute(INSERT, ("fiona",))
 
 
 def select(level: str) -> Callable[[Any], object]:
-    """One row by its key."""
+    """Return a request that reads one row by key."""
 
-    def ask(connection: Any) -> object:
+    def send_request(connection: Any) -> object:
         return connection.execute(SELECT, (7,), consistency=level).fetchone()
 
-    return ask
+    return send_request
 
 
 def select_async(level: str) -> Callable[[Any], Awaitable[object]]:
-    """The same for asyncio."""
+    """Return an asyncio request that reads one row by key."""
 
-    async def ask(connection: Any) -> object:
+    async def send_request(connection: Any) -> object:
         return await (await connection.execute(SELECT, (7,), consistency=level)).fetchone()
 
-    return ask
+    return send_request
 
 
 def select_local(connection: Any) -> object:
-    """The same for sqlite3."""
+    """Read one row by key through sqlite3."""
     return connection.execute(SELECT, (7,)).fetchone()
 
 
 def many_rows(count: int) -> Iterable[tuple[int, str, float, int]]:
-    """Rows for `executemany`."""
+    """Generate rows for `executemany`."""
     return ((k, f"name {k}", k * 1.5, k % 7) for k in range(count))
 
 
 def local(path: Path) -> sqlite3.Connection:
-    """sqlite3 on a file: as durable as a node's journal, and with readers beside the writer."""
+    """Open an sqlite3 database that allows concurrent readers and is as durable as a node's
+    journal."""
     connection = sqlite3.connect(path, isolation_level=None, timeout=60, check_same_thread=False)
     connection.execute("PRAGMA journal_mode = WAL")
     connection.execute("PRAGMA synchronous = FULL")

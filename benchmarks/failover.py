@@ -1,9 +1,9 @@
-"""How long nothing can be written when the leader dies, and when it is asked to stop.
+"""Measure how long writes pause when the leader is killed or stopped gracefully.
 
     python -m benchmarks.failover [--times 20] [--graceful]
 
-Writers insert without pause through the driver. The leader is killed (kill -9), the longest time
-between two successful writes around that moment is noted, the node is started again, and so on.
+Writers insert continuously through the driver. Each round stops the leader, records the longest gap
+between successful writes, and restarts the node.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ WRITERS = 4
 
 
 class Load:
-    """Writers that never stop, and when each write succeeded."""
+    """Writers that insert continuously and record the time of each successful write."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.times: list[float] = []
         self.errors: list[str] = []
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._threads = [threading.Thread(target=self._write) for _ in range(WRITERS)]
         for thread in self._threads:
             thread.start()
 
     def _write(self) -> None:
         with raftsql.connect(self.url, autocommit=True, timeout=20) as connection:
-            while not self._over.is_set():
+            while not self._stopped.is_set():
                 try:
                     connection.execute("INSERT INTO beat (at) VALUES (1)")
                     self.times.append(time.monotonic())
@@ -45,21 +45,21 @@ class Load:
 
     def end(self) -> None:
         """Stop writing."""
-        self._over.set()
+        self._stopped.set()
         for thread in self._threads:
             thread.join()
 
     def gap_around(self, moment: float) -> float:
-        """The longest time without a successful write that ended after the moment."""
+        """Return the longest gap between successful writes that ended after `moment`."""
         times = sorted(at for at in self.times if at > moment - 2)
         return max((b - a for a, b in pairwise(times) if b > moment), default=float("inf"))
 
 
 def deaths(nodes: Nodes, load: Load, end: Callable[[int], object], times: int) -> Iterator[float]:
-    """End the leader and start it again, over and over; the seconds without a write each time."""
+    """Stop and restart the leader repeatedly, and yield each write pause in seconds."""
     for _ in range(times):
-        time.sleep(1.0)  # Load from a calm cluster between two deaths.
-        leader = nodes.wait_for_leader(voters=3, seconds=20)  # An election may be under way.
+        time.sleep(1.0)  # Let the cluster stabilize between failures.
+        leader = nodes.wait_for_leader(voters=3, seconds=20)  # An election may be in progress.
         moment = time.monotonic()
         end(leader)
         with suppress(TimeoutError):
@@ -67,11 +67,11 @@ def deaths(nodes: Nodes, load: Load, end: Callable[[int], object], times: int) -
         time.sleep(0.5)
         yield load.gap_around(moment)
         nodes.start(leader)
-        _wait_level(nodes, leader)
+        _wait_until_caught_up(nodes, leader)
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--times", type=int, default=20)
     parser.add_argument("--graceful", action="store_true", help="TERM instead of kill -9")
@@ -96,12 +96,15 @@ def main() -> None:
         print(f"  {text}")
 
 
-def _wait_level(nodes: Nodes, number: int) -> None:
-    """Until a node that was started has all that was written until now: asked itself, since the
-    leader knows only what it had before."""
-    give_up_at = time.monotonic() + 20
+def _wait_until_caught_up(nodes: Nodes, number: int) -> None:
+    """Wait until a restarted node has caught up.
+
+    This queries the node itself, because the leader may still report its progress from before the
+    restart.
+    """
+    deadline = time.monotonic() + 20
     wanted = nodes.status(nodes.wait_for_leader(voters=3, seconds=20))["last_index"]
-    while time.monotonic() < give_up_at:
+    while time.monotonic() < deadline:
         if nodes.status(number).get("applied_index", 0) >= wanted:
             return
         time.sleep(0.05)

@@ -1,8 +1,7 @@
-"""Latencies counted in buckets whose width grows with the value, as HdrHistogram does.
+"""A latency histogram with logarithmic buckets, like HdrHistogram.
 
-A list of all latencies would be exact, but it can't be sent by every process or kept for every row
-of a long run. Here each value is off by less than one part in 128, from a nanosecond to hours, and
-histograms of several processes can be added.
+Keeping every latency would be exact, but too large to send between processes or store for a long
+run. The relative error is below 1/128 from nanoseconds to hours, and histograms can be merged.
 """
 
 from __future__ import annotations
@@ -10,24 +9,24 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 SUB_BITS = 7
-"""Each power of two is cut into this many bits of buckets: the error is below 2 ** -7."""
+"""Each power of two is divided into 2 ** SUB_BITS buckets, which limits the relative error."""
 NANOSECONDS = 1_000_000_000
 
 
 def bucket(value: int) -> int:
-    """The number of the bucket that a whole number of nanoseconds falls into."""
+    """Return the bucket index for a value in nanoseconds."""
     shift = max(0, value.bit_length() - SUB_BITS - 1)
     return (shift << SUB_BITS) + (value >> shift)
 
 
 def highest(number: int) -> int:
-    """The largest value that falls into a bucket."""
+    """Return the largest value in a bucket."""
     shift = max(0, (number >> SUB_BITS) - 1)
     return ((number - (shift << SUB_BITS) + 1) << shift) - 1
 
 
 class Histogram:
-    """How often each latency was seen."""
+    """Counts of latencies by bucket."""
 
     __slots__ = ("_counts", "count", "worst")
 
@@ -39,23 +38,24 @@ class Histogram:
             self.record(one)
 
     def record(self, seconds: float) -> None:
-        """Count one more."""
+        """Record a latency."""
         number = bucket(max(0, int(seconds * NANOSECONDS)))
         self._counts[number] = self._counts.get(number, 0) + 1
         self.count += 1
         self.worst = max(self.worst, seconds)
 
     def add(self, other: Histogram) -> None:
-        """Count all of another one too."""
+        """Merge another histogram into this one."""
         for number, count in other._counts.items():
             self._counts[number] = self._counts.get(number, 0) + count
         self.count += other.count
         self.worst = max(self.worst, other.worst)
 
     def quantile(self, share: float) -> float:
-        """The seconds within which such a share of the requests was answered; 0 of none."""
+        """Return the latency in seconds at a quantile between 0 and 1, or 0 if there are no
+        values."""
         if not 0.0 <= share <= 1.0:
-            raise ValueError(f"a share is between 0 and 1, not {share}")
+            raise ValueError(f"quantile must be between 0 and 1, got {share}")
         wanted = share * self.count
         seen = 0
         for number, count in sorted(self._counts.items()):
@@ -65,12 +65,12 @@ class Histogram:
         return self.worst
 
     def packed(self) -> dict[str, object]:
-        """As JSON can carry it."""
+        """Return a JSON-serializable representation."""
         return {"worst": self.worst, "counts": sorted(self._counts.items())}
 
     @classmethod
     def unpacked(cls, packed: dict[str, object]) -> Histogram:
-        """The other way."""
+        """Create a histogram from its JSON representation."""
         found = cls()
         found._counts = dict(packed["counts"])  # type: ignore[call-overload]
         found.count = sum(found._counts.values())

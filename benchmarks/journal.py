@@ -1,7 +1,7 @@
-"""How fast the journal is on this machine's disk: `python -m benchmarks.journal [FOLDER]`.
+"""Measure the journal's performance on disk: `python -m benchmarks.journal [DIR]`.
 
-Batches of 1, 10, 100 and 1000 entries of 100 bytes, each saved with its sync; the journal's own
-cost per entry, which is what it takes without a disk; reading, and opening a million entries.
+The benchmark saves and syncs batches of 1, 10, 100 and 1,000 entries of 100 bytes. It also measures
+the cost per entry without disk I/O, and the time to read and open a million entries.
 """
 
 from __future__ import annotations
@@ -22,31 +22,31 @@ OPENED_ENTRIES = 1_000_000
 
 
 class UnsyncedFile(File):
-    """A file whose sync does nothing: shows what the journal costs without the disk."""
+    """A file that skips writes and syncs, to measure the journal without disk I/O."""
 
     __slots__ = ()
 
     def sync(self) -> None:
-        """Leave it to the kernel."""
+        """Skip the sync."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """Leave it out."""
+        """Skip the write."""
 
 
 class UnsyncedFiles(Files):
     """Files that never touch the disk after their creation."""
 
     def create(self, path: Path) -> File:
-        return _taken_over(super().create(path))
+        return _as_unsynced(super().create(path))
 
     def open(self, path: Path) -> File:
-        return _taken_over(super().open(path))
+        return _as_unsynced(super().open(path))
 
 
-def _taken_over(file: File) -> UnsyncedFile:
-    taken = UnsyncedFile(file._descriptor)
+def _as_unsynced(file: File) -> UnsyncedFile:
+    durations = UnsyncedFile(file._descriptor)
     file._descriptor = -1
-    return taken
+    return durations
 
 
 def entries(first: int, count: int) -> list[Entry]:
@@ -54,14 +54,14 @@ def entries(first: int, count: int) -> list[Entry]:
 
 
 def save_batches(journal: Journal, size: int, batches: int) -> list[float]:
-    """Seconds that each save took, sorted."""
-    taken = []
+    """Save batches and return the sorted durations in seconds."""
+    durations = []
     for _ in range(batches):
         batch = entries(journal.last.index + 1, size)
         start = perf_counter()
         journal.save(None, batch)
-        taken.append(perf_counter() - start)
-    return sorted(taken)
+        durations.append(perf_counter() - start)
+    return sorted(durations)
 
 
 def measured(name: str, work: Callable[[], object]) -> float:
@@ -78,46 +78,46 @@ def saves(root: Path) -> None:
         journal = Journal.open(root / f"saves-{size}", Files())
         journal.save(HardState(1, 1), [])
         save_batches(journal, size, 50)
-        taken = save_batches(journal, size, batches)
+        durations = save_batches(journal, size, batches)
         journal.close()
         bare = Journal.open(root / f"bare-{size}", Files())
         bare.save(HardState(1, 1), [])
-        bare._segments[-1].file = _taken_over(Files().create(root / "nothing"))
+        bare._segments[-1].file = _as_unsynced(Files().create(root / "nothing"))
         bare._capacity = 1 << 40
         alone = save_batches(bare, size, batches)
-        rate = batches / sum(taken)
+        rate = batches / sum(durations)
         print(
-            f"{size:7} {rate:9.0f} {rate * size:11.0f} {taken[batches // 2] * 1e6:8.0f}"
-            f" {taken[batches * 99 // 100] * 1e6:8.0f} {alone[batches // 2] * 1e6 / size:14.2f}"
+            f"{size:7} {rate:9.0f} {rate * size:11.0f} {durations[batches // 2] * 1e6:8.0f}"
+            f" {durations[batches * 99 // 100] * 1e6:8.0f} {alone[batches // 2] * 1e6 / size:14.2f}"
         )
 
 
 def million(root: Path) -> None:
-    folder = root / "million"
-    journal = Journal.open(folder, Files())
+    directory = root / "million"
+    journal = Journal.open(directory, Files())
     while journal.last.index < OPENED_ENTRIES:
         journal.save(HardState(1, 1), entries(journal.last.index + 1, 100))
     journal.close()
-    measured("open a million entries", lambda: Journal.open(folder, Files()))
-    journal = Journal.open(folder, Files())
+    measured("open a million entries", lambda: Journal.open(directory, Files()))
+    journal = Journal.open(directory, Files())
     memory = sum(8 * len(segment.records[1]) for segment in journal._segments)
     print(f"{'their index in memory':<58} {memory / 1024:9.0f} KiB")
-    measured("read 10,000 in pieces of 64 KiB", lambda: read_all(journal, 500_000, 509_999))
+    measured("read 10,000 in chunks of 64 KiB", lambda: read_all(journal, 500_000, 509_999))
     measured("read 1,000 single entries", lambda: [journal.read(i, i, 1) for i in range(1, 1001)])
     journal.close()
-    for index in folder.glob("*.index"):
+    for index in directory.glob("*.index"):
         index.unlink()
-    measured("open without the indexes of full segments", lambda: Journal.open(folder, Files()))
+    measured("open without the indexes of full segments", lambda: Journal.open(directory, Files()))
 
 
 def singles(root: Path) -> None:
-    """A last segment full of single-entry batches: the slowest to read through at a start."""
-    folder = root / "singles"
-    journal = Journal.open(folder, UnsyncedWrites())
+    """Measure opening a segment of single-entry batches, which is the slowest case at startup."""
+    directory = root / "singles"
+    journal = Journal.open(directory, UnsyncedWrites())
     while journal._segments[-1].end < journal._capacity - 1024:
         journal.save(HardState(1, 1), entries(journal.last.index + 1, 1))
     count = journal.last.index
-    measured(f"open {count} entries saved one by one", lambda: Journal.open(folder, Files()))
+    measured(f"open {count} entries saved one by one", lambda: Journal.open(directory, Files()))
 
 
 class UnsyncedWrites(Files):
@@ -125,16 +125,16 @@ class UnsyncedWrites(Files):
 
     def create(self, path: Path) -> File:
         file = super().create(path)
-        taken = _WrittenFile(file._descriptor)
+        durations = _WrittenFile(file._descriptor)
         file._descriptor = -1
-        return taken
+        return durations
 
 
 class _WrittenFile(File):
     __slots__ = ()
 
     def sync(self) -> None:
-        """Leave it to the kernel."""
+        """Skip the sync."""
 
 
 def read_all(journal: Journal, first: int, last: int) -> None:

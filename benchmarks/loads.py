@@ -1,4 +1,4 @@
-"""Ways to put load on a system: clients that wait for their answers, and writes that are due."""
+"""Closed-loop and open-loop load generators."""
 
 from __future__ import annotations
 
@@ -15,90 +15,99 @@ from benchmarks.histogram import Histogram
 from benchmarks.results import Measured
 from benchmarks.usage import own_cpu_seconds
 
-Ask = Callable[[Any], Awaitable[object]]
+Request = Callable[[Any], Awaitable[object]]
 PACED_CONNECTIONS = 500
-"""So many writes can be under way at once in an open loop; more fail, and are counted."""
+"""Maximum number of open-loop writes in flight. Further writes are counted as errors."""
 
 
-async def asked_again(
-    connect: Callable[[], Awaitable[Any]], ask: Ask, *, clients: int, seconds: float
+async def run_closed_loop(
+    connect: Callable[[], Awaitable[Any]], send_request: Request, *, clients: int, seconds: float
 ) -> tuple[list[float], float, float]:
-    """So many tasks with a connection each, asking again as soon as they have their answer: how
-    long each answer took, how long all of it, and the processor time of this process."""
-    connections = [await connect() for _ in range(clients)]
-    await asyncio.gather(*(ask(connection) for connection in connections))
-    latencies: list[float] = []
-    began, cpu = time.perf_counter(), own_cpu_seconds()
-    stop_at = began + seconds
+    """Run tasks in a closed loop, with one connection each.
 
-    async def one(connection: Any) -> None:
+    Return the latencies, the elapsed time and the CPU time of this process.
+    """
+    connections = [await connect() for _ in range(clients)]
+    await asyncio.gather(*(send_request(connection) for connection in connections))
+    latencies: list[float] = []
+    started, cpu = time.perf_counter(), own_cpu_seconds()
+    stop_at = started + seconds
+
+    async def run_client(connection: Any) -> None:
         now = time.perf_counter()
         while now < stop_at:
-            await ask(connection)
+            await send_request(connection)
             then, now = now, time.perf_counter()
             latencies.append(now - then)
 
-    await asyncio.gather(*(one(connection) for connection in connections))
-    elapsed, cpu = time.perf_counter() - began, own_cpu_seconds() - cpu
+    await asyncio.gather(*(run_client(connection) for connection in connections))
+    elapsed, cpu = time.perf_counter() - started, own_cpu_seconds() - cpu
     for connection in connections:
         await connection.close()
     return latencies, elapsed, cpu
 
 
 async def closed(
-    connect: Callable[[], Awaitable[Any]], ask: Ask, *, clients: int, seconds: float
+    connect: Callable[[], Awaitable[Any]], send_request: Request, *, clients: int, seconds: float
 ) -> Measured:
-    """A closed loop: no client asks before its answer is there."""
-    latencies, elapsed, cpu = await asked_again(connect, ask, clients=clients, seconds=seconds)
+    """Measure a closed loop, in which each client waits for a response before its next request."""
+    latencies, elapsed, cpu = await run_closed_loop(
+        connect, send_request, clients=clients, seconds=seconds
+    )
     return Measured(len(latencies), elapsed, Histogram(latencies), cpu)
 
 
-def alone(ask: Callable[[], object], *, seconds: float) -> Measured:
-    """One client in this thread, with a blocking call."""
-    ask()
+def run_single_client(send_request: Callable[[], object], *, seconds: float) -> Measured:
+    """Measure one blocking client in the current thread."""
+    send_request()
     latencies: list[float] = []
     cpu = own_cpu_seconds()
-    began = now = time.perf_counter()
-    stop_at = began + seconds
+    started = now = time.perf_counter()
+    stop_at = started + seconds
     while now < stop_at:
-        ask()
+        send_request()
         then, now = now, time.perf_counter()
         latencies.append(now - then)
-    return Measured(len(latencies), now - began, Histogram(latencies), own_cpu_seconds() - cpu)
+    return Measured(len(latencies), now - started, Histogram(latencies), own_cpu_seconds() - cpu)
 
 
 class Paced:
-    """Writes at a steady rate, each begun when it is due and timed from then, whatever the others
-    do: a write that takes long holds up no other (no coordinated omission)."""
+    """An open loop that issues writes at a fixed rate.
 
-    def __init__(self, url: str, a_second: float, *, connections: int = PACED_CONNECTIONS) -> None:
+    Each write starts on schedule and is timed from its scheduled start. A slow write does not delay
+    the others, which avoids coordinated omission.
+    """
+
+    def __init__(
+        self, url: str, per_second: float, *, connections: int = PACED_CONNECTIONS
+    ) -> None:
         self.latencies: list[tuple[float, float]] = []
         self.errors: list[str] = []
         self._connections = connections
         self._free: list[raftsql.AsyncConnection] = []
         self._waiting: set[float] = set()
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=uvloop.run, args=(self._run(url, a_second),))
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=uvloop.run, args=(self._run(url, per_second),))
         self._thread.start()
 
-    async def _run(self, url: str, a_second: float) -> None:
+    async def _run(self, url: str, per_second: float) -> None:
         for _ in range(self._connections):
             self._free.append(
                 await raftsql.AsyncConnection.connect(url, autocommit=True, timeout=30)
             )
-        under_way: set[asyncio.Task[None]] = set()
+        in_flight: set[asyncio.Task[None]] = set()
         due = time.perf_counter()
-        while not self._over.is_set():
-            due += 1 / a_second
+        while not self._stopped.is_set():
+            due += 1 / per_second
             await asyncio.sleep(max(0.0, due - time.perf_counter()))
             if not self._free:
-                self.errors.append(f"all {self._connections} connections wait for their answers")
+                self.errors.append(f"all {self._connections} connections are busy")
                 continue
             self._waiting.add(due)
             task = asyncio.create_task(self._write(self._free.pop(), due))
-            under_way.add(task)
-            task.add_done_callback(under_way.discard)
-        await asyncio.gather(*under_way)
+            in_flight.add(task)
+            task.add_done_callback(in_flight.discard)
+        await asyncio.gather(*in_flight)
         for connection in self._free:
             await connection.close()
 
@@ -115,7 +124,7 @@ class Paced:
 
     def end(self) -> None:
         """Stop writing."""
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
 
     def __enter__(self) -> Paced:
@@ -124,11 +133,11 @@ class Paced:
     def __exit__(self, *_: object) -> None:
         self.end()
 
-    def answered_until(self, moment: float) -> bool:
-        """Whether nothing that was due before is still under way."""
+    def is_finished_until(self, moment: float) -> bool:
+        """Return whether every write scheduled before `moment` has finished."""
         return all(due > moment for due in list(self._waiting))
 
     def between(self, begin: float, end: float) -> Histogram:
-        """The writes that were due between two moments."""
+        """Return the latencies of the writes scheduled between `begin` and `end`."""
         found = list(self.latencies)
         return Histogram(took for at, took in found if begin <= at - took < end)

@@ -1,4 +1,4 @@
-"""What machine a run was made on: figures mean nothing without it."""
+"""Describes the machine that runs the benchmarks, so that results can be interpreted."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RESERVED_BYTES = 1 << 20
 
 
 def described() -> dict[str, object]:
-    """Processors, memory, system, and what a sync takes in the folder of temporary files."""
+    """Return the CPUs, memory, operating system and sync latency of the temporary directory."""
     return {
         "cores": os.cpu_count(),
         "processor": _first("/proc/cpuinfo", "model name"),
@@ -28,17 +28,17 @@ def described() -> dict[str, object]:
 
 
 def sync_seconds() -> float:
-    """The median time of a small write and its fdatasync, into room that is reserved."""
+    """Return the median time of a small write and fdatasync in preallocated space."""
     taken = []
     with tempfile.TemporaryFile(prefix="raftsql-sync-") as file:
         number = file.fileno()
         os.posix_fallocate(number, 0, RESERVED_BYTES)
         os.fsync(number)
         for k in range(SYNCS):
-            began = time.perf_counter()
+            started = time.perf_counter()
             os.pwrite(number, b"x" * BLOCK_BYTES, k * BLOCK_BYTES)
             os.fdatasync(number)
-            taken.append(time.perf_counter() - began)
+            taken.append(time.perf_counter() - started)
     return median(taken)
 
 

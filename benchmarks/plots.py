@@ -1,6 +1,6 @@
-"""Line charts as SVG, with both axes logarithmic: throughput against whatever grows.
+"""Draws log-log line charts as SVG.
 
-Written by hand, because a plotting library would be the largest dependency of the repository.
+The SVG is generated directly, because a plotting library would be the project's largest dependency.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from html import escape
 
 WIDTH, HEIGHT = 760, 440
 LEFT, RIGHT, TOP, BOTTOM = 80, 230, 40, 50
-COLOURS = ("#1f6feb", "#d1242f", "#1a7f37", "#9a6700", "#8250df", "#bf3989", "#57606a", "#0a7ea4")
+COLORS = ("#1f6feb", "#d1242f", "#1a7f37", "#9a6700", "#8250df", "#bf3989", "#57606a", "#0a7ea4")
 
 Points = list[tuple[float, float]]
 
 
-def chart(title: str, across: str, up: str, series: dict[str, Points]) -> str:
-    """One chart. Values have to be positive: the axes are logarithmic."""
+def chart(title: str, x_label: str, y_label: str, series: dict[str, Points]) -> str:
+    """Return a chart as SVG. All values must be positive, because the axes are logarithmic."""
     points = [point for line in series.values() for point in line]
     if not points:
         raise ValueError(f"nothing to draw in {title!r}")
@@ -30,9 +30,9 @@ def chart(title: str, across: str, up: str, series: dict[str, Points]) -> str:
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="white"/>',
         f'<text x="{LEFT}" y="24" font-size="15" font-weight="bold">{escape(title)}</text>',
         f'<text x="{(LEFT + WIDTH - RIGHT) // 2}" y="{HEIGHT - 10}" text-anchor="middle">'
-        f"{escape(across)}</text>",
+        f"{escape(x_label)}</text>",
         f'<text transform="translate(18,{(TOP + HEIGHT - BOTTOM) // 2}) rotate(-90)"'
-        f' text-anchor="middle">{escape(up)}</text>',
+        f' text-anchor="middle">{escape(y_label)}</text>',
     ]
     parts += _grid(x_axis, y_axis)
     for number, (name, line) in enumerate(series.items()):
@@ -41,7 +41,7 @@ def chart(title: str, across: str, up: str, series: dict[str, Points]) -> str:
 
 
 class Axis:
-    """A logarithmic scale over the decades that hold all values."""
+    """A logarithmic axis that spans the decades containing all values."""
 
     def __init__(self, values: list[float], begin: float, end: float) -> None:
         self._low = math.floor(math.log10(min(values)) + 1e-9)
@@ -49,12 +49,12 @@ class Axis:
         self._begin, self._end = begin, end
 
     def at(self, value: float) -> float:
-        """The place of a value."""
-        share = (math.log10(value) - self._low) / (self._high - self._low)
-        return round(self._begin + share * (self._end - self._begin), 1)
+        """Return the coordinate of a value."""
+        fraction = (math.log10(value) - self._low) / (self._high - self._low)
+        return round(self._begin + fraction * (self._end - self._begin), 1)
 
     def decades(self) -> list[float]:
-        """Where the grid is."""
+        """Return the values at which to draw grid lines."""
         return [10.0**power for power in range(self._low, self._high + 1)]
 
 
@@ -72,20 +72,20 @@ def _grid(x_axis: Axis, y_axis: Axis) -> list[str]:
 
 
 def _line(name: str, points: Points, number: int, x_axis: Axis, y_axis: Axis) -> list[str]:
-    colour = COLOURS[number % len(COLOURS)]
-    places = [(x_axis.at(x), y_axis.at(y)) for x, y in points]
-    way = "L".join(f"{x} {y}" for x, y in places)
+    color = COLORS[number % len(COLORS)]
+    coordinates = [(x_axis.at(x), y_axis.at(y)) for x, y in points]
+    path = "L".join(f"{x} {y}" for x, y in coordinates)
     label_y = TOP + 10 + 18 * number
     return [
-        f'<path d="M{way}" fill="none" stroke="{colour}" stroke-width="2"/>',
-        *(f'<circle cx="{x}" cy="{y}" r="3.5" fill="{colour}"/>' for x, y in places),
-        f'<text x="{WIDTH - RIGHT + 14}" y="{label_y}" fill="{colour}">{escape(name)}</text>',
+        f'<path d="M{path}" fill="none" stroke="{color}" stroke-width="2"/>',
+        *(f'<circle cx="{x}" cy="{y}" r="3.5" fill="{color}"/>' for x, y in coordinates),
+        f'<text x="{WIDTH - RIGHT + 14}" y="{label_y}" fill="{color}">{escape(name)}</text>',
     ]
 
 
 def short(value: float) -> str:
-    """A number with as few characters as it can have."""
-    for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+    """Abbreviate a number with an SI prefix."""
+    for size, prefix in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if value >= size:
-            return f"{value / size:g}{letter}"
+            return f"{value / size:g}{prefix}"
     return f"{value:g}"

@@ -1,4 +1,4 @@
-"""Ports for servers that are about to start."""
+"""Allocates free ports for servers that tests and benchmarks start."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import random
 import socket
 
 LOWEST, HIGHEST = 10_000, 32_767
-"""Below those that a system gives to outgoing connections, which could take one at any moment."""
+"""The range of ports to allocate. It is below the ephemeral range used by outgoing connections."""
 
 
 def free_port() -> int:
-    """Return a free port, which this process gives out only once."""
-    return next(port for port in _each if is_free(port))
+    """Return a free port that this process has not returned recently."""
+    return next(port for port in _candidates if is_free(port))
 
 
 def free_ports(count: int) -> list[int]:
@@ -21,7 +21,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def is_free(port: int) -> bool:
-    """Return whether no process listens on it now."""
+    """Return whether the port can be bound."""
     with socket.socket() as probe:
         try:
             probe.bind(("127.0.0.1", port))
@@ -32,10 +32,12 @@ def is_free(port: int) -> bool:
 
 _worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
 _workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-_share = (HIGHEST + 1 - LOWEST) // _workers
-_own = range(LOWEST + _worker * _share, LOWEST + (_worker + 1) * _share)
-"""Workers of one test run look at the same time, each among ports of its own. They follow each
-other, as some tests need them."""
-_first = random.SystemRandom().randrange(len(_own))
-"""Other processes begin at a place of their own."""
-_each = itertools.cycle([*_own[_first:], *_own[:_first]])
+_ports_per_worker = (HIGHEST + 1 - LOWEST) // _workers
+_worker_ports = range(
+    LOWEST + _worker * _ports_per_worker, LOWEST + (_worker + 1) * _ports_per_worker
+)
+"""This pytest-xdist worker's ports. They are consecutive, because some tests need adjacent
+ports."""
+_first = random.SystemRandom().randrange(len(_worker_ports))
+"""A random starting offset, which makes collisions with other processes unlikely."""
+_candidates = itertools.cycle([*_worker_ports[_first:], *_worker_ports[:_first]])

@@ -1,4 +1,4 @@
-"""What was measured: a line of the table for each workload and system, and the same as JSON."""
+"""Collects benchmark results and formats them as text, Markdown and JSON."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.histogram import Histogram
 
 OURS = "raftsql"
 NODES_CLIENTS = (64.0,)
-"""Which lines are drawn against the size of the cluster."""
+"""The client counts whose results are plotted against cluster size."""
 HEADER = (
     f"{'workload':44} {'nodes':>5} {'by':10}{'rate':>18}{'p50':>8}{'p95':>8}{'p99':>8}{'p99.9':>9}"
     f"{'client':>8}{'servers':>9}{'MB':>6}{'ours/it':>9}"
@@ -19,17 +19,17 @@ HEADER = (
 
 @dataclass(slots=True)
 class Measured:
-    """What one load came to, before it is put beside others."""
+    """The raw measurements of one workload."""
 
     count: int
     elapsed: float
     latencies: Histogram
     client_cpu: float
-    """Seconds of processor that the clients used."""
+    """Client CPU time in seconds."""
     errors: int = 0
 
     def add(self, other: Measured) -> None:
-        """Another process worked at the same time."""
+        """Merge the measurements of a process that ran concurrently."""
         self.count += other.count
         self.elapsed = max(self.elapsed, other.elapsed)
         self.latencies.add(other.latencies)
@@ -39,7 +39,8 @@ class Measured:
 
 @dataclass(slots=True)
 class Row:
-    """One line. Latencies are milliseconds; what was not measured is 0."""
+    """One row of results. Latencies are in milliseconds, and fields that were not measured are
+    0."""
 
     workload: str
     by: str
@@ -51,22 +52,22 @@ class Row:
     p99: float = 0.0
     p999: float = 0.0
     client_us: float = 0.0
-    """Microseconds of the clients' processors for a request or row."""
+    """Client CPU time in microseconds per request or row."""
     servers_cpu: float = 0.0
-    """Seconds of all servers' processors for a thousand requests or rows."""
+    """Total server CPU time in seconds per thousand requests or rows."""
     memory_mb: float = 0.0
-    """Of the largest server, resident, when the load ended."""
+    """Resident memory of the largest server in megabytes, at the end of the workload."""
     errors: int = 0
     ratio: float = 0.0
-    """Our rate divided by this one, or our time below it; 0 on our own lines."""
+    """The factor by which raftsql outperforms this row, or 0 for raftsql's own rows."""
     tags: dict[str, float] = field(default_factory=dict)
-    """Where the line stands in a plot, such as clients or bytes."""
+    """The x-axis values for plots, such as the number of clients or bytes."""
 
     @classmethod
     def of(
         cls, workload: str, by: str, nodes: int, measured: Measured, *, rows: int, servers: float
     ) -> Row:
-        """A load whose every request carries so many rows."""
+        """Create a row from a workload in which each request processes `rows` rows."""
         done = measured.count * rows
         p50, p95, p99, p999 = (
             measured.latencies.quantile(share) * 1e3 for share in (0.5, 0.95, 0.99, 0.999)
@@ -79,16 +80,16 @@ class Row:
 
     @property
     def better_is_less(self) -> bool:
-        """Whether the figure is a time."""
+        """Return whether the value is a duration, for which lower is better."""
         return self.unit == " s"
 
     @property
     def figure(self) -> str:
-        """The rate or the time, with its unit."""
+        """Format the rate or duration with its unit."""
         return f"{self.rate:,.3f} s" if self.better_is_less else f"{self.rate:,.0f}{self.unit}"
 
     def cell(self) -> str:
-        """As a table with a column for each system shows it."""
+        """Format the row as a cell of the Markdown table."""
         text = self.figure
         if self.p50:
             text += f" ({_short(self.p50)} / {_short(self.p99)} ms)"
@@ -98,7 +99,7 @@ class Row:
         return text
 
     def line(self) -> str:
-        """As the table shows it."""
+        """Format the row as a line of the text table."""
         cells = f"{self.workload:44} {self.nodes:>5} {self.by:10}{self.figure:>18}"
         for width, places, value in (
             (8, 2, self.p50), (8, 2, self.p95), (8, 2, self.p99), (9, 2, self.p999),
@@ -110,7 +111,7 @@ class Row:
 
 
 class Report:
-    """The table so far; each line is shown as soon as it is there."""
+    """The results of a run. Each row is printed when it is added."""
 
     def __init__(self, show: Callable[[str], object]) -> None:
         self.rows: list[Row] = []
@@ -118,21 +119,21 @@ class Report:
         self._show = show
 
     def begin(self) -> None:
-        """Show what the columns are."""
+        """Print the table header."""
         self._show(HEADER)
 
     def note(self, text: str) -> None:
-        """Something that a reader of the table has to know, such as what was skipped."""
+        """Print and record a note, such as a skipped workload."""
         self.notes.append(text)
         self._show(f"-- {text}")
 
     def add(self, row: Row) -> None:
-        """One more line."""
+        """Print and record a row."""
         self.rows.append(row)
         self._show(row.line())
 
     def compare(self, nodes: int) -> None:
-        """Put the figure of our cluster of this size beside every other of the same workload."""
+        """Set each peer's ratio, relative to the raftsql cluster with `nodes` nodes."""
         ours = {row.workload: row for row in self.rows if (row.by, row.nodes) == (OURS, nodes)}
         for row in self.rows:
             own = ours.get(row.workload)
@@ -141,28 +142,28 @@ class Report:
             row.ratio = row.rate / own.rate if row.better_is_less else own.rate / row.rate
 
     def table(self) -> str:
-        """All lines, each workload's together and ours first."""
+        """Format all rows, grouped by workload with raftsql first."""
         order = {name: at for at, name in enumerate(dict.fromkeys(r.workload for r in self.rows))}
         rows = sorted(self.rows, key=lambda row: (order[row.workload], row.by != OURS))
         return "\n".join([HEADER, *(row.line() for row in rows)])
 
     def markdown(self) -> str:
-        """A line for each workload and a column for each system, as the documentation shows it.
+        """Format a Markdown table with one row per workload and one column per system.
 
-        Behind a peer's figure stands by how many times ours is better; where it is worse, in bold.
+        Each peer's value is followed by raftsql's speedup, which is bold if raftsql is slower.
         """
-        systems, lines = self._begun_table()
+        systems, lines = self._table_header()
         for workload, nodes, rows in self._compared():
             lines.append(_line(workload, nodes, {row.by: row.cell() for row in rows}, systems))
         return "\n".join(lines) + "\n"
 
-    def _begun_table(self) -> tuple[list[str], list[str]]:
+    def _table_header(self) -> tuple[list[str], list[str]]:
         systems = sorted({row.by for row in self.rows}, key=lambda by: (by != OURS, by))
         titles = f"| workload | nodes | {' | '.join(systems)} |"
         return systems, [titles, "|---" * (len(systems) + 2) + "|"]
 
     def _compared(self) -> Iterator[tuple[str, int, list[Row]]]:
-        """Each line of ours, and the peers' beside the first of its workload."""
+        """Yield each raftsql row. The first row of a workload is accompanied by the peers' rows."""
         ours = [row for row in self.rows if row.by == OURS]
         compared = {row.workload: row.nodes for row in reversed(ours)}
         for own in ours:
@@ -175,9 +176,12 @@ class Report:
             yield own.workload, own.nodes, [own, *beside]
 
     def costs(self) -> str:
-        """What a request or row takes of the machine, for a document: microseconds of the clients'
-        and of all servers' processors, and the largest server's memory in MB."""
-        systems, lines = self._begun_table()
+        """Format a Markdown table of resource usage.
+
+        It shows client and server CPU time in microseconds per request or row, and the memory of
+        the largest server in megabytes.
+        """
+        systems, lines = self._table_header()
         for workload, nodes, rows in self._compared():
             cells = {
                 row.by: f"{row.client_us:,.0f} + {row.servers_cpu * 1e3:,.0f} µs, "
@@ -190,7 +194,7 @@ class Report:
         return "\n".join(lines) + "\n"
 
     def json(self, machine: dict[str, object], goals: Sequence[object] = ()) -> str:
-        """Everything, for programs."""
+        """Serialize all results as JSON."""
         rows = [asdict(row) for row in self.rows]
         found = {"machine": machine, "goals": goals, "notes": self.notes, "rows": rows}
         return json.dumps(found, indent=1) + "\n"
@@ -198,9 +202,9 @@ class Report:
     def series(
         self, tag: str, workloads: Sequence[str] = (), figure: str = "rate"
     ) -> dict[str, list[tuple[float, float]]]:
-        """Rates, or another figure, by a tag: a line for each kind of workload (or all) and system.
+        """Return a metric as a function of a tag, with one series per system and kind of workload.
 
-        Of clusters of several sizes, that of the first is taken.
+        If several cluster sizes were measured, only the first is used.
         """
         found: dict[str, dict[float, float]] = {}
         for row in self.rows:
@@ -212,7 +216,7 @@ class Report:
         return {name: sorted(points.items()) for name, points in found.items()}
 
     def by_nodes(self, figure: str = "rate") -> dict[str, list[tuple[float, float]]]:
-        """The same of ours by the size of the cluster, for what was measured on more than one."""
+        """Return a raftsql metric by cluster size, for workloads that ran on several sizes."""
         found: dict[str, dict[float, float]] = {}
         for row in self.rows:
             value = getattr(row, figure)

@@ -1,7 +1,7 @@
-"""Give every system its workloads, one system after another, so that none disturbs another.
+"""Runs the workloads on one system at a time, so that systems do not interfere with each other.
 
-All have had a group of workloads before the next one begins: a machine that others use as well is
-twice as fast in one minute as in another, and what is compared should have met the same.
+All systems finish a group of workloads before the next group starts. The speed of a shared machine
+varies from minute to minute, so results that are compared must be measured close together.
 """
 
 from __future__ import annotations
@@ -11,65 +11,65 @@ from collections.abc import Callable, Iterable, Iterator
 from subprocess import SubprocessError
 
 import raftsql
-from benchmarks import disturbed
-from benchmarks.ours import Cluster
+from benchmarks import interference
 from benchmarks.peers.etcd import EtcdServers
-from benchmarks.peers.fleet import NotThere
-from benchmarks.peers.plain import PlainFile
 from benchmarks.peers.postgres import PostgresServers
+from benchmarks.peers.processes import NotInstalled
 from benchmarks.peers.rqlite import RqliteServers
+from benchmarks.peers.sqlite import SqliteFile
+from benchmarks.raftsql_loads import Cluster
 from benchmarks.results import Measured, Report, Row
 from benchmarks.usage import Meter
 from benchmarks.wire import Failed
 from benchmarks.work import Client, Servers
-from benchmarks.worker import together
+from benchmarks.worker import run_workers
 from benchmarks.workloads import GROUPS, SIZE_GROUPS, Load, loads
 
-OWN_GROUPS = ("open", "disturbed", "failover", "restart", "database-size")
-"""Workloads that only our own cluster is given."""
+OWN_GROUPS = ("open", "interference", "failover", "restart", "database-size")
+"""The workload groups that run only on raftsql."""
 System = tuple[str, int, Callable[[], Servers]]
-"""Its name, how many nodes it has, and how it is started."""
+"""A system's name, node count and factory."""
 PEERS = ("rqlite", "etcd", "postgresql", "sqlite3")
 
 
 def run(options: argparse.Namespace, report: Report) -> None:
-    """Everything that was chosen."""
+    """Run all selected workloads."""
     chosen = [one for one in options.only or (*GROUPS, *OWN_GROUPS) if one not in options.without]
     groups = [one for one in GROUPS if one in chosen]
     first, *others = options.nodes
-    systems = [ours(first), *asked(options, report, first)]
+    systems = [ours(first), *selected_peers(options, report, first)]
     for group in groups:
         for system in list(systems):
-            if not measured_group(report, system, group, options.seconds):
+            if not run_group(report, system, group, options.seconds):
                 systems.remove(system)
     for nodes in others:
         for group in [one for one in groups if one in SIZE_GROUPS]:
-            measured_group(report, ours(nodes), group, options.seconds)
+            run_group(report, ours(nodes), group, options.seconds)
     own(report, [one for one in OWN_GROUPS if one in chosen], first, options)
 
 
 def ours(nodes: int) -> System:
-    """A cluster of ours."""
+    """Return the system for a raftsql cluster."""
     return "raftsql", nodes, lambda: Cluster(nodes)
 
 
-def asked(options: argparse.Namespace, report: Report, nodes: int) -> Iterator[System]:
-    """The peers that were chosen."""
+def selected_peers(options: argparse.Namespace, report: Report, nodes: int) -> Iterator[System]:
+    """Yield the selected peers."""
     for system in peers(options, nodes):
         if system[0] in options.peers:
             yield system
         else:
-            report.note(f"{system[0]}: not chosen")
+            report.note(f"{system[0]}: not selected")
 
 
-def measured_group(report: Report, system: System, group: str, seconds: float) -> bool:
-    """One group of workloads on a system that was never used; whether it is there at all."""
+def run_group(report: Report, system: System, group: str, seconds: float) -> bool:
+    """Run a group of workloads on a new instance of a system. Return whether it is installed."""
     name, nodes, start = system
     try:
         with start() as servers:
             measure(report, servers, nodes, group, seconds)
-    except NotThere as error:
-        report.note(f"skipped, because it isn't installed: {error}")
+    except NotInstalled as error:
+        report.note(f"skipped, because it is not installed: {error}")
         return False
     except (OSError, SubprocessError, Failed) as error:
         report.note(f"{name} failed: {error}")
@@ -77,9 +77,9 @@ def measured_group(report: Report, system: System, group: str, seconds: float) -
 
 
 def peers(options: argparse.Namespace, nodes: int) -> Iterable[System]:
-    """The others, with how many nodes they have."""
+    """Return the other databases and their node counts."""
     return (
-        ("sqlite3", 1, PlainFile),
+        ("sqlite3", 1, SqliteFile),
         ("postgresql", 2, PostgresServers),
         ("etcd", nodes, lambda: EtcdServers(nodes)),
         ("rqlite", nodes, lambda: RqliteServers(options.rqlited, nodes)),
@@ -87,7 +87,7 @@ def peers(options: argparse.Namespace, nodes: int) -> Iterable[System]:
 
 
 def measure(report: Report, servers: Servers, nodes: int, group: str, seconds: float) -> None:
-    """All workloads of a group on one system."""
+    """Run all workloads of a group on one system."""
     for client in servers.clients:
         client.fill()
     for load in loads(group):
@@ -100,10 +100,10 @@ def measure(report: Report, servers: Servers, nodes: int, group: str, seconds: f
 def measured(
     servers: Servers, client: Client, load: Load, nodes: int, seconds: float, report: Report
 ) -> Row | None:
-    """One line; what fails is noted, and the others go on."""
+    """Measure one workload. Record a failure as a note instead of raising it."""
     meter = Meter(servers.pids())
     try:
-        found = _loaded(client, load, seconds)
+        found = _run_load(client, load, seconds)
     except (raftsql.Error, Failed, OSError, RuntimeError) as error:
         report.note(f"{client.by}: {load.label} failed: {str(error)[:200]}")
         return None
@@ -116,14 +116,14 @@ def measured(
     return row
 
 
-def _loaded(client: Client, load: Load, seconds: float) -> Measured | None:
+def _run_load(client: Client, load: Load, seconds: float) -> Measured | None:
     if load.processes:
-        return together(client, load.work, processes=load.processes, seconds=seconds)
+        return run_workers(client, load.work, processes=load.processes, seconds=seconds)
     return client.run(load.work, clients=load.clients, seconds=seconds)
 
 
 def own(report: Report, groups: list[str], nodes: int, options: argparse.Namespace) -> None:
-    """What is measured of our own cluster alone, each group on a new one."""
+    """Run the raftsql-only groups, each on a new cluster."""
     for group in groups:
         size = {"failover": 3, "restart": 1}.get(group, nodes)
         try:
@@ -138,12 +138,12 @@ def own(report: Report, groups: list[str], nodes: int, options: argparse.Namespa
 def _own_rows(group: str, cluster: Cluster, options: argparse.Namespace) -> Iterable[Row]:
     match group:
         case "open":
-            return disturbed.open_loop(cluster, options.seconds)
-        case "disturbed":
-            return disturbed.disturbed(cluster, options.size_mb, options.seconds)
+            return interference.open_loop(cluster, options.seconds)
+        case "interference":
+            return interference.background_work(cluster, options.size_mb, options.seconds)
         case "failover":
-            return disturbed.failover(cluster, options.times)
+            return interference.failover(cluster, options.times)
         case "restart":
-            return disturbed.restart(cluster, options.size_mb)
+            return interference.restart(cluster, options.size_mb)
         case _:
-            return disturbed.sizes(cluster, options.sizes_mb, options.seconds)
+            return interference.sizes(cluster, options.sizes_mb, options.seconds)

@@ -1,6 +1,6 @@
-"""How fast the shell starts, shows and loads: `python -m benchmarks.shell URL [--rows N]`.
+"""Measure the shell's startup, output and import speed: `python -m benchmarks.shell URL`.
 
-It makes and drops tables whose names begin with shell_benchmark in the cluster at URL.
+The benchmark creates and drops tables named shell_benchmark* in the cluster at URL.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ SOME_COLUMNS = "SELECT x AS id, 'name ' || x AS name, x * 1.5 AS price, x % 7 AS
 
 
 def main() -> None:
-    """Measure, and print a line for each measurement."""
+    """Run the benchmarks and print one line for each."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("url")
     parser.add_argument("--rows", type=int, default=1_000_000, metavar="N")
     options = parser.parse_args()
-    starts(options.url)
+    measure_startup(options.url)
     for mode in MODES:
-        shown(options.url, mode)
+        measure_formatting(options.url, mode)
     for mode in ("csv", "tsv", "jsonl", "insert"):
-        streamed(options.url, mode, options.rows)
-    loaded(options.url, options.rows)
+        measure_streaming(options.url, mode, options.rows)
+    measure_import(options.url, options.rows)
 
 
-def starts(url: str) -> None:
-    """`raftsql -c 'SELECT 1'`, from the start of the process to its end."""
+def measure_startup(url: str) -> None:
+    """Measure the total run time of `raftsql -c 'SELECT 1'`."""
     seconds = sorted(timed(lambda: run(url, "-c", "SELECT 1")) for _ in range(STARTS))
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     run(url, "-c", "SELECT 1")
@@ -50,12 +50,12 @@ def starts(url: str) -> None:
     work = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
     print(
         f"-c 'SELECT 1': median {median(seconds):.3f} s, fastest {seconds[0]:.3f} s, "
-        f"of it {work:.3f} s of processor"
+        f"of it {work:.3f} s of CPU"
     )
 
 
-def shown(url: str, mode: str) -> None:
-    """A result of ten thousand rows and four columns: run, fetched and written."""
+def measure_formatting(url: str, mode: str) -> None:
+    """Measure querying and formatting a result of 10,000 rows and four columns."""
     sql = NUMBERS.format(rows=TABLE_ROWS) + SOME_COLUMNS
     session = Session(url)
     with open(os.devnull, "w", encoding="utf-8") as nowhere:
@@ -67,8 +67,8 @@ def shown(url: str, mode: str) -> None:
     )
 
 
-def streamed(url: str, mode: str, rows: int) -> None:
-    """Many rows, beside the time that the driver takes to fetch them."""
+def measure_streaming(url: str, mode: str, rows: int) -> None:
+    """Measure streaming a large result, compared with fetching it through the driver alone."""
     sql = NUMBERS.format(rows=rows) + SOME_COLUMNS
     fetched = timed(lambda: fetch(url, sql))
     with tempfile.TemporaryFile() as file:
@@ -92,8 +92,8 @@ sys.exit(code)
 """
 
 
-def loaded(url: str, rows: int) -> None:
-    """Import a csv file."""
+def measure_import(url: str, rows: int) -> None:
+    """Measure importing a CSV file."""
     with tempfile.NamedTemporaryFile("w", suffix=".csv") as file:
         file.write("id,name,price,kind\n")
         file.writelines(f"{k},name {k},{k * 1.5},{k % 7}\n" for k in range(rows))
@@ -107,13 +107,13 @@ def loaded(url: str, rows: int) -> None:
 
 
 def run(url: str, *arguments: str) -> None:
-    """Run the shell, and throw away what it says."""
+    """Run the shell and discard its output."""
     command = [sys.executable, "-m", "raftsql", url, "--timeout", "600", *arguments]
     subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
 
 
 def fetch(url: str, sql: str) -> None:
-    """What the driver alone takes: the same batches, and nothing done with them."""
+    """Fetch and discard a result through the driver, in the same batches as the shell."""
     connection = connect(url, autocommit=True, timeout=600)
     cursor = connection.execute(sql)
     while cursor.fetchmany(1000):
@@ -122,7 +122,7 @@ def fetch(url: str, sql: str) -> None:
 
 
 def timed(work: Callable[[], object]) -> float:
-    """Seconds of a wall clock."""
+    """Return the wall time of a call in seconds."""
     started = time.perf_counter()
     work()
     return time.perf_counter() - started

@@ -1,7 +1,7 @@
-"""Connections that send bytes made beforehand and find the end of each answer.
+"""Minimal connections that send pre-encoded requests and detect the end of each response.
 
-Three protocols are known: HTTP/1.1, PostgreSQL's and a unary gRPC call. Of an answer nothing is
-looked at but where it ends and whether it is an error.
+HTTP/1.1, PostgreSQL's protocol and unary gRPC calls are supported. A response is parsed only enough
+to find its end and detect an error.
 """
 
 from __future__ import annotations
@@ -10,40 +10,40 @@ import socket
 import struct
 
 RECEIVE_BYTES = 1 << 18
-SILENCE_SECONDS_MAX = 30.0
-"""A server that says nothing for so long has failed the run."""
+SOCKET_TIMEOUT_S = 30.0
+"""Timeout in seconds for connecting and for an unresponsive server."""
 
 
 class Failed(Exception):
-    """The peer answered with an error, or not at all."""
+    """The server returned an error or did not respond."""
 
 
 class Wire:
-    """One connection: what is sent first, and where an answer ends."""
+    """The base class for a connection that speaks one protocol."""
 
     __slots__ = ("socket",)
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
-        self.socket = socket.create_connection((host, int(port)), timeout=SILENCE_SECONDS_MAX)
+        self.socket = socket.create_connection((host, int(port)), timeout=SOCKET_TIMEOUT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.open()
-        # From here on epoll says when to read, and a socket without a timeout is one call cheaper.
+        # epoll reports readiness from here on, and removing the timeout saves a system call.
         self.socket.settimeout(None)
 
     def open(self) -> None:
-        """Greet the server."""
+        """Perform the protocol's handshake."""
 
     def send(self, request: bytes) -> None:
-        """Ask."""
+        """Send a request."""
         self.socket.sendall(request)
 
     def feed(self, received: bytes) -> bool:
-        """Look at what has come; whether the answer is complete."""
+        """Process received bytes and return whether the response is complete."""
         raise NotImplementedError
 
     def wait(self) -> None:
-        """Until the answer is complete, with nothing else to do."""
+        """Block until the response is complete."""
         while True:
             received = self.socket.recv(RECEIVE_BYTES)
             if not received:
@@ -53,17 +53,17 @@ class Wire:
 
 
 class Http(Wire):
-    """Keep-alive HTTP/1.1 with a Content-Length, or with chunks for larger answers."""
+    """A keep-alive HTTP/1.1 connection that supports Content-Length and chunked responses."""
 
     __slots__ = ("_missing", "_seen")
 
     def open(self) -> None:
-        """Nothing to say."""
+        """Reset the parser. HTTP has no handshake."""
         self._missing = 0
         self._seen = b""
 
     def feed(self, received: bytes) -> bool:
-        """Count down to the end of the body."""
+        """Process received bytes and return whether the body is complete."""
         if self._missing > 0:
             self._missing -= len(received)
             return self._missing <= 0
@@ -79,9 +79,9 @@ class Http(Wire):
             self._seen = whole
             return False
         self._seen = b""
-        return self._headed(whole, end)
+        return self._parse_head(whole, end)
 
-    def _headed(self, whole: bytes, end: int) -> bool:
+    def _parse_head(self, whole: bytes, end: int) -> bool:
         if not whole.startswith(b"HTTP/1.1 200") or b'"error"' in whole:
             raise Failed(whole[:400].decode(errors="replace"))
         at = whole.find(b"Content-Length: ", 0, end)
@@ -96,25 +96,25 @@ class Http(Wire):
 
 
 def post(path: str, body: bytes) -> bytes:
-    """A request with a JSON body."""
+    """Encode a POST request with a JSON body."""
     head = f"POST {path} HTTP/1.1\r\nHost: local\r\nContent-Type: application/json\r\n"
     return head.encode() + b"Content-Length: %d\r\n\r\n" % len(body) + body
 
 
 class Postgres(Wire):
-    """PostgreSQL's protocol 3 without a password; an answer ends when the server is ready again."""
+    """A PostgreSQL protocol 3 connection without a password. ReadyForQuery ends a response."""
 
     __slots__ = ("_tail",)
 
     def open(self) -> None:
         """Log in."""
         self._tail = b""
-        words = b"user\0bench\0database\0postgres\0\0"
-        self.socket.sendall(struct.pack("!II", 8 + len(words), 196608) + words)
+        parameters = b"user\0bench\0database\0postgres\0\0"
+        self.socket.sendall(struct.pack("!II", 8 + len(parameters), 196608) + parameters)
         self.wait()
 
     def feed(self, received: bytes) -> bool:
-        """The last message says `Z`, its length and a state."""
+        """Return whether the received data ends with ReadyForQuery (`Z`, a length and a status)."""
         if b"SERROR\0" in received or b"SFATAL\0" in received:
             raise Failed(received[:400].decode(errors="replace"))
         if len(received) < 6:
@@ -124,17 +124,17 @@ class Postgres(Wire):
 
 
 def message(kind: bytes, body: bytes) -> bytes:
-    """One message of PostgreSQL's protocol."""
+    """Encode a PostgreSQL protocol message."""
     return kind + struct.pack("!I", 4 + len(body)) + body
 
 
 def prepared(name: str, sql: str) -> bytes:
-    """Prepare a statement."""
+    """Encode a Parse message."""
     return message(b"P", f"{name}\0{sql}\0".encode() + b"\0\0")
 
 
 def executed(name: str, *values: bytes) -> bytes:
-    """Bind and execute a prepared statement."""
+    """Encode the Bind and Execute messages for a prepared statement."""
     bound = b"".join(struct.pack("!I", len(value)) + value for value in values)
     body = b"\0" + name.encode() + b"\0\0\0" + struct.pack("!H", len(values)) + bound + b"\0\0"
     return message(b"B", body) + message(b"E", b"\0\0\0\0\0")
@@ -142,7 +142,7 @@ def executed(name: str, *values: bytes) -> bytes:
 
 SYNC = message(b"S", b"")
 
-_GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW = 0, 1, 3, 4, 6, 7, 8
 _END_STREAM, _END_HEADERS, _ACK = 1, 4, 1
 
@@ -152,24 +152,25 @@ def _frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
 
 
 class Grpc(Wire):
-    """A unary call at a time over HTTP/2, with headers that are the same each time.
+    """An HTTP/2 connection that makes one unary gRPC call at a time, with fixed headers.
 
-    A request is the path, a zero byte and the message. An answer with no message is an error.
+    A request consists of the path, a zero byte and the message. A response without a message is an
+    error.
     """
 
-    __slots__ = ("_answered", "_buffer", "_stream")
+    __slots__ = ("_buffer", "_has_message", "_stream")
 
     def open(self) -> None:
-        """The preface, with windows so wide that we never have to widen them again soon."""
-        self._stream, self._buffer, self._answered = 1, b"", False
+        """Send the connection preface, with flow-control windows large enough for a whole run."""
+        self._stream, self._buffer, self._has_message = 1, b"", False
         wide = struct.pack("!HI", 4, 2**31 - 1)
         self.socket.sendall(
-            _GREETING + _frame(_SETTINGS, 0, 0, wide)
+            _PREFACE + _frame(_SETTINGS, 0, 0, wide)
             + _frame(_WINDOW, 0, 0, struct.pack("!I", 2**31 - 1 - 65535))
         )  # fmt: skip
 
     def send(self, request: bytes) -> None:
-        """One stream for each call; literal headers that touch no table."""
+        """Send a call on a new stream, with literal headers that bypass HPACK's dynamic table."""
         path, _, body = request.partition(b"\0")
         headers = (
             b"\x83\x86\x04" + bytes([len(path)]) + path + b"\x01\x05local"
@@ -182,7 +183,7 @@ class Grpc(Wire):
         self._stream += 2
 
     def feed(self, received: bytes) -> bool:
-        """Until the trailers."""
+        """Process received frames and return whether the trailers have arrived."""
         buffer, at, done = self._buffer + received, 0, False
         while len(buffer) >= at + 9:
             length = int.from_bytes(buffer[at : at + 3], "big")
@@ -192,22 +193,22 @@ class Grpc(Wire):
             body = buffer[at + 9 : at + 9 + length]
             at += 9 + length
             if kind == _DATA:
-                self._answered = True
+                self._has_message = True
             elif kind == _HEADERS and flags & _END_STREAM:
                 done = True
             else:
-                self._other(kind, flags, body)
+                self._handle_control_frame(kind, flags, body)
         self._buffer = buffer[at:]
         if done:
-            if not self._answered:
-                raise Failed("the call was answered with an error")
-            self._answered = False
+            if not self._has_message:
+                raise Failed("the gRPC call failed")
+            self._has_message = False
         return done
 
-    def _other(self, kind: int, flags: int, body: bytes) -> None:
+    def _handle_control_frame(self, kind: int, flags: int, body: bytes) -> None:
         if kind == _SETTINGS and not flags & _ACK:
             self.socket.sendall(_frame(_SETTINGS, _ACK, 0, b""))
         elif kind == _PING and not flags & _ACK:
             self.socket.sendall(_frame(_PING, _ACK, 0, body))
         elif kind in (_RESET, _GOAWAY):
-            raise Failed(f"the server ended the call: {body!r}")
+            raise Failed(f"the server aborted the call: {body!r}")

@@ -1,4 +1,4 @@
-"""What a system is asked to do, in words that every system understands or declines."""
+"""Database-independent descriptions of workloads, and the interfaces that run them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from benchmarks.results import Measured
 Kind = Literal["insert", "batch", "transaction", "read", "range", "big", "mixed"]
 
 FILLED_ROWS = 10_000
-"""Every system begins with so many rows in foo, numbered from 1."""
+"""The initial number of rows in `foo`. IDs start at 1."""
 NAME = "fiona"
 INSERT = "INSERT INTO foo (name) VALUES (?)"
 SELECT = "SELECT name FROM foo WHERE id = ?"
@@ -21,12 +21,12 @@ UPDATE = "UPDATE foo SET name = 'fiona' WHERE id = ?"
 READ_ID = 7
 RANGE_FROM = 1000
 MIXED_READS = 9
-"""A write, then so many reads, then a write: 90 to 10."""
+"""Number of reads per write in the mixed workload."""
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """One request of a client, over and over."""
+    """The request that a client repeats."""
 
     kind: Kind
     rows: int = 1
@@ -34,38 +34,38 @@ class Work:
     at: Literal["leader", "follower"] = "leader"
     size_bytes: int = len(NAME)
     inside: bool = False
-    """Whether a batch stands between BEGIN and COMMIT."""
+    """Whether a batch runs between BEGIN and COMMIT."""
 
     def packed(self) -> dict[str, Any]:
-        """For another process."""
+        """Return a JSON-serializable representation."""
         return asdict(self)
 
     @property
     def name(self) -> str:
-        """What is inserted."""
+        """Return the value to insert."""
         return NAME if self.size_bytes == len(NAME) else "x" * self.size_bytes
 
 
 class Client(Protocol):
-    """Puts load on a system that runs somewhere."""
+    """A load generator for a running system."""
 
     by: str
     addresses: Sequence[str]
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Do it, or None where the system has nothing of the kind."""
+        """Run a workload, or return None if the system does not support it."""
 
     def fill(self) -> None:
-        """Make the table foo, with its first rows."""
+        """Create and populate the table `foo`."""
 
 
 class Servers(Protocol):
-    """A system's processes, started when entered and ended when left."""
+    """A context manager that starts and stops a system's server processes."""
 
     clients: Sequence[Client]
 
     def pids(self) -> list[int]:
-        """All of them."""
+        """Return the process IDs of all servers."""
 
     def __enter__(self) -> Servers: ...
 

@@ -1,8 +1,9 @@
-"""Clients in processes of their own, each with one connection, as a web server's workers are.
+"""Runs clients in separate processes with one connection each, like a web server's workers.
 
     python -m benchmarks.worker '{"by": …, "addresses": […], "work": {…}, "seconds": 1}'
 
-waits for a line, works, and prints what it measured as JSON. `together` starts many of them.
+A worker waits for a line on stdin, runs the workload and prints its measurements as JSON.
+`run_workers` starts several workers.
 """
 
 from __future__ import annotations
@@ -13,58 +14,58 @@ import sys
 from typing import Any
 
 from benchmarks.histogram import Histogram
-from benchmarks.ours import Blocking
 from benchmarks.peers.etcd import Etcd
-from benchmarks.peers.plain import Plain
 from benchmarks.peers.postgres import PostgresClient
 from benchmarks.peers.rqlite import Pyrqlite, Rqlite
+from benchmarks.peers.sqlite import SqliteClient
+from benchmarks.raftsql_loads import Blocking
 from benchmarks.results import Measured
 from benchmarks.work import Client, Work
 
 CLIENTS: dict[str, type[Any]] = {
-    one.by: one for one in (Blocking, Etcd, Plain, PostgresClient, Pyrqlite, Rqlite)
+    worker.by: worker for worker in (Blocking, Etcd, SqliteClient, PostgresClient, Pyrqlite, Rqlite)
 }
-LATE_SECONDS_MAX = 60.0
+EXIT_TIMEOUT_S = 60.0
 
 
-def together(client: Client, work: Work, *, processes: int, seconds: float) -> Measured | None:
-    """So many processes at once; None where the system has nothing of the kind."""
-    told = json.dumps(
+def run_workers(client: Client, work: Work, *, processes: int, seconds: float) -> Measured | None:
+    """Run a workload in concurrent processes. Return None if the system does not support it."""
+    config = json.dumps(
         {"by": client.by, "addresses": list(client.addresses), "work": work.packed(),
          "seconds": seconds}
     )  # fmt: skip
-    command = [sys.executable, "-m", "benchmarks.worker", told]
+    command = [sys.executable, "-m", "benchmarks.worker", config]
     workers = [
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         for _ in range(processes)
     ]
     try:
-        for one in workers:
-            assert one.stdout is not None
-            one.stdout.readline()
-        for one in workers:
-            assert one.stdin is not None
-            one.stdin.write("go\n")
-            one.stdin.flush()
-        outputs = [one.communicate(timeout=seconds + LATE_SECONDS_MAX)[0] for one in workers]
+        for worker in workers:
+            assert worker.stdout is not None
+            worker.stdout.readline()
+        for worker in workers:
+            assert worker.stdin is not None
+            worker.stdin.write("go\n")
+            worker.stdin.flush()
+        outputs = [worker.communicate(timeout=seconds + EXIT_TIMEOUT_S)[0] for worker in workers]
     finally:
-        for one in workers:
-            if one.poll() is None:
-                one.kill()
-    if any(one.returncode for one in workers):
-        raise RuntimeError(f"a client of {client.by} failed; what it said stands above")
+        for worker in workers:
+            if worker.poll() is None:
+                worker.kill()
+    if any(worker.returncode for worker in workers):
+        raise RuntimeError(f"a client of {client.by} failed; see its output above")
     found = [unpacked(json.loads(text)) for text in outputs]
-    if any(one is None for one in found):
+    if any(measured is None for measured in found):
         return None
     total = Measured(0, 0.0, Histogram(), 0.0)
-    for one in found:
-        if one is not None:
-            total.add(one)
+    for measured in found:
+        if measured is not None:
+            total.add(measured)
     return total
 
 
 def packed(measured: Measured | None) -> dict[str, Any] | None:
-    """As JSON carries it."""
+    """Convert measurements to a JSON-serializable dictionary."""
     if measured is None:
         return None
     return {
@@ -74,7 +75,7 @@ def packed(measured: Measured | None) -> dict[str, Any] | None:
 
 
 def unpacked(found: dict[str, Any] | None) -> Measured | None:
-    """The other way."""
+    """Convert a dictionary back to measurements."""
     if found is None:
         return None
     latencies = Histogram.unpacked(found["latencies"])
@@ -82,12 +83,12 @@ def unpacked(found: dict[str, Any] | None) -> Measured | None:
 
 
 def main() -> None:
-    """Be one client."""
-    told = json.loads(sys.argv[1])
-    client = CLIENTS[told["by"]](told["addresses"])
+    """Run one worker."""
+    config = json.loads(sys.argv[1])
+    client = CLIENTS[config["by"]](config["addresses"])
     print("ready", flush=True)
     sys.stdin.readline()
-    measured = client.run(Work(**told["work"]), clients=1, seconds=told["seconds"])
+    measured = client.run(Work(**config["work"]), clients=1, seconds=config["seconds"])
     print(json.dumps(packed(measured)))
 
 

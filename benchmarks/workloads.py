@@ -1,4 +1,4 @@
-"""The workloads that every system is given, in groups that can be chosen."""
+"""The workloads that run on every system, organized in selectable groups."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ LEVELS = ("linearizable", "quorum", "session", "stale")
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A workload as the table names it."""
+    """A workload with its label and concurrency."""
 
     label: str
     work: Work
     clients: int = 1
     processes: int = 0
-    """More than none: so many processes, with one client each that blocks."""
+    """Number of processes with one blocking client each, or 0 to run in this process."""
     tags: dict[str, float] = field(default_factory=dict)
 
 
 def loads(group: str) -> Iterator[Load]:
-    """All workloads of a group."""
+    """Return the workloads of a group."""
     return {
         "writes": _writes, "processes": _processes, "batches": _batches,
         "transactions": _transactions, "reads": _reads, "ranges": _ranges,
@@ -43,7 +43,7 @@ GROUPS = (
     "writes", "processes", "batches", "transactions", "reads", "ranges", "mixed", "row-size",
 )  # fmt: skip
 SIZE_GROUPS = ("writes", "reads")
-"""What is measured again on clusters of other sizes."""
+"""The groups that are repeated for the other cluster sizes."""
 
 
 def _clients(count: int) -> str:
@@ -60,7 +60,7 @@ def _processes() -> Iterator[Load]:
     for kind, work in (
         ("insert", Work("insert")),
         ("3 statements", Work("transaction")),
-        ("lease read", Work("read")),
+        ("linearizable read", Work("read")),
     ):
         for count in PROCESSES:
             label = f"{kind}, {count} process{'' if count == 1 else 'es'}"

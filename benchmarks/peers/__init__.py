@@ -1,2 +1,4 @@
-"""Other systems, measured in the same run on the same rows. None of them comes with this project:
-what isn't installed is skipped by its name."""
+"""Clients and launchers for the databases that raftsql is compared with.
+
+These databases are not dependencies. A database that is not installed is skipped with a note.
+"""

@@ -1,4 +1,4 @@
-"""etcd: what consensus costs when there is no SQL. Single puts and gets over gRPC."""
+"""etcd, as a baseline for consensus without SQL. The workloads are puts and gets over gRPC."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import shutil
 from collections.abc import Callable, Sequence
 from itertools import count, cycle
 
-from benchmarks.crowd import crowd
-from benchmarks.peers.fleet import Fleet, NotThere
+from benchmarks.peer_load import run_clients
+from benchmarks.peers.processes import NotInstalled, ServerProcesses
 from benchmarks.ports import free_ports
 from benchmarks.results import Measured
 from benchmarks.wire import Failed, Grpc
@@ -15,13 +15,13 @@ from benchmarks.work import FILLED_ROWS, MIXED_READS, NAME, RANGE_FROM, READ_ID,
 
 PUT = b"/etcdserverpb.KV/Put\0"
 RANGE = b"/etcdserverpb.KV/Range\0"
-VALUE_BYTES_MAX = 16_000
-"""A request is one HTTP/2 frame, and a frame holds 16 KiB: larger values are declined here."""
+MAX_VALUE_BYTES = 16_000
+"""Maximum value size in bytes. Each request must fit into one HTTP/2 frame of 16 KiB."""
 STATUS = b"/etcdserverpb.Maintenance/Status\0"
 
 
 class Etcd:
-    """Calls made by hand; `addresses` begin with the leader."""
+    """A minimal gRPC client for etcd. The first address is the leader."""
 
     by = "etcd"
 
@@ -29,14 +29,14 @@ class Etcd:
         self.addresses = list(addresses)
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Keys are as long as a row's number, and new for each put."""
+        """Run a workload. Each put uses a new key of the same length as a row ID."""
         requests = self._requests(work)
-        if work.size_bytes > VALUE_BYTES_MAX:
+        if work.size_bytes > MAX_VALUE_BYTES:
             return None
         if requests is None or (work.at == "follower" and len(self.addresses) < 2):
             return None
         address = self.addresses[-1 if work.at == "follower" else 0]
-        return crowd(lambda: Grpc(address), requests, clients=clients, seconds=seconds)
+        return run_clients(lambda: Grpc(address), requests, clients=clients, seconds=seconds)
 
     def _requests(self, work: Work) -> Callable[[], Sequence[bytes]] | None:
         value = work.name.encode()
@@ -49,16 +49,16 @@ class Etcd:
             return None
         local = work.level == "stale"
         if work.kind == "range":
-            some = ranged(RANGE_FROM + 1, RANGE_FROM + work.rows + 1, local=local)
+            some = range_request(RANGE_FROM + 1, RANGE_FROM + work.rows + 1, local=local)
             return lambda: (some,)
-        one = ranged(READ_ID, local=local)
+        one = range_request(READ_ID, local=local)
         if work.kind == "read":
             return lambda: (one,)
         turns = cycle(range(MIXED_READS + 1))
         return lambda: (one if next(turns) else put(next(numbers), value),)
 
     def fill(self) -> None:
-        """Put the first keys."""
+        """Put the initial keys."""
         numbers = count(1)
         wire = Grpc(self.addresses[0])
         for number in numbers:
@@ -70,12 +70,12 @@ class Etcd:
 
 
 def put(number: int, value: bytes) -> bytes:
-    """A PutRequest."""
+    """Encode a PutRequest."""
     return PUT + _bytes(1, b"foo%08d" % number) + _bytes(2, value)
 
 
-def ranged(first: int, end: int = 0, *, local: bool) -> bytes:
-    """A RangeRequest for one key, or for those before the end."""
+def range_request(first: int, end: int = 0, *, local: bool) -> bytes:
+    """Encode a RangeRequest for one key, or for the keys from `first` up to `end`."""
     request = RANGE + _bytes(1, b"foo%08d" % first)
     if end:
         request += _bytes(2, b"foo%08d" % end)
@@ -90,18 +90,18 @@ def _bytes(field: int, value: bytes) -> bytes:
     return bytes([field << 3 | 2]) + length + bytes([size]) + value
 
 
-class EtcdServers(Fleet):
-    """Nodes on loopback, with their defaults."""
+class EtcdServers(ServerProcesses):
+    """An etcd cluster on loopback, with default settings."""
 
     def __init__(self, nodes: int) -> None:
         found = shutil.which("etcd")
         if found is None:
-            raise NotThere("etcd (Debian's etcd-server)")
+            raise NotInstalled("etcd (Debian's etcd-server)")
         super().__init__()
         self._program, self._nodes = found, nodes
 
     def begin(self) -> None:
-        """Start them, and ask each who leads."""
+        """Start the nodes and find the leader."""
         ports = free_ports(2 * self._nodes)
         clients = [f"127.0.0.1:{port}" for port in ports[: self._nodes]]
         peers = [f"http://127.0.0.1:{port}" for port in ports[self._nodes :]]
@@ -121,9 +121,9 @@ class EtcdServers(Fleet):
 
 
 def _identity(address: str) -> tuple[int, int]:
-    """A member's own number and its leader's, from its Status; zeros while it isn't there."""
+    """Return a member's ID and its leader's ID, or zeros if the member is unreachable."""
     try:
-        wire = Identified(address)
+        wire = RecordingGrpc(address)
         wire.send(STATUS)
         wire.wait()
     except (OSError, Failed):
@@ -136,13 +136,13 @@ def _identity(address: str) -> tuple[int, int]:
     return (own if isinstance(own, int) else 0), (leader if isinstance(leader, int) else 0)
 
 
-class Identified(Grpc):
-    """A connection that keeps the answer."""
+class RecordingGrpc(Grpc):
+    """A gRPC connection that stores the response."""
 
     __slots__ = ("message",)
 
     def feed(self, received: bytes) -> bool:
-        """Remember the first message: an answer to Status is one frame."""
+        """Store the first message. A Status response fits into one frame."""
         buffer, at = self._buffer + received, 0
         while len(buffer) >= at + 9:
             length = int.from_bytes(buffer[at : at + 3], "big")
@@ -153,7 +153,7 @@ class Identified(Grpc):
 
 
 def _varints(message: bytes) -> dict[int, int | bytes]:
-    """The fields of a protobuf message, as far as they are numbers or bytes."""
+    """Decode the varint and length-delimited fields of a protobuf message."""
     found: dict[int, int | bytes] = {}
     at = 0
 

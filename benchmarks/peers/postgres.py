@@ -1,4 +1,4 @@
-"""PostgreSQL with one synchronous standby, which has applied a write before it is answered."""
+"""PostgreSQL with one synchronous standby, which applies each write before it is acknowledged."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from itertools import cycle
 from pathlib import Path
 
-from benchmarks.crowd import crowd
-from benchmarks.peers.fleet import Fleet, NotThere
+from benchmarks.peer_load import run_clients
+from benchmarks.peers.processes import NotInstalled, ServerProcesses
 from benchmarks.ports import free_ports
 from benchmarks.results import Measured
 from benchmarks.wire import SYNC, Failed, Postgres, executed, message, prepared
@@ -33,7 +33,8 @@ unix_socket_directories = ''
 max_connections = 300
 """
 OWNER = "postgres"
-"""The server refuses to run as root; then the system's user of this name owns it."""
+"""The system user that runs the server when the benchmark runs as root, which PostgreSQL
+rejects."""
 
 
 class Prepared(Postgres):
@@ -49,7 +50,7 @@ class Prepared(Postgres):
 
 
 class PostgresClient:
-    """Prepared statements; `addresses` are the primary and the standby."""
+    """A client that uses prepared statements. The addresses are the primary and the standby."""
 
     by = "postgresql"
 
@@ -57,13 +58,14 @@ class PostgresClient:
         self.addresses = list(addresses)
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """The primary knows every write; a standby answers with what it has."""
+        """Run a workload. Reads from the primary are current, and reads from the standby may be
+        stale."""
         if work.level not in ("linearizable", "quorum", "stale"):
             return None
         if work.at == "follower" and work.level != "stale":
             return None
         address = self.addresses[1 if work.at == "follower" else 0]
-        return crowd(
+        return run_clients(
             lambda: Prepared(address), self._requests(work), clients=clients, seconds=seconds
         )
 
@@ -74,7 +76,7 @@ class PostgresClient:
         if work.kind == "mixed":
             turns = cycle([insert + SYNC] + [one + SYNC] * MIXED_READS)
             return lambda: (next(turns),)
-        # A batch without BEGIN is one message too, and PostgreSQL makes it one transaction.
+        # A batch without BEGIN is also one message, which PostgreSQL runs as one transaction.
         batch = insert * work.rows
         requests: tuple[bytes, ...] = {
             "insert": (insert + SYNC,),
@@ -94,16 +96,16 @@ class PostgresClient:
         return lambda: requests
 
     def fill(self) -> None:
-        """Make the table foo."""
-        say(
+        """Create and populate the table `foo`."""
+        execute(
             self.addresses[0],
             "CREATE TABLE foo (id serial PRIMARY KEY, name text)",
             f"INSERT INTO foo (name) SELECT '{NAME}' FROM generate_series(1, {FILLED_ROWS})",
         )
 
 
-def say(address: str, *statements: str) -> None:
-    """Run statements one after another."""
+def execute(address: str, *statements: str) -> None:
+    """Run statements in order."""
     wire = Postgres(address)
     for sql in statements:
         wire.send(message(b"Q", sql.encode() + b"\0"))
@@ -111,22 +113,22 @@ def say(address: str, *statements: str) -> None:
     wire.socket.close()
 
 
-class PostgresServers(Fleet):
+class PostgresServers(ServerProcesses):
     """A primary and its standby on loopback."""
 
-    stop_signal = signal.SIGINT  # Else it would wait for the standby's connection.
+    stop_signal = signal.SIGINT  # SIGTERM would wait for the standby to disconnect.
 
     def __init__(self) -> None:
-        folders = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+        directories = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
         on_path = shutil.which("initdb")
-        if not folders and on_path is None:
-            raise NotThere("postgresql")
+        if not directories and on_path is None:
+            raise NotInstalled("postgresql")
         super().__init__()
-        self._programs = folders[-1] if folders else Path(str(on_path)).resolve().parent
+        self._programs = directories[-1] if directories else Path(str(on_path)).resolve().parent
         self._owner = OWNER if os.geteuid() == 0 else getpass.getuser()
 
     def begin(self) -> None:
-        """Make the primary, copy the standby from it, and wait until writes need both."""
+        """Create the primary, clone the standby, and wait until replication is synchronous."""
         if os.geteuid() == 0:
             shutil.chown(self.directory, self._owner)
         ports = free_ports(2)
@@ -138,7 +140,7 @@ class PostgresServers(Fleet):
         with (primary / "pg_hba.conf").open("a") as file:
             file.write("host replication all 127.0.0.1/32 trust\n")
         self._serve(primary)
-        self.until(lambda: _answers(addresses[0]), "the primary")
+        self.until(lambda: _is_ready(addresses[0]), "the primary")
         self._run(
             "pg_basebackup", "-h", "127.0.0.1", "-p", str(ports[0]), "-U", "bench",
             "-D", str(standby), "-R", "-c", "fast",
@@ -146,8 +148,8 @@ class PostgresServers(Fleet):
         with (standby / "postgresql.conf").open("a") as file:
             file.write(f"port = {ports[1]}\n")
         self._serve(standby)
-        self.until(lambda: _answers(addresses[1]), "the standby")
-        say(
+        self.until(lambda: _is_ready(addresses[1]), "the standby")
+        execute(
             addresses[0],
             "ALTER SYSTEM SET synchronous_standby_names = '*'",
             "ALTER SYSTEM SET synchronous_commit = 'remote_apply'",
@@ -155,8 +157,8 @@ class PostgresServers(Fleet):
         )
         self.clients = [PostgresClient(addresses)]
 
-    def _serve(self, folder: Path) -> None:
-        self.spawn(str(self._programs / "postgres"), "-D", str(folder), user=self._user())
+    def _serve(self, directory: Path) -> None:
+        self.spawn(str(self._programs / "postgres"), "-D", str(directory), user=self._user())
 
     def _run(self, program: str, *arguments: str) -> None:
         command = [str(self._programs / program), *arguments]
@@ -168,9 +170,9 @@ class PostgresServers(Fleet):
         return self._owner if os.geteuid() == 0 else None
 
 
-def _answers(address: str) -> bool:
+def _is_ready(address: str) -> bool:
     try:
-        say(address, "SELECT 1")
+        execute(address, "SELECT 1")
     except (OSError, Failed):
         return False
     return True

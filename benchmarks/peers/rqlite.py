@@ -1,4 +1,4 @@
-"""rqlite, given the path of an `rqlited` that the user has, over HTTP and through pyrqlite."""
+"""rqlite, through HTTP and through pyrqlite. The user supplies the `rqlited` binary."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-from benchmarks.crowd import crowd
-from benchmarks.loads import alone
-from benchmarks.peers.fleet import Fleet, NotThere
+from benchmarks.loads import run_single_client
+from benchmarks.peer_load import run_clients
+from benchmarks.peers.processes import NotInstalled, ServerProcesses
 from benchmarks.ports import free_ports
 from benchmarks.results import Measured
 from benchmarks.wire import Http, post
@@ -32,11 +32,11 @@ from benchmarks.work import (
 )
 
 LEVELS = {"linearizable": "weak", "quorum": "linearizable", "stale": "none"}
-"""The closest rqlite level by mechanism: at `weak`, its default, the leader answers alone."""
+"""The rqlite level with the closest mechanism. At `weak`, the default, the leader reads locally."""
 
 
 class Rqlite:
-    """Over keep-alive HTTP; `addresses` begin with the leader."""
+    """An rqlite client that uses keep-alive HTTP. The first address is the leader."""
 
     by = "rqlite"
 
@@ -44,12 +44,12 @@ class Rqlite:
         self.addresses = list(addresses)
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Requests that lie ready."""
+        """Run a workload with pre-encoded requests."""
         requests = self._requests(work)
         if requests is None or (work.at == "follower" and len(self.addresses) < 2):
             return None
         address = self.addresses[-1 if work.at == "follower" else 0]
-        return crowd(lambda: Http(address), requests, clients=clients, seconds=seconds)
+        return run_clients(lambda: Http(address), requests, clients=clients, seconds=seconds)
 
     def _requests(self, work: Work) -> Callable[[], Sequence[bytes]] | None:
         insert = post("/db/execute", json.dumps([[INSERT, work.name]]).encode())
@@ -57,8 +57,8 @@ class Rqlite:
             case "insert":
                 return lambda: (insert,)
             case "batch":
-                where = "/db/execute?transaction" if work.inside else "/db/execute"
-                many = post(where, json.dumps([[INSERT, work.name]] * work.rows).encode())
+                path = "/db/execute?transaction" if work.inside else "/db/execute"
+                many = post(path, json.dumps([[INSERT, work.name]] * work.rows).encode())
                 return lambda: (many,)
             case "transaction":
                 return None
@@ -79,12 +79,12 @@ class Rqlite:
         return post(f"/db/query?level={LEVELS[work.level]}", body)
 
     def fill(self) -> None:
-        """Make the table foo."""
-        self.ask("/db/execute", ["CREATE TABLE foo (id INTEGER PRIMARY KEY, name TEXT)"])
-        self.ask("/db/execute?transaction", [[INSERT, NAME]] * FILLED_ROWS)
+        """Create and populate the table `foo`."""
+        self.send_request("/db/execute", ["CREATE TABLE foo (id INTEGER PRIMARY KEY, name TEXT)"])
+        self.send_request("/db/execute?transaction", [[INSERT, NAME]] * FILLED_ROWS)
 
-    def ask(self, path: str, body: Any) -> Any:
-        """One call."""
+    def send_request(self, path: str, body: Any) -> Any:
+        """Send one request and wait for the response."""
         wire = Http(self.addresses[0])
         wire.send(post(path, json.dumps(body).encode()))
         wire.wait()
@@ -92,7 +92,7 @@ class Rqlite:
 
 
 class Pyrqlite:
-    """One client that blocks, through the Python driver."""
+    """A single blocking client that uses rqlite's Python driver."""
 
     by = "pyrqlite"
 
@@ -100,65 +100,65 @@ class Pyrqlite:
         self.addresses = list(addresses)
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Single rows, and batches by executemany."""
+        """Run a single-row or `executemany` workload."""
         if clients > 1 or work.kind not in ("insert", "read", "batch") or work.inside:
             return None
         if work.kind == "read" and (work.level != "linearizable" or work.at != "leader"):
-            return None  # It reads at the weak level, always.
+            return None  # pyrqlite always reads at the weak level.
         import pyrqlite.dbapi2  # type: ignore[import-not-found]
 
         host, _, port = self.addresses[0].rpartition(":")
         connection = pyrqlite.dbapi2.connect(host=host, port=int(port))
         cursor = connection.cursor()
         rows = [(NAME,)] * work.rows
-        ask = {
+        send_request = {
             "insert": lambda: cursor.execute(INSERT, (NAME,)),
             "batch": lambda: cursor.executemany(INSERT, rows),
             "read": lambda: cursor.execute(SELECT, (READ_ID,)),
         }[work.kind]
-        measured = alone(ask, seconds=seconds)
+        measured = run_single_client(send_request, seconds=seconds)
         connection.close()
         return measured
 
     def fill(self) -> None:
-        """The other client did it: both speak with the same servers."""
+        """Do nothing, because the HTTP client has already populated the same cluster."""
 
 
-class RqliteServers(Fleet):
-    """Nodes on loopback, with their defaults."""
+class RqliteServers(ServerProcesses):
+    """An rqlite cluster on loopback, with default settings."""
 
     def __init__(self, program: Path | None, nodes: int) -> None:
         if program is None or not program.exists():
-            raise NotThere("rqlite (name its binary with --rqlited)")
+            raise NotInstalled("rqlite (specify its binary with --rqlited)")
         super().__init__()
         self._program, self._nodes = program, nodes
 
     def begin(self) -> None:
-        """Start them and wait for a leader that all know."""
+        """Start the nodes and wait until they are all reachable and have a leader."""
         ports = free_ports(2 * self._nodes)
         http = [f"127.0.0.1:{port}" for port in ports[: self._nodes]]
         raft = [f"127.0.0.1:{port}" for port in ports[self._nodes :]]
         for k in range(self._nodes):
-            together = ["-bootstrap-expect", str(self._nodes), "-join", ",".join(raft)]
+            join_flags = ["-bootstrap-expect", str(self._nodes), "-join", ",".join(raft)]
             self.spawn(
                 str(self._program), "-node-id", str(k + 1), "-http-addr", http[k],
-                "-raft-addr", raft[k], *(together if self._nodes > 1 else []),
+                "-raft-addr", raft[k], *(join_flags if self._nodes > 1 else []),
                 str(self.directory / f"node{k + 1}"),
             )  # fmt: skip
         self.until(lambda: self._leader(http), "rqlite")
         leader = self._leader(http)
-        found: list[Client] = [Rqlite([leader, *(one for one in http if one != leader)])]
+        found: list[Client] = [Rqlite([leader, *(node for node in http if node != leader)])]
         if importlib.util.find_spec("pyrqlite"):
             found.append(Pyrqlite(found[0].addresses))
         self.clients = found
 
     def _leader(self, http: list[str]) -> str:
         try:
-            with urllib.request.urlopen(f"http://{http[0]}/nodes", timeout=2) as answer:
-                nodes = json.load(answer)
+            with urllib.request.urlopen(f"http://{http[0]}/nodes", timeout=2) as response:
+                nodes = json.load(response)
         except (urllib.error.URLError, OSError, ValueError):
             return ""
-        if sum(1 for one in nodes.values() if one.get("reachable")) < self._nodes:
+        if sum(1 for node in nodes.values() if node.get("reachable")) < self._nodes:
             return ""
-        found = [one["api_addr"] for one in nodes.values() if one.get("leader")]
+        found = [node["api_addr"] for node in nodes.values() if node.get("leader")]
         return found[0].removeprefix("http://") if found else ""

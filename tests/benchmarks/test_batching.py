@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from benchmarks.ours import Cluster
+from benchmarks.raftsql_loads import Cluster
 from benchmarks.work import Work
 from raftsql_driver.protocol import BaseStream
 

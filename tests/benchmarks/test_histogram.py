@@ -24,8 +24,8 @@ def test_bucket_error_is_below_one_in_128(value: int) -> None:
 
 
 def test_quantiles_match_sorted_list_within_error() -> None:
-    chance = random.Random(7)
-    seconds = [chance.expovariate(1000) for _ in range(5000)]
+    rng = random.Random(7)
+    seconds = [rng.expovariate(1000) for _ in range(5000)]
     found = Histogram(seconds)
     seconds.sort()
     for share in (0.5, 0.95, 0.99, 0.999):

@@ -4,25 +4,25 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.__main__ import PLOTS, parsed, write_plots
+from benchmarks.__main__ import PLOTS, parse_arguments, write_plots
 from benchmarks.results import OURS, Report, Row
 
 
 def test_groups_are_included_and_excluded_by_name() -> None:
-    options = parsed(["--only", "writes,reads", "--without", "reads"])
+    options = parse_arguments(["--only", "writes,reads", "--without", "reads"])
     assert (options.only, options.without) == (["writes", "reads"], ["reads"])
 
 
 def test_rejects_unknown_group(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        parsed(["--only", "wrongs"])
+        parse_arguments(["--only", "wrongs"])
     assert "wrongs: choose from writes" in capsys.readouterr().err
 
 
 def test_draws_every_chart_that_has_data(tmp_path: Path) -> None:
     report = Report(lambda text: None)
     for _, _, tag, workloads, _ in PLOTS:
-        for workload in workloads or ("insert of so many bytes",):
+        for workload in workloads or ("insert of N bytes",):
             for value in (1.0, 64.0):
                 report.add(
                     Row(f"{workload}, {tag} {value}", OURS, 3, 10.0, client_us=1.0,

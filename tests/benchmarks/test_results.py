@@ -90,10 +90,10 @@ def test_rows_and_notes_are_printed_immediately_and_kept_in_json() -> None:
     found.add(row("insert", "raftsql", 1234.5))
     assert "etcd isn't installed" in shown[0]
     assert "1,234/s" in shown[1]
-    told = json.loads(found.json({"cores": 2}))
-    assert told["machine"] == {"cores": 2}
-    assert told["notes"] == ["etcd isn't installed"]
-    assert told["rows"][0]["rate"] == 1234.5
+    by_size = json.loads(found.json({"cores": 2}))
+    assert by_size["machine"] == {"cores": 2}
+    assert by_size["notes"] == ["etcd isn't installed"]
+    assert by_size["rows"][0]["rate"] == 1234.5
 
 
 def test_series_is_ordered_by_tag_and_uses_first_cluster() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.histogram import Histogram
 from benchmarks.machine import described
-from benchmarks.peers.plain import PlainFile
+from benchmarks.peers.sqlite import SqliteFile
 from benchmarks.results import Measured, Report
 from benchmarks.run import measured
 from benchmarks.usage import cpu_seconds, family, own_cpu_seconds, resident_mb
@@ -30,13 +30,13 @@ class Broken:
         return None
 
     def fill(self) -> None:
-        raise AssertionError("not asked for")
+        raise AssertionError("unsupported")
 
 
 @pytest.mark.e2e
 def test_failed_workload_is_noted_and_unsupported_one_omitted() -> None:
     report = Report(lambda text: None)
-    with PlainFile() as servers:
+    with SqliteFile() as servers:
         for work in (Work("insert"), Work("read")):
             assert measured(servers, Broken(), Load(work.kind, work), 1, 0.1, report) is None
     assert report.notes == ["broken: insert failed: no such table"]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from benchmarks.crowd import crowd
+from benchmarks.peer_load import run_clients
 from benchmarks.wire import Failed, Grpc, Http, Postgres, Wire, executed, message, post
 
 RESPONSE = b'HTTP/1.1 200 OK\r\nContent-Length: 14\r\n\r\n{"results":[]}'
@@ -47,7 +47,7 @@ def test_chunked_http_response_ends_with_empty_chunk(address: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n",
         b'HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n{"error":1}',
@@ -107,7 +107,7 @@ def test_clients_send_requests_in_order_and_count_each_operation_once() -> None:
         thread = threading.Thread(target=serve, args=(server,))
         thread.start()
         port = server.getsockname()[1]
-        measured = crowd(
+        measured = run_clients(
             lambda: Http(f"127.0.0.1:{port}"), lambda: (first, second), clients=1, seconds=0.01
         )
         thread.join()
@@ -123,5 +123,5 @@ def test_server_disconnect_fails_run() -> None:
         thread.start()
         port = server.getsockname()[1]
         with pytest.raises((Failed, ConnectionError)):
-            crowd(lambda: Http(f"127.0.0.1:{port}"), lambda: (b"x",), clients=1, seconds=1.0)
+            run_clients(lambda: Http(f"127.0.0.1:{port}"), lambda: (b"x",), clients=1, seconds=1.0)
         thread.join()

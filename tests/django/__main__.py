@@ -39,8 +39,8 @@ CORE: Final = [
 
 SKIPPED: Final = {
     "gis_tests": "requires a spatial database",
-    "import_error_package": "has no tests: others import it",
-    "test_runner_apps": "has no tests: others run it",
+    "import_error_package": "contains only code that other tests import",
+    "test_runner_apps": "contains only code that other tests run",
 }
 
 COLUMNS: Final = ("ran", "failures", "errors", "skipped", "expected", "seconds")
@@ -58,8 +58,8 @@ def all_labels(source: Path) -> list[str]:
 
 def run(source: Path, label: str, urls: Iterable[str]) -> list[int]:
     """Run one label in a subprocess and return its counts in the order of `COLUMNS`."""
-    with tempfile.TemporaryDirectory() as folder:
-        counts = Path(folder) / "counts"
+    with tempfile.TemporaryDirectory() as directory:
+        counts = Path(directory) / "counts"
         environment = os.environ | {
             "PYTHONPATH": os.pathsep.join([str(HERE), str(source)]),
             "RAFTSQL_SUITE_URLS": " ".join(urls),
@@ -69,14 +69,14 @@ def run(source: Path, label: str, urls: Iterable[str]) -> list[int]:
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         command = [sys.executable, "-W", "ignore", "runtests.py", "--settings=suite"]
         command += ["--parallel=1", "--noinput", "--timing", label]
-        began = time.monotonic()
+        started = time.monotonic()
         try:
             subprocess.run(command, cwd=source / "tests", env=environment, timeout=LABEL_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            print(f"{label}: ended after {LABEL_TIMEOUT_S} s")
+            print(f"{label}: timed out after {LABEL_TIMEOUT_S} s")
         # A process that exits before its tests finish writes no counts.
         written = counts.read_text().split() if counts.exists() else [0, 0, 1, 0, 0]
-        return [*map(int, written), round(time.monotonic() - began)]
+        return [*map(int, written), round(time.monotonic() - started)]
 
 
 def run_missing(source: Path, labels: Iterable[str], urls: Iterable[str], results: Path) -> None:
@@ -96,8 +96,8 @@ def read(results: Path) -> dict[str, list[int]]:
 
 def table(results: dict[str, list[int]]) -> str:
     """Format the counts for each label and their totals."""
-    together = [sum(column) for column in zip(*results.values(), strict=True)]
-    rows = [("label", COLUMNS), *results.items(), (f"{len(results)} labels", together)]
+    totals = [sum(column) for column in zip(*results.values(), strict=True)]
+    rows = [("label", COLUMNS), *results.items(), (f"{len(results)} labels", totals)]
     return "\n".join(f"{name:28}" + "".join(f"{n:>10}" for n in numbers) for name, numbers in rows)
 
 
@@ -107,14 +107,14 @@ def main() -> int:
     parser.add_argument(
         "--source", type=Path, required=True, help="Directory containing Django's source"
     )
-    parser.add_argument("--all", action="store_true", help="every label: hours")
+    parser.add_argument("--all", action="store_true", help="Run every label, which takes hours")
     parser.add_argument("--results", type=Path, help="Results file, with one line per label")
     parser.add_argument("labels", nargs="*", metavar="LABEL")
     options = parser.parse_args()
     source = options.source.resolve()
     labels = all_labels(source) if options.all else options.labels or CORE
-    with tempfile.TemporaryDirectory() as folder, Nodes(3) as nodes, Nodes(1) as second:
-        file: Path = options.results or Path(folder) / "results"
+    with tempfile.TemporaryDirectory() as directory, Nodes(3) as nodes, Nodes(1) as second:
+        file: Path = options.results or Path(directory) / "results"
         file.touch()
         run_missing(source, labels, (nodes.url, second.url), file)
         results = read(file)

@@ -39,7 +39,7 @@ def configured() -> None:
         django.setup()
 
 
-def connected(url: str) -> BaseDatabaseWrapper:
+def connect_databases(url: str) -> BaseDatabaseWrapper:
     """Point Django's databases at a cluster and return the default connection."""
     from django.db import connections
 
@@ -56,5 +56,5 @@ def database(nodes: AdminCluster) -> Iterator[BaseDatabaseWrapper]:
     """Yield Django's default connection to an empty database."""
     from django.db import connections
 
-    yield connected(nodes.url)
+    yield connect_databases(nodes.url)
     connections.close_all()

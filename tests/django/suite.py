@@ -46,8 +46,8 @@ class Runner(DiscoverRunner):
         return super().setup_databases(**options)
 
     def suite_result(self, suite: Any, result: Any, **options: Any) -> int:
-        ends = result.failures, result.errors, result.skipped, result.expectedFailures
-        counts = [result.testsRun, *map(len, ends)]
+        outcomes = result.failures, result.errors, result.skipped, result.expectedFailures
+        counts = [result.testsRun, *map(len, outcomes)]
         counts[1] += len(result.unexpectedSuccesses)
         Path(os.environ["RAFTSQL_SUITE_COUNTS"]).write_text(" ".join(map(str, counts)))
         unsuccessful: int = super().suite_result(suite, result, **options)

@@ -69,8 +69,8 @@ class Rollback(Exception):
 @contextmanager
 def rolled_back(block: AbstractContextManager[Any]) -> Iterator[Any]:
     """Enter `block` and exit it with an exception, so that it rolls back."""
-    with suppress(Rollback), block as given:
-        yield given
+    with suppress(Rollback), block as value:
+        yield value
         raise Rollback
 
 
@@ -223,12 +223,12 @@ def test_foreign_keys_stay_enabled_in_transaction(database: Any, account: models
 def test_second_alias_uses_its_own_consistency_level(
     nodes: AdminCluster, account: models.Account
 ) -> None:
-    near: Any = connections["near"]
-    near.ensure_connection()
-    assert near.connection.consistency == "stale"
+    replica: Any = connections["near"]
+    replica.ensure_connection()
+    assert replica.connection.consistency == "stale"
 
     def is_replicated() -> bool:
-        with near.cursor() as cursor:
+        with replica.cursor() as cursor:
             cursor.execute("SELECT count(*) FROM sqlite_schema WHERE name = 'bank_account'")
             return bool(cursor.fetchone()[0])
 

@@ -13,7 +13,7 @@ import raftsql
 from raftsql.django import run_transaction
 from raftsql_django.retry import _fresh_copy
 from tests.django import models
-from tests.django.conftest import connected
+from tests.django.conftest import connect_databases
 from tests.support import slow_transaction
 from tests.support.admin_cluster import AdminCluster as SharedNodes
 from tests.support.nodes import Nodes
@@ -26,41 +26,41 @@ from django.urls import path  # isort: skip
 
 pytestmark = pytest.mark.e2e
 
-meanwhile: list[Callable[[], Any]] = []
+concurrent_actions: list[Callable[[], Any]] = []
 """Concurrent actions to run between the read and the write, one per attempt."""
 
 
 def add(cents: int) -> None:
     """Add `cents` to the account with a read followed by a write."""
     account = models.Account.objects.get()
-    if meanwhile:
-        meanwhile.pop()()
+    if concurrent_actions:
+        concurrent_actions.pop()()
     account.cents += cents
     account.save()
 
 
-def pay_in(request: HttpRequest) -> HttpResponse:
+def deposit(request: HttpRequest) -> HttpResponse:
     """Deposit the amounts posted in a form field and in a file."""
     add(int(request.POST["cents"]) + int(request.FILES["more"].read()))
     return HttpResponse(str(models.Account.objects.get().cents))
 
 
 @transaction.non_atomic_requests
-def pay_in_parts(request: HttpRequest) -> HttpResponse:
+def deposit_without_transaction(request: HttpRequest) -> HttpResponse:
     """Deposit outside of a per-request transaction."""
     with transaction.atomic():
         add(1)
     return HttpResponse()
 
 
-def pay_and_note(request: HttpRequest) -> HttpResponse:
+def deposit_with_side_write(request: HttpRequest) -> HttpResponse:
     """Write outside the request's transaction, then deposit."""
     models.Account.objects.using("near").update(cents=7)
     add(1)
     return HttpResponse()
 
 
-def pay_slowly(request: HttpRequest) -> HttpResponse:
+def deposit_slowly(request: HttpRequest) -> HttpResponse:
     """Acquire the write lock, then stall."""
     models.Account.objects.update(cents=200)
     request.META["stall"]()
@@ -68,16 +68,18 @@ def pay_slowly(request: HttpRequest) -> HttpResponse:
 
 
 urlpatterns = [
-    path("whole", pay_in), path("parts", pay_in_parts), path("noted", pay_and_note),
-    path("slow", pay_slowly),
-]  # fmt: skip
+    path("whole", deposit),
+    path("parts", deposit_without_transaction),
+    path("noted", deposit_with_side_write),
+    path("slow", deposit_slowly),
+]
 
 
 @pytest.fixture
 def account(database: Any, nodes: SharedNodes) -> Iterator[models.Account]:
     """Yield an account with 100 cents that another client updates during the next transaction."""
     other = raftsql.connect(nodes.url, autocommit=True)
-    meanwhile[:] = [lambda: other.execute("UPDATE bank_account SET cents = cents + 1000")]
+    concurrent_actions[:] = [lambda: other.execute("UPDATE bank_account SET cents = cents + 1000")]
     yield models.create()
     other.close()
 
@@ -88,22 +90,22 @@ def test_function_is_retried_after_conflict(account: models.Account) -> None:
 
 
 def test_function_is_not_retried_after_other_error(account: models.Account) -> None:
-    tries = []
+    attempts = []
 
     def work() -> None:
-        tries.append(1)
+        attempts.append(1)
         models.Account.objects.extra(where=["nothing"]).get()
 
     with pytest.raises(OperationalError):
         run_transaction(work)
-    assert len(tries) == 1
+    assert len(attempts) == 1
 
 
 def test_request_is_retried_after_conflict(database: Any, account: models.Account) -> None:
     body = {"cents": "1", "more": SimpleUploadedFile("more", b"10")}
     with database.isolated("SERIALIZABLE"):
-        answer = Client().post("/whole", body)
-    assert (answer.status_code, answer.content) == (200, b"1111")
+        response = Client().post("/whole", body)
+    assert (response.status_code, response.content) == (200, b"1111")
 
 
 @pytest.mark.parametrize(("path", "cents"), [("/parts", 1100), ("/noted", 1007)])
@@ -118,9 +120,9 @@ def test_request_with_writes_outside_transaction_is_not_retried(
 @pytest.mark.slow
 def test_transaction_survives_leader_failure() -> None:
     with Nodes(3) as nodes:
-        connected(nodes.url)
+        connect_databases(nodes.url)
         models.create()
-        meanwhile[:] = [lambda: nodes.kill(nodes.leader())]
+        concurrent_actions[:] = [lambda: nodes.kill(nodes.leader())]
 
         def work() -> None:
             models.Account.objects.update(cents=200)
@@ -134,13 +136,13 @@ def test_transaction_survives_leader_failure() -> None:
 @pytest.mark.parametrize("helper", ["middleware", "run_transaction"])
 def test_timed_out_transaction_is_not_retried(helper: str) -> None:
     with Nodes(1, *slow_transaction.FLAGS) as nodes:
-        connected(nodes.url)
+        connect_databases(nodes.url)
         models.create()
         stall = slow_transaction.Stall(nodes.url)
         attempt: Callable[[], object] = {
             "middleware": lambda: Client().get("/slow", stall=stall),
             "run_transaction": lambda: run_transaction(
-                lambda: pay_slowly(RequestFactory().get("/slow", stall=stall))
+                lambda: deposit_slowly(RequestFactory().get("/slow", stall=stall))
             ),
         }[helper]
         with pytest.raises(OperationalError) as caught:

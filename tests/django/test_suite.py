@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.django.__main__ import every_label, read, run_missing, table
+from tests.django.__main__ import all_labels, read, run_missing, table
 
 pytestmark = pytest.mark.e2e
 
@@ -28,7 +28,7 @@ def test_run_resumes_with_labels_that_have_no_result(tmp_path: Path) -> None:
     (tmp_path / "tests" / "runtests.py").write_text(RUNTESTS)
     results = tmp_path / "results"
     results.write_text("basic\t80\t0\t0\t1\t0\t9\n")
-    run_missing(tmp_path, every_label(tmp_path), ("", ""), results)
+    run_missing(tmp_path, all_labels(tmp_path), ("", ""), results)
     assert (tmp_path / "tests" / "ran").read_text() == "broken lookup "
     numbers = {label: counts[:-1] for label, counts in read(results).items()}
     assert numbers == {
@@ -36,6 +36,6 @@ def test_run_resumes_with_labels_that_have_no_result(tmp_path: Path) -> None:
         "broken": [0, 0, 1, 0, 0],
         "lookup": [7, 1, 0, 2, 0],
     }
-    *_, together = table(read(results)).splitlines()
-    assert together.startswith("3 labels ")
-    assert together.split()[2:-1] == ["87", "1", "1", "3", "0"]
+    *_, totals = table(read(results)).splitlines()
+    assert totals.startswith("3 labels ")
+    assert totals.split()[2:-1] == ["87", "1", "1", "3", "0"]

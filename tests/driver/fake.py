@@ -40,7 +40,7 @@ class Faults:
         """Close the stream instead of executing a Run or Commit."""
         self.break_after = 0
         """Execute the request, then close the stream instead of responding."""
-        self.refuse: list[f.ErrorResponse] = []
+        self.reject: list[f.ErrorResponse] = []
         """Errors to return for the next Run and Commit requests, without executing them."""
         self.reject_after: list[f.ErrorResponse] = []
         """Errors to return after executing the request."""
@@ -54,10 +54,10 @@ class Faults:
 
     def strikes(self, name: str) -> bool:
         """Return whether to inject the named fault now, and decrement its counter."""
-        left = getattr(self, name)
-        if left > 0:
-            setattr(self, name, left - 1)
-        return bool(left)
+        remaining = getattr(self, name)
+        if remaining > 0:
+            setattr(self, name, remaining - 1)
+        return bool(remaining)
 
 
 class Database:
@@ -85,21 +85,21 @@ class Database:
         if session:
             if session not in self.sessions:
                 return f.encode(f.Failed(f.ErrorCode.SESSION_UNKNOWN, 0, "no such session"))
-            kept = self.sessions[session]
+            results = self.sessions[session]
             self.floors[session] = max(acknowledged, self.floors.get(session, 0))
-            if sequence in kept:
-                return kept[sequence]
+            if sequence in results:
+                return results[sequence]
             if sequence <= self.floors[session]:
                 return f.encode(
-                    f.Failed(f.ErrorCode.SEQUENCE_ACKNOWLEDGED, 0, "acknowledged already")
+                    f.Failed(f.ErrorCode.SEQUENCE_ACKNOWLEDGED, 0, "already acknowledged")
                 )
-            for old in [each for each in kept if each <= acknowledged]:
-                del kept[old]
-        answer = f.encode(work())
+            for old in [item for item in results if item <= acknowledged]:
+                del results[old]
+        response = f.encode(work())
         self.index += 1
         if session:
-            self.sessions[session][sequence] = answer
-        return answer
+            self.sessions[session][sequence] = response
+        return response
 
 
 def columns_of(cursor: sqlite3.Cursor, sql: str, connection: sqlite3.Connection) -> list[f.Column]:
@@ -110,7 +110,7 @@ def columns_of(cursor: sqlite3.Cursor, sql: str, connection: sqlite3.Connection)
             name = word.strip('";()').partition("(")[0]
             for row in connection.execute(f'PRAGMA table_info("{name}")'):
                 declared[row[1]] = row[2]
-    return [f.Column(each[0], declared.get(each[0])) for each in cursor.description]
+    return [f.Column(item[0], declared.get(item[0])) for item in cursor.description]
 
 
 def failed(error: Exception) -> f.Failed:
@@ -233,20 +233,20 @@ class Connection:
             page: list[f.Page] = []
 
             def work() -> Any:
-                answer = self.work(run)
-                if isinstance(answer, f.Page):
-                    page.append(answer)
+                response = self.work(run)
+                if isinstance(response, f.Page):
+                    page.append(response)
                     return f.Done(0, 0)
-                return answer
+                return response
 
-            answer = db.once(run.session, run.sequence, run.acknowledged, work)
+            response = db.once(run.session, run.sequence, run.acknowledged, work)
             if page:
                 return page[0]
-            return f.Result(run.id, msgspec.Raw(answer), db.index)
-        answer = self.work(run)
-        if isinstance(answer, f.Page):
-            return answer
-        return f.Result(run.id, msgspec.Raw(f.encode(answer)), db.index)
+            return f.Result(run.id, msgspec.Raw(response), db.index)
+        response = self.work(run)
+        if isinstance(response, f.Page):
+            return response
+        return f.Result(run.id, msgspec.Raw(f.encode(response)), db.index)
 
     async def free(self, timeout_ms: int) -> None:
         """Wait until no transaction holds the write lock."""
@@ -257,8 +257,8 @@ class Connection:
 
     async def run_inside(self, run: f.Run) -> Any:
         db = self.db
-        mine = (self.number, run.transaction)
-        if db.writer != mine:
+        owner = (self.number, run.transaction)
+        if db.writer != owner:
             if not run.begin:
                 return f.ErrorResponse(
                     run.id, f.ErrorCode.TRANSACTION_ABORTED, "no such transaction"
@@ -268,12 +268,12 @@ class Connection:
                 return f.ErrorResponse(
                     run.id, f.ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back"
                 )
-            db.writer = mine
+            db.writer = owner
             db.connection.execute("BEGIN")
-        answer = self.work(run)
-        if isinstance(answer, f.Page):
-            return answer
-        return f.Result(run.id, msgspec.Raw(f.encode(answer)), 0)
+        response = self.work(run)
+        if isinstance(response, f.Page):
+            return response
+        return f.Result(run.id, msgspec.Raw(f.encode(response)), 0)
 
     def commit(self, commit: f.Commit) -> Any:
         db = self.db
@@ -292,8 +292,8 @@ class Connection:
             db.freed.set()
             return f.Done(0, 0)
 
-        answer = db.once(commit.session, commit.sequence, commit.acknowledged, work)
-        return f.Result(commit.id, msgspec.Raw(answer), db.index)
+        response = db.once(commit.session, commit.sequence, commit.acknowledged, work)
+        return f.Result(commit.id, msgspec.Raw(response), db.index)
 
     def rollback(self, transaction: int) -> None:
         self.ended.add(transaction)
@@ -308,8 +308,8 @@ class Connection:
         if isinstance(frame, f.Run | f.Commit):
             if faults.strikes("break_before"):
                 return self.out.put_nowait(None)
-            if faults.refuse:
-                return self.out.put_nowait(refused(frame, faults.refuse.pop(0)))
+            if faults.reject:
+                return self.out.put_nowait(error_response(frame, faults.reject.pop(0)))
             if not node.leads and not faults.follow:
                 leader = self.server.leader_address
                 error_code = f.ErrorCode.NOT_LEADER
@@ -319,12 +319,12 @@ class Connection:
             if faults.slow_s:
                 await asyncio.sleep(faults.slow_s)
         try:
-            answer = await self.dispatch(frame)
+            response = await self.dispatch(frame)
         except TimeoutError:
-            answer = f.ErrorResponse(
+            response = f.ErrorResponse(
                 frame.id, f.ErrorCode.TIMEOUT, "timed out waiting for the write lock"
             )
-        if answer is None:
+        if response is None:
             return None
         if isinstance(frame, f.Run | f.Commit):
             if faults.strikes("break_after"):
@@ -332,8 +332,8 @@ class Connection:
             if faults.strikes("drop_responses"):
                 return None
             if faults.reject_after:
-                answer = refused(frame, faults.reject_after.pop(0))
-        return self.out.put_nowait(answer)
+                response = error_response(frame, faults.reject_after.pop(0))
+        return self.out.put_nowait(response)
 
     async def dispatch(self, frame: Any) -> Any:
         self.server.seen[type(frame).__name__] += 1
@@ -346,12 +346,12 @@ class Connection:
             opened = f.SessionOpened(self.db.open_session(frame.nonce))
             return f.Result(frame.id, msgspec.Raw(f.encode(opened)), self.db.index)
         if isinstance(frame, f.Fetch):
-            held = self.cursors.pop(frame.cursor, None)
-            if held is None:
+            open_cursor = self.cursors.pop(frame.cursor, None)
+            if open_cursor is None:
                 return f.ErrorResponse(
                     frame.id, f.ErrorCode.CURSOR_CLOSED, "the cursor has expired"
                 )
-            cursor, first = held
+            cursor, first = open_cursor
             page = self.page(frame.id, None, cursor, frame.page_rows)
             rows = msgspec.Raw(f.encode([first, *msgspec.msgpack.decode(page.rows)]))
             return f.Page(frame.id, None, rows, page.cursor, page.index)
@@ -371,7 +371,7 @@ class Connection:
             task.cancel()
 
 
-def refused(frame: Any, template: f.ErrorResponse) -> f.ErrorResponse:
+def error_response(frame: Any, template: f.ErrorResponse) -> f.ErrorResponse:
     return f.ErrorResponse(
         frame.id, template.error_code, template.message, template.leader, template.position
     )
@@ -446,11 +446,11 @@ class Node:
                 batch = [await connection.out.get()]
                 while not connection.out.empty():
                     batch.append(connection.out.get_nowait())
-                whole = [frame for frame in batch if frame is not None]
-                if whole and not writer.is_closing():
-                    writer.write(f.encode_message(whole))
+                frames_to_send = [frame for frame in batch if frame is not None]
+                if frames_to_send and not writer.is_closing():
+                    writer.write(f.encode_message(frames_to_send))
                     await writer.drain()
-                if len(whole) < len(batch):
+                if len(frames_to_send) < len(batch):
                     return
         finally:
             reading.cancel()

@@ -31,17 +31,17 @@ class Script:
         self.clock = Clock()
         self.state = ClusterState(Routes(nodes or ("a:1", "b:2", "c:3")), self.clock)
         self.state.routes.leader = leader
-        self.asked: list[Request] = []
+        self.requests: list[Request] = []
         self.sent: list[Send] = []
         self.paused: list[float] = []
 
     @property
     def nodes(self) -> list[str]:
-        return [request.node for request in self.asked]
+        return [request.node for request in self.requests]
 
     @property
     def frames(self) -> list[Any]:
-        return [request.frame for request in self.asked]
+        return [request.frame for request in self.requests]
 
     def send(self, step: Send) -> ThreadTicket:
         """Simulate the cluster's `send` method."""
@@ -85,29 +85,29 @@ class Script:
         if isinstance(step, Request):
             # Copy the frame, because the driver modifies it for a retry.
             frame = msgspec.structs.replace(step.frame)
-            self.asked.append(Request(step.node, frame, step.deadline, step.serial))
+            self.requests.append(Request(step.node, frame, step.deadline, step.serial))
             step.serial = step.serial or 5
         assert remaining, f"the script has no response for {step}"
-        answer = remaining.pop(0)
-        if isinstance(answer, Callable):
-            answer = answer(step)
-        return answer
+        response = remaining.pop(0)
+        if isinstance(response, Callable):
+            response = response(step)
+        return response
 
 
 def run(sql: str = "INSERT INTO t VALUES(1)", level: int = 0) -> f.Run:
     return f.Run(0, f.Work.EXECUTE, f.encode(f.Statement(sql)), consistency=level)
 
 
-def result(answer: Any, index: int = 9) -> f.Result:
-    return f.Result(0, msgspec.Raw(f.encode(answer)), index)
+def result(response: Any, index: int = 9) -> f.Result:
+    return f.Result(0, msgspec.Raw(f.encode(response)), index)
 
 
 def done(changes: int = 1) -> f.Result:
     return result(f.Done(changes, 3))
 
 
-def refusal(refusal: f.ErrorCode, code: int = 0, message: str = "no") -> f.Result:
-    return result(f.Failed(refusal, code, message))
+def rejection(rejection: f.ErrorCode, code: int = 0, message: str = "no") -> f.Result:
+    return result(f.Failed(rejection, code, message))
 
 
 def opened(number: int = 7) -> f.Result:
@@ -119,7 +119,7 @@ def page(*rows: list[Any], cursor: int = 0) -> f.Page:
     return f.Page(0, columns, msgspec.Raw(f.encode(list(rows))), cursor, 12)
 
 
-def refused(error_code: f.ErrorCode, leader: str = "") -> f.ErrorResponse:
+def error_response(error_code: f.ErrorCode, leader: str = "") -> f.ErrorResponse:
     return f.ErrorResponse(0, error_code, f"because {error_code.name}", leader)
 
 

@@ -39,16 +39,18 @@ PARAMETERS: list[tuple[str, Any, type[errors.Error], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("sql", "given", "kind", "words"), PARAMETERS, ids=range(len(PARAMETERS)))
+@pytest.mark.parametrize(
+    ("sql", "parameters", "kind", "pattern"), PARAMETERS, ids=range(len(PARAMETERS))
+)
 def test_invalid_parameter_error_has_position_and_hint(
-    table: Connection, sql: str, given: Any, kind: type[errors.Error], words: str
+    table: Connection, sql: str, parameters: Any, kind: type[errors.Error], pattern: str
 ) -> None:
-    with pytest.raises(kind, match=words):
-        table.execute(sql, given)
+    with pytest.raises(kind, match=pattern):
+        table.execute(sql, parameters)
 
 
 @pytest.mark.parametrize(
-    ("rows", "kind", "words"),
+    ("rows", "kind", "pattern"),
     [
         ([(1, 2), (1, 1 << 63)], errors.DataError, "row 1: parameter 2"),
         ([(1, 2), (1, 1 << 200)], errors.DataError, "row 1: parameter 2"),
@@ -62,9 +64,9 @@ def test_invalid_parameter_error_has_position_and_hint(
     ],
 )
 def test_invalid_executemany_row_error_has_row_number(
-    server: FakeServer, table: Connection, rows: Any, kind: type[errors.Error], words: str
+    server: FakeServer, table: Connection, rows: Any, kind: type[errors.Error], pattern: str
 ) -> None:
-    with pytest.raises(kind, match=words):
+    with pytest.raises(kind, match=pattern):
         table.executemany(INSERT, rows)
     table.rollback()
     assert server.query("SELECT * FROM t") == []
@@ -146,19 +148,19 @@ def test_cross_thread_transaction_error_lists_alternatives(table: Connection) ->
     table.execute(INSERT, (1, "x"))
     caught: list[BaseException] = []
 
-    def intrude() -> None:
+    def use_from_other_thread() -> None:
         try:
             table.execute(INSERT, (2, "y"))
         except errors.Error as error:
             caught.append(error)
 
-    thread = threading.Thread(target=intrude)
+    thread = threading.Thread(target=use_from_other_thread)
     thread.start()
     thread.join()
     (error,) = caught
     assert type(error) is errors.ProgrammingError
-    for way in ("its own connection", "autocommit=True", "check_same_thread=False"):
-        assert way in str(error)
+    for hint in ("its own connection", "autocommit=True", "check_same_thread=False"):
+        assert hint in str(error)
     table.commit()
 
 
@@ -177,17 +179,17 @@ URLS: list[tuple[str, type[errors.Error], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("url", "kind", "words"), URLS, ids=[url for url, _, _ in URLS])
-def test_connect_rejects_invalid_url(url: str, kind: type[errors.Error], words: str) -> None:
-    with pytest.raises(kind, match=f"(?s){words}"):
+@pytest.mark.parametrize(("url", "kind", "pattern"), URLS, ids=[url for url, _, _ in URLS])
+def test_connect_rejects_invalid_url(url: str, kind: type[errors.Error], pattern: str) -> None:
+    with pytest.raises(kind, match=f"(?s){pattern}"):
         connect(url)
 
 
-@pytest.mark.parametrize(("url", "kind", "words"), URLS, ids=[url for url, _, _ in URLS])
+@pytest.mark.parametrize(("url", "kind", "pattern"), URLS, ids=[url for url, _, _ in URLS])
 async def test_connect_async_rejects_invalid_url(
-    url: str, kind: type[errors.Error], words: str
+    url: str, kind: type[errors.Error], pattern: str
 ) -> None:
-    with pytest.raises(kind, match=f"(?s){words}"):
+    with pytest.raises(kind, match=f"(?s){pattern}"):
         await AsyncConnection.connect(url)
 
 
@@ -198,12 +200,12 @@ def test_wrong_password_is_reported_but_not_revealed(server: FakeServer) -> None
     assert "hunter2" not in str(caught.value) + repr(caught.value.__cause__)
 
 
-@pytest.mark.parametrize(("protocol", "what"), [(9, "driver"), (0, "server")])
+@pytest.mark.parametrize(("protocol", "component"), [(9, "driver"), (0, "server")])
 def test_protocol_mismatch_error_suggests_upgrade(
-    server: FakeServer, protocol: int, what: str
+    server: FakeServer, protocol: int, component: str
 ) -> None:
     server.faults.protocol = protocol
-    with pytest.raises(errors.InterfaceError, match=f"version {protocol}.*upgrade the {what}"):
+    with pytest.raises(errors.InterfaceError, match=f"version {protocol}.*upgrade the {component}"):
         connect(server.url)
 
 

@@ -88,8 +88,8 @@ async def test_request_bound_to_stream_is_not_rerouted(server: FakeServer) -> No
     assert (type(lost), lost.sent) == (Lost, False)
     lost = await cluster.send(Send(node, Fetch(3, 1), request.serial + 1))
     assert (type(lost), lost.sent) == (Lost, False)
-    nowhere = await cluster.request(Request("127.0.0.1:1", Validate(4, ""), deadline, 9))
-    assert type(nowhere) is Lost
+    unreachable = await cluster.request(Request("127.0.0.1:1", Validate(4, ""), deadline, 9))
+    assert type(unreachable) is Lost
     await cluster.close()
 
 
@@ -100,11 +100,11 @@ async def test_blocked_event_loop_does_not_mark_node_unresponsive(
     (stream,) = shared_cluster(parse(server.url), asyncio.get_running_loop()).streams.values()
     async with aconnection.transaction():
         await aconnection.execute("CREATE TABLE t(a)")
-        asked = asyncio.create_task(aconnection.execute("SELECT 1"))
+        task = asyncio.create_task(aconnection.execute("SELECT 1"))
         await asyncio.sleep(0)
         stream._has_heard = False  # Simulate an event loop that resumes after a long stall.
         stream._check_liveness()
-        assert await (await asked).fetchone() == (1,)
+        assert await (await task).fetchone() == (1,)
 
 
 async def test_rows_arriving_during_cancellation_are_released(server: FakeServer) -> None:
@@ -114,7 +114,7 @@ async def test_rows_arriving_during_cancellation_are_released(server: FakeServer
     deadline = asyncio.get_running_loop().time() + 5
     body = encode(Statement("SELECT 1 UNION ALL SELECT 2", []))
     run = Run(next_id(), Work.EXECUTE, body, page_rows=1)
-    asked = asyncio.create_task(cluster.request(Request(node, run, deadline)))
+    task = asyncio.create_task(cluster.request(Request(node, run, deadline)))
     await asyncio.sleep(0)
     pending = cluster.streams[node]._pending
     ticket = pending[run.id]
@@ -126,11 +126,11 @@ async def test_rows_arriving_during_cancellation_are_released(server: FakeServer
 
         def set_result(self, outcome: object) -> None:
             ticket.set_result(outcome)
-            asked.cancel()
+            task.cancel()
 
     pending[run.id] = CanceledFuture()
     with pytest.raises(asyncio.CancelledError):
-        await asked
+        await task
     await cluster.request(Request(node, Validate(next_id(), "SELECT 1"), deadline))
     assert server.seen["Release"] == 1
     await cluster.close()
@@ -161,8 +161,8 @@ async def test_discovers_members_from_welcome(three: FakeServer) -> None:
 
 
 def test_unreachable_default_address_suggests_raftsql_up() -> None:
-    refused = ["127.0.0.1:4001: Connection refused"]
-    assert str(unreachable_error(ConnInfo(), refused)).endswith(
+    error = ["127.0.0.1:4001: Connection refused"]
+    assert str(unreachable_error(ConnInfo(), error)).endswith(
         "refused; run `raftsql up` to start a local cluster, or set RAFTSQL_URL"
     )
     for address, reason in [
@@ -190,9 +190,9 @@ async def test_pause_ends_only_when_leader_is_announced(server: FakeServer) -> N
 
 async def test_pause_runs_to_completion_without_new_leader(server: FakeServer) -> None:
     cluster = shared_cluster(parse(server.url), asyncio.get_running_loop())
-    began = asyncio.get_running_loop().time()
+    started = asyncio.get_running_loop().time()
     await cluster.pause(Pause(0.05))
-    assert asyncio.get_running_loop().time() - began >= 0.05
+    assert asyncio.get_running_loop().time() - started >= 0.05
 
 
 async def test_rejects_node_of_different_cluster_at_known_address(

@@ -185,8 +185,8 @@ def test_savepoint_counts_as_write(server: FakeServer, connection: Connection) -
 
 def test_failed_first_savepoint_does_not_begin_transaction(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
-    server.faults.refuse = [f.ErrorResponse(0, f.ErrorCode.PERMISSION_DENIED, "you may not")]
-    with pytest.raises(errors.ProgrammingError, match="you may not"):
+    server.faults.reject = [f.ErrorResponse(0, f.ErrorCode.PERMISSION_DENIED, "permission denied")]
+    with pytest.raises(errors.ProgrammingError, match="permission denied"):
         connection.execute("SAVEPOINT a")
     assert not connection.in_transaction
     connection.close()
@@ -197,7 +197,7 @@ def test_framework_transaction_survives_failed_first_savepoint(
 ) -> None:
     """Otherwise, releasing the next savepoint would commit the transaction."""
     table._set_managed(True)
-    server.faults.refuse = [f.ErrorResponse(0, f.ErrorCode.CANCELLED, "interrupt()")]
+    server.faults.reject = [f.ErrorResponse(0, f.ErrorCode.CANCELLED, "interrupt()")]
     with pytest.raises(errors.QueryCancelled):
         table.execute("SAVEPOINT a")
     for sql in ("SAVEPOINT b", "INSERT INTO t(b) VALUES('x')", "RELEASE b"):
@@ -207,17 +207,17 @@ def test_framework_transaction_survives_failed_first_savepoint(
 
 
 @pytest.mark.parametrize(
-    ("sql", "words"),
+    ("sql", "pattern"),
     [
         ("COMMIT", "cannot commit - no transaction is active"),
         ("ROLLBACK", "cannot rollback - no transaction is active"),
     ],
 )
 def test_commit_or_rollback_statement_without_transaction_fails(
-    server: FakeServer, sql: str, words: str
+    server: FakeServer, sql: str, pattern: str
 ) -> None:
     connection = connect(server.url, autocommit=True)
-    with pytest.raises(errors.OperationalError, match=words):
+    with pytest.raises(errors.OperationalError, match=pattern):
         connection.execute(sql)
     connection.close()
 
@@ -272,7 +272,7 @@ def test_script_without_changes_counts_no_rows(table: Connection) -> None:
 
 
 def test_insert_without_new_rowid_keeps_lastrowid(table: Connection) -> None:
-    for last in (7, 0):  # As after INSERT … ON CONFLICT DO UPDATE, or into a WITHOUT ROWID table.
+    for last in (7, 0):  # The results of an upsert and of an insert into a WITHOUT ROWID table.
         table._record(
             statement_traits("INSERT"), StatementResult(f.Done(1, last), None, 1, "a:1", 5)
         )
@@ -712,10 +712,10 @@ def test_run_transaction_rolls_back_and_raises_other_errors(
 def test_run_transaction_stops_after_max_retries(table: Connection) -> None:
     def work(_: Connection) -> None:
         runs.append(1)
-        raise errors.SerializationFailure("in the way")
+        raise errors.SerializationFailure("conflict")
 
     runs: list[int] = []
-    with pytest.raises(errors.SerializationFailure, match="in the way"):
+    with pytest.raises(errors.SerializationFailure, match="conflict"):
         table.run_transaction(work, max_retries=2)
     assert len(runs) == 3
 
@@ -752,7 +752,7 @@ async def test_async_run_transaction_retries(
 
 
 async def _always_conflict(_: AsyncConnection) -> None:
-    raise errors.SerializationFailure("in the way")
+    raise errors.SerializationFailure("conflict")
 
 
 def test_retry_backoff_grows_up_to_limit() -> None:
@@ -762,8 +762,8 @@ def test_retry_backoff_grows_up_to_limit() -> None:
 
 def test_validate_returns_named_fields(server: FakeServer) -> None:
     connection = connect(server.url)
-    verdict = connection.validate("SELECT 1")
-    assert verdict == raftsql.ValidationResult("pure", "read", "", -1, 0)
+    validation = connection.validate("SELECT 1")
+    assert validation == raftsql.ValidationResult("pure", "read", "", -1, 0)
     assert server.frames[-1].sql == "SELECT 1"
     assert not connection.in_transaction
     connection.validate("SELECT 1", strict=True)

@@ -206,12 +206,12 @@ async def test_canceled_close_leaves_no_transaction(
 ) -> None:
     await table.execute("INSERT INTO t(b) VALUES('x')")
     server.faults.slow_s = 0.5
-    asked = asyncio.create_task(table.execute("SELECT 1"))
+    task = asyncio.create_task(table.execute("SELECT 1"))
     await asyncio.sleep(0)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01):
             await table.close()
-    await asyncio.wait([asked])
+    await asyncio.wait([task])
     server.faults.slow_s = 0.0
     other = await AsyncConnection.connect(server.url, autocommit=True, timeout=5)
     await other.execute("INSERT INTO t(b) VALUES('y')")

@@ -159,11 +159,11 @@ def test_connection_survives_interrupt_at_any_point(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True, timeout=10)
     connection.execute("CREATE TABLE t(a)")
     signal.signal(signal.SIGALRM, _interrupt)
-    chance, interrupted = random.Random(5), 0
+    rng, interrupted = random.Random(5), 0
     for _ in range(150):
         try:
             try:
-                signal.setitimer(signal.ITIMER_REAL, chance.uniform(0.00001, 0.004))
+                signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.00001, 0.004))
                 with connection.transaction():
                     connection.execute("INSERT INTO t VALUES(1)")
                     connection.execute("SELECT count(*) FROM t")
@@ -244,23 +244,23 @@ def test_close_during_first_statement_releases_write_lock(
 ) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
     waiting = connect(server.url)
-    told: list[BaseException] = []
+    failures: list[BaseException] = []
 
     def insert() -> None:
         try:
             waiting.execute("INSERT INTO t(b) VALUES('y')")
         except errors.TransactionLost as error:
-            told.append(error)
+            failures.append(error)
 
-    asked = server.seen["Run"]
+    run_count = server.seen["Run"]
     thread = threading.Thread(target=insert)
     thread.start()
-    while server.seen["Run"] == asked:
+    while server.seen["Run"] == run_count:
         assert thread.is_alive()
     waiting.close()
     table.commit()
     thread.join()
-    assert "connection was closed" in str(told[0])
+    assert "connection was closed" in str(failures[0])
     assert server.query("SELECT b FROM t") == [("x",)]  # This query waits for the write lock.
 
 

@@ -75,15 +75,15 @@ def test_isolation_level_none_means_autocommit_like_sqlite3() -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "words"),
+    ("option", "expected"),
     [
         ("port", "after the host"),
         ("dbname", "only one database"),
         ("database", "only one database"),
     ],
 )
-def test_option_of_another_driver_suggests_equivalent(option: str, words: str) -> None:
-    with pytest.raises(ProgrammingError, match=words):
+def test_option_of_another_driver_suggests_equivalent(option: str, expected: str) -> None:
+    with pytest.raises(ProgrammingError, match=expected):
         parse(None, {option: 5})
 
 
@@ -94,7 +94,7 @@ def test_default_url_comes_from_environment(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize(
-    ("url", "words"),
+    ("url", "expected"),
     [
         ("http://a:1/", "use raftsql://"),
         ("raftql://a:1/", "use raftsql://"),
@@ -123,10 +123,10 @@ def test_default_url_comes_from_environment(monkeypatch: pytest.MonkeyPatch) -> 
         ("raftsql://me:secret?5@a:1/", "and %3F for ?"),
     ],
 )
-def test_invalid_url_error_includes_hint(url: str, words: str) -> None:
+def test_invalid_url_error_includes_hint(url: str, expected: str) -> None:
     with pytest.raises(ProgrammingError) as caught:
         parse(url)
-    assert words in str(caught.value)
+    assert expected in str(caught.value)
     assert "secret" not in str(caught.value)
 
 

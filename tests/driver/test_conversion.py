@@ -88,7 +88,7 @@ def test_rejects_unsupported_type_with_hint(value: Any) -> None:
         conversion.parameters("", [value])
 
 
-@pytest.mark.parametrize("given_", ["abc", b"abc", 5, (x for x in (1, 2)), {1, 2}])
+@pytest.mark.parametrize("parameters", ["abc", b"abc", 5, (x for x in (1, 2)), {1, 2}])
 def test_parameters_must_be_sequence_or_mapping(parameters: Any) -> None:
     with pytest.raises(ProgrammingError, match="tuple, a list or a mapping"):
         conversion.parameters("", parameters)
@@ -130,11 +130,11 @@ def test_rejects_unsupported_adapter_result() -> None:
         pass
 
     conversion.register_adapter(Unsupported, lambda odd: odd)
-    with pytest.raises(ProgrammingError, match="Odd"):
+    with pytest.raises(ProgrammingError, match="Unsupported"):
         conversion.parameters("", [Unsupported()])
 
 
-@pytest.mark.parametrize(("value", "held"), [(5, b"5"), (1.5, b"1.5"), ("ä", b"\xc3\xa4")])
+@pytest.mark.parametrize(("value", "expected"), [(5, b"5"), (1.5, b"1.5"), ("ä", b"\xc3\xa4")])
 def test_converter_receives_bytes(value: Any, expected: bytes) -> None:
     assert conversion.as_bytes(value) == expected
 
@@ -175,12 +175,14 @@ def test_type_objects_are_distinct() -> None:
 
 
 def test_constructors_accept_ticks() -> None:
-    moment = datetime.datetime(2024, 2, 29, 1, 2, 3)
-    ticks = moment.timestamp()
-    assert conversion.DateFromTicks(ticks) == moment.date() == conversion.Date(2024, 2, 29)
-    assert conversion.TimeFromTicks(ticks) == moment.time() == conversion.Time(1, 2, 3)
+    timestamp = datetime.datetime(2024, 2, 29, 1, 2, 3)
+    ticks = timestamp.timestamp()
+    assert conversion.DateFromTicks(ticks) == timestamp.date() == conversion.Date(2024, 2, 29)
+    assert conversion.TimeFromTicks(ticks) == timestamp.time() == conversion.Time(1, 2, 3)
     assert (
-        conversion.TimestampFromTicks(ticks) == moment == conversion.Timestamp(2024, 2, 29, 1, 2, 3)
+        conversion.TimestampFromTicks(ticks)
+        == timestamp
+        == conversion.Timestamp(2024, 2, 29, 1, 2, 3)
     )
     assert conversion.Binary(bytearray(b"ab")) == b"ab"
 
@@ -202,10 +204,10 @@ def test_chunks_contain_all_rows_in_order(rows: list[Any]) -> None:
 @pytest.mark.parametrize("size", [1, 100, 5_000, 600_000])
 def test_chunks_respect_row_and_byte_limits(size: int) -> None:
     number = 30_000 if size < 1000 else 1_000 if size < 10_000 else 12
-    made = list(chunks("INSERT", iter([("x" * size,)] * number)))
-    bodies = [body for _, body in made]
+    actual = list(chunks("INSERT", iter([("x" * size,)] * number)))
+    bodies = [body for _, body in actual]
     counts = [len(decoded([body])) for body in bodies]
-    assert [end for end, _ in made] == list(accumulate(counts))
+    assert [end for end, _ in actual] == list(accumulate(counts))
     assert sum(counts) == number
     assert max(counts) <= MAX_CHUNK_ROWS
     assert max(map(len, bodies)) <= MAX_CHUNK_BYTES
@@ -224,10 +226,10 @@ def test_chunks_respect_limit_when_rows_grow() -> None:
 
 def test_invalid_row_fails_before_its_chunk_is_sent() -> None:
     rows = iter([(1,)] * (MAX_CHUNK_ROWS + 100) + [(2**70,)])
-    made = chunks("INSERT", rows)
-    assert len(decoded([next(made)[1]])) == MAX_CHUNK_ROWS
+    actual = chunks("INSERT", rows)
+    assert len(decoded([next(actual)[1]])) == MAX_CHUNK_ROWS
     with pytest.raises(DataError):
-        next(made)
+        next(actual)
 
 
 @pytest.mark.slow

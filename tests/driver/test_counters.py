@@ -58,15 +58,15 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def run_step(connection: Any, step: tuple[str, Any]) -> Any:
     """Execute a step and return its rows or its error class."""
-    how, what = step
+    kind, argument = step
     try:
-        if how == "many":
-            connection.executemany(f"{SEEN} VALUES (?, changes(), total_changes())", what)
+        if kind == "many":
+            connection.executemany(f"{SEEN} VALUES (?, changes(), total_changes())", argument)
             return None
-        if how == "script":
-            connection.executescript(";".join(what))
+        if kind == "script":
+            connection.executescript(";".join(argument))
             return None
-        cursor = connection.execute(what)
+        cursor = connection.execute(argument)
         return cursor.fetchall() if cursor.description else None
     except (sqlite3.IntegrityError, raftsql.IntegrityError):
         return "constraint"
@@ -98,14 +98,14 @@ def test_counters_match_sqlite3(node: str, seed: int) -> None:
         for table in (*TABLES, "made"):
             connection.execute(f"DROP TABLE IF EXISTS {table}")
         schema = SCHEMA + (TRIGGER if seed % 2 else "")
-        for each in (connection, plain):
-            each.executescript(schema)
-        told: list[Any] = []
+        for database in (connection, plain):
+            database.executescript(schema)
+        history: list[Any] = []
         for step in steps(random.Random(seed)):
-            answers = [run_step(each, step) for each in (connection, plain)]
-            told.append((step, answers))
-            assert answers[0] == answers[1], told[-4:]
+            responses = [run_step(database, step) for database in (connection, plain)]
+            history.append((step, responses))
+            assert responses[0] == responses[1], history[-4:]
             for table in TABLES:
                 read = "one", f"SELECT * FROM {table}"
-                assert run_step(connection, read) == run_step(plain, read), (table, told[-4:])
+                assert run_step(connection, read) == run_step(plain, read), (table, history[-4:])
     plain.close()

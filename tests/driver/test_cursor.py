@@ -14,7 +14,7 @@ from raftsql_driver._cursor_base import BaseCursor
 from raftsql_driver.generators import StatementResult
 from raftsql_driver.rows import Row
 from raftsql_driver.statements import statement_traits
-from tests.driver.scripted import LATE, LOST, Script, done, page, refused
+from tests.driver.scripted import LATE, LOST, Script, done, error_response, page
 
 
 def reading(script: Script, *rows: Any, cursor: int) -> BaseCursor:
@@ -42,11 +42,11 @@ def test_prefetches_from_second_page() -> None:
     script.play(cursor._next_page(), page([4]))
     assert (list(cursor._page), cursor._has_more_pages) == ([(4,)], False)
     assert cursor.rownumber == 4
-    assert len(script.asked) == 1, "later pages must be prefetched"
+    assert len(script.requests) == 1, "later pages must be prefetched"
 
 
 @pytest.mark.parametrize(
-    "trouble", [KeyboardInterrupt(), LATE, LOST, refused(ErrorCode.CURSOR_CLOSED)]
+    "failure", [KeyboardInterrupt(), LATE, LOST, error_response(ErrorCode.CURSOR_CLOSED)]
 )
 def test_interrupted_result_does_not_appear_complete(failure: Any) -> None:
     script = Script()
@@ -78,17 +78,17 @@ def test_dropping_rows_releases_server_result() -> None:
 
 
 def test_dropping_rows_accounts_for_prefetched_page() -> None:
-    for answered, expected in ((None, f.Cancel), (page([3], cursor=12), f.Release)):
+    for prefetched, expected in ((None, f.Cancel), (page([3], cursor=12), f.Release)):
         script = Script()
         cursor = reading(script, [1], cursor=10)
         script.play(cursor._next_page(), page([2], cursor=11))
         assert cursor._remaining is not None
-        if answered is not None:
-            cursor._remaining.prefetched.ticket.set_result(answered)
+        if prefetched is not None:
+            cursor._remaining.prefetched.ticket.set_result(prefetched)
         cursor._release_rows()
         last = script.sent[-1].frame
         assert type(last) is expected
-        assert answered is None or last == f.Release(12)
+        assert prefetched is None or last == f.Release(12)
 
 
 def test_row_factory_sees_description() -> None:
@@ -108,7 +108,7 @@ def test_counts_apply_only_to_writes() -> None:
         ("DELETE FROM t", 1),
     ]:
         base._reset_result()
-        answer = f.decode_result(done().payload)
-        assert isinstance(answer, f.Done)
-        base._set_result(statement_traits(sql), StatementResult(answer, None, 1, "a:1", 5), 0)
+        response = f.decode_result(done().payload)
+        assert isinstance(response, f.Done)
+        base._set_result(statement_traits(sql), StatementResult(response, None, 1, "a:1", 5), 0)
         assert base.rowcount == rowcount

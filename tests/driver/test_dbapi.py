@@ -96,12 +96,12 @@ class Awaited:
         setattr(self._inner, name, value)
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._inner, name)
-        if not inspect.ismethod(found):
-            return self._wrapped(found)
+        attribute = getattr(self._inner, name)
+        if not inspect.ismethod(attribute):
+            return self._wrapped(attribute)
 
         def call(*arguments: Any, **named: Any) -> Any:
-            result = found(*arguments, **named)
+            result = attribute(*arguments, **named)
             if asyncio.iscoroutine(result):
                 result = self._loop.run_until_complete(result)
             return self._wrapped(result)
@@ -140,10 +140,10 @@ class TestComplianceOfAsyncio(TestCompliance):
 
 def test_overrides_only_expected_suite_tests() -> None:
     suite = {name for name in dir(dbapi20.DatabaseAPI20Test) if name.startswith("test_")}
-    mine = suite & set(vars(TestCompliance))
-    asked = {name for name in suite if "override" in _source(name)}
+    overridden = suite & set(vars(TestCompliance))
+    required = {name for name in suite if "override" in _source(name)}
     as_sqlite3 = {"test_fetchone", "test_fetchmany", "test_fetchall"}
-    assert mine == asked | as_sqlite3 | {"test_non_idempotent_close"}
+    assert overridden == required | as_sqlite3 | {"test_non_idempotent_close"}
     assert "reasonable persons differ" in _source("test_non_idempotent_close")
     for other in (TestComplianceOfThreeNodes, TestComplianceOfAsyncio):
         assert not suite & set(vars(other))

@@ -32,7 +32,7 @@ def reachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
             if host != "name":
                 return resolve(host, *arguments, **options)
             kind = (socket.AF_INET, socket.SOCK_STREAM, 6, "")
-            return [(*kind, each.getsockname()) for each in (full, working)]
+            return [(*kind, listener.getsockname()) for listener in (full, working)]
 
         monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
         monkeypatch.setattr(dial, "CONNECT_SECONDS", 1.0)
@@ -52,6 +52,6 @@ def test_connect_protocol_skips_an_unresponsive_address(reachable: tuple[str, in
             peers.append(transport.get_extra_info("peername"))
             transport.abort()
 
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # It uses getaddrinfo.
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Uses getaddrinfo.
         runner.run(dial.connect_protocol(Recorder, "name", 1, None))
     assert peers == [reachable]

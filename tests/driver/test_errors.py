@@ -58,7 +58,7 @@ def test_error_code_and_name_match_sqlite3() -> None:
 
 
 def test_error_includes_position_in_statement() -> None:
-    failed = Failed(ErrorCode.NONDETERMINISTIC, 0, "random files can't be equal", 12)
+    failed = Failed(ErrorCode.NONDETERMINISTIC, 0, "nondeterministic function", 12)
     error = from_failed(failed)
     assert isinstance(error, errors.NotSupportedError)
     assert error.position == 12
@@ -107,7 +107,7 @@ def test_sqlite_failure_without_code_is_database_error() -> None:
 
 
 @pytest.mark.parametrize(
-    ("details", "tls", "told"),
+    ("details", "tls", "expected"),
     [
         ("the other side closed the connection before the handshake", False, "?sslrootcert=FILE"),
         ("Tls handshake failed: SSL_ERROR_SSL: WRONG_VERSION_NUMBER", True, "remove sslrootcert"),
@@ -125,8 +125,8 @@ def test_sqlite_failure_without_code_is_database_error() -> None:
         ),
     ],
 )
-def test_connection_error_includes_tls_hint(details: str, tls: bool, told: str) -> None:
-    assert told in hint(details, tls=tls)
+def test_connection_error_includes_tls_hint(details: str, tls: bool, expected: str) -> None:
+    assert expected in hint(details, tls=tls)
 
 
 def test_unreachable_node_has_no_tls_hint() -> None:
@@ -136,6 +136,6 @@ def test_unreachable_node_has_no_tls_hint() -> None:
 
 def test_timeout_is_builtin_timeout_error() -> None:
     for kind in (errors.TimedOut, errors.PoolTimeout):
-        error = kind("no answer in time")
+        error = kind("timed out")
         assert isinstance(error, TimeoutError)
-        assert str(pickle.loads(pickle.dumps(error))) == "no answer in time"
+        assert str(pickle.loads(pickle.dumps(error))) == "timed out"

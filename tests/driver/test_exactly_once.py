@@ -12,30 +12,34 @@ from typing import Any
 import pytest
 
 from tests.driver.exactly_once.ledger import INSERT, SCHEMA, CommitStatus, Ledger
-from tests.driver.exactly_once.scenario import World
+from tests.driver.exactly_once.scenario import Scenario
 
 SECONDS = 12.0
 
 
 @pytest.fixture(scope="module")
-def world() -> Iterator[World]:
-    with World(seed=20) as world:
-        yield world
+def scenario() -> Iterator[Scenario]:
+    with Scenario(seed=20) as scenario:
+        yield scenario
 
 
 @pytest.mark.e2e
 @pytest.mark.slow
-@pytest.mark.parametrize("colour", ["threads", "tasks"])
+@pytest.mark.parametrize("mode", ["threads", "tasks"])
 def test_acknowledged_writes_apply_once_and_unknown_writes_at_most_once(
-    world: World, colour: str
+    scenario: Scenario, mode: str
 ) -> None:
-    faults, blows, before = world.faults.total(), world.blows.total(), world.ledger.fates()
-    world.run(colour, SECONDS)
-    assert world.anomalies() == []
+    faults, leader_faults, before = (
+        scenario.faults.total(),
+        scenario.leader_faults.total(),
+        scenario.ledger.fates(),
+    )
+    scenario.run(mode, SECONDS)
+    assert scenario.anomalies() == []
     # Check that faults were injected and that the workers still made progress.
-    assert world.faults.total() > faults
-    assert world.blows.total() > blows
-    assert world.ledger.fates()["done"] > before["done"]
+    assert scenario.faults.total() > faults
+    assert scenario.leader_faults.total() > leader_faults
+    assert scenario.ledger.fates()["done"] > before["done"]
 
 
 @pytest.fixture
@@ -47,16 +51,16 @@ def table() -> Any:
     table.close()
 
 
-def anomalies(table: Any, fate: CommitStatus, written: int) -> list[str]:
+def anomalies(table: Any, status: CommitStatus, written: int) -> list[str]:
     for _ in range(written):
         table.execute(INSERT, (1, "1.1"))
     ledger = Ledger()
-    ledger.note(1, "1.1", fate, 1)
+    ledger.note(1, "1.1", status, 1)
     return ledger.anomalies(table)
 
 
 @pytest.mark.parametrize(
-    ("fate", "written"),
+    ("status", "written"),
     [
         (CommitStatus.DONE, 0),
         (CommitStatus.DONE, 2),
@@ -64,13 +68,13 @@ def anomalies(table: Any, fate: CommitStatus, written: int) -> list[str]:
         (CommitStatus.NEVER, 1),
     ],
 )
-def test_ledger_detects_wrong_row_count(table: Any, fate: CommitStatus, written: int) -> None:
-    (found,) = anomalies(table, fate, written)
-    assert found == f"1.1: {fate.value}, 1 rows per execution, but found {written}"
+def test_ledger_detects_wrong_row_count(table: Any, status: CommitStatus, written: int) -> None:
+    (anomaly,) = anomalies(table, status, written)
+    assert anomaly == f"1.1: {status.value}, 1 rows per execution, but found {written}"
 
 
 @pytest.mark.parametrize(
-    ("fate", "written"),
+    ("status", "written"),
     [
         (CommitStatus.DONE, 1),
         (CommitStatus.UNKNOWN, 0),
@@ -78,14 +82,14 @@ def test_ledger_detects_wrong_row_count(table: Any, fate: CommitStatus, written:
         (CommitStatus.NEVER, 0),
     ],
 )
-def test_ledger_accepts_correct_row_count(table: Any, fate: CommitStatus, written: int) -> None:
-    assert anomalies(table, fate, written) == []
+def test_ledger_accepts_correct_row_count(table: Any, status: CommitStatus, written: int) -> None:
+    assert anomalies(table, status, written) == []
 
 
 def test_ledger_checks_trigger_effects(table: Any) -> None:
     table.execute("UPDATE counter SET n = 1")
-    (found,) = Ledger().anomalies(table)
-    assert found == "worker 1: 1 counted, 0 in the ledger"
+    (anomaly,) = Ledger().anomalies(table)
+    assert anomaly == "worker 1: 1 counted, 0 in the ledger"
 
 
 def test_ledger_checks_lastrowid(table: Any) -> None:

@@ -55,7 +55,7 @@ def test_write_without_response_raises_outcome_unknown(
 def test_write_rejected_by_all_nodes_has_known_outcome(
     three: FakeServer, counter: Connection
 ) -> None:
-    three.faults.refuse = [f.ErrorResponse(0, ErrorCode.NOT_LEADER, "no leader yet")] * 1000
+    three.faults.reject = [f.ErrorResponse(0, ErrorCode.NOT_LEADER, "no leader yet")] * 1000
     # In the rare case that the deadline passes during an attempt, the outcome is unknown.
     for _ in range(10):
         with pytest.raises((errors.Unavailable, errors.OutcomeUnknown)) as raised:
@@ -149,23 +149,23 @@ def test_read_survives_broken_stream(three: FakeServer, counter: Connection) -> 
 @pytest.mark.slow
 def test_increments_apply_once_under_random_faults(three: FakeServer, counter: Connection) -> None:
     """Run single writes, batches and transactions while responses are lost and streams break."""
-    chance, wanted = random.Random(7), 0
+    rng, expected = random.Random(7), 0
     connection = connect(three.url, autocommit=True, timeout=20)
     for _ in range(150):
-        fault = chance.choice(["break_before", "break_after", "", "", ""])
+        fault = rng.choice(["break_before", "break_after", "", "", ""])
         if fault:
             setattr(three.faults, fault, 1)
-        kind = chance.randrange(3)
+        kind = rng.randrange(3)
         if kind == 0:
             connection.execute(INCREMENT)
-            wanted += 1
+            expected += 1
         elif kind == 1:
             connection.executemany("UPDATE c SET n = n + ? WHERE id = 1", [(1,), (1,), (1,)])
-            wanted += 3
+            expected += 3
         else:
-            wanted += _in_transaction(connection)
+            expected += _in_transaction(connection)
     three.faults.break_before = three.faults.break_after = 0
-    assert connection.execute("SELECT n FROM c").fetchone() == (wanted,)
+    assert connection.execute("SELECT n FROM c").fetchone() == (expected,)
     connection.close()
 
 
@@ -192,10 +192,10 @@ def test_threaded_writes_apply_once_under_random_faults(three: FakeServer) -> No
         connection.close()
 
     def inject_faults() -> None:
-        chance = random.Random(3)
+        rng = random.Random(3)
         while not stop.wait(0.03):
             three.break_streams()
-            three.leader = chance.randint(1, 3)
+            three.leader = rng.randint(1, 3)
 
     threads = [threading.Thread(target=work) for _ in range(6)]
     breaker = threading.Thread(target=inject_faults)
@@ -254,14 +254,14 @@ def test_wrong_password_is_reported_but_not_revealed(server: FakeServer) -> None
 @pytest.mark.slow
 def test_password_is_not_sent() -> None:
     """A server that impersonates a node learns only the user name."""
-    heard = b""
+    received = b""
 
     def listen(listener: socket.socket) -> None:
-        nonlocal heard
+        nonlocal received
         caller, _ = listener.accept()
         with caller:
             while data := caller.recv(65_536):
-                heard += data
+                received += data
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=listen, args=(listener,))
@@ -270,8 +270,8 @@ def test_password_is_not_sent() -> None:
         with pytest.raises(errors.Unavailable):
             connect(url, connect_timeout=1, timeout=1)
         thread.join(20)
-    assert b"tester" in heard
-    assert b"very-secret" not in heard
+    assert b"tester" in received
+    assert b"very-secret" not in received
 
 
 def test_reports_newer_server_protocol(server: FakeServer) -> None:

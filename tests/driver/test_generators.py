@@ -18,10 +18,10 @@ from tests.driver.scripted import (
     UNSENT,
     Script,
     done,
+    error_response,
     opened,
     page,
-    refusal,
-    refused,
+    rejection,
     result,
     run,
 )
@@ -40,11 +40,11 @@ def read(script: Script, *responses: Any, level: int = 0, deadline_s: float = 10
 
 def test_first_write_opens_session_and_uses_first_sequence() -> None:
     script = Script()
-    answered = write(script, opened(7), done())
+    outcome = write(script, opened(7), done())
     assert [type(frame) for frame in script.frames] == [f.OpenSession, f.Run]
     assert (script.frames[1].session, script.frames[1].sequence) == (7, 1)
-    assert answered.done == f.Done(1, 3)
-    assert answered.index == 9
+    assert outcome.done == f.Done(1, 3)
+    assert outcome.index == 9
 
 
 def test_later_writes_reuse_session_and_acknowledge_results() -> None:
@@ -78,7 +78,7 @@ CRASHES = pytest.mark.parametrize(
 
 def test_write_is_retried_while_only_one_leader_was_lost() -> None:
     script = Script().with_session()
-    write(script, lost_in(3), lost_in(3), UNSENT, refused(ErrorCode.NOT_LEADER), done())
+    write(script, lost_in(3), lost_in(3), UNSENT, error_response(ErrorCode.NOT_LEADER), done())
     assert {frame.max_term for frame in script.frames} == {0}
 
 
@@ -86,7 +86,7 @@ def test_write_is_retried_while_only_one_leader_was_lost() -> None:
 def test_write_that_may_crash_leaders_is_fenced(losses: list[generators.Lost]) -> None:
     script = Script().with_session()
     with pytest.raises(errors.OperationalError) as raised:
-        write(script, *losses, lost_in(9), refusal(ErrorCode.NOT_APPLIED))
+        write(script, *losses, lost_in(9), rejection(ErrorCode.NOT_APPLIED))
     assert type(raised.value) is errors.OperationalError
     assert raised.value.sqlite_errorname == "SQLITE_ABORT"
     limits = [frame.max_term for frame in script.frames]
@@ -129,26 +129,28 @@ def test_lost_write_is_retried_with_same_sequence() -> None:
 
 def test_write_follows_leader_without_backoff() -> None:
     script = Script().with_session()
-    write(script, refused(ErrorCode.NOT_LEADER, "b:2"), done())
+    write(script, error_response(ErrorCode.NOT_LEADER, "b:2"), done())
     assert script.nodes == ["a:1", "b:2"]
     assert script.paused == [0.0]
 
 
 def test_tries_next_node_if_leader_is_unknown() -> None:
     script = Script().with_session()
-    write(script, refused(ErrorCode.NOT_LEADER), refused(ErrorCode.NOT_LEADER), done())
+    write(
+        script, error_response(ErrorCode.NOT_LEADER), error_response(ErrorCode.NOT_LEADER), done()
+    )
     assert script.nodes == ["a:1", "b:2", "c:3"]
     assert all(seconds > 0 for seconds in script.paused)
 
 
 def test_backoff_grows_up_to_limit() -> None:
     script = Script().with_session()
-    write(script, *[refused(ErrorCode.OVERLOADED)] * 9, done(), deadline_s=60)
+    write(script, *[error_response(ErrorCode.OVERLOADED)] * 9, done(), deadline_s=60)
     assert script.paused == sorted(script.paused)
     assert script.paused[-1] == generators.MAX_PAUSE_S
 
 
-@pytest.mark.parametrize("trouble", [LOST, LATE])
+@pytest.mark.parametrize("failure", [LOST, LATE])
 def test_timeout_after_possible_write_raises_outcome_unknown(failure: Any) -> None:
     script = Script().with_session()
     with pytest.raises(errors.OutcomeUnknown, match="Check the data"):
@@ -156,14 +158,14 @@ def test_timeout_after_possible_write_raises_outcome_unknown(failure: Any) -> No
 
 
 @pytest.mark.parametrize(
-    ("trouble", "kind"),
+    ("failure", "kind"),
     [
         (UNSENT, errors.Unavailable),
-        (refused(ErrorCode.NOT_LEADER), errors.Unavailable),
-        (refused(ErrorCode.OVERLOADED), errors.Unavailable),
-        (refused(ErrorCode.SHUTTING_DOWN), errors.Unavailable),
-        (refused(ErrorCode.TIMEOUT), errors.TimedOut),
-        (refused(ErrorCode.CANCELLED), errors.QueryCancelled),
+        (error_response(ErrorCode.NOT_LEADER), errors.Unavailable),
+        (error_response(ErrorCode.OVERLOADED), errors.Unavailable),
+        (error_response(ErrorCode.SHUTTING_DOWN), errors.Unavailable),
+        (error_response(ErrorCode.TIMEOUT), errors.TimedOut),
+        (error_response(ErrorCode.CANCELLED), errors.QueryCancelled),
     ],
 )
 def test_unapplied_write_does_not_raise_outcome_unknown(
@@ -176,7 +178,7 @@ def test_unapplied_write_does_not_raise_outcome_unknown(
 
 
 @pytest.mark.parametrize(
-    "last", [UNSENT, refused(ErrorCode.NOT_LEADER), refused(ErrorCode.TIMEOUT)]
+    "last", [UNSENT, error_response(ErrorCode.NOT_LEADER), error_response(ErrorCode.TIMEOUT)]
 )
 def test_later_rejection_leaves_outcome_unknown(last: Any) -> None:
     script = Script().with_session()
@@ -195,13 +197,13 @@ def test_later_authentication_failure_leaves_outcome_unknown() -> None:
 def test_rejected_statement_raises_without_retry() -> None:
     script = Script().with_session()
     with pytest.raises(errors.IntegrityError) as caught:
-        write(script, refusal(ErrorCode.SQL, 2067, "UNIQUE constraint failed: t.a"))
+        write(script, rejection(ErrorCode.SQL, 2067, "UNIQUE constraint failed: t.a"))
     assert caught.value.sqlite_errorname == "SQLITE_CONSTRAINT_UNIQUE"
 
 
 def test_unknown_session_is_reopened_on_first_attempt() -> None:
     script = Script().with_session(7)
-    write(script, refusal(ErrorCode.SESSION_UNKNOWN), opened(8), done())
+    write(script, rejection(ErrorCode.SESSION_UNKNOWN), opened(8), done())
     assert [getattr(x, "session", None) for x in script.frames] == [7, None, 8]
     assert script.frames[-1].sequence == 1
 
@@ -209,7 +211,7 @@ def test_unknown_session_is_reopened_on_first_attempt() -> None:
 def test_unknown_session_after_lost_attempt_leaves_outcome_unknown() -> None:
     script = Script().with_session(7)
     with pytest.raises(errors.OutcomeUnknown):
-        write(script, LOST, refusal(ErrorCode.SESSION_UNKNOWN))
+        write(script, LOST, rejection(ErrorCode.SESSION_UNKNOWN))
     assert script.state.session.number == 0
 
 
@@ -235,12 +237,12 @@ def test_error_that_session_does_not_store_leaves_lost_write_unknown(
 
 def test_stored_error_is_the_result_of_lost_write() -> None:
     with pytest.raises(errors.IntegrityError):
-        write(Script().with_session(), LOST, refusal(ErrorCode.SQL, 19))
+        write(Script().with_session(), LOST, rejection(ErrorCode.SQL, 19))
 
 
 def test_discarded_result_reports_write_as_applied() -> None:
     with pytest.raises(errors.ResultLost):
-        write(Script().with_session(), LOST, refusal(ErrorCode.RESULT_DISCARDED))
+        write(Script().with_session(), LOST, rejection(ErrorCode.RESULT_DISCARDED))
 
 
 def test_abandoned_write_settles_sequence_without_reuse() -> None:
@@ -260,22 +262,22 @@ def test_interrupted_write_settles_sequence() -> None:
 
 
 def test_query_sent_as_write_returns_rows() -> None:
-    answered = write(Script().with_session(), page([1], [2]))
-    assert answered.page is not None
-    assert answered.done is None
+    outcome = write(Script().with_session(), page([1], [2]))
+    assert outcome.page is not None
+    assert outcome.done is None
 
 
 def test_read_does_not_open_session() -> None:
     script = Script()
-    answered = read(script, page([1]))
+    outcome = read(script, page([1]))
     assert script.frames[0].session == 0
-    assert (answered.index, answered.serial) == (12, 5)
+    assert (outcome.index, outcome.serial) == (12, 5)
 
 
 def test_read_is_retried_after_any_loss() -> None:
     script = Script()
-    read(script, LOST, UNSENT, refused(ErrorCode.SHUTTING_DOWN), page([1]))
-    assert len(script.asked) == 4
+    read(script, LOST, UNSENT, error_response(ErrorCode.SHUTTING_DOWN), page([1]))
+    assert len(script.requests) == 4
 
 
 def test_read_timeout_is_not_outcome_unknown() -> None:
@@ -287,7 +289,7 @@ def test_read_timeout_is_not_outcome_unknown() -> None:
 
 @pytest.mark.parametrize(
     ("earlier", "reason"),
-    [(LOST, LOST.reason), (refused(ErrorCode.SHUTTING_DOWN), "SHUTTING_DOWN")],
+    [(LOST, LOST.reason), (error_response(ErrorCode.SHUTTING_DOWN), "SHUTTING_DOWN")],
 )
 def test_retry_that_runs_out_of_time_reports_the_earlier_failure(earlier: Any, reason: str) -> None:
     script = Script()
@@ -309,7 +311,7 @@ def test_strong_reads_go_to_leader_and_weak_reads_to_home_node() -> None:
 
 def test_too_stale_error_is_raised_to_caller() -> None:
     with pytest.raises(errors.TooStale):
-        read(Script(), refused(ErrorCode.TOO_STALE), level=3)
+        read(Script(), error_response(ErrorCode.TOO_STALE), level=3)
 
 
 def test_request_timeout_is_shorter_than_deadline() -> None:
@@ -344,23 +346,23 @@ def test_writes_beyond_session_limit_use_another_session(
 
 
 def test_full_session_table_raises_error() -> None:
-    with pytest.raises(errors.OperationalError, match="no room"):
-        write(Script(), refusal(ErrorCode.TOO_MANY_SESSIONS, message="no room for another session"))
+    with pytest.raises(errors.OperationalError, match="too many sessions"):
+        write(Script(), rejection(ErrorCode.TOO_MANY_SESSIONS, message="too many sessions"))
 
 
 def test_next_page_uses_stream_of_first_page() -> None:
     script = Script()
     steps = unread(script).next_page(5.0)
     assert script.play(steps, page([3])).rows
-    assert (script.asked[0].serial, script.frames[0].cursor) == (5, 10)
+    assert (script.requests[0].serial, script.frames[0].cursor) == (5, 10)
 
 
 @pytest.mark.parametrize(
-    ("trouble", "kind"),
+    ("failure", "kind"),
     [
         (LOST, errors.OperationalError),
         (LATE, errors.TimedOut),
-        (refused(ErrorCode.CURSOR_CLOSED), errors.OperationalError),
+        (error_response(ErrorCode.CURSOR_CLOSED), errors.OperationalError),
         (done(), errors.OperationalError),
     ],
 )
@@ -378,21 +380,21 @@ def test_leader_loss_during_fetch_is_not_outcome_unknown(
     script = Script()
     steps = unread(script).next_page(5.0)
     with pytest.raises(errors.OperationalError, match="remaining rows") as caught:
-        script.play(steps, refused(error_code))
+        script.play(steps, error_response(error_code))
     assert not isinstance(caught.value, errors.OutcomeUnknown)
 
 
 def test_validate_works_on_any_node() -> None:
     script = Script()
     steps = generators.validate(script.state, "SELECT 1", False, script.clock.now + 5)
-    verdict = f.ValidationResult(0, "read", "pure")
-    assert script.play(steps, LOST, verdict) is verdict
+    validation = f.ValidationResult(0, "read", "pure")
+    assert script.play(steps, LOST, validation) is validation
 
 
 def test_read_passes_through_result_without_rows() -> None:
-    answered = read(Script(), result(f.Done(-1, 0, [f.Column("x", None)], [[1]])))
-    assert answered.done is not None
-    assert answered.done.rows == [[1]]
+    outcome = read(Script(), result(f.Done(-1, 0, [f.Column("x", None)], [[1]])))
+    assert outcome.done is not None
+    assert outcome.done.rows == [[1]]
 
 
 def test_session_expires_within_server_retention() -> None:
@@ -400,8 +402,8 @@ def test_session_expires_within_server_retention() -> None:
     steps = generators.open_session(script.state, script.state.session, script.clock.now + 1e9)
     request = steps.send(None)
     assert isinstance(request, generators.Request)
-    (heard,) = f.decode_client_frames(f.encode([request.frame]))
-    assert heard == request.frame
+    (recorded,) = f.decode_client_frames(f.encode([request.frame]))
+    assert recorded == request.frame
 
 
 def statement(
@@ -427,7 +429,7 @@ def begin_transaction(script: Script) -> RemoteTransaction:
     script.with_session(script.state.session.number or 7)
     current = RemoteTransaction(script.state, Begin.DEFERRED)
     statement(script, current, done())
-    script.asked.clear()
+    script.requests.clear()
     return current
 
 
@@ -447,13 +449,16 @@ def test_transaction_stays_on_one_stream() -> None:
     statement(script, current, done())
     script.state.routes.leader = "c:3"
     statement(script, current, done())
-    assert [(request.node, request.serial) for request in script.asked] == [("b:2", 0), ("b:2", 5)]
+    assert [(request.node, request.serial) for request in script.requests] == [
+        ("b:2", 0),
+        ("b:2", 5),
+    ]
 
 
 def test_first_statement_is_retried_with_new_transaction_id() -> None:
     script = Script().with_session()
     current = RemoteTransaction(script.state, Begin.DEFERRED)
-    statement(script, current, refused(ErrorCode.NOT_LEADER, "b:2"), LOST, done())
+    statement(script, current, error_response(ErrorCode.NOT_LEADER, "b:2"), LOST, done())
     numbers = [frame.transaction for frame in script.frames]
     assert script.nodes == ["a:1", "b:2", "b:2"]
     assert len(set(numbers)) == 3
@@ -465,7 +470,7 @@ def test_rejected_first_statement_does_not_begin_transaction() -> None:
     script = Script().with_session()
     current = RemoteTransaction(script.state, Begin.DEFERRED)
     with pytest.raises(errors.OperationalError):
-        statement(script, current, refusal(ErrorCode.SQL, 1, "no such table: t"))
+        statement(script, current, rejection(ErrorCode.SQL, 1, "no such table: t"))
     assert not current.open
     assert script.sent[0].frame.transaction == script.frames[0].transaction != current.number
 
@@ -474,7 +479,7 @@ def test_constraint_error_in_first_statement_leaves_transaction_open() -> None:
     script = Script().with_session()
     current = RemoteTransaction(script.state, Begin.DEFERRED)
     with pytest.raises(errors.IntegrityError):
-        statement(script, current, refusal(ErrorCode.SQL, 2067))
+        statement(script, current, rejection(ErrorCode.SQL, 2067))
     assert current.open
 
 
@@ -482,14 +487,19 @@ def test_failed_later_statement_leaves_transaction_open() -> None:
     script = Script().with_session()
     current = begin_transaction(script)
     with pytest.raises(errors.OperationalError):
-        statement(script, current, refusal(ErrorCode.SQL, 1))
+        statement(script, current, rejection(ErrorCode.SQL, 1))
     statement(script, current, done())
     assert commit(script, current, done()) == 9
 
 
 @pytest.mark.parametrize(
-    "trouble",
-    [LOST, UNSENT, refused(ErrorCode.TRANSACTION_ABORTED), refused(ErrorCode.NOT_LEADER)],
+    "failure",
+    [
+        LOST,
+        UNSENT,
+        error_response(ErrorCode.TRANSACTION_ABORTED),
+        error_response(ErrorCode.NOT_LEADER),
+    ],
 )
 def test_lost_transaction_raises_until_rollback(failure: Any) -> None:
     script = Script().with_session()
@@ -500,14 +510,14 @@ def test_lost_transaction_raises_until_rollback(failure: Any) -> None:
         statement(script, current)
     with pytest.raises(errors.TransactionLost, match="roll back first"):
         commit(script, current)
-    assert len(script.asked) == 1
+    assert len(script.requests) == 1
 
 
 def test_stale_snapshot_raises_serialization_failure() -> None:
     script = Script()
     current = begin_transaction(script)
     with pytest.raises(errors.SerializationFailure):
-        statement(script, current, refused(ErrorCode.SERIALIZATION))
+        statement(script, current, error_response(ErrorCode.SERIALIZATION))
     with pytest.raises(errors.SerializationFailure, match="roll back first"):
         statement(script, current)
 
@@ -524,7 +534,7 @@ def test_statement_that_timed_out_before_starting_can_be_retried() -> None:
     script = Script()
     current = begin_transaction(script)
     with pytest.raises(errors.TimedOut):
-        statement(script, current, refused(ErrorCode.TIMEOUT))
+        statement(script, current, error_response(ErrorCode.TIMEOUT))
     statement(script, current, done())
 
 
@@ -579,7 +589,7 @@ def test_lost_commit_rejected_by_other_nodes_has_unknown_outcome() -> None:
 def test_empty_commit_sends_nothing() -> None:
     script = Script()
     assert commit(script, RemoteTransaction(script.state, Begin.DEFERRED)) == 0
-    assert script.asked == []
+    assert script.requests == []
 
 
 def test_read_only_commit_does_not_wait() -> None:
@@ -603,23 +613,28 @@ def test_lost_commit_is_retried_with_same_sequence() -> None:
     current = begin_transaction(script)
     script.state.routes.leader = "c:3"
     assert commit(script, current, LOST, done()) == 9
-    assert [(request.node, request.serial) for request in script.asked] == [("b:2", 5), ("c:3", 0)]
+    assert [(request.node, request.serial) for request in script.requests] == [
+        ("b:2", 5),
+        ("c:3", 0),
+    ]
     assert {frame.sequence for frame in script.frames} == {1}
 
 
 @pytest.mark.parametrize(
-    "gone", [refused(ErrorCode.TRANSACTION_ABORTED), refusal(ErrorCode.NOT_APPLIED)]
+    "rejected_commit",
+    [error_response(ErrorCode.TRANSACTION_ABORTED), rejection(ErrorCode.NOT_APPLIED)],
 )
-def test_unapplied_commit_raises_retryable_error(gone: Any) -> None:
+def test_unapplied_commit_raises_retryable_error(rejected_commit: Any) -> None:
     script = Script().with_session()
     current = begin_transaction(script)
     with pytest.raises(errors.SerializationFailure):
-        commit(script, current, LOST, gone)
+        commit(script, current, LOST, rejected_commit)
     assert current.lost is not None
 
 
 @pytest.mark.parametrize(
-    "trouble", [UNSENT, refused(ErrorCode.NOT_LEADER), refused(ErrorCode.SHUTTING_DOWN)]
+    "failure",
+    [UNSENT, error_response(ErrorCode.NOT_LEADER), error_response(ErrorCode.SHUTTING_DOWN)],
 )
 def test_undelivered_commit_is_not_applied(failure: Any) -> None:
     script = Script().with_session()
@@ -639,8 +654,8 @@ def test_unconfirmed_commit_raises_outcome_unknown() -> None:
 def test_commit_is_retried_on_same_stream_after_overload() -> None:
     script = Script().with_session()
     current = begin_transaction(script)
-    assert commit(script, current, refused(ErrorCode.OVERLOADED), done()) == 9
-    assert [request.serial for request in script.asked] == [5, 5]
+    assert commit(script, current, error_response(ErrorCode.OVERLOADED), done()) == 9
+    assert [request.serial for request in script.requests] == [5, 5]
 
 
 def test_session_opens_before_first_write_acquires_lock() -> None:
@@ -670,7 +685,7 @@ def test_idle_session_is_replaced_before_transaction() -> None:
 def test_commit_with_expired_session_is_sent_once_without_session() -> None:
     script = Script().with_session(7)
     current = begin_transaction(script)
-    assert commit(script, current, refusal(ErrorCode.SESSION_UNKNOWN), done()) == 9
+    assert commit(script, current, rejection(ErrorCode.SESSION_UNKNOWN), done()) == 9
     assert [(frame.session, frame.sequence) for frame in script.frames] == [(7, 1), (0, 0)]
 
 
@@ -678,29 +693,29 @@ def test_lost_commit_without_session_raises_outcome_unknown() -> None:
     script = Script().with_session(7)
     current = begin_transaction(script)
     with pytest.raises(errors.OutcomeUnknown):
-        commit(script, current, refusal(ErrorCode.SESSION_UNKNOWN), LOST)
+        commit(script, current, rejection(ErrorCode.SESSION_UNKNOWN), LOST)
 
 
 def test_error_that_session_does_not_store_leaves_lost_commit_unknown() -> None:
     script = Script().with_session()
     with pytest.raises(errors.OutcomeUnknown):
-        commit(script, begin_transaction(script), LOST, refusal(ErrorCode.TOO_MANY_SESSIONS))
+        commit(script, begin_transaction(script), LOST, rejection(ErrorCode.TOO_MANY_SESSIONS))
 
 
 def test_constraint_error_at_commit_leaves_transaction_open() -> None:
     script = Script().with_session()
     current = begin_transaction(script)
     with pytest.raises(errors.IntegrityError):
-        commit(script, current, refusal(ErrorCode.SQL, 787, "FOREIGN KEY constraint failed"))
+        commit(script, current, rejection(ErrorCode.SQL, 787, "FOREIGN KEY constraint failed"))
     assert current.lost is None
     statement(script, current, done())
 
 
-@pytest.mark.parametrize("answer", [done(), LOST, LATE])
-def test_rollback_waits_and_accepts_any_response(answer: Any) -> None:
+@pytest.mark.parametrize("response", [done(), LOST, LATE])
+def test_rollback_waits_and_accepts_any_response(response: Any) -> None:
     script = Script()
     current = begin_transaction(script)
-    script.play(current.rollback(), answer)
+    script.play(current.rollback(), response)
     assert script.frames[0].transaction == current.number
 
 

@@ -32,38 +32,38 @@ def interrupted(node: Nodes) -> Iterator[None]:
 
     def interrupt_if_busy(*_: object) -> None:
         nonlocal has_interrupted
-        if not has_interrupted and node.cpu_seconds(1) > began + 0.2:
+        if not has_interrupted and node.cpu_seconds(1) > started + 0.2:
             has_interrupted = (
                 True  # Interrupt only once, so that the cleanup is not interrupted too.
             )
             raise KeyboardInterrupt
 
     has_interrupted = False
-    began = node.cpu_seconds(1)
+    started = node.cpu_seconds(1)
     before = signal.signal(signal.SIGALRM, interrupt_if_busy)
-    heard = False
+    was_interrupted = False
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
         yield
     except KeyboardInterrupt:
-        heard = True
+        was_interrupted = True
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-    assert heard, "the statement finished before the node became busy"
+    assert was_interrupted, "the statement finished before the node became busy"
 
 
-def wait_until(condition: Callable[[], bool], what: str) -> None:
+def wait_until(condition: Callable[[], bool], description: str) -> None:
     deadline = time.monotonic() + WAIT_S
     while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        assert time.monotonic() < deadline, f"timed out waiting for {description}"
 
 
 def is_idle(node: Nodes) -> bool:
     """Return whether the node uses less than half a CPU over a short interval."""
-    began = node.cpu_seconds(1)
+    started = node.cpu_seconds(1)
     time.sleep(0.2)
-    return node.cpu_seconds(1) - began < 0.1
+    return node.cpu_seconds(1) - started < 0.1
 
 
 @pytest.mark.parametrize("level", ["linearizable", "stale"])

@@ -18,8 +18,8 @@ pytestmark = pytest.mark.e2e
 SCHEMA = "CREATE TABLE t(a INTEGER PRIMARY KEY, b); CREATE TABLE log(n)"
 
 SCENARIOS = {
-    "reads begin nothing": ["SELECT * FROM t", "PRAGMA table_info(t)", "EXPLAIN SELECT 1"],
-    "a write begins": ["INSERT INTO t VALUES(1, 1)", "SELECT * FROM t", "ROLLBACK"],
+    "reads begin no transaction": ["SELECT * FROM t", "PRAGMA table_info(t)", "EXPLAIN SELECT 1"],
+    "write begins a transaction": ["INSERT INTO t VALUES(1, 1)", "SELECT * FROM t", "ROLLBACK"],
     "every kind of write": [
         "INSERT INTO t VALUES(1, 1)",
         "COMMIT",
@@ -67,7 +67,7 @@ SCENARIOS = {
         "ROLLBACK",
         "SELECT count(*) FROM t",
     ],
-    "nothing to end": ["COMMIT", "ROLLBACK", "RELEASE s"],
+    "commit or rollback without a transaction": ["COMMIT", "ROLLBACK", "RELEASE s"],
     "invalid statement begins no transaction": ["INSERT INTO nowhere VALUES(1)", "SELEC 1"],
     "failed statement leaves transaction open": [
         "INSERT INTO t VALUES(1, 1)",

@@ -134,7 +134,7 @@ def test_changing_autocommit_commits_queued_statements(
 def test_pipeline_that_begins_transaction_follows_new_leader(
     server: FakeServer, table: Connection
 ) -> None:
-    server.faults.refuse = [f.ErrorResponse(0, f.ErrorCode.OVERLOADED, "later")]
+    server.faults.reject = [f.ErrorResponse(0, f.ErrorCode.OVERLOADED, "later")]
     with table.pipeline():
         table.execute(INSERT, ("x",))
         table.execute(INSERT, ("y",))
@@ -162,9 +162,9 @@ async def test_statement_from_another_task_during_pipeline_exit_is_not_lost(
     block = aconnection.pipeline()
     await block.__aenter__()
     await aconnection.execute(INSERT, ("x",))
-    ends = asyncio.create_task(block.__aexit__(None, None, None))
+    exit_task = asyncio.create_task(block.__aexit__(None, None, None))
     await asyncio.sleep(0)
-    assert not ends.done()
+    assert not exit_task.done()
     assert (await aconnection.execute(INSERT, ("y",))).rowcount == 1
-    await ends
+    await exit_task
     assert server.query("SELECT b FROM t") == [("x",), ("y",)]

@@ -108,7 +108,7 @@ async def test_unlimited_pool_never_waits(make: MakePool) -> None:
     pool = make()
     connections = await asyncio.gather(*(call_method(pool.getconn) for _ in range(30)))
     assert len(set(connections)) == 30
-    await asyncio.gather(*(call_method(pool.putconn, each) for each in connections))
+    await asyncio.gather(*(call_method(pool.putconn, item) for item in connections))
     assert pool.get_stats()["pool_available"] == 30
 
 
@@ -130,18 +130,18 @@ async def test_many_callers_share_few_connections(make: MakePool, server: FakeSe
 
 async def test_waiters_are_served_in_order(make: MakePool) -> None:
     pool = make(max_size=1)
-    mine = await call_method(pool.getconn)
+    borrowed = await call_method(pool.getconn)
     waiting = []
     for number in range(1, 4):
         waiting.append(asyncio.create_task(call_method(pool.getconn)))
         await until(lambda number=number: pool.get_stats()["requests_waiting"] == number)
-    await call_method(pool.putconn, mine)
+    await call_method(pool.putconn, borrowed)
     with pytest.raises(errors.PoolTimeout, match="all 1 are in use"):
         await call_method(pool.getconn, timeout=0.01)
     for first, *later in (waiting, waiting[1:], waiting[2:]):
-        assert await first is mine
-        assert not any(each.done() for each in later)
-        await call_method(pool.putconn, mine)
+        assert await first is borrowed
+        assert not any(item.done() for item in later)
+        await call_method(pool.putconn, borrowed)
 
 
 async def test_rejects_too_many_waiters(make: MakePool) -> None:
@@ -165,9 +165,9 @@ async def test_closed_pool_rejects_callers_and_wakes_waiters(make: MakePool) -> 
     waiting = [asyncio.create_task(call_method(pool.getconn)) for _ in range(2)]
     await until(lambda: pool.get_stats()["requests_waiting"] == 2)
     await call_method(pool.close)
-    for each in waiting:
+    for item in waiting:
         with pytest.raises(errors.PoolClosed):
-            await each
+            await item
     await call_method(pool.putconn, one)
     assert one.closed
     assert pool.get_stats()["pool_size"] == 0
@@ -237,10 +237,10 @@ async def test_connection_closed_by_caller_is_replaced(make: MakePool) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS.values())
-@pytest.mark.parametrize(("least", "most"), [(-1, 4), (5, 4), (0, 0)])
-def test_rejects_invalid_sizes(kind: Any, least: int, most: int) -> None:
+@pytest.mark.parametrize(("min_size", "max_size"), [(-1, 4), (5, 4), (0, 0)])
+def test_rejects_invalid_sizes(kind: Any, min_size: int, max_size: int) -> None:
     with pytest.raises(errors.ProgrammingError, match="invalid pool size"):
-        kind("raftsql://127.0.0.1:1/", min_size=least, max_size=most)
+        kind("raftsql://127.0.0.1:1/", min_size=min_size, max_size=max_size)
 
 
 async def test_reports_pool_usage(make: MakePool, kind: Any) -> None:

@@ -27,22 +27,22 @@ CUTS = st.lists(st.integers(0, 300), max_size=12)
 
 
 def split(data: bytes, cuts: list[int]) -> list[bytes]:
-    places = sorted(cuts)
-    return [data[a:b] for a, b in zip([0, *places], [*places, None], strict=True)]
+    offsets = sorted(cuts)
+    return [data[a:b] for a, b in zip([0, *offsets], [*offsets, None], strict=True)]
 
 
 def read(reader: MessageReader, chunks: list[bytes]) -> list[bytes | None]:
     """Return the messages in the chunks, followed by None after a framing error."""
-    found: list[bytes | None] = []
+    messages: list[bytes | None] = []
     try:
         for chunk in chunks:
             reader.feed(chunk)
             while (payload := reader.next_message()) is not None:
-                found.append(bytes(payload))
+                messages.append(bytes(payload))
             assert reader.buffered < 4 + reader.max_bytes
     except FramingError:
-        found.append(None)
-    return found
+        messages.append(None)
+    return messages
 
 
 @given(st.lists(st.binary(max_size=40), max_size=8), CUTS)
@@ -166,12 +166,12 @@ def test_stream_raises_nothing_for_arbitrary_input(data: bytes) -> None:
     ids=["fatal", "second welcome", "invalid", "oversized"],
 )
 def test_stream_delivers_earlier_responses_before_it_closes(data: bytes) -> None:
-    stream, answered, unanswered = BaseStream("db:1", [WELCOME]), ThreadTicket(), ThreadTicket()
-    stream._pending.update({1: answered, 2: unanswered})
-    verdict = f.ValidationResult(1, "read", "pure")
-    stream.receive(f.encode_message([verdict]) + data)
+    stream, completed, pending = BaseStream("db:1", [WELCOME]), ThreadTicket(), ThreadTicket()
+    stream._pending.update({1: completed, 2: pending})
+    validation = f.ValidationResult(1, "read", "pure")
+    stream.receive(f.encode_message([validation]) + data)
     assert stream.closed
-    assert (answered.outcome, unanswered.outcome) == (verdict, Lost(stream.closed, sent=True))
+    assert (completed.outcome, pending.outcome) == (validation, Lost(stream.closed, sent=True))
 
 
 def test_specification_lists_the_tag_and_the_fields_of_every_frame() -> None:
@@ -193,7 +193,7 @@ def test_lost_response_reports_term_and_whether_statement_was_executing() -> Non
     )
     stream.end("closed")
     outcomes = [ticket.outcome for ticket in tickets.values()]
-    assert [(each.term, each.was_executing) for each in outcomes] == [
+    assert [(item.term, item.was_executing) for item in outcomes] == [
         (4, True),
         (5, True),
         (5, False),

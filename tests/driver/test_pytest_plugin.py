@@ -20,7 +20,7 @@ seen = set()
 
 
 @pytest.mark.parametrize("name", ["one", "two"])
-def test_a_clean_database(raftsql_url, name):
+def test_database_is_clean(raftsql_url, name):
     seen.add(raftsql_url)
     with raftsql.connect(raftsql_url) as connection:
         left = "SELECT name FROM sqlite_schema WHERE name NOT LIKE 'sqlite%'"
@@ -38,7 +38,7 @@ def test_a_clean_database(raftsql_url, name):
         connection.close()
 
 
-def test_one_cluster_serves_all(raftsql_cluster):
+def test_cluster_is_shared(raftsql_cluster):
     assert seen == {raftsql_cluster}
 """
 

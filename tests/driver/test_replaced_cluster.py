@@ -42,11 +42,11 @@ def test_new_connection_uses_new_cluster(fresh: Callable[[], str]) -> None:
         new = raftsql.connect(fresh(), autocommit=True)
         new.execute("CREATE TABLE t(a)")
         new.execute("INSERT INTO t VALUES(1)")
-    began = time.monotonic()
+    started = time.monotonic()
     # The old bookmark and session are not valid in the new cluster.
     with pytest.raises(raftsql.OperationalError, match="another cluster"):
         old.execute("SELECT * FROM t")
-    assert time.monotonic() - began < 30
+    assert time.monotonic() - started < 30
     assert new.execute("SELECT * FROM t").fetchall() == [(1,)]
     new.close()
     old.close()

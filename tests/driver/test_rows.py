@@ -71,12 +71,12 @@ def test_converters_are_found_by_declared_type_and_by_alias() -> None:
     assert rows.converters(columns, 0) is None
     by_type = rows.converters(columns, conversion.PARSE_DECLTYPES)
     assert by_type is not None
-    assert [each is not None for each in by_type] == [True, False, False]
+    assert [converter is not None for converter in by_type] == [True, False, False]
     both = rows.converters(columns, conversion.PARSE_DECLTYPES | conversion.PARSE_COLNAMES)
     assert both is not None
-    moment = datetime.datetime(2024, 2, 29, 1, 2, 3)
-    converted = rows.convert(("2024-02-29", moment.isoformat(" "), 5), both, str)
-    assert converted == (moment.date(), moment, 5)
+    timestamp = datetime.datetime(2024, 2, 29, 1, 2, 3)
+    converted = rows.convert(("2024-02-29", timestamp.isoformat(" "), 5), both, str)
+    assert converted == (timestamp.date(), timestamp, 5)
     assert rows.convert((None, b"", 6), both, str) == (None, None, 6)
     assert rows.describe(columns, None, conversion.PARSE_COLNAMES)[1][0] == "b"
 

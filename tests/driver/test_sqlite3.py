@@ -68,8 +68,8 @@ def test_accepts_any_sequence_or_mapping_as_parameters(connection: Connection) -
 
 
 def test_buffer_is_bound_as_blob(connection: Connection) -> None:
-    held = array.array("B", b"xyz")
-    assert connection.execute("SELECT ?", (held,)).fetchone() == (b"xyz",)
+    data = array.array("B", b"xyz")
+    assert connection.execute("SELECT ?", (data,)).fetchone() == (b"xyz",)
 
 
 def test_accepts_numpy_numbers(connection: Connection) -> None:
@@ -114,7 +114,7 @@ def test_text_factory_receives_bytes(connection: Connection) -> None:
     query = "SELECT 'ä', 5, X'01', NULL"
     connection.text_factory = bytes
     assert connection.execute(query).fetchone() == (b"\xc3\xa4", 5, b"\x01", None)
-    connection.text_factory = lambda held: held.decode().upper()
+    connection.text_factory = lambda data: data.decode().upper()
     assert connection.execute(query).fetchone() == ("Ä", 5, b"\x01", None)
 
 
@@ -123,9 +123,9 @@ def registries(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(conversion, "_unadapted", set(conversion._unadapted))
     before = dict(raftsql.adapters), dict(raftsql.converters)
     yield
-    for registry, held in zip((raftsql.adapters, raftsql.converters), before, strict=True):
+    for registry, data in zip((raftsql.adapters, raftsql.converters), before, strict=True):
         registry.clear()  # type: ignore[attr-defined]
-        registry.update(held)  # type: ignore[arg-type]
+        registry.update(data)  # type: ignore[arg-type]
 
 
 @pytest.mark.usefixtures("registries")
@@ -135,7 +135,7 @@ def test_adapter_and_converter_registries_match_sqlite3(server: FakeServer) -> N
     assert raftsql.adapt(5) == 2.5
     with pytest.raises(raftsql.ProgrammingError, match="can't adapt a float"):
         raftsql.adapt(1.5)
-    raftsql.converters["HALF"] = lambda held: float(held) * 2
+    raftsql.converters["HALF"] = lambda data: float(data) * 2
     connection = connect(server.url, detect_types=raftsql.PARSE_COLNAMES)
     assert connection.execute('SELECT ? AS "x [half]"', (5,)).fetchone() == (5.0,)
     del raftsql.adapters[int, raftsql.PrepareProtocol]
@@ -148,7 +148,7 @@ def test_converter_cannot_reuse_its_cursor(server: FakeServer) -> None:
     connection = connect(server.url, detect_types=raftsql.PARSE_COLNAMES)
     cursor = connection.cursor()
     for use in (cursor.fetchone, cursor.close, lambda: cursor.execute("SELECT 1")):
-        raftsql.register_converter("again", lambda held, use=use: use())
+        raftsql.register_converter("again", lambda data, use=use: use())
         cursor.execute('SELECT 1 AS "x [again]"')
         with pytest.raises(raftsql.ProgrammingError, match="Recursive use of cursors"):
             cursor.fetchall()
@@ -221,8 +221,8 @@ def test_trace_callback_receives_each_statement(
     server: FakeServer, table: Connection, level: str | None, begun: list[str]
 ) -> None:
     connection = connect(server.url, isolation_level=level)
-    said: list[str] = []
-    connection.set_trace_callback(said.append)
+    traced: list[str] = []
+    connection.set_trace_callback(traced.append)
     insert = "INSERT INTO t(b) VALUES('x')"
     with connection:
         connection.execute(insert)
@@ -230,8 +230,8 @@ def test_trace_callback_receives_each_statement(
     connection.executescript("SELECT 2; SELECT 3")
     connection.set_trace_callback(None)
     connection.execute("SELECT 4")
-    ends = ["COMMIT"] if begun else []
-    assert said == [*begun, insert, *ends, "SELECT 1", "SELECT 2;", "SELECT 3"]
+    closing_statements = ["COMMIT"] if begun else []
+    assert traced == [*begun, insert, *closing_statements, "SELECT 1", "SELECT 2;", "SELECT 3"]
     connection.close()
 
 

@@ -254,19 +254,19 @@ def test_splitting_many_semicolons_is_not_quadratic() -> None:
 
 
 @pytest.mark.parametrize(
-    ("before", "many", "behind"),
+    ("before", "many", "suffix"),
     [("BEGIN", "/**/", "x"), ("PRAGMA a", " ", "!"), ("PRAGMA a(", " ", ""), ("WITH", "[", "")],
 )
-def test_classifying_long_statement_does_not_hang(before: str, many: str, behind: str) -> None:
+def test_classifying_long_statement_does_not_hang(before: str, many: str, suffix: str) -> None:
     """The console classifies untrusted input, so no input may cause excessive backtracking."""
-    assert statement_traits(f"{before}{many * 100_000}{behind}").control is Control.NONE
+    assert statement_traits(f"{before}{many * 100_000}{suffix}").control is Control.NONE
 
 
 def test_long_statements_are_not_cached() -> None:
-    kept = statements.cached_traits.cache_info().currsize
+    cached = statements.cached_traits.cache_info().currsize
     long = f"SELECT '{'x' * statements.MAX_CACHED_LENGTH}'"
     assert statement_traits(long).reads
-    assert statements.cached_traits.cache_info().currsize == kept
+    assert statements.cached_traits.cache_info().currsize == cached
 
 
 @pytest.mark.parametrize(
@@ -285,10 +285,10 @@ def test_long_statements_are_not_cached() -> None:
 )
 def test_long_statement_is_scanned_once(text: str) -> None:
     """Nodes classify statements from HTTP clients, so quadratic time would block a node."""
-    began = process_time()
+    started = process_time()
     with suppress(ProgrammingError):
         statement_traits(text)
-    assert process_time() - began < 5
+    assert process_time() - started < 5
 
 
 def test_trigger_statement_ends_after_end_keyword() -> None:

@@ -38,20 +38,20 @@ def only(spans: InMemorySpanExporter) -> ReadableSpan:
     return found
 
 
-def shown(span: ReadableSpan) -> dict[str, Any]:
+def attributes(span: ReadableSpan) -> dict[str, Any]:
     return dict(span.attributes or {})
 
 
 def test_retried_write_is_one_span(
     server: FakeServer, traced: Connection, spans: InMemorySpanExporter
 ) -> None:
-    server.faults.refuse.append(f.ErrorResponse(0, f.ErrorCode.OVERLOADED, "later"))
+    server.faults.reject.append(f.ErrorResponse(0, f.ErrorCode.OVERLOADED, "later"))
     traced.execute("INSERT INTO t VALUES (1, 'x')")
     span = only(spans)
     (event,) = span.events
     assert (event.name, dict(event.attributes or {})["raftsql.reason"]) == ("retry", "overloaded")
-    assert shown(span)["raftsql.retries"] == 1
-    assert "error.type" not in shown(span)
+    assert attributes(span)["raftsql.retries"] == 1
+    assert "error.type" not in attributes(span)
 
 
 def test_span_records_unknown_outcome(
@@ -60,12 +60,12 @@ def test_span_records_unknown_outcome(
     server.faults.drop_responses = -1
     with pytest.raises(OutcomeUnknown):
         traced.execute("INSERT INTO t VALUES (1, 'x')", timeout=0.3)
-    assert shown(only(spans))["error.type"] == "OutcomeUnknown"
+    assert attributes(only(spans))["error.type"] == "OutcomeUnknown"
 
 
 def test_executemany_span_is_batch(traced: Connection, spans: InMemorySpanExporter) -> None:
     traced.executemany("INSERT INTO t VALUES (?, ?)", [(n, "secret") for n in range(12_000)])
-    found = shown(only(spans))
+    found = attributes(only(spans))
     assert found["db.operation.batch.size"] == 12_000
     assert found["db.operation.name"] == "BATCH INSERT"
     assert found["db.query.text"] == "INSERT INTO t VALUES (?, ?)"
@@ -75,9 +75,9 @@ def test_script_is_one_span(traced: Connection, spans: InMemorySpanExporter) -> 
     traced.executescript("INSERT INTO t VALUES (1, 'a'); DELETE FROM t WHERE a = 1;")
     span = only(spans)
     assert span.name == "INSERT t; DELETE t"
-    told = "INSERT INTO t VALUES (?, ?); DELETE FROM t WHERE a = ?"
-    assert shown(span)["db.query.text"] == told
-    assert shown(span)["db.operation.batch.size"] == 2
+    expected = "INSERT INTO t VALUES (?, ?); DELETE FROM t WHERE a = ?"
+    assert attributes(span)["db.query.text"] == expected
+    assert attributes(span)["db.operation.batch.size"] == 2
 
 
 def test_statement_detail_is_configurable(
@@ -87,7 +87,7 @@ def test_statement_detail_is_configurable(
     for mode in ("names", "on", "text"):
         with connect(server.url, autocommit=True, tracing=mode) as connection:
             connection.execute("SELECT a FROM t WHERE b = 'secret' AND a = ?", ["parameter"])
-        texts[mode] = shown(only(spans)).get("db.query.text")
+        texts[mode] = attributes(only(spans)).get("db.query.text")
         assert "parameter" not in only(spans).to_json()
         spans.clear()
         connection.close()
@@ -105,8 +105,8 @@ def test_implicit_transaction_span_records_outcome(
         connection.execute("INSERT INTO t VALUES (1, 'x')")
         connection.rollback()
     assert span_names(list(spans.get_finished_spans())) == ["transaction", "INSERT t", "ROLLBACK"]
-    whole = next(s for s in spans.get_finished_spans() if s.name == "transaction")
-    assert shown(whole)["raftsql.outcome"] == "rolled back"
+    transaction_span = next(s for s in spans.get_finished_spans() if s.name == "transaction")
+    assert attributes(transaction_span)["raftsql.outcome"] == "rolled back"
     connection.close()
 
 

@@ -61,10 +61,10 @@ def test_handles_interrupt_just_before_thread_blocks(server: FakeServer) -> None
     server.faults.slow_s = 60.0
     # The interrupt sets a flag but does not wake a blocked thread.
     threading.Timer(0.1, _thread.interrupt_main).start()
-    began = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(KeyboardInterrupt):
         connection.execute("SELECT 1")
-    assert time.monotonic() - began < 30.0
+    assert time.monotonic() - started < 30.0
     connection.close()
 
 
@@ -84,17 +84,17 @@ def test_reader_thread_hands_over_to_next_waiter(server: FakeServer) -> None:
     connection.execute("CREATE TABLE t(a)")
     holder = connect(server.url)
     holder.execute("INSERT INTO t VALUES(0)")
-    asked = server.seen["Run"]
+    run_count = server.seen["Run"]
     with ThreadPoolExecutor(8) as threads:
         waiting = [
             threads.submit(connection.execute, "INSERT INTO t VALUES(?)", (number,))
             for number in range(1, 9)
         ]
-        while server.seen["Run"] < asked + 8:
-            assert not any(each.done() for each in waiting)
+        while server.seen["Run"] < run_count + 8:
+            assert not any(item.done() for item in waiting)
         holder.commit()
-        for each in waiting:
-            each.result(10)
+        for item in waiting:
+            item.result(10)
     assert server.connections == 1
     holder.close()
     connection.close()
@@ -106,18 +106,18 @@ def test_thread_does_not_consume_response_of_thread_blocked_on_socket(
     """Otherwise, the kernel would never wake the blocked thread."""
     connection = connect(server.url, autocommit=True)
     (stream,) = connection._cluster.streams.values()
-    takers = []
+    readers = []
     dispatch = stream.dispatch
-    stream.dispatch = lambda message: takers.append(threading.get_ident()) or dispatch(message)  # type: ignore
+    stream.dispatch = lambda message: readers.append(threading.get_ident()) or dispatch(message)  # type: ignore
     server.faults.slow_s = 0.2
-    asking = threading.Thread(target=connection.execute, args=("SELECT 1",))
-    asking.start()
+    query_thread = threading.Thread(target=connection.execute, args=("SELECT 1",))
+    query_thread.start()
     while not stream.has_reader:
-        assert asking.is_alive()
-    while not takers:
+        assert query_thread.is_alive()
+    while not readers:
         stream.poll()
-    asking.join(10)
-    assert takers == [asking.ident]
+    query_thread.join(10)
+    assert readers == [query_thread.ident]
     connection.close()
 
 
@@ -125,8 +125,8 @@ def test_threads_woken_together_batch_next_requests(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     (stream,) = connection._cluster.streams.values()
     messages = []
-    whole = stream.next_message
-    stream.next_message = lambda: messages.append(len(stream._waiting)) or whole()  # type: ignore
+    original = stream.next_message
+    stream.next_message = lambda: messages.append(len(stream._waiting)) or original()  # type: ignore
     barrier = threading.Barrier(16)
 
     def request(_: int) -> None:
@@ -150,7 +150,7 @@ def test_sends_large_value_while_other_threads_query(server: FakeServer) -> None
         large = threads.submit(lambda: connection.execute("SELECT ?", (value,)).fetchone())
         small = [threads.submit(connection.execute, "SELECT 1") for _ in range(50)]
         assert large.result(30) == (value,)
-        assert all(each.result(30).fetchone() == (1,) for each in small)
+        assert all(item.result(30).fetchone() == (1,) for item in small)
     connection.close()
 
 
@@ -485,7 +485,7 @@ def test_threads_wait_concurrently_for_unresponsive_node(
 
         with ThreadPoolExecutor(4) as threads:
             outcomes = list(threads.map(request, range(4)))
-        assert all(isinstance(each, Lost) for each in outcomes)
+        assert all(isinstance(item, Lost) for item in outcomes)
         silent.accept()[0].close()
         silent.setblocking(False)
         with pytest.raises(BlockingIOError):

@@ -75,20 +75,20 @@ async def test_batch_is_split_at_message_size_limit(server: FakeServer) -> None:
     await stream.close()
 
 
-@pytest.mark.parametrize(("session", "most"), [(0, MAX_READ_BATCH), (1, MAX_WRITE_BATCH)])
+@pytest.mark.parametrize(("session", "expected_max"), [(0, MAX_READ_BATCH), (1, MAX_WRITE_BATCH)])
 async def test_first_requests_are_sent_while_others_are_being_queued(
-    server: FakeServer, session: int, most: int
+    server: FakeServer, session: int, expected_max: int
 ) -> None:
     """Batches that contain a write can be larger, because each one costs a Raft round."""
     stream = await opened(server)
-    tickets = [future() for _ in range(most + 3)]
+    tickets = [future() for _ in range(expected_max + 3)]
     waiting = []
     for number, ticket in enumerate(tickets):
         run = make_request(number)
         run.session, run.sequence = session, number + 1
         stream.submit(run, ticket)
         waiting.append(len(stream._waiting))
-    assert waiting == [*range(1, most), 0, 1, 2, 3]
+    assert waiting == [*range(1, expected_max), 0, 1, 2, 3]
     await asyncio.gather(*tickets)
     await stream.close()
 
@@ -114,7 +114,7 @@ async def test_slow_large_message_does_not_mark_node_unresponsive(
     """Otherwise, a large value could never be sent over a slow link."""
     monkeypatch.setattr(protocol, "PROBE_AFTER_S", 0.05)
     monkeypatch.setattr("raftsql_driver.transport_async.PROBE_AFTER_S", 0.05)
-    over = asyncio.Event()
+    finished = asyncio.Event()
 
     async def forward(
         direction: str, source: asyncio.StreamReader, target: asyncio.StreamWriter
@@ -129,7 +129,7 @@ async def test_slow_large_message_does_not_mark_node_unresponsive(
     async def slow_proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         far = await asyncio.open_connection("127.0.0.1", server.nodes[0].port)
         await asyncio.gather(forward("there", reader, far[1]), forward("back", far[0], writer))
-        over.set()
+        finished.set()
 
     async with await asyncio.start_server(slow_proxy, "127.0.0.1", 0) as proxy:
         port = proxy.sockets[0].getsockname()[1]
@@ -140,7 +140,7 @@ async def test_slow_large_message_does_not_mark_node_unresponsive(
         stream.submit(f.Run(1, f.Work.EXECUTE, body), ticket)
         assert type(await ticket) is f.Page
         await stream.close()
-        await over.wait()
+        await finished.wait()
 
 
 async def test_tolerates_late_delivery_of_large_message(
@@ -151,11 +151,11 @@ async def test_tolerates_late_delivery_of_large_message(
     ticket = future()
     stream.submit(make_request(1, 1 << 20), ticket)
     stream.flush()
-    looks = 0
+    checks = 0
     while not stream.closed:
         stream.on_unresponsive()
-        looks += 1
-    assert looks > (1 << 20) / protocol.MIN_BYTES_PER_SECOND / protocol.PROBE_AFTER_S
+        checks += 1
+    assert checks > (1 << 20) / protocol.MIN_BYTES_PER_SECOND / protocol.PROBE_AFTER_S
     assert type(await ticket) is Lost
 
 
@@ -201,10 +201,10 @@ async def test_stream_closed_by_node_reports_node_and_reason(server: FakeServer)
 
 async def test_leader_announcement_reaches_cluster(server: FakeServer) -> None:
     stream = await opened(server)
-    news = future()
-    stream.on_leader = news.set_result
+    announcement = future()
+    stream.on_leader = announcement.set_result
     server.announce(f.Leader("elsewhere:1", {7: "elsewhere:1"}))
-    assert (await news).address == "elsewhere:1"
+    assert (await announcement).address == "elsewhere:1"
     await stream.close()
 
 

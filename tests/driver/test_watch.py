@@ -79,13 +79,13 @@ def test_rejects_position_that_cannot_be_resumed(
     position = connection.watch("person").position
     assert position is not None
     history = position.partition("-")[0]
-    for since, error, what in (
+    for since, error, pattern in (
         ("deadbeef-1", raftsql.ChangesLost, "another cluster"),
         (f"{history}-999999999", raftsql.ChangesLost, "ahead of the log"),
         (f"{history}-1", raftsql.ChangesLost, "no longer available"),
         ("17", raftsql.ProgrammingError, "invalid position"),
     ):
-        with pytest.raises(error, match=what):
+        with pytest.raises(error, match=pattern):
             next(connection.watch("person", since=since))
 
 
@@ -93,13 +93,13 @@ def test_rejects_unknown_table(connection: raftsql.Connection) -> None:
     connection.execute("CREATE VIEW seen AS SELECT * FROM person")
     connection.execute("CREATE VIEW broken AS SELECT * FROM nowhere")
     connection.execute("CREATE TABLE made(a, twice AS (a * 2))")
-    for table, what in (
+    for table, pattern in (
         ("persons", "no such table: persons"),
         ("seen", "cannot watch seen"),
         ("broken", "cannot watch broken"),
         ("made", "make the column STORED"),
     ):
-        with pytest.raises(raftsql.OperationalError, match=what):
+        with pytest.raises(raftsql.OperationalError, match=pattern):
             connection.watch(table)
     with pytest.raises(raftsql.OperationalError, match=r"no such column: person\.nme"):
         connection.watch("person", columns=["nme"])

@@ -161,7 +161,7 @@ def test_autogenerate_detects_schema_changes(engine: Engine, migrations: Config)
     command.upgrade(migrations, "2")
     with engine.connect() as connection:
         differences = compare_metadata(MigrationContext.configure(connection), METADATA)
-    assert [(what, getattr(item, "name", "")) for what, item, *_ in differences] == [
+    assert [(operation, getattr(item, "name", "")) for operation, item, *_ in differences] == [
         ("remove_table", "pet"),
         ("remove_constraint", "login_is_unique"),
     ]

@@ -70,12 +70,12 @@ class SlowConnection(FakeConnection):
 
     def __init__(self) -> None:
         super().__init__(1)
-        self.is_asked, self.may_answer = threading.Event(), threading.Event()
+        self.is_reading, self.may_return = threading.Event(), threading.Event()
 
     @property
     def bookmark(self) -> str:
-        self.is_asked.set()
-        assert self.may_answer.wait(30)
+        self.is_reading.set()
+        assert self.may_return.wait(30)
         return super().bookmark
 
 
@@ -84,13 +84,13 @@ def test_child_forked_during_checkin_can_return_connection() -> None:
     bookmark, slow = Bookmark(), SlowConnection()
     thread = threading.Thread(target=bookmark.on_checkin, args=(object(), Record(slow)))
     thread.start()
-    assert slow.is_asked.wait(30)
+    assert slow.is_reading.wait(30)
     child = os.fork()
     if child == 0:
         signal.alarm(10)  # Kill the child if it deadlocks.
         bookmark.on_checkin(object(), Record(FakeConnection(2)))
         os._exit(0)
-    slow.may_answer.set()
+    slow.may_return.set()
     thread.join()
     assert os.waitpid(child, 0)[1] == 0
 

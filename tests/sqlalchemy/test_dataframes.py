@@ -90,7 +90,9 @@ def test_polars_keeps_values_regardless_of_declared_type(engine: Engine) -> None
         connection.execute("INSERT INTO event VALUES(?, ?, ?, ?)", row)
         for source in (connection, engine):
             assert polars.read_database("SELECT * FROM event", source).rows() == [row]
-        given = {"parameters": ["many"]}
+        execute_args = {"parameters": ["many"]}
         query = "SELECT n FROM event WHERE n = ?"
-        assert polars.read_database(query, connection, execute_options=given).item() == "many"
+        assert (
+            polars.read_database(query, connection, execute_options=execute_args).item() == "many"
+        )
     connection.close()

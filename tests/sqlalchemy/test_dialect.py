@@ -219,10 +219,10 @@ def test_with_for_update_acquires_write_lock_before_reading(table: Engine) -> No
         assert not driver_connection(connection).in_transaction
         connection.execute(sqlalchemy.select(inner).with_for_update())
         assert driver_connection(connection).in_transaction
-        impatient = create_engine(table.url.update_query_dict({"timeout": "1"}))
-        with impatient.connect() as other, pytest.raises(DBAPIError):
+        short_timeout = create_engine(table.url.update_query_dict({"timeout": "1"}))
+        with short_timeout.connect() as other, pytest.raises(DBAPIError):
             other.execute(query)
-        impatient.dispose()
+        short_timeout.dispose()
     with table.connect() as connection:
         connection.execute(sqlalchemy.select(t.c.b).where(t.c.b.in_(query)))
         assert driver_connection(connection).in_transaction, (
@@ -296,8 +296,8 @@ def test_session_consistency_spans_engine_connections(table: Engine) -> None:
         second.rollback()
         first.execute(INSERT, {"b": "x"})
         first.commit()
-        written, unaware = driver_connection(first), driver_connection(second)
-        assert written.bookmark != unaware.bookmark
+        written, behind = driver_connection(first), driver_connection(second)
+        assert written.bookmark != behind.bookmark
     with table.connect() as first, table.connect() as second:
         assert {driver_connection(first).bookmark, driver_connection(second).bookmark} == {
             written.bookmark

@@ -9,7 +9,7 @@ import argparse
 import sys
 import time
 
-from tests.driver.exactly_once.scenario import World
+from tests.driver.exactly_once.scenario import Scenario
 
 ROUND_S = 30.0
 
@@ -22,13 +22,13 @@ def main() -> int:
     options = parser.parse_args()
     end, seed = time.monotonic() + options.minutes * 60, options.seed
     while time.monotonic() < end:
-        with World(seed) as world:
-            for colour in ("threads", "tasks"):
-                world.run(colour, min(ROUND_S, max(5.0, (end - time.monotonic()) / 2)))
-            anomalies = world.anomalies()
+        with Scenario(seed) as scenario:
+            for mode in ("threads", "tasks"):
+                scenario.run(mode, min(ROUND_S, max(5.0, (end - time.monotonic()) / 2)))
+            anomalies = scenario.anomalies()
         print(
-            f"seed {seed}: {dict(world.ledger.fates())}; network {dict(world.faults)}; "
-            f"leaders {dict(world.blows)}; {len(anomalies)} anomalies",
+            f"seed {seed}: {dict(scenario.ledger.fates())}; network {dict(scenario.faults)}; "
+            f"leaders {dict(scenario.leader_faults)}; {len(anomalies)} anomalies",
             flush=True,
         )
         if anomalies:

@@ -60,25 +60,25 @@ class Ledger:
         self._lock = threading.Lock()
         self._rows: dict[str, tuple[int, CommitStatus, int, int | None]] = {}
         """The worker, outcome, row count and reported last rowid of each operation."""
-        self.impatient: list[str] = []
+        self.unexpected_errors: list[str] = []
         """Unexpected errors reported to clients that use a long timeout."""
 
     def note(
         self,
         worker: int,
         operation: str,
-        fate: CommitStatus,
+        status: CommitStatus,
         rows: int,
         last_row: int | None = None,
     ) -> None:
         """Record the outcome of an operation."""
         with self._lock:
             assert operation not in self._rows, "operation names must be unique"
-            self._rows[operation] = (worker, fate, rows, last_row)
+            self._rows[operation] = (worker, status, rows, last_row)
 
     def fates(self) -> Counter[str]:
         """Return the number of operations with each outcome."""
-        return Counter(fate.value for _, fate, _, _ in self._rows.values())
+        return Counter(status.value for _, status, _, _ in self._rows.values())
 
     def anomalies(self, connection: raftsql.Connection) -> list[str]:
         """Return the differences between the tables and the recorded outcomes."""
@@ -90,27 +90,27 @@ class Ledger:
             written[operation] += 1
             last[operation] = number
             by_worker[worker] += 1
-        found = [f"{name} was never requested" for name in written.keys() - self._rows.keys()]
-        for name, told in self._rows.items():
-            found += _contradiction(name, told, written[name], last.get(name))
+        problems = [f"{name} was never requested" for name in written.keys() - self._rows.keys()]
+        for name, record in self._rows.items():
+            problems += _contradiction(name, record, written[name], last.get(name))
         counted: dict[Any, Any] = dict(connection.execute("SELECT worker, n FROM counter"))
-        found += [
+        problems += [
             f"worker {worker}: {n} counted, {by_worker[worker]} in the ledger"
             for worker, n in counted.items()
             if n != by_worker[worker]
         ]
-        return found + self.impatient
+        return problems + self.unexpected_errors
 
 
 def _contradiction(
-    name: str, told: tuple[int, CommitStatus, int, int | None], written: int, last: int | None
+    name: str, record: tuple[int, CommitStatus, int, int | None], written: int, last: int | None
 ) -> list[str]:
-    _, fate, rows, last_row = told
-    right = {CommitStatus.DONE: {rows}, CommitStatus.UNKNOWN: {0, rows}, CommitStatus.NEVER: {0}}[
-        fate
+    _, status, rows, last_row = record
+    allowed = {CommitStatus.DONE: {rows}, CommitStatus.UNKNOWN: {0, rows}, CommitStatus.NEVER: {0}}[
+        status
     ]
-    if written not in right:
-        return [f"{name}: {fate.value}, {rows} rows per execution, but found {written}"]
-    if fate is CommitStatus.DONE and last_row is not None and last_row != last:
+    if written not in allowed:
+        return [f"{name}: {status.value}, {rows} rows per execution, but found {written}"]
+    if status is CommitStatus.DONE and last_row is not None and last_row != last:
         return [f"{name}: lastrowid was {last_row}, but the actual rowid is {last}"]
     return []

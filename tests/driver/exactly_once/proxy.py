@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from raftsql_common.frames import PREAMBLE
 
-READ_BYTES_MAX: Final = 1 << 16
+MAX_READ_BYTES: Final = 1 << 16
 FAULTS: Final = {"cut": 4, "deaf": 6, "mute": 3, "silent": 1}
 """The relative frequency of each fault.
 
@@ -36,8 +36,8 @@ class Link:
 
     def __init__(self, writers: tuple[asyncio.StreamWriter, asyncio.StreamWriter]) -> None:
         self._writers = writers
-        self.is_clients = False
-        self.deaf = self.mute = self.hurt = False
+        self.is_client = False
+        self.drops_responses = self.drops_requests = self.is_faulty = False
 
     def cut(self) -> None:
         """Reset both sides of the connection."""
@@ -50,10 +50,10 @@ class Proxies:
     """One proxy per node, running in a background thread and injecting faults from one seed."""
 
     def __init__(self, seed: int, targets: dict[int, int], *, fault_every_s: float) -> None:
-        self.happened: Counter[str] = Counter()
+        self.injected: Counter[str] = Counter()
         self._targets = targets
         """Maps each proxy port to the port of its node."""
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._every_s = fault_every_s
         self._next_at = float("inf")
         self._links: set[Link] = set()
@@ -71,12 +71,12 @@ class Proxies:
             await asyncio.start_server(
                 lambda reader, writer, port=target: self._accept(reader, writer, port),  # type: ignore[misc]
                 "127.0.0.1",
-                listened,
+                port_to_bind,
             )
-            for listened, target in self._targets.items()
+            for port_to_bind, target in self._targets.items()
         ]
 
-    def trouble(self) -> None:
+    def enable_faults(self) -> None:
         """Enable fault injection."""
         self._next_at = time.monotonic()
 
@@ -87,7 +87,7 @@ class Proxies:
 
     def _cut_faulty_links(self) -> None:
         for link in self._links:
-            if link.hurt:
+            if link.is_faulty:
                 link.cut()
 
     def stop(self) -> None:
@@ -123,13 +123,13 @@ class Proxies:
             return
         link = Link((writer, to_writer))
         await self._forward_until_closed(
-            link, self._requests(link, reader, to_writer), self._answers(link, to_reader, writer)
+            link, self._requests(link, reader, to_writer), self._responses(link, to_reader, writer)
         )
 
-    async def _forward_until_closed(self, link: Link, *ways: Coroutine[Any, Any, None]) -> None:
+    async def _forward_until_closed(self, link: Link, *pumps: Coroutine[Any, Any, None]) -> None:
         """Forward data in both directions until either direction closes."""
         self._links.add(link)
-        directions = [self._loop.create_task(way) for way in ways]
+        directions = [self._loop.create_task(pump) for pump in pumps]
         try:
             await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -144,32 +144,32 @@ class Proxies:
     ) -> None:
         seen = b""
         with suppress(OSError):
-            while data := await reader.read(READ_BYTES_MAX):
+            while data := await reader.read(MAX_READ_BYTES):
                 if len(seen) < len(PREAMBLE):
                     seen += data
-                    link.is_clients = seen.startswith(PREAMBLE)
-                if not link.mute:
+                    link.is_client = seen.startswith(PREAMBLE)
+                if not link.drops_requests:
                     writer.write(data)
                     await writer.drain()
 
-    async def _answers(
+    async def _responses(
         self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         with suppress(OSError):
-            while data := await reader.read(READ_BYTES_MAX):
-                if link.is_clients and not link.hurt and time.monotonic() >= self._next_at:
-                    self._hurt(link)
-                if not link.deaf:
+            while data := await reader.read(MAX_READ_BYTES):
+                if link.is_client and not link.is_faulty and time.monotonic() >= self._next_at:
+                    self._inject_fault(link)
+                if not link.drops_responses:
                     writer.write(data)
                     await writer.drain()
 
-    def _hurt(self, link: Link) -> None:
-        kind = self._chance.choices(list(FAULTS), list(FAULTS.values()))[0]
-        self.happened[kind] += 1
-        self._next_at = time.monotonic() + self._chance.expovariate(1 / self._every_s)
-        link.hurt = True
-        link.deaf, link.mute = kind != "mute", kind == "mute"
+    def _inject_fault(self, link: Link) -> None:
+        kind = self._rng.choices(list(FAULTS), list(FAULTS.values()))[0]
+        self.injected[kind] += 1
+        self._next_at = time.monotonic() + self._rng.expovariate(1 / self._every_s)
+        link.is_faulty = True
+        link.drops_responses, link.drops_requests = kind != "mute", kind == "mute"
         if kind == "cut":
             link.cut()
         elif kind != "silent":
-            self._loop.call_later(self._chance.uniform(0.005, MAX_DROP_S), link.cut)
+            self._loop.call_later(self._rng.uniform(0.005, MAX_DROP_S), link.cut)

@@ -54,13 +54,13 @@ class ProxiedNodes(Nodes):
         return [*super().command(number), "--advertise", self.advertised()[number - 1]]
 
 
-class World:
+class Scenario:
     """The cluster, proxies and ledger of one test run."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.ledger = Ledger()
-        self.blows: Counter[str] = Counter()
+        self.leader_faults: Counter[str] = Counter()
         self.nodes = ProxiedNodes(seed)
         self._stack = ExitStack()
         self._first_worker = 0
@@ -68,7 +68,7 @@ class World:
     @property
     def faults(self) -> Counter[str]:
         """Return the number of network faults injected, by kind."""
-        return self.nodes.proxies.happened
+        return self.nodes.proxies.injected
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
@@ -95,9 +95,9 @@ class World:
             connection.executemany("INSERT INTO counter VALUES(?, 0)", counters)
             connection.close()
         stop = threading.Event()
-        trouble = threading.Thread(target=self._inject_leader_faults, args=(stop,))
-        self.nodes.proxies.trouble()
-        trouble.start()
+        enable_faults = threading.Thread(target=self._inject_leader_faults, args=(stop,))
+        self.nodes.proxies.enable_faults()
+        enable_faults.start()
         timer = threading.Timer(seconds, stop.set)
         timer.start()
         try:
@@ -108,20 +108,20 @@ class World:
         finally:
             timer.cancel()
             stop.set()
-            trouble.join()
+            enable_faults.join()
         self.nodes.proxies.heal()
         self.nodes.wait_for_leader(voters=3)
         self._wait_for_all()
 
     def _wait_for_all(self) -> None:
         """Wait until every node responds. If a node has exited, fail with the end of its log."""
-        give_up_at = time.monotonic() + WAIT_S
+        deadline = time.monotonic() + WAIT_S
         for number, process in self.nodes.processes.items():
             while not self.nodes.status(number):
-                ended = process.poll() is not None
-                if ended or time.monotonic() > give_up_at:
-                    words = (self.nodes.directory / f"node{number}.log").read_text()[-2000:]
-                    raise AssertionError(f"node {number} does not answer:\n{words}")
+                has_exited = process.poll() is not None
+                if has_exited or time.monotonic() > deadline:
+                    log_tail = (self.nodes.directory / f"node{number}.log").read_text()[-2000:]
+                    raise AssertionError(f"node {number} is not responding:\n{log_tail}")
                 time.sleep(0.05)
 
     def _threads(self, first: int, stop: threading.Event) -> None:
@@ -153,24 +153,24 @@ class World:
 
     def _inject_leader_faults(self, stop: threading.Event) -> None:
         """Inject leader faults periodically until `stop` is set, leaving all nodes running."""
-        chance = random.Random(self.seed)
-        while not stop.wait(chance.uniform(*KILL_EVERY_S)):
+        rng = random.Random(self.seed)
+        while not stop.wait(rng.uniform(*KILL_EVERY_S)):
             leader = self.nodes.leader()
             if not leader:
                 continue
-            blow = chance.choices(list(LEADER_FAULTS), list(LEADER_FAULTS.values()))[0]
-            self.blows[blow] += 1
+            fault = rng.choices(list(LEADER_FAULTS), list(LEADER_FAULTS.values()))[0]
+            self.leader_faults[fault] += 1
             process = self.nodes.processes[leader]
-            if blow == "pause":
+            if fault == "pause":
                 process.send_signal(signal.SIGSTOP)
                 time.sleep(PAUSE_S)
                 process.send_signal(signal.SIGCONT)
                 continue
-            if blow == "kill":
+            if fault == "kill":
                 self.nodes.kill(leader)
             else:
                 self.nodes.stop(leader)
-            time.sleep(chance.uniform(0.0, 1.0))
+            time.sleep(rng.uniform(0.0, 1.0))
             self.nodes.start(leader)
 
     def anomalies(self) -> list[str]:
@@ -180,7 +180,7 @@ class World:
             connection.execute("UPDATE counter SET n = n WHERE worker = 0")
             bookmark = connection.bookmark
             connection.close()
-        found: list[str] = []
+        problems: list[str] = []
         for address in self.nodes.addresses:
             connection = raftsql.connect(
                 f"raftsql://{address}/",
@@ -189,6 +189,6 @@ class World:
                 timeout=LONG_TIMEOUT_S,
             )
             connection.bookmark = bookmark
-            found += [f"{address}: {anomaly}" for anomaly in self.ledger.anomalies(connection)]
+            problems += [f"{address}: {anomaly}" for anomaly in self.ledger.anomalies(connection)]
             connection.close()
-        return found
+        return problems

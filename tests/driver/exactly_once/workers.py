@@ -36,9 +36,9 @@ class Worker:
         self.number = number
         self.url = url
         self.kind = KINDS[number % len(KINDS)]
-        self.patient = number // len(KINDS) % 2 == 0
+        self.has_long_timeout = number // len(KINDS) % 2 == 0
         self.ledger = ledger
-        self.chance = random.Random(seed * 1000 + number)
+        self.rng = random.Random(seed * 1000 + number)
         self.done = 0
 
     def operation(self) -> str:
@@ -48,7 +48,7 @@ class Worker:
 
     def timeout(self) -> float:
         """Return the timeout in seconds for the next operation."""
-        return LONG_TIMEOUT_S if self.patient else self.chance.uniform(*SHORT_TIMEOUT_RANGE_S)
+        return LONG_TIMEOUT_S if self.has_long_timeout else self.rng.uniform(*SHORT_TIMEOUT_RANGE_S)
 
     def note(self, operation: str, rows: int, cursor: Any) -> None:
         """Record a successful operation and the counts that its cursor reports."""
@@ -59,13 +59,13 @@ class Worker:
         last = cursor.lastrowid if self.kind == "single" else None
         self.ledger.note(self.number, operation, CommitStatus.DONE, rows, last)
 
-    def failed(self, operation: str, rows: int, error: raftsql.Error) -> None:
+    def note_failure(self, operation: str, rows: int, error: raftsql.Error) -> None:
         """Record an operation that failed or has an unknown outcome."""
-        fate = commit_status_of(error)
-        self.ledger.note(self.number, operation, fate, rows)
+        status = commit_status_of(error)
+        self.ledger.note(self.number, operation, status, rows)
         expected = self.kind == "transaction" and isinstance(error, ROLLED_BACK)
-        if self.patient and not expected and not is_suspected_of_crash(error):
-            self.ledger.impatient.append(f"{operation}: {type(error).__name__}: {error}")
+        if self.has_long_timeout and not expected and not is_suspected_of_crash(error):
+            self.ledger.unexpected_errors.append(f"{operation}: {type(error).__name__}: {error}")
 
     def rows(self, operation: str) -> list[tuple[int, str]]:
         """Return the parameter rows for a batch."""
@@ -94,14 +94,14 @@ class ThreadWorker(Worker):
                     rows, cursor = 2, None
                     self._transact(connection, operation)
             except raftsql.Error as error:
-                self.failed(operation, rows, error)
+                self.note_failure(operation, rows, error)
             else:
                 self.note(operation, rows, cursor)
         connection.close()
 
     def _transact(self, connection: raftsql.Connection, operation: str) -> None:
         query = "SELECT n FROM counter WHERE worker = ?"
-        mode = self.chance.choice(["DEFERRED", "IMMEDIATE"])
+        mode = self.rng.choice(["DEFERRED", "IMMEDIATE"])
         with connection.transaction(mode):
             (before,) = connection.execute(query, (self.number,)).fetchone()
             connection.execute(INSERT, (self.number, operation))
@@ -125,17 +125,17 @@ class TaskWorker(Worker):
                 )
         while not stop():
             connection.timeout = self.timeout()
-            if not self.patient and self.chance.random() < 0.2:
-                await self._cancelled(connection)
+            if not self.has_long_timeout and self.rng.random() < 0.2:
+                await self._run_and_cancel(connection)
             else:
-                await self._once(connection, self.operation())
+                await self._run_operation(connection, self.operation())
         await connection.close()
 
-    async def _cancelled(self, connection: raftsql.AsyncConnection) -> None:
+    async def _run_and_cancel(self, connection: raftsql.AsyncConnection) -> None:
         """Start an operation and cancel it shortly afterwards, leaving its outcome unknown."""
         operation = self.operation()
-        task = asyncio.create_task(self._once(connection, operation))
-        await asyncio.wait([task], timeout=self.chance.uniform(0.0, 0.02))
+        task = asyncio.create_task(self._run_operation(connection, operation))
+        await asyncio.wait([task], timeout=self.rng.uniform(0.0, 0.02))
         task.cancel()
         try:
             await task
@@ -144,7 +144,7 @@ class TaskWorker(Worker):
             self.ledger.note(self.number, operation, CommitStatus.UNKNOWN, rows)
         assert not connection.in_transaction, "cancellation must end the transaction"
 
-    async def _once(self, connection: raftsql.AsyncConnection, operation: str) -> None:
+    async def _run_operation(self, connection: raftsql.AsyncConnection, operation: str) -> None:
         rows, cursor = 1, None
         try:
             if self.kind == "single":
@@ -156,13 +156,13 @@ class TaskWorker(Worker):
                 rows = 2
                 await self._transact(connection, operation)
         except raftsql.Error as error:
-            self.failed(operation, rows, error)
+            self.note_failure(operation, rows, error)
         else:
             self.note(operation, rows, cursor)
 
     async def _transact(self, connection: raftsql.AsyncConnection, operation: str) -> None:
         query = "SELECT n FROM counter WHERE worker = ?"
-        mode = self.chance.choice(["DEFERRED", "IMMEDIATE"])
+        mode = self.rng.choice(["DEFERRED", "IMMEDIATE"])
         async with connection.transaction(mode):
             (before,) = await (await connection.execute(query, (self.number,))).fetchone()
             await connection.execute(INSERT, (self.number, operation))

@@ -23,8 +23,8 @@ def main(arguments: list[str]) -> int:
             arguments.remove(flag)
             driver = flag.removeprefix("--")
     if driver == "pysqlite":
-        with tempfile.TemporaryDirectory() as folder:
-            return _suite(f"sqlite:///{folder}/suite.db", arguments)
+        with tempfile.TemporaryDirectory() as directory:
+            return _suite(f"sqlite:///{directory}/suite.db", arguments)
     with Nodes(3) as nodes:
         hosts = "&".join(f"host={address}" for address in nodes.addresses)
         scheme = {"aio": "raftsql+aio", "sqlite": "sqlite+raftsql"}.get(driver, driver)

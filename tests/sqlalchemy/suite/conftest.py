@@ -37,9 +37,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
     from raftsql_driver.sqlalchemy.dialect import RaftsqlDialect, RaftsqlPool
 
-    for each in config.Config.all_configs():
-        if isinstance(each.db.dialect, RaftsqlDialect):
+    for database_config in config.Config.all_configs():
+        if isinstance(database_config.db.dialect, RaftsqlDialect):
             event.listen(RaftsqlPool, "connect", _disable_foreign_keys)
-            each.db.dispose()
-            each.test_schema = "main"
-            each.set_as_current(each, testing)
+            database_config.db.dispose()
+            database_config.test_schema = "main"
+            database_config.set_as_current(database_config, testing)

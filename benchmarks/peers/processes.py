@@ -1,4 +1,4 @@
-"""Processes of a peer: started in a folder that goes, ended by their own ids."""
+"""Starts and stops the server processes of another database in a temporary directory."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import Any
 from benchmarks.usage import family
 from benchmarks.work import Client
 
-START_SECONDS_MAX = 30.0
-STOP_SECONDS_MAX = 15.0
+START_TIMEOUT_S = 30.0
+STOP_TIMEOUT_S = 15.0
 
 
-class NotThere(Exception):
-    """The peer isn't installed here; the message names it."""
+class NotInstalled(Exception):
+    """The database is not installed. The message contains its name."""
 
 
-class Fleet:
-    """The base of every peer's servers."""
+class ServerProcesses:
+    """The base class for the server processes of another database."""
 
     clients: Sequence[Client] = ()
     stop_signal = signal.SIGTERM
@@ -32,7 +32,7 @@ class Fleet:
         self.directory = Path(self._temporary.name)
         self._processes: list[subprocess.Popen[bytes]] = []
 
-    def __enter__(self) -> Fleet:
+    def __enter__(self) -> ServerProcesses:
         try:
             self.begin()
         except BaseException:
@@ -41,7 +41,7 @@ class Fleet:
         return self
 
     def begin(self) -> None:
-        """Start all, and set `clients`."""
+        """Start the servers and set `clients`."""
         raise NotImplementedError
 
     def __exit__(self, *_: object) -> None:
@@ -49,26 +49,26 @@ class Fleet:
             process.send_signal(self.stop_signal)
         for process in reversed(self._processes):
             try:
-                process.wait(STOP_SECONDS_MAX)
+                process.wait(STOP_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
         self._temporary.cleanup()
 
     def pids(self) -> list[int]:
-        """The servers and what they started."""
-        return family(one.pid for one in self._processes if one.poll() is None)
+        """Return the process IDs of the servers and their descendants."""
+        return family(process.pid for process in self._processes if process.poll() is None)
 
-    def spawn(self, *command: str, **how: Any) -> None:
-        """One server; what it says goes to a file beside its data."""
+    def spawn(self, *command: str, **options: Any) -> None:
+        """Start a server and redirect its output to a log file."""
         number = len(self._processes) + 1
         with (self.directory / f"server{number}.log").open("ab") as log:
-            self._processes.append(subprocess.Popen(command, stdout=log, stderr=log, **how))
+            self._processes.append(subprocess.Popen(command, stdout=log, stderr=log, **options))
 
-    def until(self, ready: Callable[[], object], what: str) -> None:
-        """Ask until it is."""
-        give_up_at = time.monotonic() + START_SECONDS_MAX
-        while time.monotonic() < give_up_at:
+    def until(self, ready: Callable[[], object], label: str) -> None:
+        """Poll until `ready` returns true."""
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while time.monotonic() < deadline:
             if any(process.poll() is not None for process in self._processes):
                 break
             if ready():
@@ -77,4 +77,4 @@ class Fleet:
         logs = "\n".join(
             path.read_text(errors="replace")[-500:] for path in self.directory.glob("*.log")
         )
-        raise TimeoutError(f"{what} did not get ready: {logs}")
+        raise TimeoutError(f"{label} did not become ready: {logs}")

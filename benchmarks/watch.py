@@ -1,7 +1,7 @@
-"""Writes a second while no, one and a hundred clients watch: python -m benchmarks.watching
+"""Measure write throughput with 0, 1 and 100 watchers: `python -m benchmarks.watch`.
 
-The clients that watch are a process of their own. The processor time of the nodes shows what they
-cost where other programs disturb the measurement.
+The watchers run in a separate process. The benchmark also reports the nodes' CPU time, which is
+less sensitive to other load on the machine.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LISTENERS: Final = (0, 1, 100, 0)
 
 
 async def write(connection: Any, until: float) -> int:
-    """Insert rows one by one; return their number."""
+    """Insert rows one at a time and return the count."""
     count = 0
     while time.monotonic() < until:
         await connection.execute("INSERT INTO tick(text) VALUES ('some words of a row')")
@@ -29,27 +29,27 @@ async def write(connection: Any, until: float) -> int:
 
 
 async def write_all(url: str) -> int:
-    """Write for SECONDS; return the number of rows."""
+    """Write for `SECONDS` and return the number of rows."""
     async with raftsql.connect_async(url, autocommit=True) as connection:
         until = time.monotonic() + SECONDS
         return sum(await asyncio.gather(*(write(connection, until) for _ in range(WRITERS))))
 
 
-async def listen(connection: Any, told: Any, ready: Any) -> None:
-    """Count the changes that come."""
+async def listen(connection: Any, received: Any, ready: Any) -> None:
+    """Count the changes received."""
     watch = connection.watch("tick")
     await watch.begin()
     ready.release()
     async for changes in watch:
-        told.value += len(changes)
+        received.value += len(changes)
 
 
-def listen_all(url: str, count: int, told: Any, ready: Any) -> None:
-    """Watch with so many clients, until the process is ended."""
+def listen_all(url: str, count: int, received: Any, ready: Any) -> None:
+    """Run `count` watchers until the process is terminated."""
 
     async def work() -> None:
         connection = await raftsql.AsyncConnection.connect(url, autocommit=True)
-        await asyncio.gather(*(listen(connection, told, ready) for _ in range(count)))
+        await asyncio.gather(*(listen(connection, received, ready) for _ in range(count)))
 
     asyncio.run(work())
 
@@ -61,20 +61,22 @@ def main() -> None:
         with raftsql.connect(nodes.url, autocommit=True) as connection:
             connection.execute("CREATE TABLE tick(id INTEGER PRIMARY KEY, text)")
         for count in LISTENERS:
-            told, ready = processes.Value("q", 0, lock=False), processes.Semaphore(0)
-            listeners = processes.Process(target=listen_all, args=(nodes.url, count, told, ready))
+            received, ready = processes.Value("q", 0, lock=False), processes.Semaphore(0)
+            listeners = processes.Process(
+                target=listen_all, args=(nodes.url, count, received, ready)
+            )
             listeners.start()
             for _ in range(count):
                 ready.acquire()
             before = sum(nodes.cpu_seconds(number) for number in nodes.processes)
             written = asyncio.run(write_all(nodes.url))
-            worked = sum(nodes.cpu_seconds(number) for number in nodes.processes) - before
+            cpu_seconds = sum(nodes.cpu_seconds(number) for number in nodes.processes) - before
             listeners.kill()
             listeners.join()
             print(
                 f"{count:3} listeners: {written / SECONDS:5.0f} writes/s,"
-                f" {told.value / SECONDS:7.0f} changes/s told,"
-                f" {worked / written * 1e6:5.0f} µs of the nodes for a write,"
+                f" {received.value / SECONDS:7.0f} changes/s told,"
+                f" {cpu_seconds / written * 1e6:5.0f} µs of node CPU per write,"
                 f" leader {nodes.resident_mb(nodes.leader()):.0f} MB",
                 flush=True,
             )

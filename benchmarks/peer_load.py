@@ -1,7 +1,7 @@
-"""Many clients of a peer in one thread, as cheap as they can be.
+"""A single-threaded load generator for other databases, with minimal client overhead.
 
-What a peer's own client would cost must not be held against the peer: here a request costs one
-`send`, one `recv` and a few microseconds of Python, with no tasks and no parsing.
+The cost of a database's client library should not count against the database. Here a request costs
+one `send`, one `recv` and a few microseconds of Python.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from contextlib import ExitStack
 from benchmarks.histogram import Histogram
 from benchmarks.results import Measured
 from benchmarks.usage import own_cpu_seconds
-from benchmarks.wire import RECEIVE_BYTES, SILENCE_SECONDS_MAX, Failed, Wire
+from benchmarks.wire import RECEIVE_BYTES, SOCKET_TIMEOUT_S, Failed, Wire
 
 
-def crowd(
+def run_clients(
     connect: Callable[[], Wire],
     requests: Callable[[], Sequence[bytes]],
     *,
     clients: int,
     seconds: float,
 ) -> Measured:
-    """So many connections, each asking again as soon as it has its answer.
+    """Run `clients` connections in a closed loop.
 
-    One turn is a sequence of requests, each sent when the one before is answered.
+    One turn is a sequence of requests. Each request is sent when the previous response arrives.
     """
     with ExitStack() as stack:
         wires = [connect() for _ in range(clients)]
@@ -37,15 +37,15 @@ def crowd(
                 wire.send(request)
                 wire.wait()
         turns = [_Turns(wire, requests) for wire in wires]
-        began, cpu = time.perf_counter(), own_cpu_seconds()
-        _until(turns, began + seconds)
-        elapsed, cpu = time.perf_counter() - began, own_cpu_seconds() - cpu
+        started, cpu = time.perf_counter(), own_cpu_seconds()
+        _run_until(turns, started + seconds)
+        elapsed, cpu = time.perf_counter() - started, own_cpu_seconds() - cpu
     latencies = [took for one in turns for took in one.latencies]
     return Measured(len(latencies), elapsed, Histogram(latencies), cpu)
 
 
 class _Turns:
-    """What one connection does in turn, and how long each took."""
+    """The request sequence and latencies of one connection."""
 
     __slots__ = ("_began", "_requests", "_step", "_turn", "latencies", "wire")
 
@@ -55,12 +55,12 @@ class _Turns:
         self._requests = requests
 
     def begin(self, now: float) -> None:
-        """The first request of a turn."""
+        """Send the first request of a turn."""
         self._began, self._turn, self._step = now, self._requests(), 1
         self.wire.send(self._turn[0])
 
-    def answered(self, stop_at: float) -> bool:
-        """Go on after an answer; whether there is anything more to wait for."""
+    def on_response(self, stop_at: float) -> bool:
+        """Handle a response and send the next request. Return whether a request is in flight."""
         if self._step < len(self._turn):
             self.wire.send(self._turn[self._step])
             self._step += 1
@@ -73,22 +73,22 @@ class _Turns:
         return True
 
 
-def _until(turns: list[_Turns], stop_at: float) -> None:
-    """Take turns until the time is over and every answer is there."""
+def _run_until(turns: list[_Turns], stop_at: float) -> None:
+    """Run turns until `stop_at`, then wait for the remaining responses."""
     waiting = {one.wire.socket.fileno(): one for one in turns}
     with select.epoll() as poll:
         for number, one in waiting.items():
             poll.register(number, select.EPOLLIN)
             one.begin(time.perf_counter())
         while waiting:
-            events = poll.poll(SILENCE_SECONDS_MAX)
+            events = poll.poll(SOCKET_TIMEOUT_S)
             if not events:
-                raise Failed(f"no answer for {SILENCE_SECONDS_MAX:.0f} s")
+                raise Failed(f"no response for {SOCKET_TIMEOUT_S:.0f} s")
             for number, _ in events:
                 one = waiting[number]
                 received = one.wire.socket.recv(RECEIVE_BYTES)
                 if not received:
                     raise Failed("the server closed the connection")
-                if one.wire.feed(received) and not one.answered(stop_at):
+                if one.wire.feed(received) and not one.on_response(stop_at):
                     poll.unregister(number)
                     del waiting[number]

@@ -1,4 +1,4 @@
-"""sqlite3 on one file with synchronous=FULL: what one disk allows, with no network and no copy."""
+"""sqlite3 with synchronous=FULL, as a baseline for one disk without networking or replication."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from itertools import cycle
 from pathlib import Path
 
 from benchmarks.driver_loads import local
-from benchmarks.loads import alone
+from benchmarks.loads import run_single_client
 from benchmarks.results import Measured
 from benchmarks.work import (
     BIG,
@@ -27,26 +27,26 @@ from benchmarks.work import (
 )
 
 
-class Plain:
-    """One connection. More clients would only wait for it: a file has one writer."""
+class SqliteClient:
+    """An sqlite3 client. It uses one connection, because a database file has one write lock."""
 
     by = "sqlite3"
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self.addresses = list(addresses)
-        """The path of the file."""
+        """A list that contains the path of the database file."""
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Only one client, and only what has no level to choose."""
+        """Run a workload, or return None if it needs several clients or a consistency level."""
         if clients > 1 or work.level not in ("linearizable", "quorum") or work.at == "follower":
             return None
         connection = local(Path(self.addresses[0]))
-        measured = alone(asking(connection, work), seconds=seconds)
+        measured = run_single_client(request_for(connection, work), seconds=seconds)
         connection.close()
         return measured
 
     def fill(self) -> None:
-        """Make the table foo."""
+        """Create and populate the table `foo`."""
         connection = local(Path(self.addresses[0]))
         connection.execute("CREATE TABLE foo (id INTEGER PRIMARY KEY, name TEXT)")
         connection.execute("BEGIN")
@@ -55,8 +55,8 @@ class Plain:
         connection.close()
 
 
-def asking(connection: sqlite3.Connection, work: Work) -> Callable[[], object]:
-    """What is done in a turn."""
+def request_for(connection: sqlite3.Connection, work: Work) -> Callable[[], object]:
+    """Return the request that a client repeats for a workload."""
     run, values = connection.execute, (work.name,)
     rows = [values] * work.rows
 
@@ -89,19 +89,21 @@ def asking(connection: sqlite3.Connection, work: Work) -> Callable[[], object]:
     return asked[work.kind]
 
 
-class PlainFile:
-    """A file in a folder that goes; no process but the client's."""
+class SqliteFile:
+    """A database file in a temporary directory, with no server process."""
 
     def __init__(self) -> None:
         self._temporary = tempfile.TemporaryDirectory(prefix="raftsql-peer-")
-        self.clients: Sequence[Client] = [Plain([str(Path(self._temporary.name) / "plain.db")])]
+        self.clients: Sequence[Client] = [
+            SqliteClient([str(Path(self._temporary.name) / "plain.db")])
+        ]
 
-    def __enter__(self) -> PlainFile:
+    def __enter__(self) -> SqliteFile:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._temporary.cleanup()
 
     def pids(self) -> list[int]:
-        """None."""
+        """Return an empty list, because there is no server."""
         return []

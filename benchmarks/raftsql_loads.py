@@ -1,4 +1,4 @@
-"""raftsql under load through its own driver, in both colours."""
+"""Workloads for raftsql, through the blocking and asyncio drivers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 import uvloop
 
 import raftsql
-from benchmarks.loads import Ask, alone, closed
+from benchmarks.loads import Request, closed, run_single_client
 from benchmarks.results import OURS, Measured
 from benchmarks.work import (
     BIG,
@@ -31,7 +31,7 @@ TIMEOUT_S = 60.0
 
 
 class Raftsql:
-    """Tasks with a connection each; `addresses` begin with the leader."""
+    """An asyncio client with one connection per task. The first address is the leader."""
 
     by = OURS
 
@@ -39,39 +39,41 @@ class Raftsql:
         self.addresses = list(addresses)
 
     def url(self, at: str = "leader") -> str:
-        """All nodes, or a follower alone."""
+        """Return a URL for all nodes, or for a single follower."""
         chosen = self.addresses[-1:] if at == "follower" else self.addresses
         return f"raftsql://{','.join(chosen)}/"
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """In an event loop of its own."""
+        """Run a workload in a new event loop."""
         if work.at == "follower" and len(self.addresses) < 2:
             return None
-        return self.ask(asking(work), at=work.at, clients=clients, seconds=seconds)
+        return self.send_request(request_for(work), at=work.at, clients=clients, seconds=seconds)
 
-    def ask(self, ask: Ask, *, at: str = "leader", clients: int, seconds: float) -> Measured:
-        """The same with whatever a client is to do in a turn."""
+    def send_request(
+        self, send_request: Request, *, at: str = "leader", clients: int, seconds: float
+    ) -> Measured:
+        """Run a custom request in a closed loop."""
         url = self.url(at)
         connect = partial(raftsql.AsyncConnection.connect, url, autocommit=True, timeout=TIMEOUT_S)
-        return uvloop.run(closed(connect, ask, clients=clients, seconds=seconds))
+        return uvloop.run(closed(connect, send_request, clients=clients, seconds=seconds))
 
     def fill(self) -> None:
-        """Make the table foo."""
+        """Create and populate the table `foo`."""
         with raftsql.connect(self.url(), autocommit=True, timeout=TIMEOUT_S) as connection:
             connection.execute("CREATE TABLE foo (id INTEGER PRIMARY KEY, name TEXT)")
             connection.executemany(INSERT, [(NAME,)] * FILLED_ROWS)
 
 
 class Blocking(Raftsql):
-    """One client that blocks, as in a web server's worker process."""
+    """A single blocking client, like a web server's worker process."""
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Single rows, and transactions."""
-        ask = _BLOCKING.get(work.kind)
-        if clients > 1 or ask is None:
+        """Run a single-row or transaction workload."""
+        send_request = _BLOCKING.get(work.kind)
+        if clients > 1 or send_request is None:
             return None
         with raftsql.connect(self.url(work.at), autocommit=True, timeout=TIMEOUT_S) as connection:
-            return alone(partial(ask, connection, work), seconds=seconds)
+            return run_single_client(partial(send_request, connection, work), seconds=seconds)
 
 
 def _insert_blocking(connection: raftsql.Connection, work: Work) -> None:
@@ -95,8 +97,8 @@ _BLOCKING: Final[dict[str, Callable[[raftsql.Connection, Work], None]]] = {
 }  # fmt: skip
 
 
-def asking(work: Work) -> Callable[[Any], Awaitable[object]]:
-    """What one client does in a turn."""
+def request_for(work: Work) -> Callable[[Any], Awaitable[object]]:
+    """Return the request that a client repeats for a workload."""
     return {
         "insert": _insert, "batch": _batch, "transaction": _transaction, "read": _read,
         "range": _range, "big": _big, "mixed": _mixed,
@@ -111,65 +113,65 @@ def _insert(work: Work) -> Callable[[Any], Awaitable[object]]:
 def _batch(work: Work) -> Callable[[Any], Awaitable[object]]:
     rows = [(work.name,)] * work.rows
 
-    async def ask(connection: Any) -> None:
+    async def send_request(connection: Any) -> None:
         if work.inside:
             await connection.execute("BEGIN")
         await connection.executemany(INSERT, rows)
         if work.inside:
             await connection.execute("COMMIT")
 
-    return ask
+    return send_request
 
 
 def _transaction(work: Work) -> Callable[[Any], Awaitable[object]]:
-    async def ask(connection: Any) -> None:
-        await connection.execute("BEGIN")  # It leaves with the first statement, as PostgreSQL's.
+    async def send_request(connection: Any) -> None:
+        await connection.execute("BEGIN")  # Sent with the first statement, as for PostgreSQL.
         await connection.execute(INSERT, (work.name,))
         await connection.execute(UPDATE, (READ_ID,))
         await (await connection.execute(SELECT, (READ_ID,))).fetchone()
         await connection.execute("COMMIT")
 
-    return ask
+    return send_request
 
 
 def _read(work: Work) -> Callable[[Any], Awaitable[object]]:
-    async def ask(connection: Any) -> object:
+    async def send_request(connection: Any) -> object:
         cursor = await connection.execute(SELECT, (READ_ID,), consistency=work.level)
         return await cursor.fetchone()
 
-    return ask
+    return send_request
 
 
 def _range(work: Work) -> Callable[[Any], Awaitable[object]]:
     values = (RANGE_FROM, RANGE_FROM + work.rows)
 
-    async def ask(connection: Any) -> object:
+    async def send_request(connection: Any) -> object:
         return await (await connection.execute(RANGE, values, consistency=work.level)).fetchall()
 
-    return ask
+    return send_request
 
 
 def _big(work: Work) -> Callable[[Any], Awaitable[object]]:
-    async def ask(connection: Any) -> object:
+    async def send_request(connection: Any) -> object:
         cursor = await connection.execute(BIG, (work.rows,), consistency=work.level)
         return await cursor.fetchall()
 
-    return ask
+    return send_request
 
 
 def _mixed(work: Work) -> Callable[[Any], Awaitable[object]]:
     write, read, turn = _insert(work), _read(work), 0
 
-    async def ask(connection: Any) -> object:
+    async def send_request(connection: Any) -> object:
         nonlocal turn
         turn += 1
         return await (write if turn % (MIXED_READS + 1) == 0 else read)(connection)
 
-    return ask
+    return send_request
 
 
 class Cluster(Nodes):
-    """Nodes, with the client that loads them."""
+    """A raftsql cluster and its benchmark clients."""
 
     clients: Sequence[Client] = ()
 
@@ -181,5 +183,5 @@ class Cluster(Nodes):
         return self
 
     def pids(self) -> list[int]:
-        """Of the nodes that run."""
+        """Return the process IDs of the running nodes."""
         return [one.pid for one in self.processes.values() if one.poll() is None]
