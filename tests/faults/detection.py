@@ -6,7 +6,7 @@ that the level doesn't make. One of the first few seeds must then report a viola
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -16,7 +16,7 @@ from tests.faults.injected_bugs import BUGS
 from tests.faults.networks import network
 from tests.faults.report import write
 from tests.faults.run import Outcome, Run
-from tests.simulator.replicas.injected_bugs import assert_bug_is_current
+from tests.simulator.injected_bugs import assert_bug_is_current
 
 SECONDS: Final = 12.0
 MAX_SEEDS: Final = 24
@@ -123,8 +123,10 @@ def _run(seed: int, kind: str, **options: object) -> Outcome:
         return Run(seed, SECONDS, network=net, **options).run()  # type: ignore[arg-type]
 
 
-def _first_violation(name: str, description: str, runs: object, max_seeds: int) -> Detection:
-    for tried, outcome in enumerate(runs, 1):  # type: ignore[call-overload]
+def _first_violation(
+    name: str, description: str, runs: Iterable[Outcome], max_seeds: int
+) -> Detection:
+    for tried, outcome in enumerate(runs, 1):
         if outcome.violations:
             for log in outcome.logs.values():
                 assert_bug_is_current(name, log)

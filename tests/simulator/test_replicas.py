@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
 
 SEEDS = (*range(1, 25), 41, 59)
 
-SPOILT_SEEDS = (4, 8, 15, 20, 23, 34, 42, 69, 101, 237, 1641)
+CORRUPTION_SEEDS = (4, 8, 15, 20, 23, 34, 42, 69, 101, 237, 1641)
 
 simulate_cached = cache(simulate)
 
@@ -50,7 +50,7 @@ def test_most_simulations_make_progress() -> None:
 @pytest.mark.slow
 def test_repairs_corrupted_node_without_violating_guarantees() -> None:
     """The corrupted node may be a follower or the leader, which the majority then outvotes."""
-    outcomes = [simulate(seed, spoils=True) for seed in SPOILT_SEEDS]
+    outcomes = [simulate(seed, corrupt=True) for seed in CORRUPTION_SEEDS]
     for outcome in outcomes:
         assert outcome.failure is None, f"seed {outcome.seed}: {outcome.details}"
     assert all(outcome.repairs for outcome in outcomes)
@@ -59,13 +59,13 @@ def test_repairs_corrupted_node_without_violating_guarantees() -> None:
 
 @pytest.mark.parametrize("seed", [7, 15])
 def test_repair_finishes_after_restart_of_node_that_outvoted_leader(seed: int) -> None:
-    outcome = simulate(seed, spoils=True)
+    outcome = simulate(seed, corrupt=True)
     assert outcome.failure is None, outcome.details
     assert outcome.outvoted_leaders
 
 
 def test_outvoted_leader_steps_down_when_voter_needs_snapshot() -> None:
-    outcome = simulate(223, spoils=True)
+    outcome = simulate(223, corrupt=True)
     assert outcome.failure is None, outcome.details
 
 
@@ -75,7 +75,7 @@ def test_repair_without_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> N
         return [status.node for status in statuses if status.vote == b""]
 
     monkeypatch.setattr(repair, "majority_of", nodes_agreeing_with_leader)
-    failures = (simulate(seed, spoils=True).failure or "" for seed in SPOILT_SEEDS)
+    failures = (simulate(seed, corrupt=True).failure or "" for seed in CORRUPTION_SEEDS)
     assert any(failure.startswith("repair:") for failure in failures)
 
 
