@@ -41,7 +41,7 @@ def test_leader_clock_jump_does_not_affect_timestamps(tmp_path: Path) -> None:
         leader = nodes.leader()
         nodes.set_clock(leader, TEN_YEARS)
         assert years_ahead(connection) == 0
-        assert "clock is 315360000 s ahead of the other nodes'" in nodes.log(leader)
+        assert "by +315360000 s" in nodes.log(leader)
         # A node that starts with a skewed clock and soon becomes the leader is corrected too.
         nodes.set_clock(leader, 0)
         other = nodes.follower()

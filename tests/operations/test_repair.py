@@ -79,7 +79,7 @@ def background_writes(nodes: AdminCluster) -> Iterator[list[int]]:
 
 def is_repaired(nodes: AdminCluster, number: int) -> bool:
     status = nodes.status(number)
-    return "with a healthy database" in nodes.log(number) and status.get("ready") is True
+    return "repair finished" in nodes.log(number) and status.get("ready") is True
 
 
 def test_diverged_follower_repairs_itself_under_load(tmp_path: Path) -> None:

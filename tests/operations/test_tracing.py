@@ -14,7 +14,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 import raftsql
 from raftsql_common import frames
-from raftsql_common.traces import joined
+from raftsql_common.traces import join_header
 from raftsql_driver.connection_async import AsyncConnection
 from tests.support.nodes import send_request
 from tests.support.tracing import application_spans, cluster, span_names, url
@@ -83,7 +83,9 @@ async def test_forwarded_write_has_span_on_follower_and_leader(tmp_path: Path) -
     spans = application_spans()
     trace_id = "4bf92f3577b34da6a3ce929d0e0e4736"
     body = frames.encode(frames.Statement("CREATE TABLE t (x)"))
-    run = frames.Run(1, 1, body, trace=joined(f"00-{trace_id}-00f067aa0ba902b7-01", "vendor=1"))
+    run = frames.Run(
+        1, 1, body, trace=join_header(f"00-{trace_id}-00f067aa0ba902b7-01", "vendor=1")
+    )
     async with cluster(tmp_path, spans) as servers:
         server = servers[2]
         await asyncio.to_thread(send_request, server.settings.advertise, run)

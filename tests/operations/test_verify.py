@@ -39,7 +39,7 @@ def test_reports_table_and_node_of_modified_row(
         reported = nodes.status(nodes.leader())["last_verify"]
         assert not reported["equal"]
         assert reported["differences"] == [{"table": "account", "nodes": [follower]}]
-        nodes.wait_until(lambda: "with a healthy database" in nodes.log(follower), "the repair")
+        nodes.wait_until(lambda: "repair finished" in nodes.log(follower), "the repair")
         nodes.wait_until_caught_up(follower)
         assert nodes.verify()["equal"]
 

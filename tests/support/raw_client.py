@@ -67,11 +67,13 @@ class RawClient:
         return self._frames.popleft()
 
     def response(self, request: int) -> Any:
-        """Return the response to a request, and skip other responses."""
-        while getattr(frame := self.receive(), "id", None) != request:
+        """Return the response to a request, skipping other responses and Executing notices."""
+        while True:
+            frame = self.receive()
             assert frame is not None, "the node closed the connection"
             assert not isinstance(frame, frames.Fatal), frame
-        return frame
+            if getattr(frame, "id", None) == request and not isinstance(frame, frames.Executing):
+                return frame
 
     def fatal(self) -> frames.Fatal:
         """Return the frame with which the node closes the connection."""
