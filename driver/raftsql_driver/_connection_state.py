@@ -63,6 +63,8 @@ class ConnectionState:
         self._changes = 0
         self._total_changes = 0
         self._transaction: RemoteTransaction | None = None
+        self._callbacks: frozenset[tuple[str, str]] = frozenset()
+        """The kind and uppercase name of each registered Python function and collation."""
         self._node = ""
         self._latest: Run | None = None
         """The request for the most recent statement, which `interrupt` cancels."""

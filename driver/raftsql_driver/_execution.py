@@ -13,6 +13,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
 from raftsql_common.frames import TIMEOUT_PRAGMAS, Begin, Column, Run, Statement, Work, encode
 from raftsql_driver import bulk, conversion, generators, statements, timeouts
+from raftsql_driver._callbacks import explain_missing
 from raftsql_driver._cursor_base import AnyCursor
 from raftsql_driver._transaction_control import TransactionControl
 from raftsql_driver.conversion import Parameters, chunks
@@ -145,6 +146,7 @@ class StatementExecution(TransactionControl):
                     # As in SQLite, OR ROLLBACK ends the transaction. After any other error, the
                     # application must roll back explicitly, or it could commit half of its work.
                     yield from self._rollback()
+            explain_missing(error, self._callbacks)
             raise
         self._record(traits, result)
         if cursor is not None:

@@ -15,6 +15,18 @@ from raftsql_driver._connection_state import ConnectionState
 from raftsql_driver.constants import LIMITS, SQLITE_LIMIT_SQL_LENGTH, SQLITE_LIMIT_VARIABLE_NUMBER
 
 
+def _needs_local_file(name: str, alternative: str) -> Callable[..., NoReturn]:
+    def method(self: ConnectionState, *_: object, **__: object) -> NoReturn:
+        """Raise NotSupportedError, because this sqlite3 method needs a local database."""
+        self._check_open()
+        raise errors.NotSupportedError(
+            f"{name}() is not supported: the database is on the cluster's nodes, not in this"
+            f" process; {alternative}"
+        )
+
+    return method
+
+
 class Sqlite3Compat(ConnectionState):
     """Adds sqlite3's attributes and methods to a connection."""
 
@@ -51,18 +63,10 @@ class Sqlite3Compat(ConnectionState):
         if self._trace is not None:
             self._trace(sql)
 
-    def _unsupported(self, *_: object, **__: object) -> NoReturn:
-        """Raise NotSupportedError, because this sqlite3 method needs a local database."""
-        self._check_open()
-        raise errors.NotSupportedError(
-            "this method is not supported: the database runs on the cluster's nodes, which cannot"
-            " use this process's functions, extensions or files; to copy a database, use"
-            " `raftsql backup` and `raftsql restore`"
-        )
-
-    create_function = create_aggregate = create_window_function = create_collation = _unsupported
-    set_authorizer = set_progress_handler = enable_load_extension = load_extension = _unsupported
-    backup = serialize = deserialize = blobopen = _unsupported
+    backup = _needs_local_file("backup", "run `raftsql backup FILE`")
+    serialize = _needs_local_file("serialize", "run `raftsql backup FILE`")
+    deserialize = _needs_local_file("deserialize", "run `raftsql restore FILE`")
+    blobopen = _needs_local_file("blobopen", "read part of a value with substr()")
 
     def getlimit(self, category: int, /) -> int:
         """Return one of SQLite's run-time limits.

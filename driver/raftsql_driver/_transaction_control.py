@@ -10,6 +10,7 @@ import threading
 
 from raftsql_common.frames import Begin, Consistency, Run
 from raftsql_driver import conninfo, conversion, errors, statements
+from raftsql_driver._callbacks import explain_missing
 from raftsql_driver._cursor_base import AnyCursor
 from raftsql_driver._sqlite3_compat import Sqlite3Compat
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
@@ -232,9 +233,11 @@ class TransactionControl(Sqlite3Compat):
                 run.consistency = Consistency.LINEARIZABLE
         try:
             results = yield from current.execute_pipeline(runs, deadline, reads=reads)
-        except BaseException:
+        except BaseException as error:
             if commits or not current.open:
                 yield from self._rollback()
+            if isinstance(error, errors.Error):
+                explain_missing(error, self._callbacks)
             raise
         for (cursor, traits, _), result in zip(queue, results, strict=True):
             cursor._reset_result()  # The cursor may hold the result of an earlier statement.

@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
 from raftsql_driver import _fast_path
 from raftsql_driver._blocks import PipelineBlock, TransactionBlock
+from raftsql_driver._callbacks import CallbackMethods
 from raftsql_driver._connection_base import BaseConnection
 from raftsql_driver._cursor_base import BaseCursor, given_options
 from raftsql_driver._execution import ExecuteArguments, ValidationResult
@@ -81,7 +82,7 @@ def retry(attempt: Callable[[bool], T], max_retries: int, is_retryable: IsRetrya
         time.sleep(delay)
 
 
-class Connection(BaseConnection["Cursor[RowT]"], Generic[RowT]):
+class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT]):
     """A blocking connection to a cluster. Create one with [`connect()`][raftsql.connect].
 
     Connections are cheap, because all connections of a process to one cluster share their sockets.

@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
 from raftsql_driver import _fast_path
 from raftsql_driver._blocks import PipelineBlock, TransactionBlock
+from raftsql_driver._callbacks import AsyncCallbackMethods
 from raftsql_driver._connection_base import BaseConnection
 from raftsql_driver._cursor_base import BaseCursor, given_options
 from raftsql_driver._execution import ExecuteArguments, ValidationResult
@@ -121,7 +122,7 @@ class Connecting(Closing["AsyncConnection[RowT]"], Generic[RowT]):
             await self._result.close()
 
 
-class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], Generic[RowT]):
+class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods, Generic[RowT]):
     """An asyncio connection to a cluster.
 
     Create one with [`connect_async()`][raftsql.connect_async] or `AsyncConnection.connect()`. It

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftsql_common.tokens import words
+
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """sqlite3's default value of `autocommit`. raftsql treats it as False."""
 
@@ -190,3 +192,34 @@ SQLITE_DROP_VTABLE: Final = 30
 SQLITE_FUNCTION: Final = 31
 SQLITE_SAVEPOINT: Final = 32
 SQLITE_RECURSIVE: Final = 33
+
+BUILT_IN_FUNCTIONS: Final = words(
+    """
+    -> ->> abs acos acosh any_value asin asinh atan atan2 atanh avg bit_and bit_or bit_xor bitxor
+    bm25 ceil ceiling changes char coalesce concat concat_ws cos cosh cot count cume_dist
+    current_date current_time current_timestamp date datetime degrees dense_rank django_date_extract
+    django_date_trunc django_datetime_cast_date django_datetime_cast_time django_datetime_extract
+    django_datetime_trunc django_format_dtdelta django_time_diff django_time_extract
+    django_time_trunc django_timestamp_diff exp first_value floor format fts5_get_locale
+    fts5_insttoken fts5_locale fts5_source_id geopoly_area geopoly_bbox geopoly_blob geopoly_ccw
+    geopoly_contains_point geopoly_group_bbox geopoly_json geopoly_overlap geopoly_regular
+    geopoly_svg geopoly_within geopoly_xform glob group_concat hex highlight if ifnull iif instr
+    json json_array json_array_insert json_array_length json_error_position json_extract
+    json_group_array json_group_object json_insert json_object json_patch json_pretty json_quote
+    json_remove json_replace json_set json_type json_valid jsonb jsonb_array jsonb_array_insert
+    jsonb_extract jsonb_group_array jsonb_group_object jsonb_insert jsonb_object jsonb_patch
+    jsonb_remove jsonb_replace jsonb_set julianday lag last_insert_rowid last_value lead length like
+    likelihood likely ln log log10 log2 lower lpad ltrim match matchinfo max md5 median min mod
+    nth_value ntile nullif octet_length offsets percent_rank percentile percentile_cont
+    percentile_disc pi pow power printf quote radians raftsql_position rand random randomblob rank
+    regexp repeat replace reverse round row_number rpad rtreecheck rtreedepth rtreenode rtrim sha1
+    sha224 sha256 sha384 sha512 sign sin sinh snippet sqlite_compileoption_get
+    sqlite_compileoption_used sqlite_source_id sqlite_version sqrt stddev_pop stddev_samp strftime
+    string_agg substr substring subtype sum tan tanh time timediff total total_changes trim trunc
+    typeof unhex unicode unistr unistr_quote unixepoch unlikely upper uuidv4 var_pop var_samp
+    zeroblob
+    """
+)
+"""The SQL functions that the nodes have, in uppercase. A test compares this with the allowlist."""
+
+BUILT_IN_COLLATIONS: Final = words("binary nocase rtrim")

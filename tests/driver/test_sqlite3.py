@@ -238,7 +238,7 @@ def test_trace_callback_receives_each_statement(
 def test_in_process_features_raise_not_supported(
     connection: Connection,
 ) -> None:
-    for name in ("create_function", "set_authorizer", "backup", "blobopen", "serialize"):
+    for name in ("backup", "blobopen", "serialize", "deserialize"):
         with pytest.raises(raftsql.NotSupportedError, match="not supported"):
             getattr(connection, name)("x", 1, len)
     connection.close()

@@ -44,6 +44,10 @@ class AdaptedConnection(AsyncAdapt_terminate, AsyncAdapt_dbapi_connection):
     def isolation_level(self, level: str | None) -> None:
         await_only(self._connection.set_isolation_level(level))
 
+    def create_function(self, *args: Any, **options: Any) -> None:
+        """Forward the call, as SQLAlchemy's adapter for aiosqlite does."""
+        await_only(self._connection.create_function(*args, **options))
+
     async def _terminate_graceful_close(self) -> None:
         await self._connection.close()
 
