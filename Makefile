@@ -14,8 +14,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run check format lint typecheck test test-quick test-floods test-sqlalchemy \
 	test-sqlalchemy-sync test-sqlalchemy-async test-django django-source test-quickstarts \
-	simulate mutants fuzz fuzz-replicas fuzz-permissions fuzz-cluster exactly-once faults \
-	faults-mutants soak bench bench-core proto generate screenshots docs release clean
+	simulate mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster \
+	exactly-once faults faults-mutants soak bench bench-core proto generate screenshots docs release clean
 .DEFAULT_GOAL := check
 
 help: ## List the targets
@@ -98,12 +98,13 @@ simulate: $(STAMP) ## Run the deterministic Raft simulator (SEEDS=300)
 mutants: $(STAMP) ## Check that the simulator detects every injected bug
 	$(BIN)/python -m tests.simulator --injected-bugs
 
-fuzz: fuzz-replicas fuzz-permissions fuzz-cluster ## Run all three fuzzers (MINUTES=60 each)
+fuzz: fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster ## Run all fuzzers (MINUTES=60 each)
 fuzz-replicas: ## Check that two replicas stay identical under random SQL
 fuzz-permissions: ## Check that random SQL cannot bypass permissions
+fuzz-concurrent: ## Check that concurrent transactions are serializable
 fuzz-cluster: ## Run random SQL on a cluster while killing nodes
 
-fuzz-replicas fuzz-permissions fuzz-cluster: $(STAMP)
+fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster: $(STAMP)
 	$(BIN)/python -m tests.fuzz $(@:fuzz-%=%) $(or $(ROUNDS),--minutes $(MINUTES))
 
 exactly-once: $(STAMP) ## Check retried writes while dropping responses and killing leaders (MINUTES=60)

@@ -1,8 +1,8 @@
 """Runs rounds of random SQL, for example: `python -m tests.fuzz replicas --minutes 10`.
 
-The fuzzers are `replicas`, `permissions` and `cluster`. Each round runs in its own process, because
-a statement may crash it. A failure is reported with the seed that reproduces it and the last
-statement that was started.
+The fuzzers are `replicas`, `permissions`, `concurrent` and `cluster`. Each round runs in its own
+process, because a statement may crash it. A failure is reported with the seed that reproduces it
+and the last statement or phase that was started.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from pathlib import Path
 from typing import Final
 
 from raftsql.sql import tree
-from tests.fuzz import cluster, permissions, replicas
+from tests.fuzz import cluster, concurrent, permissions, replicas
 
 KINDS: Final = {
     "replicas": replicas.run_round,
     "permissions": permissions.run_round,
+    "concurrent": concurrent.run_round,
     "cluster": cluster.run_round,
 }
 MAX_ROUND_SECONDS: Final = 180
-CI_ROUNDS: Final = {"replicas": 8, "permissions": 15, "cluster": 5}
+CI_ROUNDS: Final = {"replicas": 8, "permissions": 15, "concurrent": 40, "cluster": 5}
 """The number of rounds in CI. Each fuzzer takes about a minute on two idle cores."""
 
 

@@ -15,8 +15,9 @@ from raftsql.replica.scheduler import (
     MAX_CONCURRENT_TRANSACTIONS_PER_USER,
     UNCONTENDED_IDLE_MS,
 )
-from raftsql.replica.transactions import MAX_REPLAYABLE_MS, Mode
+from raftsql.replica.transactions import MAX_REPLAYABLE_MS, Mode, TransactionRequest
 from raftsql.sql.commands import (
+    Batch,
     CommandKind,
     ErrorCode,
     Many,
@@ -89,6 +90,12 @@ def test_changed_result_is_conflict_that_names_statement(
     assert reply.error_code is ErrorCode.SERIALIZATION
     assert query in reply.messages[0]
     assert node.rows("SELECT * FROM other") == []
+
+
+def test_conflict_quotes_insert_as_client_wrote_it(node: ReplicaHarness) -> None:
+    client = started(node, INSERT)
+    node.wrote("INSERT INTO t VALUES (2, 0)")
+    assert INSERT in client.commit().messages[0]
 
 
 def test_lone_transaction_never_replays(node: ReplicaHarness) -> None:
@@ -238,6 +245,15 @@ def test_falls_back_to_write_lock(node: ReplicaHarness, kind: str) -> None:
     assert client.commit().done
     assert blocked.done
     assert node.rows("SELECT y FROM t WHERE x = 2") == [["own"]]
+    assert node.replica.scheduler.concurrency.fallbacks == 1
+
+
+def test_history_limit_counts_memory_of_decoded_parameters(node: ReplicaHarness) -> None:
+    many = Many("DELETE FROM t WHERE x = ?", [[0]] * (MAX_HISTORY_BYTES // 50))
+    client, reply = started(node), RecordingReply()
+    client.transaction.execute(TransactionRequest([Batch(many, encode(many))], 10, reply))
+    node.pump()
+    assert reply.done
     assert node.replica.scheduler.concurrency.fallbacks == 1
 
 
