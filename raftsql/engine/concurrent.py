@@ -54,6 +54,8 @@ MAX_HISTORY_STATEMENTS: Final = 256
 MAX_HISTORY_BYTES: Final = 256 << 10
 """Maximum size of the SQL and parameters in a history, including the reads before it."""
 
+_OBJECT_BYTES: Final = 32
+
 MAX_INLINE_REPLAYS: Final = 64
 """Maximum number of statements that one request replays in the event loop."""
 
@@ -114,7 +116,10 @@ class _Tables:
 class _Step:
     """A statement in the history."""
 
+    sql: str
+    """The client's SQL, for error messages."""
     statement: Statement | Batch
+    """The statement with its reserved rowids."""
     clock_ms: int
     seed: int
     digest: bytes
@@ -181,7 +186,7 @@ class ConcurrentTransaction:
     def _is_too_long(self, statement: Statement | Batch) -> bool:
         return (
             len(self._history) >= MAX_HISTORY_STATEMENTS
-            or self._size + len(packed_form(statement)) > MAX_HISTORY_BYTES
+            or self._size + _size_of(statement) > MAX_HISTORY_BYTES
         )
 
     def _try(
@@ -195,7 +200,7 @@ class ConcurrentTransaction:
             rewritten = self._pipeline.reservations.reserve(statement)
         if rewritten is None:
             return None
-        statement, reservation = rewritten
+        sql, (statement, reservation) = statement.sql, rewritten
         if reservation is not None:
             self._reservations.append(reservation)
 
@@ -206,11 +211,11 @@ class ConcurrentTransaction:
             return result
         self._last_rowid = writer.connection.last_insert_rowid()
         step = _Step(
-            statement, self._clock_ms, seed, _digest(result), self._tables(statement.sql),
+            sql, statement, self._clock_ms, seed, _digest(result), self._tables(statement.sql),
             reservation, previous_rowid,
         )  # fmt: skip
         self._history.append(step)
-        self._size += len(packed_form(statement))
+        self._size += _size_of(statement)
         if self._partial is not None:
             self._partial.add(step)
         state = writer.statements.state
@@ -369,7 +374,7 @@ class ConcurrentTransaction:
         for step in self._history if steps is None else steps:
             self._stats.replayed_statements += 1
             if not self._replay(step, check):
-                return conflict(step.statement.sql)
+                return conflict(step.sql)
         return None
 
     def _repeat(self, reads: SnapshotReads) -> Failed | None:
@@ -411,3 +416,10 @@ def _digest(result: Done | Failed) -> bytes:
     else:
         visible = encode(result)
     return blake2b(visible, digest_size=16).digest()
+
+
+def _size_of(statement: Statement | Batch) -> int:
+    """Estimate the memory of a statement, in which a decoded number outweighs its packed form."""
+    rows = statement.many.rows if isinstance(statement, Batch) else [statement.parameters]
+    objects = sum(1 + len(row or ()) for row in rows)
+    return len(packed_form(statement)) + objects * _OBJECT_BYTES

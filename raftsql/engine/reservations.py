@@ -187,9 +187,10 @@ class RowidReservations:
 
     def can_reserve(self, statement: Statement | Batch) -> bool:
         """Return whether `reserve` is known to succeed for an INSERT. This runs no SQL."""
-        if self._writer.statements.schema is not self._schema or statement.sql not in self._inserts:
+        inserts = self._inserts  # The writer thread may replace the attribute.
+        if self._writer.statements.schema is not self._schema or statement.sql not in inserts:
             return False
-        insert = self._inserts[statement.sql]
+        insert = inserts[statement.sql]
         if insert is None:
             return True
         return (
