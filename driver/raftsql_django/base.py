@@ -4,7 +4,8 @@ It differs from the SQLite backend in how it connects and how it begins transact
 registers no Python functions, because the nodes implement Django's SQL functions themselves.
 
 A transaction begins at its first write, which acquires the write lock. Reads and savepoints before
-that write don't begin a transaction in the cluster.
+that write don't begin a transaction in the cluster. The `isolation_level` option changes this: at a
+serializable level a read begins the transaction too, and at CONCURRENT no lock is held.
 """
 
 from __future__ import annotations
@@ -204,6 +205,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
     connection: Connection
     _isolation_level: IsolationLevel | None = None
+    write_commits = 0
+    """The number of committed transactions that wrote. Code that has committed one is not retried."""
 
     def get_connection_params(self) -> dict[str, Any]:
         return {
@@ -236,6 +239,17 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
                 self.connection.autocommit = True
             else:
                 self.connection.begin(self._isolation_level)
+
+    def _commit(self) -> None:
+        has_written = self.connection is not None and self.connection._has_written
+        super()._commit()
+        self.write_commits += has_written
+
+    @property
+    def transaction_level(self) -> IsolationLevel:
+        """The driver isolation level of the next transaction."""
+        self.ensure_connection()
+        return self._isolation_level or self.connection._address.isolation_level
 
     @contextmanager
     def isolated(self, level: IsolationLevel) -> Iterator[None]:

@@ -10,17 +10,22 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any, Final, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseServerError
 
+from raftsql_django.base import DatabaseWrapper
 from raftsql_driver.connection import retry
 from raftsql_driver.conninfo import IsolationLevel
-from raftsql_driver.errors import SerializationFailure
-from raftsql_driver.transaction import MAX_RETRIES, TransactionRetries
+from raftsql_driver.errors import SerializationFailure, TransactionLost
+from raftsql_driver.transaction import MAX_RETRIES, SERIALIZABLE, TransactionRetries
 
 T = TypeVar("T")
+
+_LOCKING: Final[IsolationLevel] = "SERIALIZABLE IMMEDIATE"
+"""The isolation level of a retry. It takes the write lock first, so other clients can't starve it."""
 
 
 def run_transaction(
@@ -30,6 +35,9 @@ def run_transaction(
 
     `work` may be called more than once, so it must not have side effects outside the database. Use
     `transaction.on_commit()` for those.
+
+    The first attempt uses the database's `isolation_level` option if that level is serializable,
+    such as `"CONCURRENT"`. Retries take the write lock first, so that they can't conflict again.
 
     Args:
         work: The function to run. It takes no arguments.
@@ -46,17 +54,20 @@ def run_transaction(
         RuntimeError: The function was called inside an `atomic()` block.
     """
     connection: Any = connections[using]
+    configured, commits = connection.transaction_level, connection.write_commits
+    first_level = configured if configured in SERIALIZABLE else "SERIALIZABLE"
 
     def attempt(is_retry: bool) -> T:
-        level: IsolationLevel = "SERIALIZABLE IMMEDIATE" if is_retry else "SERIALIZABLE"
+        level = _LOCKING if is_retry else first_level
         with connection.isolated(level), transaction.atomic(using=using, durable=True):
             return work()
 
-    return retry(
-        attempt,
-        max_retries,
-        lambda error: isinstance(error, DatabaseError) and _is_rolled_back(error),
-    )
+    def is_retryable(error: Exception) -> bool:
+        if connection.write_commits != commits:  # The error came from an on_commit() hook.
+            return False
+        return isinstance(error, DatabaseError) and _is_rolled_back(error)
+
+    return retry(attempt, max_retries, is_retryable)
 
 
 def _is_rolled_back(error: BaseException) -> bool:
@@ -81,14 +92,19 @@ once."""
 _CHANGES: Final = "_raftsql_changes"
 """The request attribute that holds each database's `_changes` value from before the request."""
 
+_COMMITS: Final = "_raftsql_commits"
+"""The request attribute that holds the value of `_write_commits` from before the view."""
+
 
 class RetryMiddleware:
     """Middleware that retries a request after a conflict or a failover.
 
     List `"raftsql.django.RetryMiddleware"` first in `MIDDLEWARE`, and enable `ATOMIC_REQUESTS` so
-    that each request is one transaction. A request is retried up to 10 times. It is not retried if
-    it changed rows in a database for which it isn't atomic, because those changes would be applied
-    twice.
+    that each request is one transaction. A request is retried up to 10 times. After a conflict,
+    the retry takes the write lock first, so that it can't conflict again.
+
+    A request is not retried if that would apply changes twice: if it changed rows in a database for
+    which it isn't atomic, or if the view's transaction was committed before the error.
 
     Args:
         get_response: The next middleware or the view. Django passes this argument.
@@ -105,15 +121,25 @@ class RetryMiddleware:
             if (delay := retries.next_delay(response.error)) is None:
                 raise response.error
             time.sleep(delay)
-            response = self._respond(_fresh_copy(request, original))
+            with ExitStack() as stack:
+                if not isinstance(response.error.__cause__, TransactionLost):
+                    for connection in _connections_that_can_conflict():
+                        stack.enter_context(connection.isolated(_LOCKING))
+                response = self._respond(_fresh_copy(request, original))
         return response
 
     def _respond(self, request: HttpRequest) -> HttpResponse:
         request.__dict__[_CHANGES] = {alias: _changes(alias) for alias in connections.settings}
         return self.get_response(request)
 
+    def process_view(self, request: HttpRequest, *view: Any) -> None:
+        """Record the number of commits, so that `process_exception` can detect the view's."""
+        request.__dict__[_COMMITS] = _write_commits()
+
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         """Replace a retryable error with a response that makes `__call__` retry the request."""
+        if _write_commits() != request.__dict__[_COMMITS]:
+            return None  # For example, the error came from an on_commit() hook.
         match = request.resolver_match
         exempt = getattr(match.func, "_non_atomic_requests", ()) if match else ()
         before = request.__dict__[_CHANGES]
@@ -127,6 +153,23 @@ class RetryMiddleware:
             before[a] == _changes(a) for a in non_atomic
         )
         return _RolledBack(error) if is_repeatable and _is_rolled_back(error) else None
+
+
+def _raftsql_connections() -> list[DatabaseWrapper]:
+    return [each for each in connections.all() if isinstance(each, DatabaseWrapper)]
+
+
+def _connections_that_can_conflict() -> list[DatabaseWrapper]:
+    """Return the connections on which a request is a serializable transaction."""
+    return [
+        each
+        for each in _raftsql_connections()
+        if each.settings_dict["ATOMIC_REQUESTS"] and each.transaction_level in SERIALIZABLE
+    ]
+
+
+def _write_commits() -> int:
+    return sum(each.write_commits for each in _raftsql_connections())
 
 
 def _changes(alias: str) -> float:

@@ -1,4 +1,4 @@
-"""The schema editor, which raises the connection's timeouts while a migration runs."""
+"""The schema editor, which protects a migration from timeouts and conflicts."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
         self.connection.ensure_connection()
         with ExitStack() as stack:
             stack.callback(self.connection.connection._raise_timeouts())
+            if self.connection.transaction_level == "CONCURRENT":  # Nothing retries a migration.
+                stack.enter_context(self.connection.isolated("SERIALIZABLE IMMEDIATE"))
             super().__enter__()
-            self._restore_timeouts = stack.pop_all()
+            self._restore_connection = stack.pop_all()
         return self
 
     def __exit__(self, *exception: Any) -> None:
-        with self._restore_timeouts:
+        with self._restore_connection:
             super().__exit__(*exception)
