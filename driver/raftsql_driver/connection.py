@@ -387,8 +387,9 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
 
         The transaction is committed if `work` returns, and rolled back if it raises. Only
         `SerializationFailure` and its subclass `TransactionLost` cause a retry. Any other exception
-        propagates immediately. Retries use exponential backoff, and acquire the write lock first,
-        so that they can't conflict again.
+        propagates immediately. The first attempt uses the mode that `isolation_level` selects, such
+        as `"CONCURRENT"`. Retries use exponential backoff, and acquire the write lock first, so
+        that they can't conflict again.
 
         `work` may be called more than once, so it must not have side effects outside the database.
 

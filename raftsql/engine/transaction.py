@@ -61,7 +61,7 @@ def conflict(sql: str) -> Failed:
     message = (
         f"another client may have changed the result of this statement: {sql}\n"
         "The transaction was rolled back. Retry it from the beginning, for example with"
-        " Connection.run_transaction() or raftsql.sqlalchemy.run_transaction()"
+        " run_transaction() from Connection, raftsql.sqlalchemy or raftsql.django"
     )
     return Failed(ErrorCode.SERIALIZATION, 0, message, ended=True)
 

@@ -43,7 +43,8 @@ _ISOLATION_LEVELS: Final[dict[str, str | None]] = {
     "AUTOCOMMIT": None,
 }
 """Maps SQLAlchemy's isolation levels to the driver's. IMMEDIATE is also serializable. It waits for
-the write lock at its first statement, so its first write can't fail with a conflict."""
+the write lock at its first statement, so it can't fail with a conflict. CONCURRENT is serializable
+and holds no lock between statements."""
 
 
 MAX_IDLE_CONNECTIONS: Final = 256

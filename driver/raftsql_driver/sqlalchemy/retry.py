@@ -8,11 +8,12 @@ called again.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from sqlalchemy.engine import Engine
+from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
 from raftsql_driver.connection import retry
 from raftsql_driver.connection_async import retry_async
@@ -25,9 +26,29 @@ if TYPE_CHECKING:  # This import requires greenlet, which is optional in SQLAlch
 T = TypeVar("T")
 
 
-def _options(is_retry: bool) -> dict[str, Any]:
-    """Return execution options for a serializable transaction, overriding the engine's level."""
-    return {"isolation_level": "IMMEDIATE" if is_retry else "SERIALIZABLE"}
+def _level(connection: Connection, is_retry: bool) -> str:
+    """Return the isolation level for an attempt.
+
+    The first attempt keeps the configured level if it is serializable. A retry takes the write lock
+    first, so that it can't conflict again.
+    """
+    if is_retry:
+        return "IMMEDIATE"
+    configured: str = connection.get_isolation_level()
+    return configured if configured in ("CONCURRENT", "IMMEDIATE") else "SERIALIZABLE"
+
+
+def _isolate_connection(connection: Connection, is_retry: bool) -> None:
+    options: dict[str, Any] = {"isolation_level": _level(connection, is_retry)}
+    connection.execution_options(**options)
+
+
+def _isolate_session(session: Session, is_retry: bool) -> None:
+    # The level can't be changed once the session has its connection, so ask another one.
+    bind = session.get_bind()
+    with bind.connect() if isinstance(bind, Engine) else nullcontext(bind) as connection:
+        options: dict[str, Any] = {"isolation_level": _level(connection, is_retry)}
+    session.connection(execution_options=options)
 
 
 def _is_retryable(error: Exception) -> bool:
@@ -44,6 +65,9 @@ def run_transaction(
 
     The transaction is committed if `work` returns, and rolled back if it raises. `work` may be
     called more than once, so it must not have side effects outside the database.
+
+    The first attempt uses the engine's isolation level if it is `CONCURRENT` or `IMMEDIATE`, and
+    `SERIALIZABLE` otherwise. Retries use `IMMEDIATE`, so that they can't conflict again.
 
     Args:
         begin: An `Engine` or a `sessionmaker`.
@@ -62,10 +86,12 @@ def run_transaction(
 
     def attempt(is_retry: bool) -> T:
         if isinstance(begin, Engine):
-            with begin.execution_options(**_options(is_retry)).begin() as connection:
-                return work(connection)
+            with begin.connect() as connection:
+                _isolate_connection(connection, is_retry)
+                with connection.begin():
+                    return work(connection)
         with begin.begin() as session:
-            session.connection(execution_options=_options(is_retry))
+            _isolate_session(session, is_retry)
             return work(session)
 
     return retry(attempt, max_retries, _is_retryable)
@@ -98,10 +124,12 @@ async def run_async_transaction(
 
     async def attempt(is_retry: bool) -> T:
         if isinstance(begin, AsyncEngine):
-            async with begin.execution_options(**_options(is_retry)).begin() as connection:
-                return await work(connection)
+            async with begin.connect() as connection:
+                await connection.run_sync(_isolate_connection, is_retry)
+                async with connection.begin():
+                    return await work(connection)
         async with begin.begin() as session:
-            await session.connection(execution_options=_options(is_retry))
+            await session.run_sync(_isolate_session, is_retry)
             return await work(session)
 
     return await retry_async(attempt, max_retries, _is_retryable)
