@@ -135,6 +135,27 @@ METRICS: Final = (
         COUNTER,
         "Number of transactions rolled back for blocking other writers too long",
     ),
+    Spec("concurrent_transactions_open", GAUGE, "Number of open concurrent transactions"),
+    Spec(
+        "concurrent_commits_total",
+        COUNTER,
+        "Number of concurrent transactions whose writes were accepted at COMMIT",
+    ),
+    Spec(
+        "concurrent_conflicts_total",
+        COUNTER,
+        "Number of concurrent transactions rolled back because of a conflict",
+    ),
+    Spec(
+        "concurrent_replayed_statements_total",
+        COUNTER,
+        "Number of statements that the leader replayed for concurrent transactions",
+    ),
+    Spec(
+        "concurrent_fallbacks_total",
+        COUNTER,
+        "Number of concurrent transactions that fell back to keeping the write lock",
+    ),
     Spec(
         "write_lock_held_seconds",
         GAUGE,
@@ -231,7 +252,7 @@ def _node_values(server: NodeServer, status: NodeStatus) -> dict[str, Any]:
 
 def _replica_values(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, Any]:
     node_metrics, holder = replica_loop.node_metrics, status.write_lock_holder
-    last = status.last_index
+    last, scheduler = status.last_index, replica_loop.replica.scheduler
     voters = sum(member.voter for member in status.members)
     peers = [m for m in status.members if m.match_index is not None and m.node_id != status.node_id]
     return {
@@ -270,7 +291,12 @@ def _replica_values(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, 
             0, (replica_loop.machine.clock_ms - replica_loop.clock.now_ms()) / 1000
         ),
         "repair_waiting_for_majority": replica_loop.repair.awaits_majority,
-        "transactions_timed_out": replica_loop.replica.scheduler.timed_out,
+        "transactions_timed_out": scheduler.timed_out,
+        "concurrent_transactions_open": scheduler.concurrent_count,
+        "concurrent_commits": scheduler.concurrency.commits,
+        "concurrent_conflicts": scheduler.concurrency.conflicts,
+        "concurrent_replayed_statements": scheduler.concurrency.replayed_statements,
+        "concurrent_fallbacks": scheduler.concurrency.fallbacks,
         "write_lock_held_seconds": holder.held_seconds if holder else 0,
     }
 

@@ -274,6 +274,33 @@ def test_baton_continues_transaction(client: Client) -> None:
 
 
 @pytest.mark.e2e
+def test_concurrent_transactions_overlap_and_conflict(client: Client) -> None:
+    def begin(*statements: str) -> str | None:
+        return client.pipeline(execute("BEGIN CONCURRENT"), *map(execute, statements))[0]
+
+    def metrics() -> dict[str, float]:
+        text = client.send("/metrics")[1].decode()
+        samples = re.findall(r"^raftsql_concurrent_(\w+) (\S+)$", text, re.MULTILINE)
+        return {name: float(value) for name, value in samples}
+
+    first = begin("INSERT INTO t(x) VALUES ('a')")
+    second = begin("INSERT INTO t(x) VALUES ('b')")
+    stale = begin("SELECT count(*) FROM t", "INSERT INTO t(x) VALUES ('c')")
+    assert metrics()["transactions_open"] == 3
+    for baton in (second, first):
+        client.pipeline(execute("COMMIT"), CLOSE, baton=baton)
+    _, body = client.post("/v3/pipeline", {"baton": stale, "requests": [execute("COMMIT"), CLOSE]})
+    assert body["results"][0]["error"]["code"] == "SQLITE_BUSY"
+    assert client.rows("SELECT * FROM t") == [[1, "a"], [2, "b"]]
+
+    totals = metrics()
+    assert totals.pop("replayed_statements_total") > 0
+    assert totals == {
+        "transactions_open": 0, "commits_total": 2, "conflicts_total": 1, "fallbacks_total": 0
+    }  # fmt: skip
+
+
+@pytest.mark.e2e
 def test_baton_preserves_connection_counters(client: Client) -> None:
     for number in (1, 2, 3):
         insert = execute("INSERT INTO t(id) VALUES (?)", number)
