@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
 
-from raftsql_common.tokens import KEYWORDS, SEMICOLON, TokenKind, tokenize
+from raftsql_common.tokens import BEGIN_MODES, KEYWORDS, SEMICOLON, TokenKind, tokenize
 from raftsql_driver.conninfo import LEVELS
 from raftsql_shell import commands
 from raftsql_shell.formats import MODES
@@ -340,7 +340,7 @@ STATEMENTS: Final = (
     *("COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "EXPLAIN", "PRAGMA", "VALUES", "REPLACE"),
     *("ANALYZE", "REINDEX", "VACUUM", "END"),
 )
-_WORDS: Final = (*FREQUENT, *sorted(KEYWORDS - set(FREQUENT)))
+_WORDS: Final = (*FREQUENT, *sorted({*KEYWORDS, *BEGIN_MODES} - set(FREQUENT)))
 
 
 class ShellCompleter(Completer):

@@ -36,7 +36,7 @@ from pygments.token import Comment, Keyword, Name, Number, Operator, Punctuation
 from pygments.util import ClassNotFound
 
 from raftsql import __version__
-from raftsql_common.tokens import KEYWORDS
+from raftsql_common.tokens import BEGIN_MODES, KEYWORDS
 from raftsql_driver.statements import Control, statement_traits
 from raftsql_shell import config as configs
 from raftsql_shell.commands import command_for_alias
@@ -317,7 +317,7 @@ class SqliteLexer(RegexLexer):  # type: ignore[misc]
             (r'"(?:[^"]|"")*(?:"|\Z)|`[^`]*(?:`|\Z)|\[[^\]]*(?:\]|\Z)', Name),
             (r"\d[\w.]*", Number),
             (r"[:@$]\w+|\?\d*", Name.Variable),
-            (words(tuple(KEYWORDS), prefix=r"\b", suffix=r"\b"), Keyword),
+            (words((*KEYWORDS, *BEGIN_MODES), prefix=r"\b", suffix=r"\b"), Keyword),
             (r"[^\W\d]\w*(?=\s*\()", Name.Function),
             (r"[^\W\d]\w*", Name),
             (r"[+\-*/<>=~!@#%^&|]", Operator),
