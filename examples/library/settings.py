@@ -8,8 +8,14 @@ USE_TZ = True
 
 DATABASES = {
     # NAME defaults to RAFTSQL_URL. Each request is one transaction, so that RetryMiddleware can
-    # run the request again after a failover.
-    "default": {"ENGINE": "raftsql.django", "ATOMIC_REQUESTS": True, "CONN_MAX_AGE": None},
+    # run the request again after a conflict or a failover.
+    "default": {
+        "ENGINE": "raftsql.django",
+        "ATOMIC_REQUESTS": True,
+        "CONN_MAX_AGE": None,
+        # Requests are serializable, and don't hold the write lock while the view runs.
+        "OPTIONS": {"isolation_level": "CONCURRENT"},
+    },
     # The same database, read from the connected node. Results may be slightly out of date.
     "replica": {
         "ENGINE": "raftsql.django",
