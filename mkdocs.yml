@@ -64,6 +64,7 @@ nav:
       - SQLAlchemy, pandas and Polars: guides/sqlalchemy.md
       - FastAPI: guides/fastapi.md
       - Django: guides/django.md
+      - Choosing a transaction mode: guides/transaction-modes.md
       - SQL over HTTP: guides/http.md
       - SQL over gRPC: guides/grpc.md
       - Watching tables: guides/watch.md

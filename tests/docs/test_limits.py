@@ -95,6 +95,15 @@ CONSTANTS = {
     "Client processes per node": "raftsql.net.client_service.MAX_STREAMS",
     "Requests in flight": "raftsql.net.open_requests.MAX_OPEN_REQUESTS",
     "Open transactions": "raftsql.net.stream_transactions.MAX_TRANSACTIONS",
+    "Open concurrent transactions": (
+        "raftsql.replica.scheduler.MAX_CONCURRENT_TRANSACTIONS_PER_USER "
+        "raftsql.replica.scheduler.MAX_CONCURRENT_TRANSACTIONS"
+    ),
+    "Statements in a concurrent transaction": "raftsql.engine.concurrent.MAX_HISTORY_STATEMENTS",
+    "Size of a concurrent transaction": "raftsql.engine.concurrent.MAX_HISTORY_BYTES",
+    "Duration of a statement in a concurrent": "raftsql.replica.transactions.MAX_REPLAYABLE_MS",
+    "Length of an `INSERT`": "raftsql.engine.reservations.MAX_REWRITTEN_CHARACTERS",
+    "Reserved ids per request": "raftsql.engine.reservations.MAX_REWRITTEN_ROWS",
     "Transactions holding the write lock": "",
     "Transactions waiting for the write lock": "raftsql.replica.scheduler.MAX_WAITING_TRANSACTIONS",
     "Writes queued on the leader": (
