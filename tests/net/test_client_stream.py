@@ -130,6 +130,12 @@ def test_begin_immediate_waits_for_write_lock(harness: StreamHarness) -> None:
     assert harness.execute("SELECT y FROM t", transaction=5).rows == [[1]]
 
 
+def test_lock_request_does_not_reopen_lost_transaction(harness: StreamHarness) -> None:
+    response = harness.request(harness.run("BEGIN IMMEDIATE", transaction=4, begin=Begin.LOCK))
+    assert isinstance(response, ErrorResponse)
+    assert response.error_code == ErrorCode.TRANSACTION_ABORTED
+
+
 def test_script_does_not_end_enclosing_transaction(harness: StreamHarness) -> None:
     script = [Statement("BEGIN; INSERT INTO t (y) VALUES (1); COMMIT")]
     run = Run(1, Work.SCRIPT, encode(script), transaction=4, begin=Begin.IMMEDIATE)
