@@ -206,7 +206,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     connection: Connection
     _isolation_level: IsolationLevel | None = None
     write_commits = 0
-    """The number of committed transactions that wrote. Code that has committed one is not retried."""
+    """The number of committed write transactions. Code that has committed one is not retried."""
 
     def get_connection_params(self) -> dict[str, Any]:
         return {

@@ -25,7 +25,7 @@ from raftsql_driver.transaction import MAX_RETRIES, SERIALIZABLE, TransactionRet
 T = TypeVar("T")
 
 _LOCKING: Final[IsolationLevel] = "SERIALIZABLE IMMEDIATE"
-"""The isolation level of a retry. It takes the write lock first, so other clients can't starve it."""
+"""The isolation level of a retry. It takes the write lock first, so that it can't starve."""
 
 
 def run_transaction(
