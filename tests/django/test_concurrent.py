@@ -13,7 +13,7 @@ pytest.importorskip("django")
 import raftsql
 from raftsql.django import run_transaction
 from tests.django import models
-from tests.django.conftest import connected
+from tests.django.conftest import connect_databases
 from tests.support.admin_cluster import AdminCluster
 
 from django.db import OperationalError, connections, transaction  # isort: skip
@@ -42,7 +42,7 @@ def run_request(work: Callable[[], None]) -> None:
 @pytest.fixture
 def other(nodes: AdminCluster) -> Iterator[raftsql.Connection]:
     """Create an account with 100 cents, and yield another client."""
-    connected(f"{nodes.url}?isolation_level=CONCURRENT")
+    connect_databases(f"{nodes.url}?isolation_level=CONCURRENT")
     models.create()
     with closing(raftsql.connect(nodes.url, autocommit=True)) as other:
         yield other
