@@ -68,6 +68,7 @@ nav:
       - SQL over HTTP: guides/http.md
       - SQL over gRPC: guides/grpc.md
       - Watching tables: guides/watch.md
+      - Vector search: guides/vectors.md
       - Shell: guides/shell.md
       - Web console: guides/console.md
       - Recipes: guides/recipes.md

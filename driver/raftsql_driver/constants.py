@@ -208,16 +208,19 @@ BUILT_IN_FUNCTIONS: Final = words(
     json_group_array json_group_object json_insert json_object json_patch json_pretty json_quote
     json_remove json_replace json_set json_type json_valid jsonb jsonb_array jsonb_array_insert
     jsonb_extract jsonb_group_array jsonb_group_object jsonb_insert jsonb_object jsonb_patch
-    jsonb_remove jsonb_replace jsonb_set julianday lag last_insert_rowid last_value lead length like
-    likelihood likely ln log log10 log2 lower lpad ltrim match matchinfo max md5 median min mod
-    nth_value ntile nullif octet_length offsets percent_rank percentile percentile_cont
-    percentile_disc pi pow power printf quote radians raftsql_position rand random randomblob rank
-    regexp repeat replace reverse round row_number rpad rtreecheck rtreedepth rtreenode rtrim sha1
-    sha224 sha256 sha384 sha512 sign sin sinh snippet sqlite_compileoption_get
+    jsonb_remove jsonb_replace jsonb_set julianday lag last_insert_rowid last_value lead length
+    libsql_vector_idx like likelihood likely ln log log10 log2 lower lpad ltrim match matchinfo max
+    md5 median min mod nth_value ntile nullif octet_length offsets percent_rank percentile
+    percentile_cont percentile_disc pi pow power printf quote radians raftsql_position rand random
+    randomblob rank regexp repeat replace reverse round row_number rpad rtreecheck rtreedepth
+    rtreenode rtrim sha1 sha224 sha256 sha384 sha512 sign sin sinh snippet sqlite_compileoption_get
     sqlite_compileoption_used sqlite_source_id sqlite_version sqrt stddev_pop stddev_samp strftime
     string_agg substr substring subtype sum tan tanh time timediff total total_changes trim trunc
     typeof unhex unicode unistr unistr_quote unixepoch unlikely upper uuidv4 var_pop var_samp
-    zeroblob
+    vec_add vec_bit vec_debug vec_distance_cosine vec_distance_hamming vec_distance_l1
+    vec_distance_l2 vec_f32 vec_int8 vec_length vec_normalize vec_quantize_binary vec_quantize_int8
+    vec_slice vec_sub vec_to_json vec_type vec_version vector vector32 vector_distance_cos
+    vector_distance_l2 vector_extract zeroblob
     """
 )
 """The SQL functions that the nodes have, in uppercase. A test compares this with the allowlist."""

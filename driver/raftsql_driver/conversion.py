@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import datetime
 import decimal
+import sys
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -198,11 +199,13 @@ def _value(name: int | str, value: Any) -> Any:
 
 
 def _to_native(name: int | str, value: Any) -> Any:
-    """Convert a NumPy scalar, a buffer, or a subclass of a native type to a native type."""
+    """Convert a NumPy value, a buffer, or a subclass of a native type to a native type."""
     if type(value) in _NATIVE_TYPES:
         return value
     if getattr(value, "shape", None) == () and value.dtype.kind in _NUMPY_KINDS:
         return _to_native(name, value.item())
+    if _is_numpy_vector(value):
+        return _vector_blob(name, value)
     for kind in (bool, int, float, str, bytes):
         if isinstance(value, kind):
             return kind.__call__(value) if kind is not str else str.__str__(value)
@@ -212,6 +215,23 @@ def _to_native(name: int | str, value: Any) -> Any:
         f"parameter {name}: unsupported type {type(value).__name__!r}; pass an int, float, str,"
         " bytes or None, or call raftsql.register_adapter()"
     )
+
+
+def _is_numpy_vector(value: Any) -> bool:
+    """Return whether a value is a one-dimensional float32 array, without importing NumPy."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not isinstance(value, numpy.ndarray):
+        return False
+    return bool(value.ndim == 1 and value.dtype.type is numpy.float32)
+
+
+def _vector_blob(name: int | str, vector: Any) -> bytes:
+    if not sys.modules["numpy"].isfinite(vector).all():
+        raise DataError(
+            f"parameter {name}: invalid vector: it contains NaN or infinity; use finite numbers,"
+            " or pass array.tobytes() if the array is not a vector"
+        )
+    return bytes(vector.astype("<f4", copy=False).tobytes())
 
 
 _NUMPY_KINDS: Final = frozenset("biufUS")

@@ -12,11 +12,15 @@ from raftsql.console.sessions import MAX_SESSION_SECONDS, BrowserSession
 from raftsql.http.errors import HttpError, as_http_error
 from raftsql.http.messages import JsonResponse
 from raftsql.net.auth import AuthError, Caller
-from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS
+from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS, INEXACT_FUNCTIONS
 from raftsql_common.tokens import KEYWORDS
 
 FUNCTIONS: Final = sorted(
-    {name.lower() for name in ALLOWED_FUNCTIONS - CLOCK_WORDS if name.isidentifier()}
+    {
+        name.lower()
+        for name in (ALLOWED_FUNCTIONS | INEXACT_FUNCTIONS) - CLOCK_WORDS
+        if name.isidentifier()
+    }
     | {"json_each", "json_tree"}
 )
 """The SQL functions that the editor suggests."""

@@ -8,6 +8,7 @@ SQLite does not call the authorizer everywhere:
 
 - For column defaults, and for checks that already exist, the writer connection replaces the
   rejected functions with ones that raise an error (`engine/connection.py`).
+- Vector distances are kept out of the schema altogether (`engine/vectors.py`).
 - For NATURAL and USING joins, `sql/references.py` finds the tables.
 """
 
@@ -25,6 +26,7 @@ from raftsql.sql.allowlist import (
     COUNTER_FUNCTIONS,
     FORBIDDEN_FUNCTIONS,
     GET_PRAGMAS,
+    INEXACT_FUNCTIONS,
     LOCAL_PRAGMAS,
     PAGE_NUMBERS,
     REJECTED_FUNCTIONS,
@@ -132,6 +134,8 @@ class Authorizer:
         schema."""
         self.uses_counters = False
         """Whether the statement calls last_insert_rowid(), changes() or total_changes()."""
+        self.inexact_function: str | None = None
+        """The function of `INEXACT_FUNCTIONS` that the statement calls, if any."""
         self.fires_triggers = False
         """Whether the statement may fire a trigger."""
         self.moves_savepoints = False
@@ -196,6 +200,8 @@ class Authorizer:
             self.changes_schema = self.readers_are_stale = True
         elif action == apsw.SQLITE_FUNCTION and ascii_upper(second or "") in COUNTER_FUNCTIONS:
             self.uses_counters = True
+        elif _is_inexact_call(action, second):
+            self.inexact_function = second
         elif action == apsw.SQLITE_SAVEPOINT:
             self.moves_savepoints = True
 
@@ -246,6 +252,8 @@ class Authorizer:
             return (
                 f"the view {source} may expose a full-text cursor ID, which differs between nodes"
             )
+        if _is_inexact_call(action, second):
+            return None  # `Statements` decides, once it knows whether the statement is a query.
         if self.restructures:
             if (action, name) in _RESTRUCTURING_READS:
                 return None
@@ -255,6 +263,10 @@ class Authorizer:
         elif self.compiling and action in _TABLE_USES and name in self.schema.segments:
             return f"a write cannot use {name}: its internal layout differs between nodes"
         return _write_rejection(action, name, second, schema)
+
+
+def _is_inexact_call(action: int, name: str | None) -> bool:
+    return action == apsw.SQLITE_FUNCTION and ascii_upper(name or "") in INEXACT_FUNCTIONS
 
 
 def uses_of(action: int, name: str, second: str | None) -> set[Use]:

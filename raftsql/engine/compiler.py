@@ -22,8 +22,9 @@ from raftsql.engine.errors import BINDING_ERRORS, StatementFailure
 from raftsql.engine.rowids import hides_rowids
 from raftsql.engine.schema import HAS_ROWID_SQL, added_column_query, defines_indexable_expression
 from raftsql.sql.access import NO_USERS, Access, Use
-from raftsql.sql.classify import is_blank, leading_word
+from raftsql.sql.classify import find_inexact_function, is_blank, leading_word
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
+from raftsql_common.tokens import tokenize
 
 MAX_CACHED_STATEMENTS: Final = 4_096
 
@@ -60,6 +61,9 @@ class CompiledStatement:
     """Whether the statement writes to a virtual table, which may buffer rows in memory."""
     exposes_cursor: bool = False
     """Whether the statement uses a full-text cursor ID, which differs between nodes."""
+    inexact_function: str | None = None
+    """A function that the statement calls or stores in the schema, and whose result can differ
+    between processors."""
     target: str | None = None
     """The table that the statement inserts into."""
     uses: frozenset[Use] = frozenset()
@@ -239,6 +243,7 @@ class Compiler:
             has_nested_counters=authorizer.schema.uses_counters and authorizer.fires_triggers,
             writes_virtual=authorizer.writes_virtual,
             exposes_cursor=authorizer.exposes_cursor and not cursor.is_explain,
+            inexact_function=authorizer.inexact_function or _stored_inexact_function(word, text),
             target=authorizer.target,
             uses=frozenset(authorizer.uses),
             is_plain=changes_rows
@@ -270,3 +275,10 @@ class Compiler:
                 and self._query(HAS_ROWID_SQL, [statement.target]) == [(1,)]
             )
             statement.is_quick = not hides_rowids(program, sets_rowid=sets_rowid)
+
+
+def _stored_inexact_function(word: str, sql: str) -> str | None:
+    """Find an inexact function in a definition, most parts of which the authorizer doesn't see."""
+    tokens = tokenize(sql) if word in ("CREATE", "ALTER") else []
+    index = find_inexact_function(tokens)
+    return None if index is None else tokens[index].key

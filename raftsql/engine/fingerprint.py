@@ -42,6 +42,7 @@ def _build_digest() -> str:
         f"{MAX_ACTIONS} actions",
         f"time zones of {tzdata.IANA_VERSION}",
         f"RE2 {metadata.version('google-re2')}",
+        f"sqlite-vec {metadata.version('sqlite-vec')}",
         probe(),
     ]
     return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:16]

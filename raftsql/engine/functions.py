@@ -24,7 +24,7 @@ from zoneinfo import ZoneInfo
 
 import apsw
 
-from raftsql.engine import regexp
+from raftsql.engine import regexp, vectors
 from raftsql.engine.errors import with_code
 from raftsql.engine.seeded_random import SeededRandom
 from raftsql.sql.admission import MAX_INTEGER, MAX_LENGTH, MIN_INTEGER
@@ -116,6 +116,7 @@ class FunctionHost:
 
     def install(self, connection: apsw.Connection) -> None:
         """Register the functions on a connection. Defaults, triggers and views may use them too."""
+        vectors.load_extension(connection)
         for name, count in ADDED_FUNCTIONS.items():
             flags = apsw.SQLITE_INNOCUOUS
             if name not in UNSTABLE_FUNCTIONS:
@@ -152,6 +153,28 @@ class Functions:
 
     def __init__(self, host: FunctionHost) -> None:
         self._host = host
+        self._distances = vectors.Distances()
+
+    # Vectors
+
+    def vector32(self, vector: Value) -> bytes:
+        return vectors.to_blob(vector)
+
+    vector = vec_f32 = vector32
+
+    def vector_extract(self, vector: Value) -> str:
+        return vectors.to_text(vector)
+
+    def vector_distance_cos(self, left: Value, right: Value) -> float | None:
+        return self._distances.compute("vec_distance_cosine", left, right)
+
+    def vector_distance_l2(self, left: Value, right: Value) -> float | None:
+        return self._distances.compute("vec_distance_l2", left, right)
+
+    def libsql_vector_idx(self, *arguments: Value) -> None:
+        """Stand in for libSQL's vector index. It validates the vector, and accelerates nothing."""
+        if arguments:
+            vectors.to_blob(arguments[0])
 
     # Text
 

@@ -39,6 +39,7 @@ from raftsql.engine.rowids import MAX_ROWID, ROWID_TOO_HIGH, RowidGuard
 from raftsql.engine.schema import FAIL, Schema
 from raftsql.engine.schema_state import SchemaState
 from raftsql.sql.access import CHANGES_SCHEMA
+from raftsql.sql.allowlist import INEXACT
 from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Parameters, Statement, Value
 
 COMMAND_ERRORS: Final = (*SQL_ERRORS, StatementFailure)
@@ -120,6 +121,8 @@ class Statements:
         self.was_read = self.had_effect = False
         """Whether the last statement of an interactive transaction was a query, and whether other
         nodes have to run it too."""
+        self.was_inexact = False
+        """Whether that statement was a query whose outcome can differ between processors."""
         self._failed_row = -1
         """The zero-based index of the parameter row that failed in a transaction, or -1."""
 
@@ -187,7 +190,7 @@ class Statements:
 
     def execute_in_transaction(self, sql: str, parameters: Parameters) -> Done:
         """Run one statement."""
-        result, total = _Result(), self.counters.total
+        result, total, self.was_inexact = _Result(), self.counters.total, False
         statement = self._run(sql, parameters, result)
         self.was_read = statement.reads
         # Reading a full-text table may flush its buffered rows.
@@ -198,7 +201,7 @@ class Statements:
 
     def many_in_transaction(self, sql: str, rows: list[Any]) -> Done:
         """Run a statement for each row of parameters. If a row fails, the earlier rows remain."""
-        self.was_read, self.had_effect = False, bool(rows)
+        self.was_read, self.was_inexact, self.had_effect = False, False, bool(rows)
         if not rows:
             return Done(0, self.connection.last_insert_rowid())
         result, total, remaining = _Result(), self.counters.total, iter(rows)
@@ -240,6 +243,8 @@ class Statements:
     def _start_new(self, statement: CompiledStatement) -> None:
         if statement.exposes_cursor:  # Also in a query: the ID could decide whether it fails.
             raise StatementFailure(_EXPOSES_CURSOR, ran=False)
+        if statement.inexact_function is not None:
+            self._start_inexact(statement.inexact_function, statement)
         if self._authorizer.dropped is not None and not statement.explains:
             self.foreign_keys.check_drop(self._authorizer.dropped)
         self.state.start_statement(statement)
@@ -248,10 +253,24 @@ class Statements:
     def _start_cached(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
         # The authorizer still describes the statement that was compiled last.
         self._authorizer.moves_savepoints = self._authorizer.changes_schema = False
+        if statement.inexact_function is not None:
+            self._start_inexact(statement.inexact_function, statement)
         if not statement.is_examined:
             self.compiler.examine(sql, parameters, statement)
         self.state.start_statement(statement)
         self.counters.start_statement(statement)
+
+    def _start_inexact(self, function: str, statement: CompiledStatement) -> None:
+        """Reject the statement unless it can be left out of the log. A script is logged whole."""
+        is_interactive = self._authorizer.savepoints
+        if not (statement.reads and is_interactive):
+            message = (
+                f"{function.lower()}() is not allowed: {INEXACT.reason}. Instead,"
+                f" {INEXACT.alternative}."
+            )
+            failed = Failed(ErrorCode.NONDETERMINISTIC, apsw.SQLITE_AUTH, message)
+            raise StatementFailure(failed, ran=False)
+        self.was_inexact = True
 
     def _run_quick(
         self, sql: str, parameters: Parameters, statement: CompiledStatement, counters: Counters

@@ -25,6 +25,7 @@ from raftsql.engine.read_set import ReadSet, RecordedRead, find_changed_read, ta
 from raftsql.engine.replay import digest_in_transaction, replay_statements
 from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.raft.messages import Entry
+from raftsql.sql.classify import find_inexact_function
 from raftsql.sql.commands import (
     Batch,
     Counters,
@@ -38,6 +39,7 @@ from raftsql.sql.commands import (
     WriteBody,
     encode,
 )
+from raftsql_common.tokens import tokenize
 
 ABORTED: Final = Failed(
     ErrorCode.SQL,
@@ -135,6 +137,8 @@ class OpenTransaction:
         writer = self._writer
         with writer.guard:
             self._pipeline.open()
+            if failed := self._flush_before(statement, clock_ms=clock_ms, seed=seed, check=check):
+                return failed
             if self.is_evictable:
                 self._clock_ms = clock_ms  # A replayed statement keeps its original time.
             else:
@@ -158,6 +162,21 @@ class OpenTransaction:
                 return result if result is ABANDONED else replace(result, ended=True)
             return result
 
+    def _flush_before(
+        self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
+    ) -> Failed | None:
+        """Flush the full-text tables with a logged savepoint, if the statement may be inexact.
+
+        An inexact query is not logged, so it would flush those tables on the leader only.
+        """
+        state = self._writer.statements.state
+        if state.needs_flush and find_inexact_function(tokenize(statement.sql)) is not None:
+            for sql in ("SAVEPOINT raftsql_flush", "RELEASE raftsql_flush"):
+                result = self.execute(Statement(sql), clock_ms=clock_ms, seed=seed, check=check)
+                if isinstance(result, Failed):
+                    return result
+        return None
+
     def _release_savepoint(self) -> None:
         if self._has_savepoint:
             self._has_savepoint = False
@@ -179,7 +198,7 @@ class OpenTransaction:
         """Keep a statement for the followers, unless it had no effect. Return the error if the
         transaction has become too large."""
         statements, failed = self._writer.statements, isinstance(result, Failed)
-        if not (failed or statements.had_effect):
+        if statements.was_inexact or not (failed or statements.had_effect):
             return None
         if isinstance(statement, Batch):
             work, body, is_cheap = Work.MANY, statement.body, False

@@ -21,9 +21,12 @@ ADDED_FUNCTIONS: Final = {
     **dict.fromkeys(words("django_format_dtdelta lpad rpad"), 3),
     **dict.fromkeys(words("django_date_trunc django_datetime_extract"), 4),
     **dict.fromkeys(words("django_datetime_trunc django_time_trunc"), 4),
+    **dict.fromkeys(words("vec_f32 vector vector32 vector_extract"), 1),
+    **dict.fromkeys(words("vector_distance_cos vector_distance_l2"), 2),
+    "LIBSQL_VECTOR_IDX": -1,
 }
 """The scalar functions that raftsql adds (`raftsql.engine.functions`), and their argument
-counts."""
+counts. A count of -1 allows any number."""
 
 ADDED_AGGREGATES: Final = words(
     "any_value bit_and bit_or bit_xor stddev_pop stddev_samp var_pop var_samp"
@@ -44,6 +47,15 @@ or can change when a release updates the time zone data."""
 
 RANDOM_FUNCTIONS: Final = frozenset({"RAND", "RANDOM", "RANDOMBLOB", "UUIDV4"})
 
+INEXACT_FUNCTIONS: Final = words(
+    """
+    vec_add vec_distance_cosine vec_distance_hamming vec_distance_l1 vec_distance_l2 vec_normalize
+    vec_quantize_int8 vec_sub vector_distance_cos vector_distance_l2
+    """
+)
+"""Vector distances and arithmetic, whose results can differ between processors. Only queries may
+call them, including those in a write transaction. See `raftsql.engine.vectors`."""
+
 DETERMINISTIC_FUNCTIONS: Final = (
     words(
         """
@@ -61,11 +73,12 @@ DETERMINISTIC_FUNCTIONS: Final = (
     ntile nullif octet_length offsets percent_rank percentile percentile_cont percentile_disc pi
     pow power printf quote radians rank replace round row_number rtreecheck rtreedepth rtreenode
     rtrim sign sin sinh snippet sqrt string_agg substr substring subtype sum tan tanh total
-    total_changes trim trunc typeof unhex unicode unistr unistr_quote unlikely upper zeroblob
+    total_changes trim trunc typeof unhex unicode unistr unistr_quote unlikely upper vec_bit
+    vec_int8 vec_length vec_quantize_binary vec_slice vec_to_json vec_type vec_version zeroblob
     """
     )
     | ADDED_AGGREGATES
-    | (frozenset(ADDED_FUNCTIONS) - RANDOM_FUNCTIONS)
+    | (frozenset(ADDED_FUNCTIONS) - RANDOM_FUNCTIONS - INEXACT_FUNCTIONS)
 )
 """Functions whose results depend only on the data. The counter functions are included, because the
 log entry contains the client's counters."""
@@ -111,12 +124,18 @@ _DEBUGGING: Final = Explanation(
     "it accesses the internals of the node's process", "remove the call"
 )
 
+INEXACT: Final = Explanation(
+    "its result can differ between processors, so only a query may call it",
+    "run a separate SELECT, and pass its result to the write as a parameter",
+)
+
 LOCAL_FUNCTIONS: Final = {
     "SQLITE_VERSION": _BUILD,
     "SQLITE_SOURCE_ID": _BUILD,
     "SQLITE_COMPILEOPTION_GET": _BUILD,
     "SQLITE_COMPILEOPTION_USED": _BUILD,
     "FTS5_SOURCE_ID": _BUILD,
+    "VEC_DEBUG": _BUILD,
     "RAFTSQL_POSITION": Explanation(
         "it returns the log position of one node",
         "read the value before the first write and pass it as a parameter",
@@ -187,6 +206,18 @@ FORBIDDEN_MODULES: Final = {
     "CARRAY": Explanation(
         "it reads the memory of the node's process",
         "pass the values as JSON text and read them with json_each(?)",
+    ),
+    "VEC0": Explanation(
+        "a failed INSERT can leave a row in such a table",
+        "store the vectors in a BLOB column, and use ORDER BY vec_distance_cosine(column, ?)",
+    ),
+    "VEC_EACH": Explanation(
+        "only the scalar functions of sqlite-vec are available",
+        "use json_each(vector_extract(column))",
+    ),
+    "VECTOR_TOP_K": Explanation(
+        "there are no approximate vector indexes",
+        "use ORDER BY vector_distance_cos(column, ?) with LIMIT",
     ),
 }
 
@@ -337,6 +368,8 @@ def function_rejection(name: str, *, in_write: bool) -> Explanation | None:
     """Return why a statement may not call a function, or None if it may. `name` is uppercase."""
     if name in FORBIDDEN_FUNCTIONS or not in_write:
         return FORBIDDEN_FUNCTIONS.get(name)
+    if name in INEXACT_FUNCTIONS:
+        return INEXACT
     return None if name in ALLOWED_FUNCTIONS else LOCAL_FUNCTIONS.get(name, _UNKNOWN_FUNCTION)
 
 

@@ -19,6 +19,8 @@ import msgspec
 from raftsql.sql.allowlist import (
     GET_PRAGMAS,
     IGNORED_PRAGMAS,
+    INEXACT,
+    INEXACT_FUNCTIONS,
     INTERNAL_PREFIX,
     LOCAL_PRAGMAS,
     READ_ONLY_PRAGMAS,
@@ -247,7 +249,18 @@ _TEMPORARY: Final = Explanation(
 )
 
 
+def find_inexact_function(tokens: list[Token]) -> int | None:
+    """Return the index of the first token that names one of the `INEXACT_FUNCTIONS`.
+
+    Even a string counts, because an FTS4 table calls the function in its `compress` option.
+    """
+    names = (ascii_upper(token.key) for token in tokens)
+    return next((index for index, name in enumerate(names) if name in INEXACT_FUNCTIONS), None)
+
+
 def _check_definition(tokens: list[Token]) -> None:
+    if word(tokens, 0) != "DROP" and (call := find_inexact_function(tokens)) is not None:
+        reject(tokens, call, f"{tokens[call].key.lower()}()", INEXACT)
     if word(tokens, 0) == "ALTER":
         _check_alteration(tokens)
     if word(tokens, 0) != "CREATE":
@@ -282,11 +295,20 @@ def alter_action_index(tokens: list[Token]) -> int:
     return 5 if len(tokens) > 5 and tokens[3].key == "." else 3
 
 
+_LIBSQL_ALTER_COLUMN: Final = Explanation(
+    "it is a libSQL extension that SQLite does not have",
+    "use ALTER COLUMN name SET NOT NULL or DROP NOT NULL, or rebuild the table. With drizzle-kit,"
+    " generate the migration with dialect 'sqlite', and apply it with dialect 'turso'",
+)
+
+
 def _check_alteration(tokens: list[Token]) -> None:
     """Check an ALTER TABLE. A new column TRUE would change the meaning of TRUE in an index."""
     index = alter_action_index(tokens)
     verb = word(tokens, index)
     index += 1 + (word(tokens, index + 1) == "COLUMN")
+    if verb == "ALTER" and word(tokens, index + 1) == "TO":
+        reject(tokens, index + 1, "ALTER COLUMN ... TO", _LIBSQL_ALTER_COLUMN)
     if verb == "RENAME" and word(tokens, index) != "TO":  # RENAME TO renames the table.
         index += 2
     elif verb not in ("ADD", "DROP"):

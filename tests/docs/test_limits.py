@@ -58,6 +58,7 @@ CONSTANTS = {
         "raftsql.engine.reader.MAX_PAGE_ROWS raftsql.engine.reader.MAX_PAGE_BYTES"
     ),
     "Columns and functions used by a write": "raftsql.engine.authorizer.MAX_ACTIONS",
+    "Dimensions of a vector": "raftsql.engine.vectors.MAX_DIMENSIONS",
     "Largest rowid": "raftsql.engine.rowids.MAX_ROWID",
     "Length of a cheap read": (
         "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS "

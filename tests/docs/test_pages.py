@@ -29,7 +29,7 @@ CHECKED_ELSEWHERE = ("screen",)
 """Markers of the blocks that tests/shell/test_screens.py checks."""
 STARTS_NODES = re.compile(r"^(?:\$ )?raftsql (?:up|serve)\b(?!:|.*--print-config)", re.MULTILINE)
 STATIC = ("toml", "text", "plain", "sql", "json", "proto", "http")
-PACKAGES = "alembic|dbos|django|fastapi|flask|langgraph|pandas|polars|sqlalchemy|sqlmodel"
+PACKAGES = "alembic|dbos|django|fastapi|flask|langgraph|numpy|pandas|polars|sqlalchemy|sqlmodel"
 """Optional packages. If a block imports one that is missing, the rest of its page is skipped."""
 
 

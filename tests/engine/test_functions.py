@@ -178,7 +178,8 @@ def test_functions_accept_any_argument_values(connection: apsw.Connection) -> No
         "+",
         -(1 << 63),
     ]
-    for name, count in ADDED_FUNCTIONS.items():
+    for name, declared in ADDED_FUNCTIONS.items():
+        count = abs(declared)
         placeholders = ", ".join("?" * count)
         combinations = list(product(values, repeat=count))
         for arguments in islice(combinations, 0, None, max(1, len(combinations) // 3_000)):

@@ -18,6 +18,7 @@ STATEMENTS = [
     "DETACH other",
     "VACUUM INTO 'copy.db'",
     "CREATE TEMP TABLE x(a)",
+    "ALTER TABLE t ALTER COLUMN a TO a TEXT NOT NULL",
     "CREATE TABLE temp.x(a)",
     'ALTER TABLE t ADD COLUMN "true"',
     "CREATE VIRTUAL TABLE x USING csv(…)",
@@ -117,6 +118,8 @@ def page() -> str:
         _table("Function", _reasons(allowlist.FORBIDDEN_FUNCTIONS, "{}()")),
         "These functions are allowed in queries, but rejected in writes and definitions:\n",
         _table("Function", _reasons(allowlist.LOCAL_FUNCTIONS, "{}()")),
+        "These [vector functions](../guides/vectors.md) are allowed only in queries, including those in a write"
+        f" transaction, because their results can differ between processors: {_names(allowlist.INEXACT_FUNCTIONS)}.\n",
         f"These functions are pinned, and [strict mode](#strict-mode) rejects them in writes: {_names(allowlist.PINNED_FUNCTIONS)}.\n",
         ADDED,
         "The added functions are "
@@ -131,7 +134,7 @@ def page() -> str:
         "## Virtual tables\n",
         f"CREATE VIRTUAL TABLE accepts these modules: {_names(allowlist.REPLICATED_MODULES)}.\n",
         VIRTUAL,
-        "These built-in virtual tables are rejected in writes. `carray` is also rejected in queries.\n",
+        "These built-in virtual tables are rejected in writes. `carray` and the vector modules are also rejected in queries.\n",
         _table("Module", _reasons(allowlist.LOCAL_MODULES | allowlist.FORBIDDEN_MODULES, "{}")),
         "## PRAGMAs\n",
         f"These PRAGMAs are settings of the connection: {_names(allowlist.SETTING_PRAGMAS)}.\n",

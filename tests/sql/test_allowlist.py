@@ -129,6 +129,7 @@ def test_each_function_is_in_exactly_one_list() -> None:
     lists = (
         allowlist.DETERMINISTIC_FUNCTIONS,
         allowlist.PINNED_FUNCTIONS,
+        allowlist.INEXACT_FUNCTIONS,
         allowlist.LOCAL_FUNCTIONS,
         allowlist.FORBIDDEN_FUNCTIONS,
     )
@@ -140,6 +141,7 @@ def test_every_listed_function_exists() -> None:
     listed = (
         allowlist.DETERMINISTIC_FUNCTIONS
         | allowlist.PINNED_FUNCTIONS
+        | allowlist.INEXACT_FUNCTIONS
         | allowlist.REJECTED_FUNCTIONS
     )
     assert listed <= names("pragma_function_list") | READER_FUNCTIONS

@@ -1,0 +1,19 @@
+"""libSQL's ALTER COLUMN is rejected by name, and SQLite's own is allowed."""
+
+import pytest
+
+from raftsql.sql.classify import Mode, StatementKind, StatementRejected
+from raftsql.sql.validator import validate
+
+
+@pytest.mark.parametrize("target", ['`t` ALTER COLUMN "a"', "main.t ALTER a"])
+def test_rejects_libsql_syntax(target: str) -> None:
+    sql = f'ALTER TABLE {target} TO "a" text NOT NULL'
+    with pytest.raises(StatementRejected) as raised:
+        validate(sql, Mode.STRICT)
+    assert raised.value.validation.position == sql.index("TO")
+
+
+def test_allows_sqlite_syntax() -> None:
+    classification, _ = validate("ALTER TABLE t ALTER COLUMN a SET NOT NULL", Mode.STRICT)
+    assert classification.kind is StatementKind.DDL
