@@ -6,6 +6,8 @@ registers no Python functions, because the nodes implement Django's SQL function
 A transaction begins at its first write, which acquires the write lock. Reads and savepoints before
 that write don't begin a transaction in the cluster. The `isolation_level` option changes this: at a
 serializable level a read begins the transaction too, and at CONCURRENT no lock is held.
+If `transaction_mode` is IMMEDIATE or EXCLUSIVE, the first statement of an `atomic()` block acquires
+the lock, regardless of the isolation level.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from django.core.exceptions import ImproperlyConfigured
@@ -44,6 +46,9 @@ for _name, _parse in {
 }.items():
     Database.register_converter(_name, sqlite.decoder(_parse))
 Database.register_converter("bool", b"1".__eq__)
+
+_BACKEND_OPTIONS: Final = ("transaction_mode", "init_command")
+"""The `OPTIONS` that the backend implements itself. The others are passed to the driver."""
 
 
 class Connection(Database.Connection):
@@ -163,6 +168,13 @@ class DatabaseOperations(SQLiteOperations):
     def force_group_by(self) -> list[str]:
         return []
 
+    def for_update_sql(
+        self, nowait: bool = False, skip_locked: bool = False, of: Any = (), no_key: bool = False
+    ) -> str:
+        """Omit SKIP LOCKED, because no rows are locked for a client that has the write lock."""
+        sql: str = super().for_update_sql(nowait=nowait, of=of, no_key=no_key)
+        return sql
+
 
 class DatabaseClient(BaseDatabaseClient):
     """Starts the raftsql shell for `manage.py dbshell`."""
@@ -189,7 +201,8 @@ def driver_options(settings_dict: dict[str, Any]) -> dict[str, Any]:
             ' "raftsql://host:port,host:port/" instead'
         )
     login = {"user": settings_dict["USER"], "password": settings_dict["PASSWORD"]}
-    return {name: value for name, value in login.items() if value} | settings_dict["OPTIONS"]
+    options = {name: value for name, value in login.items() if value} | settings_dict["OPTIONS"]
+    return {name: value for name, value in options.items() if name not in _BACKEND_OPTIONS}
 
 
 class DatabaseWrapper(sqlite.DatabaseWrapper):
@@ -209,6 +222,15 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     """The number of committed write transactions. Code that has committed one is not retried."""
 
     def get_connection_params(self) -> dict[str, Any]:
+        """Return the driver's options, and set `transaction_mode` as the SQLite backend does."""
+        mode = self.settings_dict["OPTIONS"].get("transaction_mode")
+        if mode is not None and mode.upper() not in self.transaction_modes:
+            modes = ", ".join(map(repr, sorted(self.transaction_modes)))
+            raise ImproperlyConfigured(
+                f"settings.DATABASES[{self.alias!r}]['OPTIONS']['transaction_mode'] is improperly"
+                f" configured to {mode!r}. Use one of {modes}, or None."
+            )
+        self.transaction_mode = mode and mode.upper()
         return {
             "url": self.settings_dict["NAME"] or None,
             "detect_types": Database.PARSE_DECLTYPES | Database.PARSE_COLNAMES,
@@ -220,7 +242,11 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
     @async_unsafe
     def get_new_connection(self, conn_params: dict[str, Any]) -> Connection:
-        return Connection(**conn_params)
+        connection = Connection(**conn_params)
+        for command in self.settings_dict["OPTIONS"].get("init_command", "").split(";"):
+            if command.strip():
+                connection.execute(command)
+        return connection
 
     def create_cursor(self, name: str | None = None) -> Any:
         return self.connection.cursor(Cursor)
@@ -230,8 +256,12 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return False
 
     def _start_transaction_under_autocommit(self) -> None:
-        with debug_transaction(self, "BEGIN"):
-            self._set_autocommit(False)
+        """Begin an `atomic()` block. Packages may change `transaction_mode` for one block."""
+        mode, level = self.transaction_mode, self._isolation_level
+        if mode in ("IMMEDIATE", "EXCLUSIVE"):
+            level = "SERIALIZABLE IMMEDIATE"
+        with debug_transaction(self, f"BEGIN {mode or ''}".strip()), self.wrap_database_errors:
+            self.connection.begin(level)
 
     def _set_autocommit(self, autocommit: bool) -> None:
         with self.wrap_database_errors:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import re
 from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,6 +24,10 @@ from raftsql_driver.testing import RESET_TIMEOUT_S, clean, is_clean, single_node
 TEST_APPLICATION_ID: Final = int.from_bytes(b"test")
 """The `application_id` that marks a test database, whose tables may be dropped."""
 
+_DERIVED_NAME: Final = re.compile(r"^test_|_gw\d+$")
+"""Matches a `TEST["NAME"]` that pytest-django has derived from the configured URL, to give a
+parallel process its own database. Such a name doesn't refer to any cluster."""
+
 
 class DatabaseCreation(BaseDatabaseCreation):
     """Creates and destroys the test databases of a connection."""
@@ -32,14 +37,20 @@ class DatabaseCreation(BaseDatabaseCreation):
         self._clusters: dict[str, ExitStack] = {}
         """The clusters that this object has started, by URL."""
 
+    @property
+    def _configured_url(self) -> str | None:
+        """The URL of the existing cluster to use, or None to start a temporary cluster."""
+        name: str | None = self.connection.settings_dict["TEST"]["NAME"]
+        return None if name and _DERIVED_NAME.search(name) else name
+
     def test_db_signature(self) -> tuple[str, ...]:
         """Identify a test database: aliases share it if they have the same `TEST["NAME"]`."""
-        settings = self.connection.settings_dict
-        return settings["ENGINE"], settings["TEST"]["NAME"] or self.connection.alias
+        return self.connection.settings_dict[
+            "ENGINE"
+        ], self._configured_url or self.connection.alias
 
     def _get_test_db_name(self) -> str:
-        name: str | None = self.connection.settings_dict["TEST"]["NAME"]
-        return name or next(iter(self._clusters), None) or self._start()
+        return self._configured_url or next(iter(self._clusters), None) or self._start()
 
     def _start(self) -> str:
         """Start a cluster and return its URL. The cluster stops when this process exits."""

@@ -9,9 +9,8 @@ from django.db.backends.sqlite3.features import DatabaseFeatures as SQLiteFeatur
 from django.utils.functional import cached_property
 
 _SKIPS: Final = {
-    "raftsql has no transaction_mode: the first write acquires the write lock.": {
-        "backends.sqlite.tests.TestTransactionMode.test_invalid_transaction_mode",
-        "backends.sqlite.tests.TestTransactionMode.test_valid_transaction_modes",
+    "There are no row locks to skip, so SKIP LOCKED waits for the write lock.": {
+        "select_for_update.tests.SelectForUpdateTests.test_skip_locked_skips_locked_rows",
     },
     "A test database is a cluster, not a file.": {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
@@ -52,6 +51,7 @@ class DatabaseFeatures(SQLiteFeatures):
     test_db_allows_multiple_connections = True
     has_select_for_update = True
     has_select_for_update_of = True
+    has_select_for_update_skip_locked = True
     supports_regex_backreferencing = False
     can_alter_table_drop_column = True
     can_return_columns_from_insert = True

@@ -6,6 +6,7 @@ The pytest fixtures and the Django test runner use this module. Starting a clust
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,6 +17,10 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from raftsql_driver.connection import Connection
 
+PAUSE_TIMEOUT_MS: Final = 3_600_000
+"""A test cluster's transaction timeouts. They are long so that a test keeps its transaction while
+it is paused in a debugger."""
+
 
 @contextmanager
 def single_node_cluster(directory: Path) -> Iterator[str]:
@@ -24,9 +29,16 @@ def single_node_cluster(directory: Path) -> Iterator[str]:
         sys.executable, "-P", "-m", "raftsql", "up",
         "--nodes", "1", "--port", "0", "--data-dir", str(directory),
     ]  # fmt: skip
+    environment = {
+        "RAFTSQL_TRANSACTION_TIMEOUT_MS": str(PAUSE_TIMEOUT_MS),
+        "RAFTSQL_IDLE_TRANSACTION_TIMEOUT_MS": str(PAUSE_TIMEOUT_MS),
+        **os.environ,
+    }
     with (
         (directory / "up.log").open("w+") as log,
-        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True) as cluster,
+        subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=log, env=environment, text=True
+        ) as cluster,
     ):
         assert cluster.stdout is not None
         try:

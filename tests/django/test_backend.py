@@ -17,6 +17,7 @@ from raftsql_driver.timeouts import MIGRATION_MS
 from tests.django import models
 from tests.support.admin_cluster import AdminCluster
 
+from django.core.exceptions import ImproperlyConfigured  # isort: skip
 from django.db import (  # isort: skip
     DatabaseError,
     IntegrityError,
@@ -142,21 +143,73 @@ def test_atomic_block_does_not_end_manual_transaction(
     assert cents() == 100
 
 
+@pytest.mark.parametrize("skip_locked", [False, True])
 def test_select_for_update_blocks_other_writers(
-    account: models.Account, other: raftsql.Connection
+    account: models.Account, other: raftsql.Connection, skip_locked: bool
 ) -> None:
     with transaction.atomic():
-        locked = models.Account.objects.select_for_update().get()
+        locked = models.Account.objects.select_for_update(skip_locked=skip_locked).get()
         assert is_blocked(other)
         locked.cents += 1
         locked.save()
     assert cents() == 101
 
 
-@pytest.mark.parametrize("option", ["nowait", "skip_locked"])
-def test_rejects_nonblocking_lock_options(account: models.Account, option: str) -> None:
+def test_rejects_nowait(account: models.Account) -> None:
     with pytest.raises(NotSupportedError), transaction.atomic():
-        models.Account.objects.select_for_update(**{option: True}).get()
+        models.Account.objects.select_for_update(nowait=True).get()
+
+
+@pytest.mark.parametrize(
+    ("options", "locks"),
+    [
+        ({"transaction_mode": "DEFERRED"}, False),
+        ({"transaction_mode": "immediate"}, True),
+        ({"transaction_mode": "EXCLUSIVE", "isolation_level": "CONCURRENT"}, True),
+    ],
+)
+def test_transaction_mode_decides_whether_reads_lock(
+    database: Any,
+    account: models.Account,
+    other: raftsql.Connection,
+    monkeypatch: pytest.MonkeyPatch,
+    options: dict[str, str],
+    locks: bool,
+) -> None:
+    database.close()
+    monkeypatch.setitem(database.settings_dict, "OPTIONS", options)
+    with transaction.atomic():
+        assert cents() == 100
+        assert is_blocked(other) == locks
+        with rolled_back(transaction.atomic()):
+            add(5)
+        add(1)
+    assert cents() == 101
+    assert not is_blocked(other)
+
+
+def test_transaction_mode_can_change_between_transactions(
+    database: Any, account: models.Account, other: raftsql.Connection
+) -> None:
+    """django-tasks-db claims a task in this way."""
+    for mode in ("EXCLUSIVE", database.transaction_mode):
+        database.transaction_mode = mode
+        with transaction.atomic():
+            cents()
+            assert is_blocked(other) == (mode == "EXCLUSIVE")
+
+
+def test_rejects_invalid_transaction_mode(database: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(database.settings_dict, "OPTIONS", {"transaction_mode": "CONCURRENT"})
+    with pytest.raises(ImproperlyConfigured):
+        database.connect()
+
+
+def test_runs_init_command(database: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    command = "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA statement_timeout=1234;"
+    monkeypatch.setitem(database.settings_dict, "OPTIONS", {"init_command": command})
+    with database.cursor() as cursor:
+        assert cursor.execute("PRAGMA statement_timeout").fetchone() == (1234,)
 
 
 def test_concurrent_threads_lose_no_updates(account: models.Account) -> None:

@@ -9,6 +9,7 @@ import pytest
 pytest.importorskip("django")
 
 import raftsql
+from raftsql_driver.testing import PAUSE_TIMEOUT_MS
 from tests.django import models
 from tests.support.admin_cluster import AdminCluster
 
@@ -55,11 +56,23 @@ def test_named_cluster_is_emptied_before_and_after_tests(
         creation.create_test_db(verbosity=0)
 
 
+@pytest.mark.parametrize("name", ["test_raftsql://db:4001/_py312", "raftsql://db:4001/_gw0"])
+def test_starts_temporary_cluster_for_name_derived_by_pytest_django(
+    database: Any, nodes: AdminCluster, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setitem(database.settings_dict["TEST"], "NAME", name)
+    monkeypatch.setattr(database.creation, "_start", lambda: nodes.url)
+    assert database.creation._get_test_db_name() == nodes.url
+
+
 def test_starts_temporary_clusters_without_test_name(database: Any, nodes: AdminCluster) -> None:
     creation = database.creation
     url = creation.create_test_db(verbosity=0, serialize=False)
     try:
         assert url != nodes.url
+        with database.cursor() as cursor:  # A test at a breakpoint keeps its transaction.
+            for name in ("transaction_timeout", "idle_transaction_timeout"):
+                assert cursor.execute(f"PRAGMA {name}").fetchone() == (PAUSE_TIMEOUT_MS,)
         models.create()
         creation.clone_test_db("1", verbosity=0)
         settings = creation.get_test_db_clone_settings("1")
