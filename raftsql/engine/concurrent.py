@@ -66,6 +66,13 @@ SCHEMA_CHANGED: Final = Failed(
     ended=True,
 )
 
+DATABASE_RESTORED: Final = Failed(
+    ErrorCode.SERIALIZATION,
+    0,
+    "the database was restored while the transaction was open, so it was rolled back. Retry it",
+    ended=True,
+)
+
 
 class ReplayCost(Enum):
     """How long the replays before a request may take."""
@@ -356,6 +363,8 @@ class ConcurrentTransaction:
 
     def _start_attempt(self, steps: list[_Step] | None, check: Check) -> Failed | None:
         writer = self._writer
+        if writer.is_stopped:
+            return DATABASE_RESTORED
         attempt = OpenTransaction(self._pipeline, self._settings, self._counters, is_evictable=True)
         self._attempt = attempt
         with writer.guard:

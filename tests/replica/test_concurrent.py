@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftsql.engine.apply import StateMachine
 from raftsql.engine.concurrent import MAX_HISTORY_BYTES, MAX_HISTORY_STATEMENTS
 from raftsql.engine.statements import Statements
 from raftsql.replica.requests import Write
@@ -323,6 +324,18 @@ def test_schema_change_is_conflict(node: ReplicaHarness, step: str) -> None:
     reply = client.commit() if step == "commit" else client.execute("DELETE FROM other")
     assert reply.error_code is ErrorCode.SERIALIZATION
     assert node.rows("SELECT x FROM t") == [[1]]
+
+
+@pytest.mark.parametrize("step", ["statement", "commit"])
+def test_restore_is_conflict(node: ReplicaHarness, step: str) -> None:
+    client = started(node, INSERT)
+    evict(node)
+    node.io.machine.close()  # A restore replaces the state machine, and the node stays leader.
+    node.io.machine = StateMachine.open(node.io.machine.path)
+    reply = client.commit() if step == "commit" else client.execute(INSERT)
+    assert reply.error_code is ErrorCode.SERIALIZATION
+    assert started(node, INSERT).commit().done
+    assert node.rows("SELECT x FROM t") == [[1], [2]]
 
 
 def test_leader_change_before_commit_aborts_transaction(leader: ReplicaHarness) -> None:
