@@ -15,7 +15,8 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run check format lint typecheck test test-quick test-floods test-sqlalchemy \
 	test-sqlalchemy-sync test-sqlalchemy-async test-django django-source test-quickstarts \
 	simulate mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster \
-	exactly-once faults faults-mutants soak bench bench-core proto generate screenshots docs release clean
+	exactly-once faults faults-mutants soak bench bench-transactions bench-core proto generate \
+	screenshots docs release clean
 .DEFAULT_GOAL := check
 
 help: ## List the targets
@@ -121,9 +122,12 @@ soak: $(STAMP) ## Check for resource leaks under steady load (SOAK_MINUTES=30)
 
 ##@ Benchmarks
 
-bench: $(STAMP) ## Benchmark raftsql and other installed databases (RQLITED=path, ONLY=writes,reads)
+bench: $(STAMP) $(if $(ONLY),,bench-transactions) ## Benchmark raftsql and other installed databases (RQLITED=path, ONLY=writes,reads)
 	$(BIN)/python -m benchmarks $(if $(ONLY),--only $(ONLY)) $(if $(RQLITED),--rqlited $(RQLITED)) \
 		--json benchmarks/results/bench.json --plots benchmarks/results
+
+bench-transactions: $(STAMP) ## Benchmark interactive transactions next to PostgreSQL (POSTGRES=directory)
+	$(BIN)/python -m benchmarks.transactions $(if $(POSTGRES),--postgres $(POSTGRES))
 
 bench-core: $(STAMP) ## Benchmark the Raft core in memory
 	$(BIN)/python -m benchmarks.core

@@ -94,8 +94,6 @@ GOALS = (
          lambda run: run.ratio("insert, 1 client", "pyrqlite"), 2.0),
     Goal("a result of 10,000 rows: rows per second",
          lambda run: run.rate("result of 10000 rows"), 1_000_000, unit="rows/s"),
-    Goal("interactive transactions of 3 statements, 64 clients",
-         lambda run: run.rate("3 statements, 64 clients"), 1_500, unit="/s"),
     Goal("write pause after kill -9, worst",
          lambda run: run.rate("write pause after kill -9, worst"), 0.5, less=True, unit="s"),
     Goal("write pause after a graceful stop, worst",

@@ -21,7 +21,6 @@ from benchmarks.work import (
     RANGE_FROM,
     READ_ID,
     SELECT,
-    UPDATE,
     Client,
     Work,
 )
@@ -68,7 +67,7 @@ class Blocking(Raftsql):
     """A single blocking client, like a web server's worker process."""
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Run a single-row or transaction workload."""
+        """Run a single-row workload."""
         send_request = _BLOCKING.get(work.kind)
         if clients > 1 or send_request is None:
             return None
@@ -84,23 +83,16 @@ def _read_blocking(connection: raftsql.Connection, work: Work) -> None:
     connection.execute(SELECT, (READ_ID,), consistency=work.level).fetchone()
 
 
-def _transaction_blocking(connection: raftsql.Connection, work: Work) -> None:
-    connection.execute("BEGIN")
-    connection.execute(INSERT, (work.name,))
-    connection.execute(UPDATE, (READ_ID,))
-    connection.execute(SELECT, (READ_ID,)).fetchone()
-    connection.execute("COMMIT")
-
-
 _BLOCKING: Final[dict[str, Callable[[raftsql.Connection, Work], None]]] = {
-    "insert": _insert_blocking, "read": _read_blocking, "transaction": _transaction_blocking,
-}  # fmt: skip
+    "insert": _insert_blocking,
+    "read": _read_blocking,
+}
 
 
 def request_for(work: Work) -> Callable[[Any], Awaitable[object]]:
     """Return the request that a client repeats for a workload."""
     return {
-        "insert": _insert, "batch": _batch, "transaction": _transaction, "read": _read,
+        "insert": _insert, "batch": _batch, "read": _read,
         "range": _range, "big": _big, "mixed": _mixed,
     }[work.kind](work)  # fmt: skip
 
@@ -119,17 +111,6 @@ def _batch(work: Work) -> Callable[[Any], Awaitable[object]]:
         await connection.executemany(INSERT, rows)
         if work.inside:
             await connection.execute("COMMIT")
-
-    return send_request
-
-
-def _transaction(work: Work) -> Callable[[Any], Awaitable[object]]:
-    async def send_request(connection: Any) -> None:
-        await connection.execute("BEGIN")  # Sent with the first statement, as for PostgreSQL.
-        await connection.execute(INSERT, (work.name,))
-        await connection.execute(UPDATE, (READ_ID,))
-        await (await connection.execute(SELECT, (READ_ID,))).fetchone()
-        await connection.execute("COMMIT")
 
     return send_request
 

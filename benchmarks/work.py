@@ -8,7 +8,7 @@ from typing import Any, Literal, Protocol
 
 from benchmarks.results import Measured
 
-Kind = Literal["insert", "batch", "transaction", "read", "range", "big", "mixed"]
+Kind = Literal["insert", "batch", "read", "range", "big", "mixed"]
 
 FILLED_ROWS = 10_000
 """The initial number of rows in `foo`. IDs start at 1."""
@@ -17,7 +17,6 @@ INSERT = "INSERT INTO foo (name) VALUES (?)"
 SELECT = "SELECT name FROM foo WHERE id = ?"
 RANGE = "SELECT id, name FROM foo WHERE id > ? AND id <= ?"
 BIG = "SELECT id, name, id * 1.5, id % 7 FROM foo WHERE id <= ?"
-UPDATE = "UPDATE foo SET name = 'fiona' WHERE id = ?"
 READ_ID = 7
 RANGE_FROM = 1000
 MIXED_READS = 9

@@ -34,14 +34,12 @@ def loads(group: str) -> Iterator[Load]:
     """Return the workloads of a group."""
     return {
         "writes": _writes, "processes": _processes, "batches": _batches,
-        "transactions": _transactions, "reads": _reads, "ranges": _ranges,
+        "reads": _reads, "ranges": _ranges,
         "mixed": _mixed, "row-size": _row_sizes,
     }[group]()  # fmt: skip
 
 
-GROUPS = (
-    "writes", "processes", "batches", "transactions", "reads", "ranges", "mixed", "row-size",
-)  # fmt: skip
+GROUPS = ("writes", "processes", "batches", "reads", "ranges", "mixed", "row-size")
 SIZE_GROUPS = ("writes", "reads")
 """The groups that are repeated for the other cluster sizes."""
 
@@ -59,7 +57,6 @@ def _writes() -> Iterator[Load]:
 def _processes() -> Iterator[Load]:
     for kind, work in (
         ("insert", Work("insert")),
-        ("3 statements", Work("transaction")),
         ("linearizable read", Work("read")),
     ):
         for count in PROCESSES:
@@ -74,11 +71,6 @@ def _batches() -> Iterator[Load]:
         inside = Work("batch", rows, inside=True)
         yield Load(f"batch of {rows} in a transaction", inside, tags=tags)
     yield Load(f"executemany of {MANY_ROWS}", Work("batch", MANY_ROWS))
-
-
-def _transactions() -> Iterator[Load]:
-    for clients in (1, 64):
-        yield Load(f"3 statements, {_clients(clients)}", Work("transaction"), clients)
 
 
 def _reads() -> Iterator[Load]:

@@ -1,4 +1,4 @@
-"""PostgreSQL with one synchronous standby, which applies each write before it is acknowledged."""
+"""PostgreSQL with one synchronous standby, which stores each write before it is acknowledged."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ STATEMENTS = {
     "read": "SELECT name FROM foo WHERE id = $1::text::integer",
     "range": "SELECT id, name FROM foo WHERE id > $1::text::integer AND id <= $2::text::integer",
     "big": "SELECT id, name, id * 1.5, id % 7 FROM foo WHERE id <= $1::text::integer",
-    "update": "UPDATE foo SET name = 'fiona' WHERE id = $1::text::integer",
     "begin": "BEGIN",
     "commit": "COMMIT",
 }
@@ -32,6 +31,8 @@ listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
 max_connections = 300
 """
+REQUIRE_SYNCHRONOUS = "SELECT 1 / count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
+"""A query that fails unless there is a synchronous standby."""
 OWNER = "postgres"
 """The system user that runs the server when the benchmark runs as root, which PostgreSQL
 rejects."""
@@ -81,12 +82,6 @@ class PostgresClient:
         requests: tuple[bytes, ...] = {
             "insert": (insert + SYNC,),
             "batch": ((begin + batch + commit if work.inside else batch) + SYNC,),
-            "transaction": (
-                begin + insert + SYNC,
-                executed("update", b"%d" % READ_ID) + SYNC,
-                one + SYNC,
-                commit + SYNC,
-            ),
             "read": (one + SYNC,),
             "range": (
                 executed("range", b"%d" % RANGE_FROM, b"%d" % (RANGE_FROM + work.rows)) + SYNC,
@@ -118,13 +113,13 @@ class PostgresServers(ServerProcesses):
 
     stop_signal = signal.SIGINT  # SIGTERM would wait for the standby to disconnect.
 
-    def __init__(self) -> None:
-        directories = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-        on_path = shutil.which("initdb")
-        if not directories and on_path is None:
+    def __init__(self, programs: Path | None = None) -> None:
+        """`programs` is the directory of `initdb`. By default, use the installed PostgreSQL."""
+        programs = programs or _installed_programs()
+        if programs is None or not (programs / "initdb").exists():
             raise NotInstalled("postgresql")
         super().__init__()
-        self._programs = directories[-1] if directories else Path(str(on_path)).resolve().parent
+        self._programs = programs.resolve()
         self._owner = OWNER if os.geteuid() == 0 else getpass.getuser()
 
     def begin(self) -> None:
@@ -140,7 +135,7 @@ class PostgresServers(ServerProcesses):
         with (primary / "pg_hba.conf").open("a") as file:
             file.write("host replication all 127.0.0.1/32 trust\n")
         self._serve(primary)
-        self.until(lambda: _is_ready(addresses[0]), "the primary")
+        self.until(lambda: _succeeds(addresses[0], "SELECT 1"), "the primary")
         self._run(
             "pg_basebackup", "-h", "127.0.0.1", "-p", str(ports[0]), "-U", "bench",
             "-D", str(standby), "-R", "-c", "fast",
@@ -148,13 +143,14 @@ class PostgresServers(ServerProcesses):
         with (standby / "postgresql.conf").open("a") as file:
             file.write(f"port = {ports[1]}\n")
         self._serve(standby)
-        self.until(lambda: _is_ready(addresses[1]), "the standby")
+        self.until(lambda: _succeeds(addresses[1], "SELECT 1"), "the standby")
         execute(
             addresses[0],
             "ALTER SYSTEM SET synchronous_standby_names = '*'",
-            "ALTER SYSTEM SET synchronous_commit = 'remote_apply'",
+            "ALTER SYSTEM SET synchronous_commit = 'on'",
             "SELECT pg_reload_conf()",
         )
+        self.until(lambda: _succeeds(addresses[0], REQUIRE_SYNCHRONOUS), "synchronous replication")
         self.clients = [PostgresClient(addresses)]
 
     def _serve(self, directory: Path) -> None:
@@ -170,9 +166,16 @@ class PostgresServers(ServerProcesses):
         return self._owner if os.geteuid() == 0 else None
 
 
-def _is_ready(address: str) -> bool:
+def _installed_programs() -> Path | None:
+    if directories := sorted(Path("/usr/lib/postgresql").glob("*/bin")):
+        return directories[-1]
+    initdb = shutil.which("initdb")
+    return None if initdb is None else Path(initdb).resolve().parent
+
+
+def _succeeds(address: str, sql: str) -> bool:
     try:
-        execute(address, "SELECT 1")
+        execute(address, sql)
     except (OSError, Failed):
         return False
     return True

@@ -60,8 +60,6 @@ class Rqlite:
                 path = "/db/execute?transaction" if work.inside else "/db/execute"
                 many = post(path, json.dumps([[INSERT, work.name]] * work.rows).encode())
                 return lambda: (many,)
-            case "transaction":
-                return None
         if work.level not in LEVELS:
             return None
         if work.kind == "mixed":

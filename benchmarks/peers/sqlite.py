@@ -21,7 +21,6 @@ from benchmarks.work import (
     RANGE_FROM,
     READ_ID,
     SELECT,
-    UPDATE,
     Client,
     Work,
 )
@@ -67,20 +66,12 @@ def request_for(connection: sqlite3.Connection, work: Work) -> Callable[[], obje
         if work.inside:
             run("COMMIT")
 
-    def transaction() -> None:
-        run("BEGIN IMMEDIATE")
-        run(INSERT, values)
-        run(UPDATE, (READ_ID,))
-        run(SELECT, (READ_ID,)).fetchone()
-        run("COMMIT")
-
     mixed = cycle(
         [lambda: run(INSERT, values)] + [lambda: run(SELECT, (READ_ID,)).fetchone()] * MIXED_READS
     )
     asked: dict[str, Callable[[], object]] = {
         "insert": lambda: run(INSERT, values),
         "batch": batch,
-        "transaction": transaction,
         "read": lambda: run(SELECT, (READ_ID,)).fetchone(),
         "range": lambda: run(RANGE, (RANGE_FROM, RANGE_FROM + work.rows)).fetchall(),
         "big": lambda: run(BIG, (work.rows,)).fetchall(),

@@ -59,9 +59,7 @@ def test_sqlite3_runs_every_workload() -> None:
         if group not in ("processes", "row-size"):
             with SqliteFile() as servers:
                 measure(report, servers, 1, group, 0.001)
-    assert {"insert, 1 client", "batch of 10", "3 statements, 1 client"} <= {
-        row.workload for row in report.rows
-    }
+    assert {"insert, 1 client", "batch of 10"} <= {row.workload for row in report.rows}
     assert not report.notes
 
 
