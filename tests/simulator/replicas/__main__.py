@@ -6,9 +6,17 @@ import argparse
 import logging
 import sys
 import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from multiprocessing import get_context
+from typing import TypeVar
 
 from tests.simulator.replicas.injected_bugs import BUGS, find_bug
 from tests.simulator.replicas.simulation import simulate
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 def main() -> int:
@@ -17,6 +25,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="Run only this seed")
     parser.add_argument("--seeds", type=int, default=50, help="Number of seeds (default: 50)")
     parser.add_argument("--start", type=int, default=1, help="First seed (default: 1)")
+    parser.add_argument("--jobs", type=int, default=2, help="Number of processes (default: 2)")
     parser.add_argument("--verbose", action="store_true", help="With --seed, print every event")
     parser.add_argument("--corrupt", action="store_true", help="Repeatedly corrupt one node's data")
     parser.add_argument("--chunked", action="store_true", help="Use a tiny chunk size")
@@ -26,15 +35,17 @@ def main() -> int:
     options = parser.parse_args()
     logging.disable()
     if options.injected_bugs:
-        return report_injected_bugs()
+        return report_injected_bugs(options.jobs)
     single_seed = options.seed is not None
     seeds = [options.seed] if single_seed else range(options.start, options.start + options.seeds)
     modes = {"corrupt": options.corrupt, "chunked": options.chunked}
     command = " ".join([parser.prog, *(f"--{mode}" for mode, is_on in modes.items() if is_on)])
     started = time.perf_counter()
     failed = counts = transactions = reads = snapshots = crashes = 0
-    for seed in seeds:
-        outcome = simulate(seed, trace=options.verbose and single_seed, **modes)
+    concurrent_commits: Counter[str] = Counter()
+    run = partial(simulate, trace=options.verbose and single_seed, **modes)
+    for outcome in parallel_map(run, seeds, 1 if single_seed else options.jobs):
+        concurrent_commits += outcome.concurrent_commits
         counts, transactions = counts + outcome.counts, transactions + outcome.transactions
         reads, snapshots = reads + outcome.reads, snapshots + outcome.snapshots
         crashes += outcome.crashes
@@ -42,20 +53,30 @@ def main() -> int:
             failed += 1
             if single_seed:
                 print(outcome.details)
-            print(f"{outcome.failure}\n{command} --seed {seed}", flush=True)
+            print(f"{outcome.failure}\n{command} --seed {outcome.seed}", flush=True)
     seconds = time.perf_counter() - started
     print(
         f"{len(seeds)} seeds, {failed} failed: {counts} increments, {transactions} transactions, "
         f"{reads} reads, {snapshots} snapshots installed, {crashes} crashes in {seconds:.1f} s"
     )
+    endings = ", ".join(f"{count} {ending}" for ending, count in concurrent_commits.most_common())
+    print(f"COMMITs of concurrent transactions: {endings or 'none'}")
     return 1 if failed else 0
 
 
-def report_injected_bugs() -> int:
+def parallel_map(function: Callable[[T], R], items: Iterable[T], jobs: int) -> Iterator[R]:
+    """Call a function for each item on `jobs` processes, and yield the results in order."""
+    if jobs <= 1:
+        yield from map(function, items)
+        return
+    with get_context("spawn").Pool(jobs, initializer=logging.disable) as pool:
+        yield from pool.imap(function, items)
+
+
+def report_injected_bugs(jobs: int) -> int:
     """Inject each bug, and print the first seed and the invariant that detect it."""
     undetected = 0
-    for name in BUGS:
-        outcome = find_bug(name)
+    for name, outcome in zip(BUGS, parallel_map(find_bug, BUGS, jobs), strict=True):
         undetected += outcome is None
         result = "UNDETECTED" if outcome is None else f"seed {outcome.seed}: {outcome.failure}"
         print(f"{name}: {result}", flush=True)

@@ -1,4 +1,4 @@
-"""Simulated clients of complete replicas, which increment counters, transfer money and read.
+"""Simulated clients of complete replicas, which count, transfer money, place orders and read.
 
 A client is a generator. It yields either a (node, request function) pair or a delay, and is resumed
 with the response. Clients follow the same retry rules as the driver:
@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from raftsql.engine.concurrent import SCHEMA_CHANGED
 from raftsql.engine.reader import Page
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transactions import ClientTransaction, Mode, TransactionRequest
@@ -51,6 +52,15 @@ LOST = ErrorCode.OUTCOME_UNKNOWN
 UPDATE_BALLAST = "UPDATE ballast SET v = v + 1"
 """A statement whose result differs on a node that has lost rows to corruption."""
 
+MODES = (Mode.DEFERRED, Mode.IMMEDIATE, Mode.CONCURRENT, Mode.CONCURRENT)
+MAX_PAUSE_US = 8 * MS
+"""Maximum pause before a request of a concurrent transaction, in which other clients can write."""
+DEPOSE_PROBABILITY = 0.02
+"""Probability that the leader is deposed just before or during a concurrent COMMIT."""
+
+INSERT_ORDER = "INSERT INTO orders (number, lines) VALUES (?, ?)"
+INSERT_LINE = "INSERT INTO lines (parent, number) VALUES (?, ?)"
+
 
 @dataclass
 class Response:
@@ -61,6 +71,7 @@ class Response:
     index: int = 0
     age_ms: int = -1
     error_code: ErrorCode | None = None
+    message: str = ""
 
 
 @dataclass(eq=False)
@@ -84,7 +95,7 @@ class Request:
         self._respond(Response(rows=decode_rows(page.rows), index=index, age_ms=age_ms))
 
     def rejected(self, error_code: ErrorCode, message: str) -> None:
-        self._respond(Response(error_code=error_code))
+        self._respond(Response(error_code=error_code, message=message))
 
     def lost(self) -> None:
         """Report an unknown outcome, because the node crashed or the request timed out."""
@@ -163,8 +174,10 @@ class Client:
                     self._repeat_failure,
                     self._random_write,
                     self._random_transaction,
+                    self._order,
+                    self._order_in_transaction,
                 ],
-                [4, 3, 2, 5, 2, 3, 1, 2, 2],
+                [4, 3, 2, 5, 2, 3, 1, 2, 2, 1, 3],
             )[0]
             yield from kind()
 
@@ -268,6 +281,13 @@ class Client:
             oracle.applied_marks.add(mark)
         elif response.error_code is not LOST:
             oracle.failed_marks.add(mark)
+
+    def _order(self) -> Script:
+        """Insert an order without lines, which must not take a rowid that is reserved."""
+        number = next(self.sim.oracle.order_numbers)
+        result = yield from self._write(Work.EXECUTE, encode(Statement(INSERT_ORDER, [number, 0])))
+        assert isinstance(result, Done), f"rowids: an INSERT failed: {result}"
+        self.sim.oracle.orders.append([result.last_insert_rowid, number, 0])
 
     def _key(self) -> int:
         return self.sim.rng.randrange(2)
@@ -388,8 +408,12 @@ class Client:
     def _increment_in_transaction(self) -> Script:
         """Increment a counter by read-modify-write, which loses updates without isolation."""
         key = self._key()
+        writes_first = self.sim.rng.random() < 0.5
 
         def work(transaction: Transaction) -> Generator[Any, Response, bool]:
+            # After a write, the query runs on the writer connection instead of a snapshot.
+            if writes_first and (yield from transaction.execute("DELETE FROM seen")) is None:
+                return False
             rows = yield from transaction.execute("SELECT v FROM counts WHERE k = ?", key)
             if not rows:
                 return False
@@ -404,6 +428,39 @@ class Client:
         committed = yield from self._transact(work)
         if committed:
             self.sim.oracle.record_increment(key, self.sim.timeline.now)
+
+    def _order_in_transaction(self) -> Script:
+        """Insert an order, and lines that refer to its generated rowid.
+
+        The final check requires exactly the committed orders, with the rowids that their clients
+        saw, and with all of their lines.
+        """
+        rng, oracle = self.sim.rng, self.sim.oracle
+        number, lines = next(oracle.order_numbers), rng.randint(1, 3)
+        rowid = 0
+
+        def work(transaction: Transaction) -> Generator[Any, Response, bool]:
+            nonlocal rowid
+            transaction.may_conflict = False
+            rows = yield from transaction.execute(f"{INSERT_ORDER} RETURNING id", number, lines)
+            if rows is None:
+                return False
+            ((rowid,),) = rows
+            if (yield from transaction.execute(INSERT_LINE, rowid, number)) is None:
+                return False
+            others = [[rowid, number]] * (lines - 1)
+            if others and (yield from transaction.execute(INSERT_LINE, rows=others)) is None:
+                return False
+            rows = yield from transaction.execute(
+                "SELECT count(*) FROM lines WHERE number = ?", number
+            )
+            assert rows in (None, [[lines]]), (
+                f"isolation: a transaction sees {rows} of its {lines} rows"
+            )
+            return rows is not None
+
+        if (yield from self._transact(work)):
+            oracle.orders.append([rowid, number, lines])
 
     def _random_transaction(self) -> Script:
         rng = self.sim.rng
@@ -426,7 +483,7 @@ class Client:
         process = self.sim.leader()
         if process is None:
             return False
-        transaction = Transaction(self, process, settings, immediate=self.sim.rng.random() < 0.5)
+        transaction = Transaction(self, process, settings, self.sim.rng.choice(MODES))
         succeeded = yield from work(transaction)
         if not succeeded or self.sim.rng.random() < 0.1:
             yield from transaction.rollback()
@@ -434,6 +491,8 @@ class Client:
         committed = yield from transaction.commit()
         if committed:
             self.sim.transactions += 1
+        if transaction.mode is Mode.CONCURRENT:
+            self.sim.concurrent_commits[transaction.describe_commit(committed=committed)] += 1
         return committed
 
 
@@ -444,9 +503,11 @@ class Transaction:
     client: Client
     process: Process
     settings: Settings
-    immediate: bool
+    mode: Mode
     may_fail: bool = False
     """Whether the statements are random, so that they or the COMMIT may fail with SQL errors."""
+    may_conflict: bool = True
+    """Whether other clients can change the results, other than by changing the schema."""
     transaction: ClientTransaction | None = None
     incarnation: int = 0
 
@@ -483,9 +544,7 @@ class Transaction:
                     request.rejected(ErrorCode.NOT_LEADER, "")
                     return
                 self.incarnation = request.process.incarnation
-                self.transaction = replica.scheduler.begin(
-                    self.settings, mode=Mode.IMMEDIATE if self.immediate else Mode.DEFERRED
-                )
+                self.transaction = replica.scheduler.begin(self.settings, mode=self.mode)
             if self._reject_if_restarted(request):
                 return
             sql, deadline = statements[0].sql, _now(request) + timeout_ms
@@ -495,7 +554,19 @@ class Transaction:
                 TransactionRequest(statements, len(sql), request, deadline), read
             )
 
-        return (yield self.process, send)
+        yield from self._pause()
+        return (yield from self._request(send))
+
+    def _pause(self) -> Script:
+        if self.mode is Mode.CONCURRENT:
+            yield self.client.sim.rng.randrange(1, MAX_PAUSE_US)
+
+    def _request(self, send: Callable[[Request], None]) -> Generator[Any, Response, Response]:
+        response = yield self.process, send
+        self._error_code = response.error_code
+        if response.error_code is ErrorCode.SERIALIZATION and not self.may_conflict:
+            assert response.message == SCHEMA_CHANGED.message, f"rowids: {response.message}"
+        return response
 
     def _reject_if_restarted(self, request: Request) -> bool:
         if request.process.incarnation != self.incarnation:
@@ -531,7 +602,11 @@ class Transaction:
                 assert self.transaction is not None
                 self.transaction.commit(write(request, CommandKind.WRITE))
 
-        response = yield self.process, send
+        yield from self._pause()
+        rng = client.sim.rng
+        if self.mode is Mode.CONCURRENT and rng.random() < DEPOSE_PROBABILITY:
+            client.sim.timeline.after(rng.randrange(1, 3 * MS), client.sim.depose_leader)
+        response = yield from self._request(send)
         while not isinstance(response.result, Done | Failed):
             rolled_back = (
                 ErrorCode.TRANSACTION_ABORTED,
@@ -557,7 +632,17 @@ class Transaction:
             return False
         return True
 
+    def describe_commit(self, *, committed: bool) -> str:
+        """Return how COMMIT ended, for the statistics."""
+        if self._queried_sequences:
+            return "unknown and applied" if committed else "unknown and not applied"
+        if self._error_code is ErrorCode.SERIALIZATION:
+            return "conflicted"
+        return "succeeded" if committed else "aborted"
+
     _queried_sequences: set[int] = field(default_factory=set)
+    _error_code: ErrorCode | None = None
+    """The error code of the latest response."""
 
 
 def _replica(request: Request) -> Any:

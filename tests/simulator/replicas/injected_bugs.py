@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -11,12 +12,14 @@ from unittest.mock import patch
 import msgspec
 from msgspec.structs import replace
 
-from raftsql.engine import apply
+from raftsql.engine import apply, concurrent
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.concurrent import ConcurrentTransaction
 from raftsql.engine.errors import Diverged
 from raftsql.engine.pipeline import Executed, Pipeline
 from raftsql.engine.read_set import ReadSet
 from raftsql.engine.replay import replay, replay_statements
+from raftsql.engine.reservations import RowidReservations
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.messages import Entry
@@ -52,6 +55,20 @@ def _forgets_reads(self: ReadSet, sql: str, parameters: Any, part: Any) -> Any:
 
 
 _add = ReadSet.add
+
+
+def _commits_without_comparing(self: ConcurrentTransaction, *arguments: Any, **options: Any) -> Any:
+    self._reads = None
+    self._history = [dataclasses.replace(step, digest=b"") for step in self._history]
+    with patch.object(concurrent, "_digest", lambda _: b""):
+        return _commit(self, *arguments, **options)
+
+
+_commit = ConcurrentTransaction.commit
+
+
+def _ignores_reservations(self: RowidReservations, statement: Any) -> Any:
+    return statement
 
 
 def _finds_no_session_result(
@@ -170,6 +187,10 @@ BUGS: dict[str, Patch] = {
     "only a transaction's last read is validated": (
         ReadSet, "add", _forgets_reads,
     ),
+    "a concurrent transaction commits without comparing its results": (
+        ConcurrentTransaction, "commit", _commits_without_comparing,
+    ),
+    "a write takes a reserved rowid": (RowidReservations, "avoid", _ignores_reservations),
     "a retried write is applied again": (Sessions, "lookup", _finds_no_session_result),
     "autocommit writes bypass an open transaction": (
         TransactionScheduler, "admits_batch", _admits_always,

@@ -1,8 +1,8 @@
 """A deterministic simulation of three complete replicas with real SQLite databases.
 
 The simulation injects faults for a fixed time, heals them, and waits for the replicas to converge.
-It then checks that the counters match the acknowledged increments and that the databases have equal
-checksums. Clients check isolation and read consistency throughout the run.
+It then checks that the counters and orders match the acknowledged writes, and that the databases
+have equal checksums. Clients check isolation and read consistency throughout the run.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ import traceback
 import zlib
 from bisect import bisect_right
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from pathlib import Path
 from random import Random
+from typing import Any
 from unittest.mock import patch
 
 from raftsql.engine import chunks
@@ -57,6 +60,9 @@ class Oracle:
     """IDs of the writes without a session that were acknowledged."""
     failed_marks: set[int] = field(default_factory=set)
     """IDs of the writes without a session that were reported as definitely failed."""
+    order_numbers: Iterator[int] = field(default_factory=count)
+    orders: list[list[int]] = field(default_factory=list)
+    """The rowid, number and line count of each committed order."""
     _times: dict[int, list[int]] = field(default_factory=lambda: {0: [], 1: []})
 
     def record_increment(self, key: int, now_us: int) -> None:
@@ -85,6 +91,8 @@ class Outcome:
     repairs: int = 0
     outvoted_leaders: int = 0
     """Number of repairs in which the majority outvoted the leader."""
+    concurrent_commits: Counter[str] = field(default_factory=Counter)
+    """Number of COMMITs of concurrent transactions, by how they ended."""
 
 
 class ReplicaSimulation:
@@ -125,6 +133,7 @@ class ReplicaSimulation:
         """The result of each write, by log index."""
         self.workload_running = True
         self.reads = self.transactions = self.crashes = 0
+        self.concurrent_commits: Counter[str] = Counter()
         self.processes: dict[NodeId, Process] = {}
         self._snapshot_count = 0
         self.directory = directory
@@ -259,6 +268,23 @@ class ReplicaSimulation:
             target = self.rng.choice(list(self.processes))
             leader.post(leader.incarnation, lambda: _transfer(leader, target))
 
+    def depose_leader(self) -> None:
+        """Crash or isolate the leader, or make it transfer leadership."""
+        leader = self.leader()
+        if leader is None or not self.workload_running:
+            return
+        fault = self.rng.choice(["crash", "isolate", "transfer"])
+        self.record("depose", leader.id, fault)
+        others = [node for node in self.processes if node != leader.id]
+        if fault == "crash":
+            self.crashed(leader)
+        elif fault == "isolate":
+            self.network.block(two_way([leader.id], others))
+            self.timeline.after(self.rng.randrange(50, 1500) * MS, self.network.heal)
+        else:
+            target = self.rng.choice(others)
+            leader.post(leader.incarnation, lambda: _transfer(leader, target))
+
     def _cut(self) -> None:
         nodes = list(self.processes)
         self.rng.shuffle(nodes)
@@ -327,6 +353,8 @@ class ReplicaSimulation:
             Statement("CREATE TABLE claims (client INTEGER PRIMARY KEY)"),
             Statement("CREATE TABLE accounts (k INTEGER PRIMARY KEY, money)"),
             Statement(f"INSERT INTO accounts VALUES {money}"),
+            Statement("CREATE TABLE orders (id INTEGER PRIMARY KEY AUTOINCREMENT, number, lines)"),
+            Statement("CREATE TABLE lines (parent REFERENCES orders, number)"),
             Statement("CREATE TABLE ballast (k INTEGER PRIMARY KEY, v)"),
             Statement(
                 "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n LIMIT 100)"
@@ -352,8 +380,8 @@ class ReplicaSimulation:
         the leader and then loses more rows.
         """
         totals = {node: database_checksum(p.database) for node, p in self.processes.items()}
-        total, count = Counter(totals.values()).most_common(1)[0]
-        if 2 * count <= NODES:
+        total, votes = Counter(totals.values()).most_common(1)[0]
+        if 2 * votes <= NODES:
             return False
         healthy = [node for node, checksum in totals.items() if checksum == total]
         for node in totals.keys() - set(healthy):
@@ -381,18 +409,15 @@ class ReplicaSimulation:
     def _check(self, *, has_majority: bool) -> None:
         checksums: list[Checksum] = []
         for process in self.processes.values():
-            page = process.readers.read("SELECT k, v FROM counts ORDER BY k")
-            assert isinstance(page, Page)
-            counts = dict(decode_rows(page.rows))
+            counts = dict(_query(process, "SELECT k, v FROM counts ORDER BY k"))
             assert counts == self.oracle.acknowledged, (
                 f"sessions: node {process.id} has counters {counts}, "
                 f"expected {self.oracle.acknowledged}"
             )
-            page = process.readers.read("SELECT json_group_array(id) FROM marks")
-            assert isinstance(page, Page)
-            marks = set(json.loads(decode_rows(page.rows)[0][0]))
+            marks = set(json.loads(_query(process, "SELECT json_group_array(id) FROM marks")[0][0]))
             assert self.oracle.applied_marks <= marks, "writes: an acknowledged write is missing"
             assert not self.oracle.failed_marks & marks, "writes: a failed write was applied"
+            self._check_transactions(process)
             assert process.replica is not None
             assert not process.replica.scheduler.transactions, (
                 "transactions: a transaction is still open"
@@ -404,6 +429,28 @@ class ReplicaSimulation:
             difference = compare(checksums[0], other)
             lost = not has_majority and difference == Difference(schema=False, tables=["ballast"])
             assert not difference or lost, f"replicas: the databases have diverged: {difference}"
+
+    def _check_transactions(self, process: Process) -> None:
+        """Check that each transaction was applied completely, or not at all."""
+        ((total,),) = _query(process, "SELECT sum(money) FROM accounts")
+        assert total == ACCOUNTS * INITIAL_BALANCE, f"isolation: the final total is {total}"
+        orders = sorted(self.oracle.orders)
+        assert _query(process, "SELECT id, number, lines FROM orders ORDER BY id") == orders, (
+            f"atomicity: the orders on node {process.id} differ from the committed ones"
+        )
+        lines = _query(
+            process, "SELECT parent, number, count(*) FROM lines GROUP BY 1, 2 ORDER BY 1"
+        )
+        assert lines == [order for order in orders if order[2]], (
+            f"atomicity: the lines on node {process.id} do not match the committed orders"
+        )
+
+
+def _query(process: Process, sql: str) -> list[list[Any]]:
+    page = process.readers.read(sql)
+    assert isinstance(page, Page)
+    assert page.more is None, "the result must fit into one page"
+    return decode_rows(page.rows)
 
 
 def _report_snapshot_lost(sender: Process, peer: NodeId) -> None:
@@ -458,5 +505,5 @@ def _simulate(seed: int, *, trace: bool, corrupt: bool) -> Outcome:
     return Outcome(
         seed, failure, sim.digest, sum(sim.oracle.acknowledged.values()), sim.transactions,
         sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
-        details, sim.repairs, sim.outvoted_leaders,
+        details, sim.repairs, sim.outvoted_leaders, sim.concurrent_commits,
     )  # fmt: skip
