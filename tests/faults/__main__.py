@@ -161,7 +161,7 @@ def _run_round(seed: int, options: argparse.Namespace) -> Outcome:
     five_nodes, through_proxies = options.mixed and seed % 3 == 0, options.mixed and seed % 6 == 5
     with network("proxies" if through_proxies else options.network) as net:
         if options.mixed and seed % 6 == 2:
-            return beyond_drift_bound(seed, options.seconds, net).run()
+            return beyond_drift_bound(seed, options.seconds, net, options.workload).run()
         return Run(
             seed,
             options.seconds,

@@ -30,6 +30,8 @@ class Operation:
     level: str = ""
     node: str = ""
     """The node that served the operation, if it is relevant."""
+    mode: str = ""
+    """The transaction mode, if the operation is an interactive transaction."""
 
     @property
     def done(self) -> bool:
@@ -40,10 +42,11 @@ class Operation:
         end = "?" if self.end == NEVER_ENDED else f"{self.end:.4f}"
         where = f" at {self.node}" if self.node else ""
         level = f" {self.level}" if self.level else ""
+        mode = f" {self.mode}" if self.mode else ""
         outcome = f"-> {self.result!r}" if self.done else self.status.value
         return (
             f"[{self.start:9.4f} {end:>9}] client {self.client}: "
-            f"{self.name}{level} {self.key!r} {_short(self.argument)} {outcome}{where}"
+            f"{self.name}{level}{mode} {self.key!r} {_short(self.argument)} {outcome}{where}"
         )
 
 

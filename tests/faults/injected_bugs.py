@@ -212,6 +212,11 @@ BUGS: Final = {
         _replica("only a transaction's last read is validated"),
         ("lists", "bank"), ("transfer",),
     ),
+    "commit-skips-comparison": InjectedBug(
+        "a concurrent transaction commits without comparing its results",
+        _replica("a concurrent transaction commits without comparing its results"),
+        ("lists", "bank"), ("transfer",),
+    ),
     "reports-unknown-as-failed": InjectedBug(
         "a write with an unknown outcome is reported as failed",
         _replica("a write with an unknown outcome is reported as failed"),

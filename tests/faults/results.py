@@ -78,6 +78,8 @@ class WorkloadCounts:
     level: str
     operations: int
     status_counts: dict[str, int]
+    concurrent_commits: int
+    """The number of concurrent transactions that wrote and were acknowledged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +112,13 @@ def result_of(outcome: Outcome) -> Result:
     pauses = _write_pauses(outcome)
     faults = [_impact_of(injected, pauses, outcome) for injected in outcome.injected]
     work = [
-        WorkloadCounts(item.name, item.level, item.operations, dict(item.status_counts()))
+        WorkloadCounts(
+            item.name,
+            item.level,
+            item.operations,
+            dict(item.status_counts()),
+            item.concurrent_commits(),
+        )
         for item in outcome.workloads
     ]
     return Result(

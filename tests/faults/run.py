@@ -207,11 +207,14 @@ def _await_stack(client: asyncio.Task[None]) -> str:
     return " ".join(frames)
 
 
-def beyond_drift_bound(seed: int, seconds: float, network: Network) -> Run:
+def beyond_drift_bound(
+    seed: int, seconds: float, network: Network, workloads: Sequence[str] = ()
+) -> Run:
     """Return a run that checks `quorum` reads while the clock assumption is violated."""
     levels = dict.fromkeys(("registers", "lists", "sets"), "quorum")
     faults = ("stalled leader clock", "pause", "isolate", "transfer")
-    return Run(seed, seconds, network=network, workloads=list(levels), faults=faults, levels=levels)
+    workloads = workloads or list(levels)
+    return Run(seed, seconds, network=network, workloads=workloads, faults=faults, levels=levels)
 
 
 def default_level(workload: str, seed: int) -> str:

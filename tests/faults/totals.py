@@ -62,15 +62,18 @@ class Totals:
                 total = totals.setdefault(item.name, Counter())
                 total.update(item.status_counts)
                 total["operations"] += item.operations
+                total["concurrent"] += item.concurrent_commits
         lines = [
-            "| workload | operations | succeeded | outcome unknown | failed |",
-            "|---|---|---|---|---|",
+            "| workload | operations | succeeded | outcome unknown | failed | concurrent commits |",
+            "|---|---|---|---|---|---|",
         ]
         for name, total in totals.items():
             status_counts = " | ".join(
                 str(total[status]) for status in ("done", "unknown", "never")
             )
-            lines.append(f"| {name} | {total['operations']} | {status_counts} |")
+            lines.append(
+                f"| {name} | {total['operations']} | {status_counts} | {total['concurrent']} |"
+            )
         return lines
 
     def _faults(self) -> list[str]:

@@ -22,6 +22,7 @@ STATEMENTS: Final = 500
 """The number of statements in a round."""
 BETWEEN_KILLS: Final = 60
 """The average number of statements between two kills."""
+MODES: Final = ("DEFERRED", "IMMEDIATE", "CONCURRENT")
 STATEMENT_TIMEOUT_MS: Final = 1_000
 """Some random statements never finish."""
 MAX_DATABASE_BYTES: Final = 512 << 20
@@ -60,7 +61,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             note(sql)
             try:
                 if rng.random() < 0.2:
-                    with connection.transaction():
+                    with connection.transaction(rng.choice(MODES)):
                         connection.execute(sql)
                         connection.execute(grammar.generate("statement"))
                 else:

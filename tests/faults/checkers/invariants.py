@@ -67,7 +67,7 @@ def transfers(
 ) -> list[Violation]:
     """Check the final transfer table against the reported outcomes and the final balances.
 
-    `rows` contains (number, source, target, amount) in commit order.
+    `rows` contains (number, source, target, amount) for each recorded transfer.
     """
     transfers_by_id = {op.key: op for op in operations if op.name == "transfer"}
     count = Counter(number for number, *_ in rows)

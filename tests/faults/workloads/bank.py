@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from tests.faults.checkers import invariants
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
+from tests.faults.workloads.workload import Endpoints, Workload, random_mode, random_timeout, rows
 
 ACCOUNTS: Final = 8
 INITIAL_BALANCE: Final = 20
@@ -34,7 +34,7 @@ class Bank(Workload):
     async def prepare(self, connection: Any) -> None:
         await connection.executescript(
             "CREATE TABLE account(id INTEGER PRIMARY KEY, balance INTEGER NOT NULL);"
-            "CREATE TABLE transfer(position INTEGER PRIMARY KEY, number, source, target, amount)"
+            "CREATE TABLE transfer(id INTEGER PRIMARY KEY, number, source, target, amount)"
         )
         accounts = [(number, INITIAL_BALANCE) for number in range(ACCOUNTS)]
         await connection.executemany("INSERT INTO account VALUES(?, ?)", accounts)
@@ -58,10 +58,12 @@ class Bank(Workload):
     async def _transfer(self, client: int, connection: Any, rng: random.Random) -> None:
         source, target = rng.sample(range(ACCOUNTS), 2)
         amount, number = rng.randint(1, MAX_AMOUNT), next(self._numbers)
-        operation = self.history.begin(client, "transfer", number, (source, target, amount))
-        mode = rng.choice(["DEFERRED", "IMMEDIATE"])
+        mode = random_mode(rng)
+        operation = self.history.begin(
+            client, "transfer", number, (source, target, amount), mode=mode
+        )
         async with self.recording(operation), connection.transaction(mode):
-            # A concurrent transfer that changes either of these accounts must conflict.
+            # Another transfer that changes either of these accounts must conflict.
             ((source_balance,),) = await rows(connection, BALANCE, source)
             ((target_balance,),) = await rows(connection, BALANCE, target)
             if source_balance < amount:
@@ -71,7 +73,7 @@ class Bank(Workload):
             await connection.execute(RECORD_TRANSFER, (number, source, target, amount))
 
     async def finish(self, connection: Any) -> None:
-        query = "SELECT number, source, target, amount FROM transfer ORDER BY position"
+        query = "SELECT number, source, target, amount FROM transfer"
         transfers = await rows(connection, query)
         balances = dict(await rows(connection, "SELECT id, balance FROM account"))
         self._final_state = (transfers, balances)

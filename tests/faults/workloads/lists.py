@@ -1,7 +1,6 @@
 """The list-append workload, which checks strict serializability across several keys.
 
-A transaction is either a single autocommit statement, or an interactive deferred or immediate
-transaction.
+A transaction is either a single autocommit statement, or an interactive transaction in any mode.
 """
 
 from __future__ import annotations
@@ -12,12 +11,16 @@ from typing import Any, Final
 
 from tests.faults.checkers import cycles
 from tests.faults.history import Violation
-from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
+from tests.faults.workloads.workload import Endpoints, Workload, random_mode, random_timeout, rows
 
 KEYS: Final = 3
 TRANSACTIONS_PER_KEY: Final = 60
 MAX_STEPS: Final = 4
-APPEND: Final = "INSERT INTO list(key, value) VALUES(?, ?)"
+APPEND: Final = (
+    "INSERT INTO list(key, position, value)"
+    " VALUES(:key, (SELECT count(*) FROM list WHERE key = :key), :value)"
+)
+"""The rowid can't serve as the position, because reserved rowids don't follow the commit order."""
 READ: Final = "SELECT value FROM list WHERE key = ? ORDER BY position"
 
 Step = tuple[str, int, int | None]
@@ -35,21 +38,21 @@ class Lists(Workload):
         self._invoked = 0
 
     async def prepare(self, connection: Any) -> None:
-        await connection.execute("CREATE TABLE list(position INTEGER PRIMARY KEY, key, value)")
-        await connection.execute("CREATE INDEX list_key ON list(key)")
+        await connection.execute("CREATE TABLE list(id INTEGER PRIMARY KEY, key, position, value)")
+        await connection.execute("CREATE INDEX list_key ON list(key, position)")
 
     async def work(self, client: int, endpoints: Endpoints) -> None:
         rng = self.rng(client)
         connection = await endpoints.connect(client)
         while not self.stopped:
             steps = self._steps(rng)
-            operation = self.history.begin(client, "transaction", None, steps)
+            mode = random_mode(rng) if len(steps) > 1 else ""
+            operation = self.history.begin(client, "transaction", None, steps, mode=mode)
             connection.timeout = random_timeout(rng)
             async with self.recording(operation) as set_result:
                 if len(steps) == 1:
                     set_result([await self._step(connection, steps[0])])
                 else:
-                    mode = rng.choice(["DEFERRED", "IMMEDIATE"])
                     async with connection.transaction(mode):
                         seen = [await self._step(connection, step) for step in steps]
                     set_result(seen)
@@ -71,7 +74,7 @@ class Lists(Workload):
     async def _step(self, connection: Any, step: Step) -> list[int] | None:
         name, key, value = step
         if name == "append":
-            await connection.execute(APPEND, (key, value))
+            await connection.execute(APPEND, {"key": key, "value": value})
             return None
         return [row[0] for row in await rows(connection, READ, key, consistency=self.level)]
 

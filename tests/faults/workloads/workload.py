@@ -17,6 +17,7 @@ from tests.faults.history import History, Operation, Violation
 LONG_TIMEOUT_PROBABILITY: Final = 0.6
 """Probability that an operation has a long timeout. Short timeouts produce indeterminate writes."""
 MAX_THINK_S: Final = 0.012
+CONCURRENT: Final = "CONCURRENT"
 
 
 class Endpoints:
@@ -95,7 +96,16 @@ class Workload:
     def summary(self) -> str:
         """Return the operation counts by status, formatted for the report."""
         counts = self.status_counts()
-        return ", ".join(f"{counts[status.value]} {status.value}" for status in CommitStatus)
+        parts = [f"{counts[status.value]} {status.value}" for status in CommitStatus]
+        if commits := self.concurrent_commits():
+            parts.append(f"{commits} concurrent commits")
+        return ", ".join(parts)
+
+    def concurrent_commits(self) -> int:
+        """Return the number of concurrent transactions that wrote and were acknowledged."""
+        return sum(
+            op.mode == CONCURRENT and op.done and is_write(op) for op in self.history.operations
+        )
 
     def status_counts(self) -> Counter[str]:
         """Return the number of operations with each status."""
@@ -157,6 +167,11 @@ def random_timeout(rng: random.Random) -> float:
         if rng.random() < LONG_TIMEOUT_PROBABILITY
         else rng.uniform(*SHORT_TIMEOUT_RANGE_S)
     )
+
+
+def random_mode(rng: random.Random) -> str:
+    """Return a transaction mode. Half of all transactions are concurrent, so that they overlap."""
+    return rng.choice(["DEFERRED", "IMMEDIATE", CONCURRENT, CONCURRENT])
 
 
 async def rows(connection: Any, sql: str, *parameters: Any, **options: Any) -> list[Any]:
