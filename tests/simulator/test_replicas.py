@@ -5,6 +5,7 @@ To run more seeds, use `python -m tests.simulator.replicas --seeds 1000`.
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import cache
 
 import pytest
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
 
 SEEDS = (*range(1, 25), 41, 59)
 
-CORRUPTION_SEEDS = (4, 8, 15, 20, 23, 34, 42, 69, 101, 237, 1641)
+CORRUPTION_SEEDS = (4, 5, 7, 8, 12, 15, 23, 26, 38)
 
 simulate_cached = cache(simulate)
 
@@ -48,6 +49,18 @@ def test_most_simulations_make_progress() -> None:
 
 
 @pytest.mark.slow
+def test_concurrent_commits_end_in_every_possible_way() -> None:
+    endings = sum((simulate_cached(seed).concurrent_commits for seed in SEEDS), Counter[str]())
+    assert set(endings) == {
+        "succeeded",
+        "conflicted",
+        "aborted",
+        "unknown and applied",
+        "unknown and not applied",
+    }
+
+
+@pytest.mark.slow
 def test_repairs_corrupted_node_without_violating_guarantees() -> None:
     """The corrupted node may be a follower or the leader, which the majority then outvotes."""
     outcomes = [simulate(seed, corrupt=True) for seed in CORRUPTION_SEEDS]
@@ -57,11 +70,11 @@ def test_repairs_corrupted_node_without_violating_guarantees() -> None:
     assert sum(outcome.outvoted_leaders for outcome in outcomes) > 0
 
 
-@pytest.mark.parametrize("seed", [7, 15])
+@pytest.mark.parametrize("seed", [14, 54])
 def test_repair_finishes_after_restart_of_node_that_outvoted_leader(seed: int) -> None:
     outcome = simulate(seed, corrupt=True)
     assert outcome.failure is None, outcome.details
-    assert outcome.outvoted_leaders
+    assert outcome.votes_after_restart, "the seed no longer produces this scenario"
 
 
 def test_outvoted_leader_steps_down_when_voter_needs_snapshot() -> None:

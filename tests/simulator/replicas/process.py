@@ -83,6 +83,8 @@ class Process:
         self._received: dict[SnapshotMeta, Path] = {}
         self._installed_position: Position | None = None
         """Position of an installed snapshot. It survives crashes until the journal is reset."""
+        self._outvoted_in: dict[int, int] = {}
+        """The incarnation in which this node outvoted a leader, by the leader's term."""
 
     # Lifecycle.
 
@@ -358,6 +360,10 @@ class Process:
         """Whether a majority has reported that this node's data is wrong."""
         return isinstance(self.repair.fault, Outvoted)
 
+    def restarted_after_outvoting(self, term: int) -> bool:
+        """Return whether this node outvoted the leader of a term, and has restarted since."""
+        return self._outvoted_in.get(term, self.incarnation) < self.incarnation
+
     def handle_report(self, index: int, majority: Sequence[NodeId]) -> None:
         fault = self.repair.fault_of_report(index, majority)
         if fault is not None:
@@ -398,6 +404,11 @@ class Process:
                 self.node.transfer_leadership(self.rng.choice(list(peers)))
         index, polled = self.repair.poll()
         statuses = [peers[node].repair.status(index) for node in polled if node in peers]
+        if isinstance(fault, Divergence):
+            voters = [peers[status.node] for status in statuses if status.vote]
+            self.sim.votes_after_restart += sum(
+                p.restarted_after_outvoting(fault.term) for p in voters
+            )
         action = self.repair.next_action(statuses, self.clock.now())
         for node, position, majority in self.repair.take_reports():
             peer = peers[node]
@@ -415,6 +426,7 @@ class Process:
                 self._open()
                 if action.outvoted is not None:
                     self.machine.record_outvoted(action.outvoted)
+                    self._outvoted_in[action.outvoted.term] = self.incarnation
                     self.sim.outvoted_leaders += 1
                 self._finish_repair(was_replaced=False)
         self._later(delay_us, partial(self._repair_step, fault))

@@ -91,6 +91,8 @@ class Outcome:
     repairs: int = 0
     outvoted_leaders: int = 0
     """Number of repairs in which the majority outvoted the leader."""
+    votes_after_restart: int = 0
+    """Number of votes in repairs by nodes that had outvoted the leader and then restarted."""
     concurrent_commits: Counter[str] = field(default_factory=Counter)
     """Number of COMMITs of concurrent transactions, by how they ended."""
 
@@ -102,7 +104,7 @@ class ReplicaSimulation:
         self, seed: int, directory: Path, *, trace: bool = False, corrupt: bool = False
     ) -> None:
         self.rng = Random(seed)
-        self.repairs = self.outvoted_leaders = 0
+        self.repairs = self.outvoted_leaders = self.votes_after_restart = 0
         self.corrupt_node = 1 + seed % NODES if corrupt else 0
         """The node that repeatedly loses rows, or 0."""
         self.corruption_spread = False
@@ -505,5 +507,5 @@ def _simulate(seed: int, *, trace: bool, corrupt: bool) -> Outcome:
     return Outcome(
         seed, failure, sim.digest, sum(sim.oracle.acknowledged.values()), sim.transactions,
         sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
-        details, sim.repairs, sim.outvoted_leaders, sim.concurrent_commits,
+        details, sim.repairs, sim.outvoted_leaders, sim.votes_after_restart, sim.concurrent_commits,
     )  # fmt: skip
