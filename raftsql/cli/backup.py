@@ -198,7 +198,9 @@ def _restore_flags(parser: argparse.ArgumentParser) -> None:
 def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
     has_point = options.at is not None or options.entry is not None
     if has_point is (options.file is not None):
-        raise CommandError("specify either a file, or a point in time with --at or --entry")
+        raise CommandError(
+            "restore needs exactly one source; pass a backup file, --at TIME or --entry N"
+        )
     if has_point:
         archive, point = _point_in_time(admin, options)
         name = f"the archived state at {point}"
@@ -256,7 +258,7 @@ def _restore_file(admin: AdminClient, path: Path, name: str, options: argparse.N
 
 
 def _check_header(path: Path, name: str) -> None:
-    """Reject a file that is not a SQLite database. A node would notice only after the upload."""
+    """Reject a file that is not a SQLite database, without waiting for a node to receive it."""
     with files.open_decompressed(path) as (file, size):
         start = file.read(FILE_HEADER_BYTES)
     if problem := header_problem(start, size):
@@ -271,7 +273,7 @@ def _format_hint(start: bytes, name: str) -> str:
         if start.startswith(magic):
             return f". It looks like {description}: unpack it first"
     if start.lstrip().upper().startswith(_SQL_WORDS):
-        return f". It looks like an SQL dump: run `sqlite3 new.db < {name}` and restore new.db"
+        return f". It looks like an SQL dump; run `sqlite3 new.db < {name}` and restore new.db"
     return ""
 
 
@@ -298,7 +300,8 @@ DIFFERENT: Final = 1
 """The exit code of `verify` if the data differs."""
 
 INCOMPLETE: Final = 3
-"""The exit code of `verify` if a node provided no checksum, as for any unreachable node."""
+"""The exit code of `verify` if a node provided no checksum. Other commands use the same code for
+an unreachable node."""
 
 MAX_TIMEOUT_SECONDS: Final = 1_000_000
 

@@ -110,7 +110,7 @@ def _key_usage(*, is_authority: bool) -> x509.KeyUsage:
 
 
 class DevelopmentCertificates(NamedTuple):
-    """The files with the nodes' certificate and key, and with the authority's certificate."""
+    """The paths of the node certificate, its private key and the CA certificate."""
 
     certificate: Path
     key: Path
@@ -137,7 +137,7 @@ def certificates_in(directory: Path) -> DevelopmentCertificates:
         node.write_certificate(Path(scratch, files.certificate.name))
         node.write_key(Path(scratch, files.key.name))
         authority.write_certificate(Path(scratch, files.authority.name))
-        # The authority is replaced last, so that after an interruption all are created again.
+        # Write the CA certificate last. If this is interrupted, the next start recreates all files.
         files.authority.unlink(missing_ok=True)
         for path in files:
             Path(scratch, path.name).replace(path)

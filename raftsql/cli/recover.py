@@ -32,9 +32,11 @@ from raftsql_shell.output import CommandError
 TERMS_AHEAD: Final = 1_000_000
 """Minimum number of terms that recovery skips.
 
-If the lost members return, they elect a leader in the next term, and that leader's entries must
-never be mistaken for entries of the recovered log. A random number of up to this many terms is
-added, so that an archive can distinguish the logs of two recovered survivors.
+If the lost members return, they elect a leader in the next term. Skipping terms ensures that the
+entries of that leader are never mistaken for entries of the recovered log.
+
+Recovery also skips a random number of further terms, up to the same amount. If two survivors are
+recovered separately, an archive can then tell their logs apart.
 """
 
 
@@ -102,7 +104,7 @@ def newest_membership(stores: Stores) -> Membership:
 
 
 def _restore_warnings(stores: Stores) -> Iterator[str]:
-    """Yield a warning for each unapplied restore, including the path of its file if missing."""
+    """Yield a warning for each unapplied RESTORE entry, and another if its file is missing."""
     for entry in _unapplied(stores):
         if entry.kind is not EntryKind.COMMAND or kind_of(entry.payload) is not CommandKind.RESTORE:
             continue
@@ -112,7 +114,7 @@ def _restore_warnings(stores: Stores) -> Iterator[str]:
         yield f"  entry {entry.index} restores the whole database from a file"
         location = missing(stores.datadir, wanted)
         if location is not None:
-            yield f"  that file is missing, and the node cannot continue until it is at {location}"
+            yield f"  the restore file is missing; the node cannot continue without {location}"
 
 
 def _recover(stores: Stores, wanted: dict[int, str], *, confirmed: bool) -> int:

@@ -103,9 +103,15 @@ def _port_problem(options: argparse.Namespace, offset: int) -> str:
     if options.nodes < 1:
         return "--nodes must be at least 1"
     if not 0 <= options.port <= 65536 - options.nodes:
-        return f"invalid --port: {options.port}; all {options.nodes} nodes need a port up to 65535"
+        return (
+            f"invalid --port: {options.port}; the {options.nodes} nodes use consecutive ports, "
+            "which must not exceed 65535"
+        )
     if options.port + options.nodes - 1 + offset > 65_535:
-        return f"--port is too high: each node also needs its port + {offset}"
+        return (
+            f"--port is too high: {options.port}; each node also listens on its port + {offset}, "
+            "which must not exceed 65535"
+        )
     return ""
 
 
@@ -202,8 +208,8 @@ def _start(
         "--node-id", str(number), *flags,
     ]  # fmt: skip
     if number > 1 or any(directory.glob("node*/identity")):
-        # Only the first start of node 1 bootstraps. If its directory is lost later, it must join
-        # instead of bootstrapping a second cluster.
+        # Node 1 bootstraps the cluster only on its first start. If its data directory is lost
+        # later, node 1 must join the existing cluster instead of bootstrapping a second one.
         command += ["--join", ",".join(addresses)]
     return _launch(command, directory / f"node{number}.log")
 
@@ -236,14 +242,15 @@ def _wait_until_writable(nodes: Nodes, url: str, directory: Path, new: set[str])
                     return
         except Unreachable:
             pass
-        except CommandError:  # The cluster requires a login, so an earlier run has formed it.
+        except CommandError:  # A login is required, so the cluster exists from an earlier run.
             return
         time.sleep(POLL_SECONDS)
     raise StartupError(f"no leader within {START_TIMEOUT_SECONDS:.0f} s; see {directory}/node*.log")
 
 
 def _has_locked(node: subprocess.Popen[bytes], directory: Path) -> bool:
-    """Return whether a node has locked its data directory, and so has a port and a cluster."""
+    """Return whether a node has locked its data directory. By then it has also opened its port and
+    found its cluster."""
     lock = directory / "lock"
     return lock.exists() and lock.read_text().strip() == str(node.pid)
 

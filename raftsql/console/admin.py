@@ -121,7 +121,10 @@ async def backup(request: ConsoleRequest) -> Response:
 
 
 async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
-    """Wait for the first part that contains data. Until then, an error can still set the status."""
+    """Wait for the first part of the backup that contains data.
+
+    The HTTP response starts only afterward, so an earlier error can still set the HTTP status.
+    """
     async for part in parts:
         if part.data:
             return part

@@ -355,7 +355,7 @@ class Monitor:
             started = loop.time()
             try:
                 self._poller.poll()
-                # With no listener waiting, allow the full timeout to avoid false alerts.
+                # If no browser is waiting, allow the full timeout to avoid false alerts.
                 await self._poller.wait(
                     SETTLE_SECONDS if self.listeners else STATUS_TIMEOUT_SECONDS
                 )
@@ -437,7 +437,7 @@ class Monitor:
 
 
 def _alert_key(alert: str) -> str:
-    """Return a key for an alert that ignores the numbers in its reason, since they fluctuate."""
+    """Return a key that identifies an alert even when the numbers in its text change."""
     subject, _, reason = alert.partition(": ")
     return subject + re.sub(r"\d+", "", reason)
 

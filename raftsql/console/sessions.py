@@ -32,8 +32,8 @@ MAX_SESSION_SECONDS: Final = 12 * 3600.0
 MAX_TRANSACTIONS: Final = 4
 """Maximum number of open transactions per session."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
-"""Idle time after which a transaction is rolled back. If the transaction holds the write lock, the
-leader's shorter idle timeout applies first."""
+"""Idle time after which the console rolls back a transaction. The leader rolls it back sooner if it
+holds the write lock and other writers are waiting."""
 
 
 class Cancelable(Protocol):

@@ -113,13 +113,15 @@ class StateMachine(Writer):
 
     @property
     def received(self) -> Position:
-        """The last entry that `apply` has processed. It is ahead of `applied` while chunks are
-        staged."""
+        """The position of the last entry that `apply` has processed.
+
+        This is ahead of `applied` while the chunks of a large write wait for its final entry.
+        """
         return self.applied if self._staged is None else self._staged.last
 
     @property
     def in_transaction(self) -> bool:
-        """Whether SQLite's transaction is open with work that the log has not yet committed."""
+        """Whether a SQLite transaction is open with writes that Raft has not committed yet."""
         return self.pipeline.is_open
 
     @property
@@ -135,7 +137,7 @@ class StateMachine(Writer):
         super().close()
 
     def enforce_limits(self) -> None:
-        """Stop the running statement if its check fails. Any thread may call this."""
+        """Interrupt the running statement if it has exceeded a limit. Any thread may call this."""
         self.interrupter.poll(self.connection)
 
     def interrupt(self) -> None:
@@ -145,7 +147,8 @@ class StateMachine(Writer):
     def begin_transaction(
         self, settings: Settings, counters: Counters = ZERO_COUNTERS
     ) -> OpenTransaction:
-        """Begin an interactive transaction on top of the executed commands."""
+        """Begin an interactive transaction, which sees the writes that are executed but not yet
+        committed."""
         return OpenTransaction(self.pipeline, settings, counters)
 
     def apply(
@@ -158,7 +161,7 @@ class StateMachine(Writer):
         `verify` is called when the database is at a VERIFY entry.
 
         Raises:
-            Diverged: The entry after `applied` has a different result than on the leader.
+            Diverged: The next entry has a different result on this node than on the leader.
             StateMachineStopped: This node's database has failed.
         """
         results: list[bytes | None] = []
@@ -192,7 +195,10 @@ class StateMachine(Writer):
         return results
 
     def skip(self, entry: Entry) -> None:
-        """Skip a RESTORE for which `restore.recorded_result` has returned a result."""
+        """Advance past a RESTORE entry without restoring anything.
+
+        Call this if `restore.recorded_result` has returned a result for the entry.
+        """
         self._check_next(entry)
         with self.guard:
             self.pipeline.discard()
@@ -230,7 +236,7 @@ class StateMachine(Writer):
             return result
 
     def _discard_chunks(self) -> None:
-        """Skip the staged chunks, if there are any, because their write will never follow."""
+        """Discard any staged chunks, because the final entry of their write will never arrive."""
         staged, self._staged = self._staged, None
         if staged is not None:
             staged.close()
@@ -264,7 +270,8 @@ class StateMachine(Writer):
             try:
                 results.append(replay(self, index, header, body, compare_results=compare))
             except Diverged:
-                # The nodes will compare their data as of the entry before this one.
+                # Commit only the earlier entries, so that the nodes can compare their data as it
+                # was just before the divergence.
                 self.roll_back()
                 if results:
                     self._replay(entries[: len(results)])
@@ -345,7 +352,9 @@ class StateMachine(Writer):
                 except InvalidAccessChange as error:
                     return encode(Failed(ErrorCode.PERMISSION_DENIED, 0, str(error)))
             case CommandKind.QUERY_OUTCOME:
-                return NOT_APPLIED  # The session would have the result of an applied write.
+                return (
+                    NOT_APPLIED  # If the write had been applied, its session would have a result.
+                )
             case CommandKind.VERIFY | CommandKind.DISCARD_CHUNKS:
                 pass  # These commands only mark a position in the log.
             case kind:

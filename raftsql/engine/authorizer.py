@@ -93,7 +93,7 @@ _MAY_JOIN_ROOTPAGE: Final = re.compile("natural|rootpage", re.IGNORECASE)
 
 
 class Authorizer:
-    """The authorizer of the writer connection, and its observations about the last statement."""
+    """The writer connection's authorizer. It also records what the last statement accesses."""
 
     def __init__(self) -> None:
         self.internal = True
@@ -118,13 +118,15 @@ class Authorizer:
         self._cursor_columns: set[str] = set()
         """The uppercase names of the full-text tables whose hidden column may be read."""
         self._reads_lookalike_column = False
-        """Whether the statement reads a column that is named after a different, virtual table."""
+        """Whether the statement reads a column that has the same name as a virtual table other than
+        the column's own table."""
         self._calls_full_text = False
         """Whether the statement calls a full-text auxiliary function, such as bm25()."""
         self._definitions_used: set[str] = set()
         """The views and triggers that the statement uses."""
         self.compiling = True
-        """False once the statement has started to run. Later actions come from virtual tables."""
+        """Whether SQLite is still compiling the client's statement. Authorizer calls after that are
+        for the internal statements of virtual tables."""
         self._actions = 0
         self.rejection: str | None = None
         self.changes_schema = False
@@ -163,7 +165,7 @@ class Authorizer:
         name, through = fold_name(first or ""), fold_name(source or "")
         # Sort the tables, so that every node reports the same error.
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
-            if table in self.schema.full_text:  # USING may compare the column.
+            if table in self.schema.full_text:  # A USING join may compare its hidden column.
                 self._cursor_columns.add(ascii_upper(table))
             text = self.schema.definitions.get(through, self._text)
             column = (
@@ -177,7 +179,9 @@ class Authorizer:
         if self.schema.full_text:
             self._observe_full_text(action, name, fold_name(second or ""), through)
         if action == apsw.SQLITE_ANALYZE and name in self.schema.segments:
-            return apsw.SQLITE_IGNORE  # The rows, and so the statistics, differ between nodes.
+            return (
+                apsw.SQLITE_IGNORE
+            )  # Statistics of full-text segments would differ between nodes.
         reason = self._rejection(action, name, second, schema, source)
         if reason is None:
             return OK

@@ -127,8 +127,8 @@ def _table(connection: apsw.Connection, name: str, sql: str | None) -> Iterator[
 def _has_autoincrement(sql: str | None) -> bool:
     """Return whether a table definition uses AUTOINCREMENT.
 
-    Only such a definition creates sqlite_sequence. The source database may have that table without
-    one, because SQLite keeps it after the last AUTOINCREMENT table is dropped.
+    SQLite creates sqlite_sequence only for such a table. The source database may contain
+    sqlite_sequence anyway, because SQLite keeps it after the last AUTOINCREMENT table is dropped.
     """
     return any(token.kind is WORD and token.key == "AUTOINCREMENT" for token in tokenize(sql or ""))
 

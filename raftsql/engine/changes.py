@@ -26,7 +26,8 @@ from raftsql.sql.commands import ErrorCode, Failed, encode
 from raftsql_common.tokens import quoted
 
 RETENTION_MS: Final = 3_600_000
-"""The retention time of changes. Recording also continues for this long after the last watch."""
+"""Time for which changes are retained. Recording also continues for this long after the last client
+has stopped watching."""
 
 MAX_RETAINED_BYTES: Final = 64 << 20
 """Maximum total size of the retained changes. The oldest changes are dropped first."""
@@ -65,7 +66,8 @@ _COLUMNS_SQL: Final = (
 )
 
 _INSERT: Final = "INSERT INTO sqlite_raftsql_history VALUES (?, ?, ?)"
-"""Stores the changes of an entry. Clients can resume from any index at or after the first row's."""
+"""The SQL that stores the changes of one entry. The first row of the table has the oldest index
+from which a client can resume."""
 
 _DELETE: Final = "DELETE FROM sqlite_raftsql_history"
 
@@ -173,11 +175,14 @@ def changes_lost(reason: str) -> Failed:
 
 
 def permission_error(access: Access, user: int, since: int, wanted: ChangeFilter) -> Failed | None:
-    """Return an error unless the user could read the wanted tables at all times after `since`.
+    """Return an error unless the user has had permission to read the watched tables ever since the
+    log index `since`.
 
-    Otherwise the watch would expose changes from before a grant, or skip changes after a revoke.
-    Changes are recorded under the name that the table had at the time, and grants belong to names,
-    so renaming a table does not make its earlier changes readable.
+    Without this check, a watch could expose changes from before a grant, or silently skip changes
+    after a revocation.
+
+    Renaming a table does not expose its earlier changes. Changes are recorded under the name that
+    the table had at the time, and grants also apply to names.
     """
     if not access.is_enabled:
         return None
@@ -298,8 +303,8 @@ class Table(NamedTuple):
 
 class _Recorded(NamedTuple):
     entry: list[int]
-    """The log index, in a list that all records of the entry share. An interactive transaction
-    gets its index only at COMMIT."""
+    """The log index, wrapped in a list that all records of the entry share. This lets `set_index`
+    update them together, because an interactive transaction gets its index only at COMMIT."""
     clock_ms: int
     table: str
     is_lost: bool
@@ -467,7 +472,10 @@ class Recorder:
         self._entry = [-1]
 
     def save(self) -> None:
-        """Store the records. The stored rows do not depend on how the node batches entries."""
+        """Write the recorded changes to the history table.
+
+        The resulting rows are the same on every node, however the node batches its entries.
+        """
         if not self._records:
             return
         for (index,), group in groupby(self._records, itemgetter(0)):
@@ -484,7 +492,8 @@ class Recorder:
             self._drop_oldest(clock_ms)
 
     def _drop_oldest(self, clock_ms: int) -> None:
-        """Drop changes beyond the retention limits. The first row stays, to mark the start."""
+        """Delete the changes that exceed the retention limits. One row is kept to mark the oldest
+        position from which a client can resume."""
         oldest = "SELECT log_index, clock_ms, length(content) FROM sqlite_raftsql_history"
         while len(rows := self._query(f"{oldest} ORDER BY log_index LIMIT 2")) > 1:
             (first, _, size), (_, self._oldest_ms, _) = rows

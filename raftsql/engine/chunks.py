@@ -49,8 +49,8 @@ CHUNK_BYTES: Final = 1 << 20
 """Maximum size of the statements in one log entry."""
 
 COPIES_ON_DISK: Final = 3
-"""A write needs free space for this many more copies of its statements: in the journal, in the
-staged chunks, and in the database file."""
+"""The free disk space that a large write needs, as a multiple of the size of its statements. They
+are copied to the journal, to the staged chunks and to the database file."""
 
 MAX_SUMMARY_TEXTS: Final = 100
 MAX_SUMMARY_CHARACTERS: Final = 2_000
@@ -77,9 +77,9 @@ class StatementLog:
         self.size = 0
         """The size of the statements in bytes."""
         self.inline: list[LoggedStatement] = []
-        """The statements, as long as they fit in one entry."""
+        """The statements in memory, while they are small enough for one log entry."""
         self.spool: Spool | None = None
-        """The statements, once they no longer fit in one entry."""
+        """The statements in a temporary file, once they are too large for one log entry."""
         self._summary: dict[str, int] = {}
 
     def __len__(self) -> int:
@@ -159,7 +159,8 @@ class StagedChunks:
         self.last = Position(0, 0)
         """The position of the last staged entry."""
         self.membership: bytes | None = None
-        """The newest membership between the chunks. It is stored when the series ends."""
+        """The latest membership entry among the chunks. It is stored when the chunks are applied or
+        discarded."""
 
     def __iter__(self) -> Iterator[LoggedStatement]:
         return _statements_in(self._spool)

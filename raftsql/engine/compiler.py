@@ -69,7 +69,7 @@ class CompiledStatement:
     uses: frozenset[Use] = frozenset()
     """The permissions that the statement needs."""
     allowed_users: set[int] = field(default_factory=set)
-    """The users who are known to have those permissions."""
+    """The IDs of the users who have already passed the permission check for this statement."""
     is_plain: bool = False
     """Whether the statement only changes rows, without RETURNING, counters or schema changes."""
     is_examined: bool = False
@@ -77,7 +77,8 @@ class CompiledStatement:
     is_cheap: bool = False
     """Whether the statement may run in the event loop. See `raftsql.engine.cost`."""
     is_quick: bool = False
-    """Whether the statement is plain, fires no trigger, and needs no hook to check its rowids."""
+    """Whether the statement can take the fast path, `Statements._run_quick`. It must be plain (see
+    above), fire no trigger, and need no update hook to check its rowids."""
 
 
 class Compiler:
@@ -121,10 +122,10 @@ class Compiler:
     # The cache.
 
     def lookup(self, sql: str) -> CompiledStatement | None:
-        """Return a cached statement, if the current user may run it.
+        """Return a cached statement, or None if it is not cached or the user may not run it.
 
-        Otherwise the caller compiles it again, and so gets the same error as a node that has not
-        cached it. That may be an error about the parameters, which are bound first.
+        After None, the caller compiles the statement. It then gets the same error as a node without
+        the cached statement, which may be an error about the parameters instead of the permissions.
         """
         statement = self.cache.get(sql)
         if statement is None or self.user in statement.allowed_users:
@@ -195,16 +196,16 @@ class Compiler:
         return compiled[0]
 
     def _restrict_quoted_strings(self, sql: str) -> None:
-        """Disallow "strings" in double quotes in an index or a generated column.
+        """Disallow double-quoted string literals if `sql` defines an index or a generated column.
 
-        Adding a column with that name would change the expression, and so corrupt the index.
+        If a column named like the string were added later, SQLite would read the string as that
+        column. The expression would change, which would corrupt the index.
         """
         if leading_word(sql) not in ("CREATE", "ALTER") or not defines_indexable_expression(sql):
             return
         self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 0)
-        query = added_column_query(
-            sql
-        )  # ALTER TABLE ignores the setting, so compile its expression.
+        # ALTER TABLE ignores DQS_DDL, so check the new column's expression with a separate query.
+        query = added_column_query(sql)
         if query is None:
             return
         self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
@@ -257,9 +258,9 @@ class Compiler:
         """
         statement.is_examined = True
         if statement.has_nested_counters:
-            # Such a statement is neither cheap nor quick. EXPLAIN would reset SQLite's changes() on
-            # this node only. Restoring that counter flushes FTS4 tables, which changes
-            # last_insert_rowid().
+            # Such a statement is neither cheap nor quick, and running EXPLAIN on it is unsafe.
+            # EXPLAIN would reset SQLite's changes() on this node only. Restoring changes() would
+            # flush FTS4 tables, which modifies last_insert_rowid().
             return
         if not statement.changes_rows and leading_word(sql) != "SELECT":
             return

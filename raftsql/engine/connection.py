@@ -41,7 +41,7 @@ OPEN_BUSY_TIMEOUT_MS: Final = 5_000
 connection."""
 
 LIMITS: Final[dict[int, int]] = {
-    # A value must fit in one message, and a follower that runs out of memory in a replay stops.
+    # A value must fit in one message. Also, a follower stops if it runs out of memory in a replay.
     apsw.SQLITE_LIMIT_LENGTH: MAX_LENGTH,
     apsw.SQLITE_LIMIT_SQL_LENGTH: 16 * 1024 * 1024,
     apsw.SQLITE_LIMIT_COLUMN: 2_000,
@@ -180,7 +180,9 @@ class PinnedEnvironment(FunctionHost):
 
 
 def _reject_call(*_: apsw.SQLiteValue) -> apsw.SQLiteValue:
-    """Stand in for a node-specific function, which the authorizer would miss in a column default.
+    """Raise an error in place of a function whose result differs between nodes.
+
+    The authorizer rejects such functions too, but SQLite does not call it for column defaults.
 
     The replacement is not marked innocuous, so SQLite rejects it anywhere in the schema.
     """

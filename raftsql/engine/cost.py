@@ -53,7 +53,7 @@ def is_cheap(program: Sequence[Any]) -> bool:
     if len(program) > MAX_CHEAP_INSTRUCTIONS:
         return False
     temporary = {p1 for _, opcode, p1, *_ in program if opcode == "OpenEphemeral"}
-    prologue = program[0][3]  # The first instruction jumps there.
+    prologue = program[0][3]  # The address that the first instruction jumps to.
     for address, opcode, cursor, _, _, operand, *_ in program:
         if opcode in ("Function", "PureFunc"):
             is_allowed = operand.partition("(")[0] in _CHEAP_FUNCTIONS

@@ -27,7 +27,7 @@ _CHANGE_ROWS: Final = """
     INSERT INTO sqlite_raftsql_facts(name, value) SELECT 'format', x'' FROM row WHERE number <= ?1
     ON CONFLICT(name) DO UPDATE SET value = value
 """
-"""Counts as the given number of changed rows, without modifying any data."""
+"""A statement that sets SQLite's changes() to its parameter, without modifying any data."""
 
 
 class ClientCounters:
@@ -39,7 +39,7 @@ class ClientCounters:
         self.changes = 0
         """The number of rows that the client's last INSERT, UPDATE or DELETE changed."""
         self._total_offset = 0
-        """The client's total_changes() minus that of the connection."""
+        """The amount to add to SQLite's total_changes() to get the client's value."""
         self._saw_virtual_tables = False
         """Whether a virtual table existed at the start of any statement since `load`. The total
         includes the internal changes of virtual tables even after they are dropped."""
@@ -74,7 +74,10 @@ class ClientCounters:
         self._running = None
 
     def counted_since(self, total: int, changes: int) -> tuple[int, int] | None:
-        """Return `Done.counted` for statements that changed `changes` rows since `total`.
+        """Return the value for `Done.counted`, which lets the client update its own counters.
+
+        `total` is the client's total_changes() before the statements ran, and `changes` is the
+        number of rows that they changed directly.
 
         The internal changes of virtual tables differ between nodes. If there were any virtual
         tables, only the rows of the statements themselves count.
@@ -95,7 +98,7 @@ class ClientCounters:
         return min(self.total, MAX_INTEGER)  # A client can send any number.
 
     def _set_native_changes(self) -> None:
-        """Set SQLite's own counter, for a statement whose triggers may call changes().
+        """Copy the client's changes() into SQLite, for a statement whose triggers may call it.
 
         Each statement inside a trigger updates that counter, and SQLite restores it when the
         trigger ends. Neither event is visible to us, so only SQLite can track the value there.

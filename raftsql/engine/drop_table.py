@@ -56,7 +56,8 @@ def cascade_error(query: Query, table: str) -> Failed | None:
 
 
 def _changing_keys(query: Query, child: str, parent: str) -> list[tuple[str, list[str]]]:
-    """Return the action and columns of each foreign key by which `parent` can change `child`."""
+    """Return the foreign keys of `child` that delete or change its rows when a row of `parent` is
+    deleted. Each is given by its ON DELETE action and its columns."""
     keys: dict[int, tuple[str, list[str]]] = {}
     for key, _, table, column, _, _, action, _ in query(
         f"PRAGMA foreign_key_list({quoted(child)})"

@@ -1,9 +1,11 @@
 """Separates errors that are a statement's result from failures of this node.
 
-An error that follows from the data and the statement is the same on every node, and is the
-statement's result. So is a full disk or a lack of memory while the leader executes a write, because
-that write is rolled back and never replayed. Any other error, such as a failed read or a corrupt
-page, stops the state machine: continuing could make this node differ from the others.
+An error that follows from the data and the statement is the same on every node, so it is the
+statement's result. If the leader runs out of disk space or memory while it executes a write, that
+error is also a result, because the write is rolled back and never replayed.
+
+Any other error, such as a failed read or a corrupt page, stops the state machine. Continuing could
+make this node differ from the others.
 """
 
 from __future__ import annotations
@@ -156,7 +158,8 @@ SQL_ERRORS: Final = (apsw.Error, *BINDING_ERRORS)
 FOREIGN_KEY_FAILED: Final = Failed(
     ErrorCode.SQL, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed"
 )
-"""The error for a deferred violation. It is returned per write, because writes share one COMMIT."""
+"""The error for a violation of a deferred foreign key. raftsql checks for it after each write
+instead of at COMMIT, because several writes share one COMMIT."""
 
 DROP_TABLE_HINT: Final = (
     ": rows in other tables refer to this table. Delete them first, or run PRAGMA foreign_keys ="

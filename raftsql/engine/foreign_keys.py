@@ -45,9 +45,10 @@ class ForeignKeys:
     def deferred_error(self, *, schema_may_defer: bool) -> Failed | None:
         """Return the error that COMMIT would raise now because of deferred foreign keys.
 
-        Inserting the parent of older orphan rows makes SQLite's violation counter negative. COMMIT
-        would then fail, or a later violation would go unnoticed. So if there is no violation, the
-        counter is reset by turning deferral off.
+        SQLite counts the open violations. If a statement inserts the missing parent of rows that
+        were already orphans, the count becomes negative. COMMIT would then fail, or miss a later
+        violation. If there is no violation, this method therefore resets the count by turning
+        deferral off.
         """
         violations, _ = self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)
         if violations:

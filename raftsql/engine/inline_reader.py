@@ -157,7 +157,7 @@ class InlineReader(Reader):
         return is_cheap
 
     def _load_schema(self) -> None:
-        # The limit applies to the schema's own text too.
+        # Lift the limit on the size of values, because CREATE statements may exceed it.
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_LENGTH)
         self._schema = Schema(self.control(OBJECTS_SQL, can_cache=False))
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)

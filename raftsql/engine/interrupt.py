@@ -19,22 +19,23 @@ from raftsql.engine.errors import Interrupted
 from raftsql.sql.commands import ErrorCode, Failed
 
 Check = Callable[[], Failed | None]
-"""Returns the error with which a running statement must fail, or None to let it continue."""
+"""A callback that enforces the limits of a running statement. It returns the error with which the
+statement must fail, or None to let the statement continue."""
 
 DiskCheck = Callable[[bool], Failed | None]
 """The part of a `Check` that watches the free disk space. The argument says whether the statement
 may use the reserve."""
 
 ABANDONED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "interrupted")
-"""The result of a `Check` if the client no longer waits. Unlike other errors it is not logged, so a
-retry of the write executes it again."""
+"""The error that a `Check` returns if the client has stopped waiting. Unlike other errors, it is
+not stored in the Raft log, so a retry executes the write again."""
 
 PROGRESS_STEPS: Final = 1_000
 """Number of SQLite's virtual machine instructions between two calls of the progress handler."""
 
 
 def no_limit() -> None:
-    """The `Check` for statements from the log."""
+    """Never stop a statement. This is the `Check` for statements that are replayed from the log."""
 
 
 class Interrupter:
@@ -49,7 +50,7 @@ class Interrupter:
         self.is_shutting_down = False
         """Set by any thread to interrupt the running statement and all later ones."""
         self._lock = threading.Lock()
-        """Keeps `poll` from interrupting whatever runs after `finish`."""
+        """A lock that prevents `poll` from interrupting a later statement by mistake."""
 
     def __call__(self) -> bool:
         if self.check is None:

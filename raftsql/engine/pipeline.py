@@ -49,7 +49,7 @@ from raftsql.sql.commands import (
 )
 
 MAX_RESULT_BYTES: Final = 16 << 20
-"""No further write is executed while the results that wait for a commit exceed this size."""
+"""Maximum total size of the results that wait for a commit. Above it, further writes wait."""
 
 
 class WriteRequest(Protocol):
@@ -70,13 +70,14 @@ class Executed(Struct, eq=False):
     payload: bytes
     result: bytes
     cheap_statements: int | None
-    """The number of statements if all of them are cheap (see `cost.py`), otherwise None."""
+    """The number of statements in the command, or None unless all are cheap (see `cost.py`)."""
     chunks: StatementLog | None = None
     """The statements of a large write. Their chunks have to be proposed before the payload."""
 
 
 class Transaction(Protocol):
-    """The interactive transaction on top of the executed commands."""
+    """An open interactive transaction, which runs after the executed commands and sees their
+    changes."""
 
     logged: StatementLog
     is_evictable: bool
@@ -103,7 +104,7 @@ class Pipeline:
         """The commands in the order in which they are proposed."""
         self.transaction: Transaction | None = None
         self.is_open = False
-        """Whether SQLite's transaction is open and contains all of this work."""
+        """Whether a SQLite transaction is open that contains `executed` and `transaction`."""
         self.reservations = RowidReservations(writer)
         self._result_bytes = 0
 
@@ -175,8 +176,9 @@ class Pipeline:
     ) -> tuple[Done | Failed, bool]:
         """Run a write. Return its result, and whether its changes were kept.
 
-        A savepoint protects the earlier writes if this one has to be undone. It would double the
-        cost of a cheap statement, whose only common error is one that SQLite undoes itself.
+        A savepoint protects the earlier writes in case this write has to be undone. Cheap
+        statements get no savepoint, because it would double their cost, and SQLite undoes their
+        common errors itself.
         """
         writer, statements = self.writer, self.writer.statements
         result: Done | Failed
@@ -237,8 +239,11 @@ class Pipeline:
         cheap_statements: int | None,
         chunks: StatementLog | None = None,
     ) -> Executed:
-        """Add the command of a finished write, and return it. If the write has `chunks`, `body`
-        contains no statements, and nothing may execute until the command is applied."""
+        """Create the command for a finished write, add it to `executed`, and return it.
+
+        For a large write, the statements are in `chunks` instead of `body`. No other write may then
+        execute until the command is applied.
+        """
         writer, index = self.writer, self.next_index
         session, sequence, acknowledged = write.session, write.sequence, write.acknowledged
         if chunks is None:
@@ -261,7 +266,7 @@ class Pipeline:
         return self.executed[-1]
 
     def open(self) -> None:
-        """Begin SQLite's transaction unless it is open, and replay the work that was unwound."""
+        """Begin SQLite's transaction unless it is open, and replay what `unwind` rolled back."""
         if self.is_open:
             return
         writer = self.writer
@@ -276,8 +281,11 @@ class Pipeline:
     # Committing and rolling back.
 
     def commit(self, entries: Sequence[Entry]) -> list[bytes]:
-        """Commit SQLite's transaction if `entries` begin with the executed commands, and return
-        their results. Otherwise roll it back and return no results: the caller replays them."""
+        """Commit the executed commands and return their results, if `entries` begin with them.
+
+        Otherwise, roll back SQLite's transaction and return an empty list. The caller must then
+        replay the entries.
+        """
         self.evict()
         if not self._holds(entries):
             self.unwind()
@@ -288,7 +296,8 @@ class Pipeline:
         return [command.result for command in executed]
 
     def _holds(self, entries: Sequence[Entry]) -> bool:
-        """Return whether SQLite's transaction contains the first entries and nothing else."""
+        """Return whether SQLite's transaction contains exactly the effects of a prefix of
+        `entries`."""
         executed, transaction = self.executed, self.transaction
         if not self.is_open:
             return False
@@ -300,7 +309,7 @@ class Pipeline:
         )
 
     def _forget(self, entries: Sequence[Entry]) -> None:
-        """Drop the executed commands that `entries` contain or have replaced."""
+        """Remove the commands in `entries` from `executed`. Discard all work if they differ."""
         for entry in entries if self.executed or self.transaction else ():
             if entry.kind != COMMAND:
                 continue
@@ -315,8 +324,10 @@ class Pipeline:
             self.transaction.roll_back()
 
     def unwind(self) -> None:
-        """Roll back SQLite's transaction. The work is kept, and `open` replays it, except for an
-        evictable transaction, which does its own replays."""
+        """Roll back SQLite's transaction, but remember its work so that `open` can replay it.
+
+        An evictable transaction is not remembered, because it replays its own statements.
+        """
         if self.transaction is not None and self.transaction.is_evictable:
             self.transaction.abort()
             self.transaction = None
@@ -333,8 +344,9 @@ class Pipeline:
             self.transaction.abort()
             self.transaction = None
 
-    # The event loop uses these to choose a thread for a job. While the writer thread is busy the
-    # results may be out of date, but then every job is queued for that thread anyway.
+    # The event loop calls the following methods to decide whether a job needs the writer thread.
+    # Their results may be out of date while that thread is busy. That is harmless, because every
+    # job is then queued for the thread anyway.
 
     @property
     def is_cheap(self) -> bool:
@@ -365,10 +377,10 @@ class Pipeline:
         return compiled is not None and compiled.is_cheap
 
     def compiled(self, sql: str, settings: int) -> CompiledStatement | None:
-        """Return what earlier runs with the same settings have revealed about a statement.
+        """Return the cached properties of a statement, if it has run with the same settings.
 
-        Explicit rowids change neither the cost nor the tables of an INSERT, so a run of its
-        rewritten form counts too.
+        The properties of an INSERT may come from its rewritten form (see `reservations.py`), which
+        has the same cost and uses the same tables.
         """
         current = self.writer.settings
         if settings != current and (settings ^ current) & PRAGMA_SETTINGS:

@@ -40,8 +40,8 @@ from raftsql.sql.commands import (
 from raftsql.sql.references import tables_read
 
 MAX_RECORDED_READS: Final = 4_096
-"""Maximum number of comparable reads per transaction. A later read counts as changed if one of its
-tables was written."""
+"""Maximum number of reads per transaction whose results are recorded. Any further read counts as
+changed if another client has written to one of its tables."""
 
 MAX_RECORDED_BYTES: Final = 4 << 20
 """Maximum total size of the SQL and parameters of the recorded reads."""
@@ -82,7 +82,7 @@ class RecordedRead:
         self.cursor = page.more
 
     def matches(self, columns: list[Column] | None, rows: Iterator[Any]) -> bool:
-        """Return whether a new result matches the recorded rows, and ends where they ended."""
+        """Return whether the query's new result is the same as the part that the client fetched."""
         digest = blake2b(encode(columns), digest_size=16)
         for _ in range(self.length):
             row = next(rows, None)

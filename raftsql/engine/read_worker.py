@@ -160,7 +160,7 @@ class WorkerSession:
                     self._cursors.popitem()[1].close()
                 self._position = None
             case Interrupt():
-                pass  # Its arrival has interrupted the query, unless the query had finished.
+                pass  # The query, if it was still running, stopped when this message arrived.
             case _:
                 assert_never(request)
         self._release_unused_snapshot()
@@ -268,9 +268,9 @@ def receive(source: socket.socket, size: int) -> bytearray:
 
 
 def _limit_memory(max_bytes: int) -> None:
-    # SQLite's limit works on every system. The other half is for encoding the result.
+    # SQLite's heap limit works on every system. Leave half of the memory for encoding the result.
     apsw.hard_heap_limit(max_bytes // 2)
-    with suppress(ValueError):  # The node's own limit is lower.
+    with suppress(ValueError):  # The limit inherited from the node is already lower.
         resource.setrlimit(resource.RLIMIT_DATA, (max_bytes, max_bytes))
     with suppress(OSError):  # If Linux runs out of memory, it should kill a worker, not the node.
         Path("/proc/self/oom_score_adj").write_text("1000")

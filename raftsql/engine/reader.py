@@ -198,7 +198,7 @@ class Reader:
         """The permissions to enforce, while a restricted user's query is compiled."""
         self._schema = Schema()
         self._schema_version: list[Row] = []
-        """The version of `_schema`."""
+        """SQLite's schema version at the time when `_schema` was loaded."""
         self._denial: str | None = None
         """The reason why the current query was denied permission."""
         self._text = ""
@@ -301,7 +301,7 @@ class Reader:
                 if not self.connection.in_transaction:
                     self.control("BEGIN")
                     self.control("PRAGMA schema_version")
-                # The read snapshot fixes the schema, so the columns match this run.
+                # The schema cannot change within a read snapshot, so this run has valid columns.
                 page = self._execute(sql, parameters, limits, schema_is_fixed=True)
                 assert page is not None, "the columns are known when the schema is fixed"
             return page
@@ -326,10 +326,11 @@ class Reader:
     def _first_restricted(
         self, permissions: Permissions, sql: str, parameters: Parameters, limits: Limits
     ) -> Page | Failed:
-        """Run a query for a user who may read only some tables.
+        """Run a query with table-level permission checks, and return its first page.
 
-        The query is compiled every time, with the schema fixed, so that the authorizer sees every
-        table that it reads.
+        SQLite reports the tables of a query to the authorizer only while it compiles the query. The
+        statement cache is therefore bypassed. A read snapshot is taken first, so that the schema
+        cannot change between the check and the execution.
         """
         self._pin_schema()
         # The authorizer does not report the tables of NATURAL and USING joins.
@@ -385,9 +386,11 @@ class Reader:
     def _recompiled_columns(self, cursor: apsw.Cursor) -> list[Column] | None:
         """Return the columns of a query that SQLite recompiled during its first step.
 
-        SQLite recompiles a cached statement after a schema change. A virtual table that compiles
-        its own statements looks the same. Return None if the query has to run again, because APSW
-        has cached the old description or the query has already finished.
+        SQLite recompiles a cached statement after a schema change. This method also runs if a
+        virtual table has compiled a statement of its own, because the two cases look the same.
+
+        Return None if the columns are unavailable, because APSW has cached the old description or
+        the query has already finished. The query then has to run again.
         """
         if self._described:
             return None

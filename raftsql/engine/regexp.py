@@ -23,7 +23,8 @@ MAX_PATTERN_MEMORY: Final = 1 << 20
 the slowest pattern found takes 0.25 s."""
 
 MAX_SEARCH_COST: Final = 200_000_000
-"""Maximum of the text's bytes times the pattern's instructions: about 2 s in the worst case."""
+"""Maximum cost of a search: the size of the text in bytes times the number of instructions in the
+compiled pattern. A search at this limit takes up to about 2 s."""
 
 MAX_CACHED_PATTERNS: Final = 16
 
@@ -67,4 +68,4 @@ def _compile(pattern: str) -> Any:
             f" lookaround, and compiles to at most {MAX_PATTERN_MEMORY >> 20} MiB"
         ) from None
     finally:
-        re2.purge()  # Its own cache could hold 128 patterns.
+        re2.purge()  # Clear RE2's own cache, which could hold 128 patterns.

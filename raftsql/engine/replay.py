@@ -49,8 +49,8 @@ T = TypeVar("T")
 def _decode(decode: Callable[[bytes | Raw], T], body: bytes | Raw) -> T:
     """Decode a request.
 
-    Decoding a large value holds the GIL, and so does binding it immediately afterwards. A pause
-    lets the event loop exchange heartbeats between the two.
+    Decoding a large value holds the GIL for a long time, and so does binding the value afterward.
+    This function pauses after decoding a large body, so that the event loop can send heartbeats.
     """
     decoded = decode(body)
     if len(body) > LARGE_BODY_BYTES:
@@ -99,7 +99,7 @@ def digest_in_transaction(statements: Statements, result: Done | Failed) -> int:
 
 
 def sql_of(work: Work, body: bytes | Raw) -> str:
-    """Return the SQL that the position of an error refers to. A script has none."""
+    """Return the SQL of a request, for locating an error in it. Return "" for a script."""
     return "" if work is Work.SCRIPT else texts_in(work, body)[0][0]
 
 
@@ -126,7 +126,10 @@ def replay(
     writer.advance_clock(header.clock_ms)
     if session and (known := sessions.lookup(session, sequence, header.acknowledged)):
         if logged:
-            raise Diverged(f"the leader executed entry {index}, but its session rejects it here")
+            raise Diverged(
+                f"the leader executed the write in entry {index}, but on this node the client's"
+                " session rejects the write or already has a result for it"
+            )
         return known
     result = body.result
     if logged:
@@ -136,7 +139,10 @@ def replay(
             writer, logged, None if body.interactive else counters, compare_results
         )
         if writer.statements.deferred_key_error() is not None:
-            raise Diverged(f"entry {index} violates a deferred foreign key here")
+            raise Diverged(
+                f"the write in entry {index} succeeded on the leader, but violates a deferred"
+                " foreign key on this node"
+            )
         result = result or last
     if session:
         sessions.record(index, session, sequence, header.acknowledged, result)

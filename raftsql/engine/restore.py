@@ -145,7 +145,8 @@ def header_problem(header: bytes, size: int | None = None) -> str:
     if size is not None and size % page:
         return "the file is truncated: it ends in the middle of a page"
     pages = int.from_bytes(header[28:32], "big")
-    # Old versions of SQLite do not update the page count. The two counters then differ.
+    # Old versions of SQLite do not update the page count. It is valid only if the change counter
+    # (offset 24) equals the version-valid-for number (offset 92).
     has_page_count = pages and header[24:28] == header[92:96]
     if size is not None and has_page_count and size < pages * page:
         return f"the file is truncated: it has {size // page} of {pages} pages"
@@ -248,8 +249,8 @@ def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str |
 def _quoting_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
     """Find double-quoted string literals in indexes and generated columns.
 
-    Adding a column with that name would change the expression and corrupt the index. Clients'
-    statements are subject to the same rule.
+    If a column named like the string were added later, the expression would change and corrupt the
+    index. Clients' statements are subject to the same rule.
     """
     definitions: list[Any] = connection.execute(
         "SELECT type, name, sql FROM sqlite_schema WHERE type IN ('table', 'index')"
@@ -403,7 +404,7 @@ def copy_with_checksums(
 
 
 def _first_page(original: apsw.Connection, path: Path) -> bytes:
-    """Return page 1 of an empty database that has the same settings, and checksums enabled.
+    """Return page 1 of an empty database with the settings of `original` and page checksums.
 
     The database is temporarily created at `path`, because the VFS adds checksums only to files.
     """

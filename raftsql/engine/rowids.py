@@ -32,7 +32,8 @@ _LOOP_OPCODES: Final = frozenset({"Next", "Prev", "Yield", "VNext", "SorterNext"
 
 
 def hides_rowids(program: list[Any], *, sets_rowid: bool) -> bool:
-    """Return whether a statement could write the largest rowid without showing it in its result.
+    """Return whether a statement could write the largest rowid without last_insert_rowid() showing
+    it. Such a statement needs the update hook.
 
     `program` is the result of EXPLAIN. `sets_rowid` means that last_insert_rowid() will return the
     rowid of the row that the statement writes.
@@ -43,8 +44,8 @@ def hides_rowids(program: list[Any], *, sets_rowid: bool) -> bool:
     loops = bool(names & _LOOP_OPCODES)
     written = {row[2] for row in program if row[1] == "OpenWrite"}
     if loops and any(row[1] == "NewRowid" and row[2] in written for row in program):
-        return True  # The row after the one with the largest rowid would get a random one.
-    # Without this opcode SQLite chooses the rowid, or keeps the old one.
+        return True  # SQLite could assign the largest rowid, and a random one to the next row.
+    # Without MustBeInt, the statement gives no explicit rowid: SQLite chooses or keeps the rowid.
     return "MustBeInt" in names and (loops or not sets_rowid)
 
 

@@ -32,7 +32,8 @@ _SHADOW_SUFFIXES: Final = (
     ("_segdir", "_segments", "_content", "_docsize", "_stat"),
     ("_node", "_parent", "_rowid"),
 )
-"""Suffixes of the tables that FTS5, FTS3/FTS4 and R-trees create. The first two identify them."""
+"""Name suffixes of the shadow tables of FTS5, FTS3/FTS4 and R-trees. A virtual table's shadow
+tables are recognized by the first two suffixes in their group."""
 
 _SEGMENT_SUFFIXES: Final = ("_data", "_idx", "_segments", "_segdir", "_stat")
 
@@ -69,8 +70,11 @@ class Schema:
         self._mark_shadows()
         self._shadows = self._of_kind("shadow")
         self.segments = {name for name in self._shadows if name.endswith(_SEGMENT_SUFFIXES)}
-        """Shadow tables whose rows may differ between nodes, although search results do not. FTS4
-        merges segments at each commit, and FTS5 counts changes to its settings."""
+        """The shadow tables that store the internal state of full-text indexes.
+
+        Their rows may differ between nodes, although search results do not. For example, FTS4
+        merges segments at each commit, and FTS5 counts changes to its settings.
+        """
         self.definitions = {
             fold_name(name): sql
             for kind, name, _, sql in self._objects
@@ -108,7 +112,8 @@ class Schema:
 
     @cached_property
     def computed(self) -> set[str]:
-        """The views, virtual tables and tables with generated columns: reading them runs code."""
+        """The views, virtual tables and tables with generated columns. Their values are computed
+        when they are read."""
         generated = {
             fold_name(name)
             for _, name, _, sql in self._objects
@@ -176,8 +181,8 @@ class Schema:
         return None
 
     def _read_through(self, first: str) -> set[str]:
-        """Return a name and everything it reads, transitively, through views or external
-        content."""
+        """Return `first` and all tables that it reads, directly or indirectly, as a view or as a
+        full-text table with external content."""
         names, result = {first}, set[str]()
         while names:
             result |= names
@@ -201,7 +206,10 @@ def _calls_counter(sql: str) -> bool:
 
 
 def _base_tables(kind: str, table: str, sql: str) -> set[str]:
-    """Return the tables that a schema object depends on, except sqlite_ tables it only reads."""
+    """Return the tables that a schema object depends on.
+
+    SQLite's own tables (sqlite_*) are left out if the object only reads them.
+    """
     if kind == "index":
         return {fold_name(table)}
     tokens = tokenize(sql)

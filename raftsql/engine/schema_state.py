@@ -1,9 +1,9 @@
 """Keeps the state that SQLite holds in memory the same on every node.
 
 SQLite caches the schema and its statistics, and virtual tables buffer rows and settings. That state
-depends on when a node was restarted and where it ended its transactions, which differs between
-nodes. So that it cannot affect results, virtual tables are flushed after every write, and the
-schema is reloaded after every transaction that changed it.
+can differ between nodes, because they restart and end their transactions at different times. To
+keep it from affecting results, virtual tables are flushed after every write, and the schema is
+reloaded after every transaction that changed it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ class SchemaState:
             self.needs_reload = True
         if self._authorizer.moves_savepoints:
             self.has_savepoints = True
-            self.flush()  # A table that ROLLBACK TO removes could not be flushed at COMMIT.
+            # Flush now. If ROLLBACK TO removes a virtual table, flushing it at COMMIT would fail.
+            self.flush()
 
     def follow_statement(self) -> None:
         """Reload the schema if the last statement may have changed it.
@@ -80,7 +81,10 @@ class SchemaState:
                 )
 
     def after_undo(self) -> None:
-        """Note a rollback. FTS5 keeps a rolled back `rank` setting until the schema is reloaded."""
+        """Schedule a schema reload after a rollback, if necessary.
+
+        FTS5 keeps using a rolled back `rank` setting until the schema is reloaded.
+        """
         self.needs_reload = self.needs_reload or self.wrote_virtual
 
     def end_transaction(self) -> None:

@@ -8,7 +8,8 @@ write at or below that number is rejected. All of this state is derived from the
 The results of one batch are stored in a single row, so a batch costs one insert and one delete. A
 session's `acknowledged` value and last activity are recovered from its newest record.
 
-Sessions and result memory are shared fairly: a user may take only as much as remains free.
+The limits on sessions and on result memory are shared between users. A user may use only as much as
+still remains free, so one user can take at most half.
 """
 
 from __future__ import annotations
@@ -51,10 +52,11 @@ MAX_STORED_RESULT_BYTES: Final = 64 * 1024
 `DISCARDED_RESULT`."""
 
 MAX_UNSAVED_BYTES: Final = 16 << 20
-"""The total size of results at which a batch must end, because they are stored as one value."""
+"""Maximum total size of the results of one batch, which are stored as a single SQLite value."""
 
 MIN_GARBAGE_BYTES: Final = 4 << 20
-"""The size of the acknowledged records that stored rows may contain before they are rewritten."""
+"""The amount of space that acknowledged results may waste in the stored rows before the rows are
+rewritten without them."""
 
 ALL_ACKNOWLEDGED: Final = 1 << 64
 """A value above every sequence number."""
@@ -177,7 +179,8 @@ class Sessions:
         self._unused_rows: list[int] = []
         self._newest = -1
         self.age_ms = 0
-        """The monotonic time that leaders have logged. Wall clock jumps cannot expire a session."""
+        """The clock for session expiry, in milliseconds. Leaders advance it through the log by the
+        time that has passed on their monotonic clocks, so a wall clock jump expires no session."""
         self._load()
 
     def move(self, connection: apsw.Connection) -> None:
@@ -343,7 +346,7 @@ class Sessions:
             self._rewrite(index, term, clock_ms)
 
     def _pin(self, key: int, records: list[Record], results_bytes: int) -> list[Session]:
-        """Record which sessions have results in a row, and return those sessions."""
+        """Record which sessions have results in the row `key`, and return those sessions."""
         # The clock is monotonic, so a session's last record has its latest time.
         if len(set(map(_SESSION, records))) == 1:
             active = {records[-1][1]: records[-1][4]}
@@ -484,7 +487,7 @@ def _memory_of(records: Iterable[Record]) -> int:
 
 
 def _acknowledged_bytes(client: Session, acknowledged: int) -> int:
-    """Return the memory used by the results that `acknowledged` newly acknowledges."""
+    """Return the memory that is freed when a session acknowledges results up to `acknowledged`."""
     results, first = client.results, client.acknowledged + 1
     if acknowledged == first:  # Most clients send one write at a time.
         record = results.get(first)

@@ -119,8 +119,8 @@ class Statements:
         self.state = SchemaState(connection, authorizer, self.execute_internal)
         self.state.listeners.append(self.compiler.clear_cache)
         self.was_read = self.had_effect = False
-        """Whether the last statement of an interactive transaction was a query, and whether other
-        nodes have to run it too."""
+        """Two facts about the last statement of an interactive transaction. `was_read` is set if it
+        was a query, and `had_effect` is set if the other nodes have to replay it."""
         self.was_inexact = False
         """Whether that statement was a query whose outcome can differ between processors."""
         self._failed_row = -1
@@ -241,7 +241,8 @@ class Statements:
         return statement
 
     def _start_new(self, statement: CompiledStatement) -> None:
-        if statement.exposes_cursor:  # Also in a query: the ID could decide whether it fails.
+        # Reject this in a query too, because the cursor ID could decide whether the query fails.
+        if statement.exposes_cursor:
             raise StatementFailure(_EXPOSES_CURSOR, ran=False)
         if statement.inexact_function is not None:
             self._start_inexact(statement.inexact_function, statement)
@@ -275,8 +276,10 @@ class Statements:
     def _run_quick(
         self, sql: str, parameters: Parameters, statement: CompiledStatement, counters: Counters
     ) -> Done:
-        """Run an autocommit write that needs no bookkeeping. The result is the same as that of
-        `_run`, which a node that has not cached the statement uses."""
+        """Run a simple, cached autocommit write on a fast path.
+
+        The result must equal that of `_run`, which nodes use if they have not cached the statement.
+        """
         connection = self.connection
         self._rowids.start(use_hook=False)
         connection.set_last_insert_rowid(counters.last_insert_rowid)
@@ -302,8 +305,11 @@ class Statements:
     def _run_remaining(
         self, sql: str, rows: Iterator[Any], statement: CompiledStatement, result: _Result
     ) -> None:
-        """Run rows with `executemany`. Each row is counted and checked as in `_run`, because nodes
-        switch to this method at different rows."""
+        """Run a statement for the remaining rows of parameters with `executemany`.
+
+        Each row must be counted and checked exactly as in `_run`, because different nodes switch
+        from `_run` to this method at different rows.
+        """
         changes, check_rowids = self.connection.changes, self._rowids.check
         # A virtual table may have left a last_insert_rowid() that is too high.
         is_stale = self.connection.last_insert_rowid() > MAX_ROWID
@@ -340,8 +346,10 @@ class Statements:
         return self.foreign_keys.deferred_error(schema_may_defer=may_defer)
 
     def flush_error(self) -> Failed | None:
-        """Flush, and return the error if a virtual table cannot write its rows. In the log, such a
-        write would stop every node."""
+        """Flush the virtual tables, and return the error if one of them cannot write its rows.
+
+        Such a write must not enter the log, because replaying it would stop every node.
+        """
         try:
             self.state.flush()
         except COMMAND_ERRORS as error:
@@ -366,7 +374,7 @@ class Statements:
         return failed if row < 0 else replace(failed, row=row)
 
     def must_undo(self, error: Exception) -> bool:
-        """Return whether a failed statement has left changes that a replay must not repeat."""
+        """Return whether the caller must roll back changes that a failed statement has left."""
         if is_exhaustion(code_of(error)):
             return True
         return self._rowids.is_exceeded or (isinstance(error, StatementFailure) and error.ran)

@@ -65,16 +65,16 @@ MEMBERSHIP: Final = "membership"
 FORMAT: Final = "format"
 
 OUTVOTED: Final = "outvoted"
-"""The name of the fact that stores the most recent `OutvotedLeader`."""
+"""The key in the facts table for the most recent `OutvotedLeader`."""
 
 AGE: Final = "age"
-"""The name of the fact that stores the monotonic clock for session expiry, in milliseconds."""
+"""The key in the facts table for the clock that expires sessions, in milliseconds."""
 
 WATCHED: Final = "watched"
-"""The name of the fact that stores `raftsql.engine.changes.Watched`."""
+"""The key in the facts table for the state of the change feed (`changes.Watched`)."""
 
 ACCESS: Final = "access"
-"""The name of the fact that stores the users and grants (`raftsql.sql.access.Access`)."""
+"""The key in the facts table for the users and grants (`raftsql.sql.access.Access`)."""
 
 
 def create(connection: apsw.Connection) -> None:

@@ -96,8 +96,8 @@ class OpenTransaction:
         self.is_evictable = is_evictable
         """Whether the transaction is rolled back as soon as other work needs the database."""
         self._has_savepoint = False
-        """Whether a savepoint separates the transaction from the executed commands. It lets an
-        eviction keep those commands, which would otherwise have to be replayed."""
+        """Whether the transaction began with a savepoint. Evicting the transaction can then roll
+        back to the savepoint, so that the earlier commands need not be replayed."""
         with writer.guard:
             if is_evictable:
                 pipeline.open()
@@ -128,8 +128,9 @@ class OpenTransaction:
     ) -> Done | Failed:
         """Execute one statement.
 
-        After an error the transaction stays open if it would in SQLite, and keeps the rows of a
-        batch before the failed one. An error of `check` always aborts the transaction.
+        After an error, the transaction stays open if it would stay open in SQLite. If a row of an
+        `executemany` fails, the changes of the earlier rows are kept. An error from `check`, such
+        as a timeout, always aborts the transaction.
         """
         assert self._command is None, "the transaction is committed"
         if self.aborted:

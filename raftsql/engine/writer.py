@@ -111,8 +111,8 @@ class Writer:
     def reconnect(self) -> None:
         """Replace the connection with a new one.
 
-        The old connection is closed last: without any connection, the next reader would have to
-        recover the database and could find it locked.
+        The old connection is closed after the new one is open. If the database had no connection in
+        between, the next reader would have to recover the WAL, and could find the database locked.
         """
         assert not self.connection.in_transaction, "an open transaction would be lost"
         old = self.connection
@@ -176,7 +176,7 @@ class Writer:
         statements, recorder = self.statements, self.recorder
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
-            or statements.state.has_savepoints  # The next command would see their names.
+            or statements.state.has_savepoints  # The next client could use those savepoints.
             or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES
             or (recorder is not None and recorder.waiting_bytes > MAX_UNSAVED_BYTES)
         )

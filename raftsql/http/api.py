@@ -152,7 +152,7 @@ class Api:
         scope, headers = exchange.scope, exchange.headers
         if scope["method"] != endpoint.method:
             return PlainTextResponse("Method Not Allowed", 405, {"allow": endpoint.method})
-        if is_cross_site(scope, headers):  # On a cluster without users, nothing else would stop it.
+        if is_cross_site(scope, headers):  # Without users, any web page could otherwise run SQL.
             raise HttpError(403, "forbidden", "cross-site requests are not allowed")
         check_host(self._server, headers)
         credentials = _credentials(headers.get(b"authorization", b"").decode("latin-1"))

@@ -22,8 +22,7 @@ log = logging.getLogger("raftsql.http")
 
 
 class HttpError(Exception):
-    """A request was rejected or has failed. `hint` suggests a next step, if the message has
-    none."""
+    """An error response. `hint` suggests a next step, unless the message already includes one."""
 
     start: int | None = None
     end: int | None = None
@@ -111,7 +110,7 @@ def as_http_error(error: Exception) -> HttpError:
 
 
 class ErrorResponse(msgspec.Struct, omit_defaults=True):
-    """The JSON body of an error. `hint` suggests a next step, if the message has none."""
+    """The JSON body of an error. `hint` suggests a next step, unless `message` includes one."""
 
     message: str
     code: str

@@ -59,7 +59,7 @@ class Exchange:
         self._has_body = False
         self._held = 0
         self._encoding_seconds = 0.0
-        """The time that the previous chunk took to encode, or 0 if it was the last one."""
+        """The time that the previous chunk took to encode, or 0 if it completed its result."""
         self._task = asyncio.current_task()
         self._disconnect: asyncio.Task[None] | None = None
         """The task that waits for the client to disconnect. Only slow requests have one."""
@@ -89,7 +89,8 @@ class Exchange:
     # calls `supervise` on the requests that are still running.
 
     def supervise(self) -> None:
-        """Abort the request if its body is overdue. After the body, watch for a disconnect."""
+        """Abort the request if its body is late. Once the body has arrived, start watching for the
+        client to disconnect."""
         if self._has_body and self._disconnect is None:
             self._disconnect = asyncio.create_task(disconnected(self._receive))
             self._disconnect.add_done_callback(self._on_disconnect)
@@ -106,7 +107,8 @@ class Exchange:
             self._task.cancel()
 
     def abort_reason(self) -> Exception:
-        """Return the error for a canceled request: the supervisor's reason, or else shutdown."""
+        """Return the error for a canceled request. If `supervise` did not cancel the request, the
+        cause is the node's shutdown."""
         if self._task is not None:
             self._task.uncancel()
         if self._reason is not None:

@@ -67,7 +67,10 @@ def check_host(server: NodeServer, headers: Headers) -> None:
     if server.authenticator.is_required:
         return
     if not _is_own_name(headers.get(b"host", b""), server.settings.http, server.settings.advertise):
-        message = "invalid Host header: until the cluster has users, use the node's own address"
+        message = (
+            "invalid Host header: a cluster without users accepts only the node's own host name; "
+            "connect to the node's own address, or create a user"
+        )
         raise HttpError(403, "host", message)
 
 
@@ -222,9 +225,11 @@ class ResponseAborted(Exception):
 
 
 class StreamedResponse(Response):
-    """A response that streams the output of a generator. It stops shortly after `until` is set.
+    """A response that streams the output of a generator.
 
-    Afterward, the generator is closed and `done` is called, even if the client disconnected before
+    If the event `until` is set, the response is cut off after `GRACE_SECONDS`.
+
+    At the end, the generator is closed and `done` is called, even if the client disconnected before
     the generator started.
     """
 

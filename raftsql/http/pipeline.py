@@ -249,7 +249,7 @@ class CursorBody(msgspec.Struct):
 
 def _check_sql(source: Stmt | Script | Describe) -> None:
     if (source.sql is None) == (source.sql_id is None):
-        raise bad_request("expected either sql or sql_id")
+        raise bad_request("a statement must have exactly one of the fields sql and sql_id")
 
 
 def _check_condition(condition: Condition | None, step: int, depth: int) -> None:
@@ -372,7 +372,7 @@ class Streams:
         self._api = api
         self._waiting: dict[str, Stream] = {}
         self._expired: deque[str] = deque(maxlen=MAX_STREAMS)
-        """Recent batons that expired unused. Nothing was committed with these batons."""
+        """The batons of recently expired streams, whose transactions were rolled back."""
 
     def __len__(self) -> int:
         return len(self._waiting)

@@ -82,7 +82,10 @@ async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
             cursor = await exchange.execute(connection, body.sql, body.params, body.consistency)
             return JsonResponse(await _result(exchange, traits[0], cursor))
         if any(statement.consistency is not None for statement in body):
-            raise bad_request("consistency applies only to a single statement, not to a list")
+            raise bad_request(
+                "consistency cannot be set in a list of statements; remove the field, or send the "
+                "statement in a request of its own"
+            )
         exchange.may_write = True
         if key is None:
             return JsonResponse(await _transaction(exchange, connection, body, traits))

@@ -141,7 +141,7 @@ class AdminService(LeaderService):
         member = self.running.node.committed_membership.members.get(node)
         if member is None:
             raise CallRejected(
-                f"node {node} is not a member of the cluster: to add a node, start it with "
+                f"node {node} is not a member of the cluster; to add a node, start it with "
                 "`raftsql serve --join ADDRESS`"
             )
         # Treat a learner that awaits promotion as a voter, so that demoting cancels the promotion.
@@ -205,7 +205,7 @@ class AdminService(LeaderService):
         compacted = await future
         if compacted is None:
             raise CallRejected(
-                "cannot compact the log while the database is being replaced: try again later"
+                "cannot compact the log while the database is being replaced; try again later"
             )
         return admin_pb2.CompactResponse(
             compacted_index=replica_loop.node.log.base.index, durable_index=compacted.index
@@ -240,7 +240,8 @@ class AdminService(LeaderService):
                 async for progress in stages:
                     yield progress
         except RestoreRejected as error:
-            # A relaying follower may miss the status. See `relay_restore`.
+            # Send the error as a message too, because a follower that relays the restore may not
+            # receive the gRPC status. See `relay_restore`.
             yield admin_pb2.RestoreProgress(problems=[str(error)])
             raise
 
@@ -257,7 +258,7 @@ _ADMIN_ONLY_FIELDS: Final = frozenset({"user", "client", "statement"})
 
 
 def redact_status(state: dict[str, Any]) -> dict[str, Any]:
-    """Remove the fields of the write lock holder that only admins may see from a status."""
+    """Return a status without the details about the write lock holder that only admins may see."""
     holder = state.get("write_lock_holder")
     if not holder:
         return state

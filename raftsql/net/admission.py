@@ -51,7 +51,8 @@ class AdmittedRequest(Struct):
     body: bytes
     statements: list[Statement] | list[Batch]
     info: StatementInfo
-    """The statement's validation result. A script has the result for an empty statement."""
+    """The statement's validation result. For a script, this is a placeholder: the result for an
+    empty statement."""
     uses_counters: bool
     """Whether a statement may read connection state such as last_insert_rowid()."""
 
@@ -180,22 +181,24 @@ SCHEMA_KINDS = StatementKind.DDL, StatementKind.MAINTENANCE
 
 def rejection_error(info: StatementInfo) -> Failed:
     """Return the error for a statement that failed validation."""
-    verdict = info.validation
-    if not isinstance(verdict, Rejected):
+    validation = info.validation
+    if not isinstance(validation, Rejected):
         return Failed(ErrorCode.NONDETERMINISTIC, 0, info.message)
-    token = info.text[verdict.position : verdict.position + verdict.length]
-    match verdict.reason:  # If SQLite would report a syntax error too, use its wording.
+    token = info.text[validation.position : validation.position + validation.length]
+    match validation.reason:  # If SQLite would report a syntax error too, use its wording.
         case classify.UNRECOGNIZED_TOKEN | classify.UNCLOSED_QUOTE:
             message = f'unrecognized token: "{token}"'
         case classify.UNKNOWN_STATEMENT:
             message = f'near "{token}": syntax error'
         case _:
-            return Failed(ErrorCode.NONDETERMINISTIC, 0, info.message, verdict.position)
-    return Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, f"{message}. {info.message}", verdict.position)
+            return Failed(ErrorCode.NONDETERMINISTIC, 0, info.message, validation.position)
+    return Failed(
+        ErrorCode.SQL, apsw.SQLITE_ERROR, f"{message}. {info.message}", validation.position
+    )
 
 
-def verdict_frame(request: int, info: StatementInfo) -> ValidationResult:
-    """Return the response to an Examine frame."""
+def validation_frame(request: int, info: StatementInfo) -> ValidationResult:
+    """Return the response to a Validate frame."""
     kind = info.kind.value
     match info.validation:
         case Deterministic():

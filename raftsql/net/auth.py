@@ -122,7 +122,8 @@ class Authenticator:
         self._dummy_verifier = scram.Verifier(
             scram.COST, scram.BLOCK, *(secrets.token_bytes(size) for size in (16, 32, 32))
         )
-        """A verifier that matches no password. It makes unknown users look like existing ones."""
+        """A password verifier that matches no password. Logins of unknown users are checked against
+        it, so that they look the same as logins with a wrong password."""
         self._nonces = Nonces(monotonic)
 
     def attach(
@@ -177,16 +178,16 @@ class Authenticator:
     def _check_knows_users(self) -> None:
         if not self.knows_users():
             raise AuthError(
-                "this node is starting, or has not finished joining a cluster: try another node,"
+                "this node is starting, or has not finished joining a cluster; try another node,"
                 " or run `raftsql status` to see what this node is waiting for",
                 grpc.StatusCode.UNAVAILABLE,
             )
 
     def _login_hint(self) -> str:
         if self.access().is_enabled:
-            return "authentication required: provide a user name and a password"
+            return "authentication required; provide a user name and a password"
         return (
-            "this node accepts remote connections but has no users yet: create the first user on "
+            "this node accepts remote connections but has no users yet; create the first user on "
             "the node's machine with `raftsql user add NAME --role admin`"
         )
 
@@ -194,7 +195,7 @@ class Authenticator:
         claim = read_token(self.secret, credentials, self._now_ms())
         user = None if claim is None else self.access().users.get(claim.user)
         if claim is None or user is None or user.since != claim.since:
-            raise AuthError("invalid or expired token: log in again")
+            raise AuthError("invalid or expired token; log in again")
         return Caller(user.name, user.number, user.since, login_ms=claim.login_ms)
 
     def _now_ms(self) -> int:
@@ -206,7 +207,7 @@ class Authenticator:
         self._check_backoff(attempt)
         if self._checks[attempt[1]] >= MAX_PASSWORD_CHECKS - self._checks.total():
             raise AuthError(
-                "too many concurrent logins: try again later", grpc.StatusCode.RESOURCE_EXHAUSTED
+                "too many concurrent logins; try again later", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
         user = self.access().users.get(name)
         is_valid = await self._matches(user, password, attempt[1])
@@ -235,7 +236,7 @@ class Authenticator:
             return decode_verifier(self.secret.decrypt(user.secret, user.name))
         except DecryptionError:
             raise AuthError(
-                "cannot decrypt passwords, because this node has the wrong cluster secret: copy the"
+                "cannot decrypt passwords, because this node has the wrong cluster secret; copy the"
                 " secret file from another node and pass it with --secret-file",
                 grpc.StatusCode.UNAVAILABLE,
             ) from None
@@ -259,20 +260,20 @@ class Authenticator:
         attempt = (name[:256], _host_of(peer))
         self._check_backoff(attempt)
         if not self._nonces.is_valid(nonce):
-            raise AuthError("invalid or expired login challenge: log in again")
+            raise AuthError("invalid or expired login challenge; log in again")
         user = self.access().users.get(name)
         message = scram.auth_message(name, client_nonce, nonce)
         signature = self._verifier(user).signature(message, proof)
         if signature and not self._nonces.consume(name, nonce):
             self.audit.record("login", user=name, peer=peer, outcome="rejected: reused challenge")
-            raise AuthError("the login challenge was already used: log in again")
+            raise AuthError("the login challenge was already used; log in again")
         return self._finish_login(user if signature else None, attempt, peer), signature or b""
 
     def _check_backoff(self, attempt: tuple[str, str]) -> None:
         wait_s = self._throttle.wait_seconds(attempt)
         if wait_s > 0:
             raise AuthError(
-                f"too many failed logins: try again in {math.ceil(wait_s)} s",
+                f"too many failed logins; try again in {math.ceil(wait_s)} s",
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
             )
 
@@ -302,7 +303,7 @@ class Authenticator:
             return None
         user = self.access().users.get(caller.name)
         if user is None or (user.number, user.since) != (caller.number, caller.since):
-            raise AuthError("the user was removed or the password has changed: log in again")
+            raise AuthError("the user was removed or the password has changed; log in again")
         return user
 
     def check_role(self, caller: Caller | None, role: Role) -> None:
@@ -322,8 +323,11 @@ class Authenticator:
         return True
 
     def number_of(self, caller: Caller | None, claimed: int) -> int:
-        """Return the user number for a request. Only another node may claim a user number, on
-        behalf of its client. Raises AuthError."""
+        """Return the ID of the user that a request runs as. Raises AuthError.
+
+        `claimed` is the user ID in the request. It is trusted only if the caller is another node,
+        which has forwarded the request for its client.
+        """
         if caller is not None and caller.is_node:
             if self.access().is_enabled and self.access().user_by_number(claimed) is None:
                 raise AuthError("the user of the forwarded request is unknown on this node")
@@ -364,8 +368,11 @@ def password_error(password: str) -> str | None:
 
 
 def as_token(credentials: str) -> str:
-    """Return the credentials if they are empty or look like a token, and otherwise an invalid
-    token. This prevents `user:password` from being accepted in place of a token."""
+    """Return a bearer token unchanged if it is empty or has the format of a token.
+
+    Any other value is replaced by an invalid token, so that `user:password` is never accepted as a
+    bearer token.
+    """
     return credentials if not credentials or credentials.startswith(PREFIX) else PREFIX
 
 

@@ -2,8 +2,8 @@
 
 Each admitted frame becomes a `Read` or a `Write` for the replica. A follower forwards writes to
 the leader. It serves reads itself, unless they would have to wait while it replays a long write.
-PRAGMAs that set an option of the connection need neither: the client keeps those options and sends
-them with every request.
+PRAGMAs that set an option of the connection are neither reads nor writes. The client keeps those
+options and sends them with every request.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Autocommit:
             if denial := identity.write_denial(run):
                 is_script = run.work == frames.Work.SCRIPT
                 hint = (
-                    ", and a script counts as a write: send each query separately"
+                    ", and a script counts as a write; send each query separately"
                     if is_script
                     else ""
                 )
@@ -124,9 +124,12 @@ class Autocommit:
         self._replica.write(write)
 
     def _repeat_result(self, run: frames.Run) -> None:
-        """Respond to a retry with the first attempt's result, even if the write would now be
-        rejected. The result comes through the log, so it is known to be committed. If there is
-        none, the session stores NOT_APPLIED, so that a delayed attempt can't be applied."""
+        """Respond to a retried write with the result of its first attempt.
+
+        This applies even if the write would now be rejected. The result is looked up through the
+        log, so it is known to be committed. If the first attempt was not applied, the session
+        stores NOT_APPLIED, which prevents a delayed attempt from being applied later.
+        """
         query = Write(
             CommandKind.QUERY_OUTCOME, b"", Responder(self._requests, run.id), session=run.session,
             sequence=run.sequence, acknowledged=run.acknowledged,
@@ -153,7 +156,8 @@ class Autocommit:
         self._replica.write(write)
 
     def close_session(self, frame: frames.CloseSession) -> None:
-        """Close the session of a client that exits. A follower leaves the session to expire."""
+        """Close the session of a client that is exiting. On a follower this does nothing, and the
+        session expires later."""
         if self._replica.leads and self._identity.owns(frame.session):
             reply = Responder(self._requests, 0)
             self._replica.write(Write(CommandKind.CLOSE_SESSION, encode(frame.session), reply))
@@ -206,11 +210,11 @@ def _no_transaction_error(control: Control) -> Failed:
     keyword = control.name.replace("_", " ")
     if control is Control.BEGIN:
         return sql_error(
-            "BEGIN requires a transaction number: set `transaction` and `begin` in the request"
+            "BEGIN requires a transaction number; set `transaction` and `begin` in the request"
         )
     if control in (Control.COMMIT, Control.ROLLBACK):
         return sql_error(f"cannot {keyword.lower()} - no transaction is active")
-    return sql_error(f"{keyword} can only be used in a transaction: run BEGIN first")
+    return sql_error(f"{keyword} can only be used in a transaction; run BEGIN first")
 
 
 def counters_of(run: frames.Run) -> Counters:

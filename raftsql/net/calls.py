@@ -58,8 +58,11 @@ USER_METHODS: Final = frozenset(
         "/raftsql.v1.Database/Query",
     }
 )
-"""Methods that every user may call, and that check further permissions themselves. Every method
-that is in none of these sets requires the admin role."""
+"""Methods that need a login but no particular role. These methods check any further permissions
+themselves.
+
+A method requires the admin role unless it is in `USER_METHODS` or `PUBLIC_METHODS`.
+"""
 
 UNAUDITED_METHODS: Final = frozenset({"/raftsql.v1.Users/List", "/raftsql.v1.Admin/Metrics"})
 """Frequent administrative calls that change nothing."""
@@ -143,7 +146,10 @@ class Call:
         return self.method == STATUS and is_new and not authenticator.always_required
 
     def _creates_first_user(self) -> bool:
-        """Return whether a client on this machine changes the users of a cluster that has none."""
+        """Return whether the call may create the cluster's first user without logging in.
+
+        The cluster must have no users, and the client must run on this machine.
+        """
         authenticator = self._authenticator
         has_no_users = authenticator.knows_users() and not authenticator.access().is_enabled
         is_local = self.connection.is_local and not self.is_forwarded

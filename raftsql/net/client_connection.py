@@ -43,12 +43,12 @@ LINGER_SECONDS: Final = 1.0
 """Maximum time for a client to read the final bytes before its connection is aborted."""
 
 DECODE_BYTES: Final = 64 << 10
-"""A larger message is decoded in portions of about this size. Decoded frames can take twenty times
-as much memory as encoded ones."""
+"""Size above which a message is decoded in portions of about this many bytes. Decoded frames can
+take twenty times as much memory as encoded ones."""
 
 PACED_READ_BYTES: Final = 256 << 10
-"""The rest of a larger message is received with one read per iteration of the event loop. uvloop
-would read up to 8 MB before it handles anything else, including heartbeats."""
+"""Size above which a message is received with only one read per iteration of the event loop.
+Otherwise uvloop would read up to 8 MB before it handles anything else, including heartbeats."""
 
 _HTTP_BODY: Final = (
     b"This port serves the raftsql driver and gRPC, not HTTP/1.x. Connect with a raftsql:// URL,"
@@ -129,7 +129,7 @@ class ClientConnection(asyncio.Protocol):
                 self._reader.feed(data[:MAX_HANDSHAKE_BYTES])
                 if is_excessive:
                     raise FramingError(
-                        f"handshake too large: send at most {MAX_HANDSHAKE_BYTES} bytes before"
+                        f"handshake too large; send at most {MAX_HANDSHAKE_BYTES} bytes before"
                         " receiving Welcome"
                     )
             except FramingError as error:

@@ -12,11 +12,12 @@ from time import perf_counter
 from typing import Final, NamedTuple
 
 SLICE_SECONDS: Final = 0.005
-"""After handling client messages for this long, the event loop runs its other callbacks."""
+"""The length of a time slice. After handling client messages for this long, the event loop runs its
+other callbacks."""
 
 OVERRUN_SECONDS: Final = 0.02
-"""After a slice that took longer than this, the event loop gets a whole slice for its other work.
-Sending or receiving a Raft message takes several iterations of the loop."""
+"""Duration above which a time slice counts as overrun. After an overrun, clients wait for a whole
+slice, because sending or receiving a Raft message takes several iterations of the event loop."""
 
 MAX_PARTIAL_BYTES: Final = 304 << 20
 """Maximum total size of partly received messages: enough for four of the largest."""
@@ -94,7 +95,7 @@ class PartialMessages:
         self.size += size - previous.size
         if self.size > MAX_PARTIAL_BYTES:
             largest = max(self._messages, key=lambda key: self._messages[key].size)
-            largest("the node is receiving too many large messages: try again later")
+            largest("the node is receiving too many large messages; try again later")
 
     def release(self, disconnect: Disconnect) -> None:
         """Forget a connection's message, because it is complete or the connection is closing."""

@@ -86,14 +86,14 @@ class ClientService:
         status = grpc.StatusCode.UNAVAILABLE
         if self._replica_loop is None:
             raise CallRejected(
-                "this node is starting, or has not joined a cluster yet: try another node", status
+                "this node is starting, or has not joined a cluster yet; try another node", status
             )
         if self.is_leaving:
-            raise CallRejected("this node is shutting down: try another node", status)
+            raise CallRejected("this node is shutting down; try another node", status)
         if len(self.streams) >= MAX_STREAMS:
             status = grpc.StatusCode.RESOURCE_EXHAUSTED
             raise CallRejected(
-                f"too many clients on this node (maximum {MAX_STREAMS}): try another node", status
+                f"too many clients on this node (maximum {MAX_STREAMS}); try another node", status
             )
 
     def _expire_idle(self) -> None:
@@ -228,7 +228,7 @@ class ClientService:
         self.check_can_open()
         if not self._is_within_share(caller):
             raise CallRejected(
-                "too many clients for this user on this node: close some, or try another node",
+                "too many clients for this user on this node; close some, or try another node",
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
             )
         self.admission.prepare()
@@ -255,8 +255,11 @@ class ClientService:
         self.replica_loop.wake()
 
     def _is_within_share(self, caller: Caller | None) -> bool:
-        """Return whether the caller may open another stream. A user's streams must be fewer than
-        the free slots, so that one user can't lock out the others."""
+        """Return whether the caller may open another stream.
+
+        A user must have fewer streams than there are free slots, so that one user can't lock out
+        the others.
+        """
         free = MAX_STREAMS - len(self.streams)
         if caller is None or caller.is_node or free > len(self.streams):
             return True

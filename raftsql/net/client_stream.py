@@ -25,7 +25,7 @@ from raftsql.engine.changes import ChangeFilter, parse_position
 from raftsql.net.admission import (
     LONG_BYTES,
     AdmittedRequest,
-    verdict_frame,
+    validation_frame,
 )
 from raftsql.net.autocommit import Autocommit
 from raftsql.net.cursors import OpenCursors, RemoteCursor
@@ -56,8 +56,8 @@ FORWARDED_WATCH_MS = 1_000
 """Timeout of a forwarded Watch. It is short, because this node can serve the next one itself."""
 
 SLOW_SECONDS = 0.02
-"""If a batch of frames takes longer than this, the stream then sleeps for the same amount of
-time."""
+"""Processing time above which a batch of frames counts as slow. After a slow batch, the stream
+sleeps for as long as the batch took, so that other work can run."""
 
 _FRAME_BYTES = 64
 """The fixed cost of handling a frame, expressed as an equivalent number of bytes of SQL."""
@@ -151,7 +151,7 @@ class ClientStream:
         if self._state is _State.CLOSED:
             return
         arrived = perf_counter()
-        self._replica_loop.wake()  # Earlier frames need not wait.
+        self._replica_loop.wake()  # Process the earlier frames while this one is validated.
         self._state = _State.VALIDATING
         try:
             checked = await self._service.admission.in_thread(partial(self._check, frame))
@@ -226,7 +226,7 @@ class ClientStream:
             case frames.CloseSession():
                 self._autocommit.close_session(frame)
             case frames.Validate():
-                self.responses.put(verdict_frame(frame.id, checked or self._check(frame)))
+                self.responses.put(validation_frame(frame.id, checked or self._check(frame)))
             case frames.Watch():
                 self.requests.check_can_open(frame.id)
                 self._watch(frame)

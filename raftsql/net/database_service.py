@@ -55,8 +55,8 @@ _LEVELS: Final = {number: name.lower() for name, number in wire.QueryRequest.Con
 """The driver's names of the consistency levels."""
 
 _NEVER_WRITES: Final = (StatementKind.READ, StatementKind.SETTING, StatementKind.REJECTED)
-"""The kinds that Query accepts. An invalid statement is included so that it gets its usual
-error."""
+"""The statement kinds that the Query method accepts. REJECTED is included so that an invalid
+statement fails with its own validation error."""
 
 
 class DatabaseService:

@@ -36,8 +36,9 @@ CONNECT_SECONDS = 1.0
 MAX_PORT = 65_535
 
 NODE_FLOW_CONTROL: Final[Options] = (
-    # A fixed window. Estimating it would cost a ping and its acknowledgement for almost every
-    # message. A keepalive ping can wait behind a full window, so a larger one needs a faster link.
+    # Use a fixed flow control window. Estimating the window would cost a ping for almost every
+    # message. The window must stay small enough for a slow link, because a keepalive ping can be
+    # queued behind a full window of data.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 4 << 20),
 )
@@ -122,7 +123,7 @@ class Dialer:
                 is_untrusted and self.certificates is None
             ):
                 raise SecretRejected(
-                    f"the node at {address} has a different cluster secret: copy the secret file"
+                    f"the node at {address} has a different cluster secret; copy the secret file"
                     " from a node of its cluster and pass it with --secret-file"
                 ) from error
             if is_untrusted:

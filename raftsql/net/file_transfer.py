@@ -94,7 +94,7 @@ class Bandwidth:
         """A rate of 0 means no limit."""
         self.bytes_per_second = bytes_per_second
         self._free_at = 0.0
-        """The time until which earlier chunks use up the bandwidth."""
+        """The earliest time at which the next chunk may be sent without exceeding the rate."""
 
     def wait(self, size_bytes: int, now: float) -> float:
         """Reserve bandwidth for a chunk, and return the number of seconds to wait before sending
@@ -207,7 +207,7 @@ class FileTransfer:
             except Unreachable:
                 await asyncio.sleep(REPORT_PAUSE_SECONDS)
         log.error(
-            "cannot notify node %d of the divergence: run `raftsql verify` when it is reachable "
+            "cannot notify node %d of the divergence; run `raftsql verify` when it is reachable "
             "again",
             node,
         )
@@ -456,7 +456,10 @@ class FileTransfer:
                 f"this node has already committed the log up to index {node.log.committed}"
             )
         if self._replica_loop.repair.awaits_majority:
-            raise FileMissing("this node keeps its data until a majority agrees on a checksum")
+            raise FileMissing(
+                "this node has diverged, and cannot replace its data until a majority agrees on a "
+                "checksum"
+            )
         if node.installing is not None:
             last = node.installing.last.index
             raise FileMissing(f"this node is already installing a snapshot at index {last}")
@@ -560,8 +563,8 @@ class FileTransfer:
 async def wait_until_applied(replica_loop: ReplicaLoop, index: int) -> None:
     """Wait until this node has applied the entry at `index`.
 
-    Applying a restore consumes its file. Waiting first ensures that an earlier restore of the same
-    file can't consume the copy that is fetched next.
+    Call this before fetching a restore file. Applying a RESTORE entry moves its file away, so an
+    earlier restore of the same file could otherwise take the newly fetched copy.
     """
     await until(lambda: replica_loop.node.log.applied >= index, math.inf)
 

@@ -37,15 +37,16 @@ MAX_QUEUED_BYTES = 128 << 20
 connection to the leader can carry."""
 
 WRITE_BYTES = 256 << 10
-"""A larger message is written to the socket in slices. Encrypting it in one call would block the
-event loop."""
+"""Size above which a message is written to the socket in slices. Encrypting a large message in one
+call would block the event loop."""
 
 UPSTREAM_TIMEOUT_SECONDS = 5.0
 """The connection is closed if nothing arrives on it for this long. The leader sends a frame every
 `LIVENESS_CHECK_SECONDS`. After a partition, TCP alone can take minutes to resume or fail."""
 
 _TIMEOUT_CHECKS = 5
-"""The timeout is counted in several steps, so that a pause of this process can't trigger it."""
+"""The number of checks into which the timeout is divided. A pause of this process counts as only
+one check, so it can't trigger the timeout."""
 
 Numbered = (
     frames.Run | frames.Commit | frames.Rollback | frames.OpenSession | frames.Fetch | frames.Watch
@@ -224,8 +225,11 @@ class Upstream:
             self.release(frame.cursor)  # The client has already received an error instead.
 
     def close(self) -> None:
-        """Close the connection and fail the open requests. The task can't do this itself, because a
-        task that is canceled before it starts never runs."""
+        """Close the connection and fail the open requests.
+
+        This is not left to the connection's task, which never runs if it is canceled before it
+        starts.
+        """
         self._task.cancel()
         self._shut_down("the leader has changed")
 
@@ -253,8 +257,11 @@ class _LeaderConnection(asyncio.Protocol):
 
     @property
     def is_writable(self) -> bool:
-        """Whether requests may be sent. They wait for the leader's Welcome, so that none has an
-        unknown outcome if the leader rejects the connection."""
+        """Whether requests may be sent.
+
+        Requests wait for the leader's Welcome frame. If the leader rejects the connection, they are
+        then known not to have been applied.
+        """
         is_busy = self._is_writing_paused or self._unsent or self._transport.is_closing()
         return self._is_welcomed and not is_busy
 
@@ -338,8 +345,10 @@ def _size_of(frame: Forwardable | frames.Release) -> int:
 
 
 def _finishes_transaction(frame: frames.ServerFrame) -> bool:
-    """Return whether the response to a COMMIT leaves nothing to roll back. That includes an unknown
-    outcome, which the client resolves by querying the log."""
+    """Return whether the leader's response to a COMMIT means that no rollback is needed.
+
+    This is also true for an unknown outcome, which the client resolves by querying the log.
+    """
     if isinstance(frame, frames.ErrorResponse):
         return frame.error_code == ErrorCode.OUTCOME_UNKNOWN
     return outcome_of(frame) is Outcome.DONE

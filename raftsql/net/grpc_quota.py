@@ -30,7 +30,7 @@ MAX_PUBLIC_CALLS: Final = 100
 """Maximum number of concurrent calls, such as health checks, from an unauthenticated host."""
 
 UNAUTHENTICATED_SLOWDOWN: Final = 8
-"""The frame rate of a user, divided by the frame rate of an unauthenticated host."""
+"""The factor by which an unauthenticated host's frame rate limit is lower than a user's."""
 
 BURST_SECONDS: Final = 0.1
 """Maximum estimated CPU time that a previously idle client can use without a delay."""
@@ -59,8 +59,12 @@ class FrameMeter:
         self._byte_seconds = OTHER_BYTE_SECONDS
 
     def measure(self, data: bytearray) -> tuple[int, float]:
-        """Return the size and the cost of the next step. The caller must remove that many bytes
-        from `data`. The size is 0 if `data` has only a part of a frame header."""
+        """Return the size in bytes and the estimated CPU time of the next part of `data` to
+        forward.
+
+        The caller must remove that many bytes from `data`. The size is 0 if `data` contains only
+        part of a frame header.
+        """
         size, seconds = 0, 0.0
         while size < len(data) and seconds < STEP_SECONDS:
             if not self._remaining:
@@ -90,8 +94,11 @@ class Quota:
     ) -> None:
         self.reads = asyncio.Semaphore(max_reads)
         self.stream_reads = asyncio.Semaphore(max_reads)
-        """A separate limit for methods with a request stream. Such a stream can be idle while its
-        client waits for another call, as grpcurl's reflection stream is."""
+        """A separate limit on concurrent reads for methods with a request stream.
+
+        Such a stream can stay idle while its client waits for another call, so sharing `reads`
+        could block that call. grpcurl's reflection stream is an example.
+        """
         self._connections: set[object] = set()
         self._calls = 0
         self._paid_until = 0.0

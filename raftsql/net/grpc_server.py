@@ -38,7 +38,7 @@ from raftsql.net.listener import Connection
 log = logging.getLogger("raftsql.net")
 
 MAX_UNAUTHENTICATED_BYTES: Final = 16 << 10
-"""After this many bytes, a connection is not read until one of its calls authenticates."""
+"""Maximum number of bytes that are read from a connection before one of its calls authenticates."""
 
 MAX_CONCURRENT_CALLS: Final = 100
 """Maximum number of concurrent calls on one connection. gRPC clients queue further calls."""
@@ -95,7 +95,7 @@ class GrpcServer:
         except RuntimeError as error:
             self._directory.cleanup()
             raise OSError(
-                f"cannot create the Unix socket {self._path}: set TMPDIR to a shorter path"
+                f"cannot create the Unix socket {self._path}; set TMPDIR to a shorter path"
             ) from error
         await self.server.start()
 
@@ -136,7 +136,8 @@ class _Splice(asyncio.Protocol):
     ) -> None:
         self.connection = connection
         self.quota = quota
-        """The quota of the client's host, and later that of the first user who authenticates."""
+        """The quota that limits this connection. It is the host's quota until a user authenticates,
+        and that user's quota afterward."""
         self._own_path = own_path
         self._server_path = server_path
         self._closed = closed

@@ -38,7 +38,7 @@ class NodeInfo:
     version: str = ""
     """The raftsql release, for error messages."""
     max_lease_ms: int = 0
-    """The longest lease that a leader may derive from this node's responses."""
+    """The longest lease that a leader may assume after a response from this node."""
     dialer: Dialer = field(repr=False, compare=False)
     """Opens connections to the other nodes."""
 
@@ -70,7 +70,7 @@ class HandshakeRejected(Exception):
 def wrong_directory_message(node: NodeId) -> str:
     """Return the error message for a node that reuses a member's ID with another data directory."""
     return (
-        f"node {node} joined the cluster with a different data directory: restart it with its"
+        f"node {node} joined the cluster with a different data directory; restart it with its"
         " original directory. If that directory is lost, remove the node and join again with an"
         " empty data directory and a new node ID"
     )
@@ -78,7 +78,7 @@ def wrong_directory_message(node: NodeId) -> str:
 
 def removed_message(node: NodeId) -> str:
     return (
-        f"node {node} was removed from the cluster, and its ID cannot be reused: join again with an"
+        f"node {node} was removed from the cluster, and its ID cannot be reused; join again with an"
         " empty data directory and a new node ID"
     )
 
@@ -97,12 +97,12 @@ def check_member(
     if hello.cluster != me.cluster:
         raise HandshakeRejected(
             f"node {hello.node} belongs to cluster {hello.cluster:x}, but node {me.node} belongs to"
-            f" cluster {me.cluster:x}: one of them was started with the wrong address or data "
+            f" cluster {me.cluster:x}; one of them was started with the wrong address or data "
             "directory"
         )
     if hello.target != me.node:
         raise HandshakeRejected(
-            f"expected node {hello.target} at this address, but found node {me.node}:"
+            f"expected node {hello.target} at this address, but found node {me.node};"
             " check the member's address"
         )
     if hello.node in membership.removed:
@@ -123,7 +123,7 @@ def _check_protocol(me: NodeInfo, hello: wire.PeerHello) -> None:
     if hello.protocol != PROTOCOL:
         raise HandshakeRejected(
             f"node {hello.node} uses protocol {hello.protocol}, but node {me.node} uses protocol"
-            f" {PROTOCOL}: run compatible raftsql releases on both nodes"
+            f" {PROTOCOL}; run compatible raftsql releases on both nodes"
         )
 
 
@@ -132,7 +132,7 @@ def _check_fingerprint(me: NodeInfo, hello: wire.PeerHello, allow_fingerprint: s
         release = f" ({hello.version})" if hello.version else ""
         raise HandshakeRejected(
             f"node {hello.node}{release} has SQL fingerprint {hello.fingerprint!r}, but node"
-            f" {me.node} has {me.fingerprint!r}, so their data could diverge: install the same"
+            f" {me.node} has {me.fingerprint!r}, so their data could diverge; install the same"
             " versions, or set allow_fingerprint on both nodes during an upgrade"
         )
 

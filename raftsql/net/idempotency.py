@@ -24,12 +24,12 @@ from raftsql_driver.session import KEEP_MS, Routes, Session
 MAX_KEY_BYTES: Final = 255
 
 MAX_KEYS: Final = 1_000
-"""Maximum number of keys that a node accepts from one user while the cluster remembers them. Each
-key takes a session, and the user's other clients need sessions too."""
+"""Maximum number of unexpired keys that a node accepts from one user. Each key uses one session,
+and the user's other clients need sessions too."""
 
 
 class IdempotencyKeys:
-    """Counts, for each user, the keys that this node has accepted and the cluster remembers."""
+    """Counts each user's unexpired idempotency keys on this node, and enforces `MAX_KEYS`."""
 
     def __init__(self) -> None:
         self._taken: dict[tuple[int, bytes], float] = {}
@@ -39,7 +39,7 @@ class IdempotencyKeys:
     def new_cluster(
         self, clusters: LoopbackClusters, caller: Caller | None, key: bytes
     ) -> LoopbackCluster:
-        """Return a client whose only session is the key's. Close it after one write.
+        """Return a client for one write with this key. Close the client after that write.
 
         Raises CallRejected if the key is invalid, or if the user has too many keys.
         """

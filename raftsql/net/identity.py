@@ -92,8 +92,10 @@ class StreamIdentity:
         return policy.resolve(run.timeouts, may_raise=may_change_schema)
 
     def may_use_session(self, frame: frames.Run | frames.Commit) -> bool:
-        """Return whether the request's user may use its session. A session stores results, so other
-        users are told that it doesn't exist."""
+        """Return whether the request's session belongs to the request's user, or is unknown.
+
+        A session stores the results of writes, so no other user may access it.
+        """
         if not frame.session or self.is_anonymous:
             return True
         owner = self._replica_loop.machine.owner(frame.session)

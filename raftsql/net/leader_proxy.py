@@ -199,7 +199,7 @@ def _check_retryable(error: grpc.aio.AioRpcError, *, repeatable: bool) -> None:
         raise CallRejected(error.details() or "", error.code()) from error
     if not repeatable:
         raise CallRejected(
-            "lost the connection to the leader, so the operation may have been applied: check "
+            "lost the connection to the leader, so the operation may have been applied; check "
             "before "
             f"retrying ({error.details() or error.code().name})"
         ) from error

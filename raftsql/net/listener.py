@@ -55,8 +55,9 @@ MAX_WAITING_CONNECTIONS: Final = 4_096
 file descriptors."""
 
 FAILURE_PAUSE_SECONDS: Final = 0.005
-"""Each connection that ends without authenticating delays one later admission by this much. A
-client that keeps reconnecting can therefore use only a small part of the event loop."""
+"""The pause before admitting another connection, for each connection that has closed without
+authenticating. A client that keeps reconnecting can therefore use only a small part of the event
+loop."""
 
 MAX_WARNINGS: Final = 5
 """Maximum number of warnings about connections in ten seconds."""
@@ -163,10 +164,10 @@ class Listener:
         self._unauthenticated: dict[Connection, _Unauthenticated] = {}
         """The connections that have not authenticated yet, oldest first."""
         self._waiting: dict[str, deque[_Waiting]] = {}
-        """The queue of each host. The first host is next."""
+        """The waiting sockets of each client host. The hosts are in the order of their turns."""
         self._waiting_count = 0
         self._failures = 0
-        """The number of failed connections that have not delayed an admission yet."""
+        """The number of pauses of `FAILURE_PAUSE_SECONDS` that are still due."""
         self._admitting: asyncio.Task[None] | None = None
         self._resume: asyncio.TimerHandle | None = None
         self._warnings = LogLimit(MAX_WARNINGS)
@@ -264,7 +265,11 @@ class Listener:
             self._failures = max(0, self._failures - 1)
 
     def _eviction_candidate(self) -> Connection | None:
-        """Return the oldest connection of the host that has the most, if it is old enough."""
+        """Return the unauthenticated connection to close to make room for a new one.
+
+        This is the oldest connection of the host with the most unauthenticated connections. Return
+        None if it is younger than `EVICTION_AGE_SECONDS`.
+        """
         ((host, _),) = Counter(connection.host for connection in self._unauthenticated).most_common(
             1
         )

@@ -67,7 +67,8 @@ class Nonces:
         """Record a valid nonce as used. Return False if the user may have used it before."""
         entry = _NONCE_BODY.unpack_from(nonce)
         used = self._used.get(user, [])
-        # A nonce that is older than a full list may have been dropped from it.
+        # If the list is full, reject any nonce older than its first. The nonce may have been used
+        # and then dropped from the list.
         if entry in used or (len(used) >= MAX_USED_NONCES and entry < used[0]):
             return False
         bisect.insort(used, entry)

@@ -92,7 +92,7 @@ class RequestMetrics:
         self.completed: list[CompletedRequest] = []
         """Completed requests that will be counted when their responses are sent.
 
-        The list is never replaced, because streams keep its `append`.
+        Modify this list only in place, because streams hold a reference to its `append` method.
         """
         self._slow_us: float = math.inf
         self._window = 0.0

@@ -97,7 +97,7 @@ def decode_message(message: wire.RaftMessage) -> PeerMessage:
     """Convert a protobuf message to the Raft core's message class. Raises UnknownMessage."""
     term, kind = message.term, message.WhichOneof("kind")
     if kind is None:
-        raise UnknownMessage("unknown kind of Raft message: upgrade this node")
+        raise UnknownMessage("unknown kind of Raft message; upgrade this node")
     body = getattr(message, kind)
     match kind:
         case "append_entries":

@@ -30,8 +30,11 @@ log = logging.getLogger("raftsql.net")
 
 
 FOREIGN_CALL_SECONDS: Final = 10.0
-"""How long the warning about a call from another cluster stays active. The members of that cluster
-call every second until this node is removed from it."""
+"""Time for which `foreign_cluster_warning` stays active after a call from another cluster.
+
+A cluster calls its members every second, so the warning lasts until the other cluster removes this
+node from its membership.
+"""
 
 
 class PeerEvents(Protocol):
@@ -135,10 +138,11 @@ class PeerService:
             self._foreign_call_at = now
             self._warning = (
                 f"this node bootstrapped a new cluster, but node {hello.node} at {hello.address}"
-                f" expects it to be node {hello.target} of another cluster. Its data directory may"
-                " have been emptied. Remove it from that cluster with: raftsql remove"
-                f" {hello.target} --url {hello.address}. To rejoin that cluster, stop this node,"
-                f" move {self._directory} away, and restart with --join {hello.address}"
+                f" expects it to be node {hello.target} of another cluster. This node's data"
+                " directory may have been emptied. Remove this node from the other cluster with:"
+                f" raftsql remove {hello.target} --url {hello.address}. To rejoin the other"
+                f" cluster, stop this node, move {self._directory} away, and restart with"
+                f" --join {hello.address}"
             )
             if self.foreign_cluster_warning and not self._is_logged:
                 self._is_logged = True

@@ -70,11 +70,14 @@ class Restores:
         self._mode = mode
         self._is_busy = False
         self._proposal: asyncio.Future[Any] | None = None
-        """The latest proposal, which can outlive its client. No restore may start while it is
-        pending, because it would consume the file that a second restore of the same data needs."""
+        """The proposal of the latest restore, which continues even if its client disconnects.
+
+        No other restore may start while the proposal is pending. If both restores had the same
+        file, applying the first would move away the file that the second needs.
+        """
         self._thread = JobThread("restore")
-        """The thread for all disk I/O. Its order ensures that one restore's files are deleted
-        before the next restore begins."""
+        """The thread for all disk I/O. It runs jobs in order, so the files of one restore are
+        deleted before the next restore begins."""
 
     async def run(self, parts: AsyncIterator[Any]) -> AsyncGenerator[admin_pb2.RestoreProgress]:
         """Restore the uploaded file, and yield progress reports. Raises CallRejected."""

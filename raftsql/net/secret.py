@@ -51,7 +51,10 @@ class ClusterSecret:
         return hmac.digest(self._secret, f"raftsql {purpose}".encode(), "sha256")
 
     def authority_seeds(self) -> list[bytes]:
-        """Return the seed of a certificate authority for each secret, the current one first."""
+        """Return the seeds from which `derived_certificates` creates certificate authorities.
+
+        The first seed comes from the current secret, and the others from the older secrets.
+        """
         return [secret._key("authority") for secret in (self, *self._older)]
 
     def is_proof(self, credential: str) -> bool:

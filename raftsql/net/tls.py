@@ -47,8 +47,8 @@ class Certificates:
         self._stamp = self._current_stamp()
         self._server, self._client, self._credentials, self.valid_until = self._read()
         self._last_tried: _Stamp | None = None
-        """The stamp of the last files that were tried, so that invalid files are not loaded
-        again."""
+        """The file metadata at the last attempt to reload. Invalid files are not loaded again until
+        they change."""
 
     def server_context(self) -> ssl.SSLContext:
         """Return the context for incoming connections. It requires a client certificate if an
@@ -159,4 +159,4 @@ def expiry_warning(until: datetime | None, now: datetime) -> str:
         return ""
     if until <= now:
         return f"expired on {until:%Y-%m-%d %H:%M} UTC: clients that verify it cannot connect"
-    return f"expires on {until:%Y-%m-%d %H:%M} UTC: renew it before then"
+    return f"expires on {until:%Y-%m-%d %H:%M} UTC; renew it before then"

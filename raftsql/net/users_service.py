@@ -163,7 +163,7 @@ class UsersService(LeaderService):
                 return Revoke(name, request.revoke.table)
             case _:
                 raise CallRejected(
-                    "the request has no action: set add, password, remove, grant or revoke"
+                    "the request has no action; set add, password, remove, grant or revoke"
                 )
 
     async def _check_table(self, change: AnyChange) -> None:
@@ -190,12 +190,13 @@ class UsersService(LeaderService):
     def _check_may_create_first_user(self, call: Call) -> None:
         """Raise CallRejected unless the client runs on a node's machine.
 
-        A node that forwards the call has already checked its client. A leader that requires
-        authentication accepts no anonymous forwarded calls, so its own machine must be used.
+        If a follower has forwarded the call, the follower has already checked its client. However,
+        a leader that requires authentication rejects anonymous forwarded calls. The client must
+        then run on the leader's machine.
         """
         if not (call.connection.is_local or call.is_forwarded):
             raise AuthError(
-                "the first user cannot be created from a remote address: run `raftsql user add`"
+                "the first user cannot be created from a remote address; run `raftsql user add`"
                 " on the machine of a node",
                 grpc.StatusCode.PERMISSION_DENIED,
             )

@@ -116,7 +116,7 @@ class Leader:
         self.leaving: dict[NodeId, int] = {}
         """Nodes whose removal is not committed yet, mapped to the index of the removal entry."""
         self.broadcast_at: int | None = None
-        """The time at which a read round that contacted only a quorum contacts all peers."""
+        """The time at which an unconfirmed read round is extended from a quorum to all peers."""
         self._opened = False
         """Whether a read round has started whose heartbeats have not been sent yet."""
         self._cached_append: tuple[int, Append, int] | None = None

@@ -173,13 +173,13 @@ def _check_new(membership: Membership, change: AddMember) -> None:
         raise InvalidMembershipChange(f"invalid node ID: {change.node} (must be positive)")
     if change.node in membership.removed:
         raise InvalidMembershipChange(
-            f"node {change.node} was removed from this cluster and its ID cannot be reused: "
+            f"node {change.node} was removed from this cluster and its ID cannot be reused; "
             "join with a new ID"
         )
     known = membership.members.get(change.node)
     if known is not None and known.identity != change.identity:
         raise InvalidMembershipChange(
-            f"node {change.node} is already a member with a different data directory: remove it "
+            f"node {change.node} is already a member with a different data directory; remove it "
             "first, then join with a new ID"
         )
     if known is not None:
@@ -191,7 +191,7 @@ def _check_new(membership: Membership, change: AddMember) -> None:
 
 def _check_leaves_a_voter(membership: Membership, node: NodeId) -> None:
     if membership.voters == [node]:
-        raise InvalidMembershipChange(f"node {node} is the last voter: promote another node first")
+        raise InvalidMembershipChange(f"node {node} is the last voter; promote another node first")
 
 
 class History:

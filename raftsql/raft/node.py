@@ -124,7 +124,8 @@ class Node:
         self.down_leader = NO_NODE
         """The ID of the leader if its process is known to have exited, or `NO_NODE`."""
         self.max_leases: dict[NodeId, int] = {}
-        """For each peer, the longest lease in milliseconds that its responses justify."""
+        """For each peer, the longest lease in milliseconds that a leader may assume after a
+        response from that peer."""
         self.installing: SnapshotMeta | None = None
         """The snapshot being installed. No entries are appended or applied while this is set."""
         self.to_install: SnapshotMeta | None = None

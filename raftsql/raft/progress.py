@@ -71,7 +71,8 @@ class Progress(Struct):
     commit_sent: int = 0
     """The highest commit index sent to the peer."""
     moved_at: int = 0
-    """The last time that the match index advanced or an append was sent with none in flight."""
+    """The time of the last progress: either the match index advanced, or an append was sent while
+    no other append was in flight."""
     state: StateProbe | StateReplicate | StateSnapshot = field(default_factory=StateProbe)
     is_behind: bool = False
     low_on_disk: bool = False

@@ -108,7 +108,9 @@ class ReadRounds:
 
 
 class ReadIndexRequests:
-    """A follower's pending reads: those in the request in flight, and those waiting for the next.
+    """A follower's reads that wait for a read index from the leader.
+
+    Some belong to the ReadIndex request in flight, and the others wait for the next request.
 
     Request numbers start at a random value and are never reset while the node runs. A response to
     an earlier request, even from before a restart, therefore can't match the current request.

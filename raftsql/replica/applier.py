@@ -95,7 +95,7 @@ class Applier:
         self._database.submit(job, partial(self._installed, snapshot), short=False)
 
     def _installed(self, snapshot: SnapshotMeta, is_installed: bool) -> None:
-        self._running = None  # A repair may have dropped an apply, which the snapshot supersedes.
+        self._running = None  # If a repair canceled a running batch, the snapshot replaces it.
         if is_installed:
             self._metrics.snapshots_installed += 1
             log.info("installed a snapshot up to entry %d", snapshot.last.index)
@@ -105,7 +105,7 @@ class Applier:
 
     @property
     def running_seconds(self) -> float:
-        """The duration of the current apply so far, or 0 if none is running."""
+        """The time spent on the batch that is being applied, or 0 if there is none."""
         if self._running is None or self._replica.suspended:
             return 0.0
         return time.monotonic() - self._running.started
@@ -115,6 +115,7 @@ class Applier:
         if running and not running.is_logged and self.running_seconds > LONG_APPLY_SECONDS:
             running.is_logged = True
             log.warning(
-                "applying the log up to entry %d has taken more than %g s: later writes and"
-                " reads that depend on it are waiting", running.last_index, LONG_APPLY_SECONDS,
+                "applying the log up to entry %d has taken more than %g s; later writes, and reads"
+                " that need the latest data, are delayed until it finishes",
+                running.last_index, LONG_APPLY_SECONDS,
             )  # fmt: skip

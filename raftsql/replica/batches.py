@@ -7,7 +7,6 @@ so batching needs no timer and a single write never waits.
 
 This rule has two further effects. A new leader applies its whole log before it executes anything.
 Readers never wait for a long write, because every committed entry is applied before a batch starts.
-from waiting for a long write: while a batch executes, every committed entry is already applied.
 
 A request that is too large for one log entry is a batch of its own, and is proposed in chunks.
 
@@ -43,7 +42,8 @@ _CAN_SHARE: Final = frozenset(
         CommandKind.QUERY_OUTCOME,
     }
 )
-"""Commands that later writes may overtake. Any other command ends its batch."""
+"""Command kinds that may be reordered with later writes in the same batch. A command of any other
+kind is the last in its batch."""
 
 
 class WriteBatcher:

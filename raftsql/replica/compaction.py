@@ -107,8 +107,9 @@ class LogCompaction:
     def _needed(self, tail: int) -> int:
         """Return the highest index that can be compacted without affecting lagging consumers.
 
-        The archive and each recipient of a snapshot need the entries after their position. Without
-        those entries, they would need one new copy after another for as long as clients write.
+        The archive and each recipient of a snapshot need the entries after their position. If those
+        entries were compacted, they would need another copy of the database. Under constant writes,
+        this could repeat forever.
         """
         peers = self._node.status().peers
         for peer, index in list(self.sent_snapshots.items()):

@@ -46,7 +46,7 @@ def open_machine(path: Path) -> StateMachine:
     machine = StateMachine.open(path)
     if not _is_same_file(wal, link):
         machine.close()
-        raise StateMachineStopped(f"another program deleted {wal} during startup: restart the node")
+        raise StateMachineStopped(f"another program deleted {wal} during startup; restart the node")
     machine.wait_for_lock = _wait_for_lock
     return machine
 

@@ -37,7 +37,7 @@ SMALL_WRITE_BYTES: Final = 1 << 20
 """Disk space in bytes that a running write may always use, even if the reserve is gone."""
 
 LAST_RESERVE_DIVISOR: Final = 16
-"""Divisor for the part of the reserve that is kept for the Raft log, even from DELETE and DROP."""
+"""DELETE and DROP may use the reserve, except for 1/16 of it, which is kept for the Raft log."""
 
 
 class DiskSpace:

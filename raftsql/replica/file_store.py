@@ -30,7 +30,8 @@ SPARE_BYTES: Final = 128 << 20
 """Disk space in bytes that must remain free after receiving a file, so that the log can grow."""
 
 MAX_FILES: Final = 2
-"""Maximum number of complete files to keep: one for an unapplied entry, and the next one."""
+"""Maximum number of complete files to keep: one for an unapplied entry, and one for the restore or
+snapshot that follows it."""
 
 UNUSED_SECONDS: Final = 4 * 3600.0
 """Time after which an unused restore file is deleted, because its restore must have failed.

@@ -52,7 +52,7 @@ COPY_PAUSE: Final = 1.0
 """Ratio of sleep time to work time for a background copy, so that it doesn't delay the journal."""
 
 _TAKEN: Final = "-restoring-"
-"""The file name infix, before the digest, of a file that is about to become the database."""
+"""The part of a file name, before the digest, that marks a restore file as being installed."""
 
 RestoreCallback = Callable[[Entry, bytes | None], None]
 
@@ -216,7 +216,8 @@ class DatabaseInstaller:
     def _take(self, wanted: Restore) -> bool:
         """Move the restore file next to the database. Return False if the file is missing.
 
-        The file is about to be modified, so after a crash only its new name identifies it.
+        The restore modifies the file, so its contents will no longer match its digest. After a
+        crash, the file is recognized by its new name.
         """
         taken = _taken(self._stores.database, wanted)
         if taken.exists():

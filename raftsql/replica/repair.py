@@ -19,12 +19,14 @@ has applied the entry votes for the leader's data, because it got the leader's r
 
 * If no majority agrees, the node keeps its data and waits for a missing voter or an operator.
 * If the majority has different data, the node fetches a snapshot from the majority.
-* If the node is part of the majority, the leader was corrupted. The leader's writes are committed,
-  and may have been acknowledged, so the majority applies them to its own data without comparing
-  their results. If one of those writes fails, the node waits for an operator instead of discarding
-  it. The majority stores its checksum in the database (`OutvotedLeader`) and votes with it from
-  then on. Otherwise, a voter that reaches the entry later would count those nodes as agreeing with
-  the leader.
+* If the node is part of the majority, the leader's data was corrupt. The leader's writes are
+  committed and may have been acknowledged, so the majority applies them to its own data without
+  comparing their results. If one of those writes fails, the node waits for an operator instead of
+  discarding the write.
+
+In the last case, the nodes of the majority store their agreed checksum in the database
+(`OutvotedLeader`), and keep voting with that checksum. Otherwise, a voter that reaches the entry
+later would see that they have applied it, and count them as agreeing with the leader.
 
 See docs/decisions/0015-divergence.md.
 """
@@ -210,7 +212,8 @@ class Repair:
     def fault_of_error(self, error: BaseException) -> Fault | None:
         """Return the fault that caused a state machine error, or None if no repair can help."""
         node, machine = self._node, self._replica.io.machine
-        # `raftsql recover` makes a waiting node the only voter, and its repair must still finish.
+        # Count the former voters too. `raftsql recover` can make a node the only voter while its
+        # repair is waiting, and that repair must still finish.
         former = decode(machine.membership).voters if machine.membership else ()
         has_peers = bool({*node.membership.voters, *former} - {node.id})
         if self.fault is not None or not has_peers or not is_repairable(error):

@@ -248,7 +248,8 @@ class Replica:
             self.io.install(ready.install)
         for peer in ready.snapshots_needed:
             if self._is_outvoted:
-                # This node has no valid snapshot to send, and its repair may depend on that peer.
+                # This node's data is wrong, so it has no valid snapshot to send. Step down, because
+                # its own repair may depend on that peer.
                 self.node.step_down()
             else:
                 self.io.send_snapshot(peer)
@@ -361,9 +362,10 @@ class Replica:
         self.io.role_changed(change)
 
     def _fail_changes(self, behind: int = 0) -> None:
-        """Fail the membership changes that are uncommitted, or in a snapshot ending at `behind`.
+        """Report an unknown outcome for the membership changes that this node may never apply.
 
-        Any other change completes when it is applied, even if it removed this node as the leader.
+        These are the uncommitted changes, and those up to index `behind`, which a snapshot has
+        replaced. Other changes complete when they are applied, even if they remove this leader.
         """
         committed = self.node.log.committed
         for change in [c for c in self.changes if c[0] > committed or c[0] <= behind]:

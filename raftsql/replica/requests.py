@@ -210,7 +210,8 @@ def not_leader(leader: NodeId) -> str:
 
 
 WRITE_LOCK_AVAILABLE: Final = "the write lock was available: database is locked"
-"""The end of a lock timeout's message. Applications look for SQLite's wording before retrying."""
+"""The end of the message for a lock timeout, which follows "... expired before". It includes
+SQLite's "database is locked", because applications look for those words before they retry."""
 
 
 def out_of_time(before: str, *, cancelled: bool) -> tuple[ErrorCode, str]:
@@ -407,10 +408,11 @@ class PendingReads:
         self._in_flight = 0
         """The number of reads in outstanding read index requests."""
         self.lone: Read | None = None
-        """The only read that is waiting for a read index, if it is alone and may run early."""
+        """The read that `take_lone` may run early, if it is the only one waiting for an index."""
         self._request = 0
         self.caught_up_at_ms: int | None = None
-        """A local time such that every entry committed by then has been applied on this node."""
+        """The last time at which this node is known to have been up to date. Every entry that was
+        committed by then has been applied here."""
         self._caught_up_later: deque[tuple[int, int]] = deque()
         """Unapplied read indexes with the times they were requested, in increasing order."""
 

@@ -1,9 +1,11 @@
 """The write lock: decides whether a batch of autocommit writes or a transaction executes next.
 
 An interactive transaction holds the lock from its first write until its COMMIT is proposed, and no
-other command enters the log in the meantime. Batches and transactions take turns. A concurrent
-transaction holds the lock for one request at a time. Those requests are short compared with a
-batch, which keeps the database until it is replicated, so all that are waiting share one turn.
+other command enters the log in the meantime. Batches and transactions take turns.
+
+A concurrent transaction holds the lock for only one request at a time. Such a request is much
+shorter than a batch, which holds the lock until it is replicated. All waiting requests of
+concurrent transactions therefore share one turn.
 
 While a COMMIT is being replicated, the next transaction may already execute on top of it
 (`engine/pipeline.py`). SQLite cannot commit only the lower part of that work. So the leader
@@ -140,9 +142,10 @@ class TransactionScheduler:
         self._batch_is_next = False
         """Whether queued autocommit writes go before the next transaction."""
         self._turns_left = 0
-        """The number of grants until concurrent transactions let a batch go first."""
+        """The number of times that concurrent transactions may still get the write lock before a
+        batch of autocommit writes takes its turn."""
         self._granting_since_ms: int | None = None
-        """The start of the `_try_open` call that is running, if there is one."""
+        """The time at which the current `_try_open` call began, or None outside of that method."""
         self.concurrency = ConcurrencyStats()
         self._concurrent_by_user: Counter[int] = Counter()
         """The number of concurrent transactions in `transactions`."""

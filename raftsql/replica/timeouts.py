@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 from raftsql.sql.commands import Timeouts
 
 DEFAULT_TIMEOUTS: Final = Timeouts(statement_ms=45_000, transaction_ms=45_000, idle_ms=5_000)
-"""The default timeouts, which expire before a waiting client's default `timeout` does."""
+"""The default timeouts. They are shorter than the driver's default `timeout`, so they expire before
+a waiting client gives up."""
 
 MAX_TIMEOUT_MS: Final = 3_600_000
 """The default of the setting `max_timeout_ms`."""

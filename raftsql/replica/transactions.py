@@ -93,11 +93,11 @@ class Mode(Enum):
     """When a transaction holds the write lock."""
 
     DEFERRED = auto()
-    """From its first write until it ends."""
+    """The transaction holds the lock from its first write until it ends."""
     IMMEDIATE = auto()
-    """From its first statement until it ends."""
+    """The transaction holds the lock from its first statement until it ends."""
     CONCURRENT = auto()
-    """While one of its requests executes."""
+    """The transaction holds the lock only while one of its requests executes."""
 
 
 class State(Enum):
@@ -593,9 +593,8 @@ def _since(log: Log, index: int) -> Sequence[Entry] | None:
 
 
 class _SnapshotReply(Struct):
-    """The reply to a read from a transaction's snapshot, which notifies the transaction too."""
-
     """A `Reply` for a read from a transaction's snapshot, which also notifies the transaction."""
+
     transaction: ClientTransaction
     reply: Reply
 

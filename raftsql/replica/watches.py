@@ -118,7 +118,8 @@ class Watches:
             poll.reply.rejected(ErrorCode.OVERLOADED, "too many clients are watching on this node")
             return
         if self._replica.leads and self.needs_leader(poll.since):
-            # Before rejecting a position as ahead of the log, confirm leadership with a commit.
+            # A position beyond this node's log may come from a newer leader. Commit a command to
+            # confirm that this node still leads before the position is rejected.
             if poll.since is not None and self._watched.until_ms and not self._is_ahead(poll.since):
                 # This only extends the recording, so the client need not wait for the write lock.
                 reply = CommandReply()

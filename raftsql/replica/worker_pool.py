@@ -53,7 +53,8 @@ MAX_CURSORS: Final = 8
 """Maximum number of partly read results in one transaction."""
 
 SMALL_SNAPSHOT_BYTES: Final = 8 << 20
-"""Memory use above which an open snapshot counts toward a limit that all large snapshots share."""
+"""Memory use above which an open snapshot counts as large. All large snapshots together may use at
+most `max_memory_bytes`."""
 
 GRACE_MS: Final = 1_000
 """Time between interrupting a worker and killing it."""
@@ -140,10 +141,13 @@ class _Job:
     read: Read
     snapshot: ReadSnapshot
     cursor: WorkerCursor | None = None
-    """None for the first page."""
+    """The cursor to fetch from, or None if the job requests the first page."""
     started_ms: int = field(default=0, init=False)
     kill_at_ms: int | None = field(default=None, init=False)
-    """The time at which to kill the worker, set after the job was abandoned and its client told."""
+    """The time at which the worker is killed unless it has responded to an interrupt.
+
+    This is None until the job is canceled or times out. By then, the client has received an error.
+    """
 
 
 class WorkerPool:
@@ -262,7 +266,7 @@ class WorkerPool:
             request = read_worker.Fetch(job.cursor.number, max_rows)
         elif len(snapshot.running) >= MAX_CURSORS:
             raise ReadBusy(
-                f"too many partly read results in this transaction (maximum {MAX_CURSORS}):"
+                f"too many partly read results in this transaction (maximum {MAX_CURSORS});"
                 " finish or close one"
             )
         else:
@@ -360,8 +364,8 @@ class WorkerPool:
         return Failed(
             ErrorCode.SQL,
             apsw.SQLITE_NOMEM,
-            f"out of memory: the query exceeds the limit of {self.max_memory_bytes >> 20} MiB for"
-            " a read, of which SQLite may use half. Process less data at a time, or raise"
+            f"out of memory: the query needs more than the {self.max_memory_bytes >> 20} MiB that a"
+            " read may use (half of it for SQLite); process less data at a time, or raise"
             " max_read_memory_bytes",
         )
 
@@ -440,12 +444,17 @@ class WorkerPool:
             if most <= held[snapshot.user] + 1:
                 return False
             oldest = min((s for s in self._held if s.user == user), key=lambda s: bool(s.jobs))
-            self.close_snapshot(oldest, "its user has more than a fair share of open snapshots")
+            self.close_snapshot(
+                oldest, "this user has too many open results and read transactions on this node"
+            )
         self._held[snapshot] = None
         return True
 
     def _limit_held_memory(self) -> None:
-        """Close the heaviest user's large snapshots until the rest fit the memory limit."""
+        """Close large snapshots until the remaining ones fit in the memory limit.
+
+        Each step closes the oldest large snapshot of the user who uses the most memory.
+        """
         while True:
             large = [
                 held_snapshot
@@ -462,7 +471,7 @@ class WorkerPool:
             self._lose_worker(oldest, "the open results together exceed max_read_memory_bytes")
 
     def release_unused(self, snapshot: ReadSnapshot) -> None:
-        """Release a snapshot's closed cursors, and close it if it is done, unless it is busy."""
+        """Tell an idle worker about closed cursors, and close its snapshot if nothing needs it."""
         worker = snapshot.worker
         if worker in self._running:
             return

@@ -92,8 +92,11 @@ _REPLACED: Final = "entry {} restored the database from a file that is not in th
 _RESTORE_TEXT: Final = "(the database was restored from a file)"
 
 _PARAMETER: Final = re.compile(r"[?:@$]")
-"""Matches statements with parameters. Applications repeat those thousands of times, so the history
-merges consecutive ones. Other statements were probably typed by hand, and are listed separately."""
+"""A pattern that finds statements with parameters.
+
+Applications repeat such statements thousands of times, so the history merges consecutive runs into
+one line. Statements without parameters were probably typed by hand, and are listed separately.
+"""
 
 
 class ArchiveError(Exception):
@@ -574,7 +577,8 @@ def _segment_writes(archive: Archive, segment: Segment, table: str) -> Iterator[
 
 
 def _mentions(table: str, text: str) -> bool:
-    # Skip tokenizing if the name does not occur. That test fails for quotes, which SQL doubles.
+    # Avoid tokenizing if the name does not occur in the SQL. This shortcut doesn't work for a name
+    # that contains quotes, because SQL doubles them.
     if table not in ascii_upper(text) and '"' not in table and "`" not in table:
         return False
     return table in _names(text)

@@ -56,7 +56,7 @@ SEGMENT_BYTES: Final = 8 << 20
 """Maximum uncompressed payload size of a segment. A larger entry is stored alone in a segment."""
 
 IDLE_ENTRIES: Final = 10_000
-"""Entries that change no data are uploaded only once this many have accumulated."""
+"""The number of entries that must accumulate before an upload, if none of them changes data."""
 
 RETRY_SECONDS: Final = 10.0
 """Minimum delay before retrying after a failure."""
@@ -71,8 +71,9 @@ BASE_SECONDS: Final = 86_400.0
 """Maximum time between base backups, if there were any writes."""
 
 BASE_BYTES: Final = 64 << 20
-"""A base backup is also taken when the segments since the last one exceed both this size and a
-quarter of the last one's size. Replaying this much compressed log takes a minute or two."""
+"""Minimum total size of new segments that triggers an early base backup. The segments must also
+exceed a quarter of the size of the last base backup. Replaying this much compressed log takes a
+minute or two."""
 
 
 class Archiver:
@@ -98,7 +99,8 @@ class Archiver:
         self._end = Position(0, 0)
         """The last entry in the archive."""
         self._start = 0
-        """The entry after which the current chain starts. A base backup must include it."""
+        """The index after which the current unbroken chain of segments starts. The chain is usable
+        only once a base backup includes this entry."""
         self._base = 0
         """The last entry in the newest base backup, or 0 if there is none."""
         self._base_at = 0.0

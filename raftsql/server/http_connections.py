@@ -194,8 +194,10 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        # Any unsent byte must start the send timer, because it keeps a closed connection open.
-        self._transport.set_write_buffer_limits(high=1)  # With 0, TLS would wait for itself.
+        # Start the send timer as soon as any data is unsent, because unsent data keeps even a
+        # closed connection open. The limit is 1 because a TLS transport would stall with a limit of
+        # 0.
+        self._transport.set_write_buffer_limits(high=1)
         self._http.connection_made(cast(asyncio.Transport, _WriteOnlyTransport(self._transport)))
         self._start_header_timer()
 

@@ -110,7 +110,8 @@ METRICS: Final = (
     Spec(
         "log_clock_ahead_seconds",
         GAUGE,
-        "Time by which the log's clock is ahead. CURRENT_TIMESTAMP does not advance until it is 0",
+        "Time by which the latest write's timestamp is in the future. While this is above 0,"
+        " CURRENT_TIMESTAMP in writes does not advance",
     ),
     Spec(
         "statement_duration_seconds",
@@ -159,7 +160,8 @@ METRICS: Final = (
     Spec(
         "write_lock_held_seconds",
         GAUGE,
-        "Time for which the current transaction has held the write lock, or 0 if the lock is free",
+        "Time since the write lock was acquired by the transaction that holds it, or 0 if no"
+        " transaction holds it",
     ),
     Spec("clients_connected", GAUGE, "Number of client processes connected to this node"),
     Spec("sessions", GAUGE, "Number of client sessions kept in the cluster to deduplicate retries"),
@@ -171,7 +173,12 @@ METRICS: Final = (
         "Expiry of the certificate presented to clients or peers, in seconds since the Unix epoch",
         ("side",),
     ),
-    Spec("verify_equal", GAUGE, "0 if the last verification led by this node found a difference"),
+    Spec(
+        "verify_equal",
+        GAUGE,
+        "Result of the last verification: 1 if the nodes had identical data, and 0 otherwise."
+        " Reported only by the node that coordinated the verification",
+    ),
 )
 """All metrics of a node, except for the standard process metrics."""
 

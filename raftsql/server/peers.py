@@ -138,7 +138,8 @@ class Peers:
             )  # fmt: skip
 
     def membership_changed(self) -> None:
-        """Log membership changes, and report this node's address if the log's is out of date."""
+        """Log membership changes. If the Raft log has an outdated address for this node, report the
+        current address to the cluster."""
         newest = self._node.membership
         if self._logged is not newest:
             changes = membership_changes(self._logged, newest)
@@ -197,7 +198,8 @@ class Peers:
         self._update_links()
 
     def _is_listed(self) -> bool:
-        """Return whether the log has this node's current address and priority, or has removed it.
+        """Return whether the membership has this node's current address and priority. Also return
+        True if this node was removed, because there is then nothing to report.
 
         A node that does not find itself in its log must also report its address, because the other
         members may have an address at which it is unreachable.

@@ -165,9 +165,9 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
 async def _open_data_dir(bootstrap: Bootstrap, lease_ms: int) -> DataDir:
     """Return the data directory, once the node may take part in elections with this `lease_ms`.
 
-    A leader may still rely on a response from this node's previous process. The Raft core withholds
-    its vote for `lease_ms` after it starts. If the previous process promised more, wait for the
-    difference first.
+    A leader's lease may still depend on a response that this node sent before it restarted. The
+    Raft core therefore doesn't vote for `lease_ms` after it starts. If `lease_ms` was higher before
+    the restart, this function first waits for the difference.
     """
     datadir = await bootstrap.data_dir()
     previous_ms = datadir.read_lease_ms()

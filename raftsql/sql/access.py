@@ -77,8 +77,8 @@ class User(msgspec.Struct, array_like=True, frozen=True):
     tables: dict[str, Role] = {}
     """The user's grants, keyed by lowercase table name."""
     readable_since: dict[str, int] = {}
-    """The log index since which the user could read a table without interruption, for each granted
-    table. A role that can read is listed under ALL_TABLES."""
+    """For each table with a grant, the log index since which the user has been able to read it
+    without interruption. The key ALL_TABLES has that index for the user's role."""
     readable_changed_at: int = 0
     """The log index at which the set of tables that the user can read last changed."""
 

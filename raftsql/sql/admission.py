@@ -127,11 +127,12 @@ MAX_LENGTH: Final = 64 * 1024 * 1024
 """SQLite's SQLITE_MAX_LENGTH, in bytes."""
 
 MAX_VALUES: Final = 1 << 20
-"""Maximum number of msgpack values in a request body, including rows and parameter names. A chunk
-of `executemany` has at most this many bytes."""
+"""Maximum number of msgpack values in a request body, including rows and parameter names. The
+driver splits `executemany` into chunks of at most this many bytes, so they stay within the
+limit."""
 
 MAX_CONTAINERS: Final = 2 * MAX_STATEMENTS + 1
-"""Maximum number of arrays and maps in a request body. The longest script has this many."""
+"""Maximum number of arrays and maps in a request body: enough for a script of `MAX_STATEMENTS`."""
 
 _VALUE_TYPES: Final = frozenset({int, str, bytes, float, bool, type(None)})
 
@@ -240,8 +241,8 @@ def _check_value_count(body: bytes) -> None:
             containers += 1
             if declared > MAX_VALUES or containers > MAX_CONTAINERS:
                 raise InvalidValue(
-                    f"too many values in one request (maximum {MAX_VALUES} values, in"
-                    f" {MAX_STATEMENTS} rows or statements); split it into several requests"
+                    f"too many values in one request: the limits are {MAX_VALUES} values and"
+                    f" {MAX_STATEMENTS} rows or statements; split the data into several requests"
                 )
         else:
             return

@@ -280,9 +280,12 @@ IGNORED_PRAGMAS: Final = {
         "use ANALYZE, which is replicated",
     ),
 }
-"""PRAGMAs that are accepted but do nothing. Applications run them before closing a connection, and
-SQLite guarantees no effect. The table-valued form, `pragma_optimize`, is rejected because SQLite
-would run it."""
+"""PRAGMAs that are accepted but do nothing.
+
+Applications commonly run these before closing a connection, and SQLite doesn't promise that they
+have any effect. The table-valued function `pragma_optimize` is rejected, because SQLite would
+really run it.
+"""
 
 READ_ONLY_PRAGMAS: Final = {
     "ANALYSIS_LIMIT": Explanation(_NODE, "use ANALYZE, which is replicated"),

@@ -420,10 +420,10 @@ _SYSTEM_TABLE_STRING: Final = Explanation(
 
 
 def single_statement(text: str) -> list[Token]:
-    """Return the tokens of a text that contains at most one statement, without its semicolon.
+    """Return the tokens of a single SQL statement, without the final semicolon.
 
     Raises:
-        StatementRejected: The text is too long, contains an invalid token or several statements,
+        StatementRejected: The SQL is too long, contains an invalid token or several statements,
             or names a system table.
     """
     tokens = list(islice(iter_tokens(text), MAX_TOKENS + 1))
@@ -432,7 +432,9 @@ def single_statement(text: str) -> list[Token]:
     _check_characters(text, tokens)
     groups = list(statements(tokens)) if ";" in text else [tokens]
     if len(groups) > 1:
-        several = Explanation("a request can contain only one statement", "send them as a script")
+        several = Explanation(
+            "a request can contain only one statement", "send the statements as a script"
+        )
         reject(groups[1], 0, "a second statement", several)
     statement = groups[0] if groups else []
     if INTERNAL_PREFIX.lower() in text.lower():
@@ -487,7 +489,7 @@ def _internal_names(tokens: list[Token]) -> Iterator[int]:
 
 
 def internal_tables(text: str) -> set[str]:
-    """Return everything in a text that could name a system table, in uppercase."""
+    """Return the names and strings in the SQL that could refer to a system table, in uppercase."""
     if INTERNAL_PREFIX.lower() not in text.lower():
         return set()
     tokens = tokenize(text)

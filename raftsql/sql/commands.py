@@ -45,7 +45,8 @@ class CommandKind(IntEnum):
     WRITE = 1
     """A write or transaction that the leader has executed. The body is a `WriteBody`."""
     VACUUM = 2
-    """The only SQL that is logged before it is executed. The body is a `Statement`."""
+    """Runs VACUUM, the only statement that is logged before it is executed. The body is a
+    `Statement`."""
     OPEN_SESSION = 3
     """Opens a session and returns its ID. The body is an `OpenSession`."""
     EXPIRE_SESSIONS = 4
@@ -133,13 +134,14 @@ class WriteBody(msgspec.Struct, array_like=True, frozen=True):
     """The body of a WRITE command. Its statements take effect atomically."""
 
     statements: list[LoggedStatement]
-    """One for an autocommit write, any number for a transaction, and none for a failed write."""
+    """The statements to replay. An autocommit write has one, a transaction has any number, and a
+    write that was rolled back has none."""
     counters: Counters | None = None
     interactive: bool = False
     """Whether the statements are those of an interactive transaction."""
     result: bytes = b""
-    """The packed result for the client. It is empty for an autocommit write with a statement,
-    because every node computes that result."""
+    """The encoded result for the client. This is empty if the command is an autocommit write that
+    is replayed, because every node then computes the result itself."""
 
 
 class ChunkedWrite(msgspec.Struct, array_like=True, frozen=True):

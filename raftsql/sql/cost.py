@@ -32,8 +32,8 @@ MAX_CHEAP_COPIES: Final = 8
 applies to the terms of GROUP BY and ORDER BY, each of which can copy a result column by number."""
 
 MAX_CHEAP_OR_TOKENS: Final = 200
-"""Maximum number of tokens after the result columns, if one of them is OR. SQLite's planner adds a
-term for each pair of terms on the two sides of an OR."""
+"""Maximum number of tokens after the result columns, in a query that uses OR there. SQLite's
+planner adds a term for each pair of terms on the two sides of an OR, which takes quadratic time."""
 
 MAX_CHEAP_TABLES: Final = 8
 """Maximum number of joined tables. SQLite looks for each column name in all of them."""
@@ -99,7 +99,10 @@ def _split(tokens: list[Token]) -> tuple[list[Token], list[Token]]:
 
 
 def _possible_aliases(columns: list[Token]) -> set[str]:
-    """Return each token that ends a result column, unless it is an operand. AS is optional."""
+    """Return the names that could be aliases of result columns.
+
+    AS is optional, so the last token of a result column may be an alias unless it is an operand.
+    """
     ends = [index for index, token in enumerate(columns) if token[:2] == (OPERATOR, ",")]
     return {
         ascii_upper(columns[end - 1].key)

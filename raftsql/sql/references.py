@@ -6,8 +6,9 @@ The authorizer has two blind spots that matter for permissions and determinism:
   entirely.
 - It reports that the hidden column of a full-text table is read, but not how the value is used.
 
-These checks are part of the backstop. They must work for every statement, including those that
-sqlglot cannot parse, so they use tokens. SQLite's grammar fixes where a table name can appear.
+These checks supplement the authorizer, so they must work for every statement, including those that
+sqlglot cannot parse. They therefore use tokens instead of a syntax tree. That is reliable because
+SQLite's grammar allows a table name in only a few places.
 """
 
 from __future__ import annotations

@@ -53,8 +53,8 @@ MAX_DEPTH: Final = 30
 """Maximum nesting of parentheses. The parser takes about 25 stack frames for each level."""
 
 MAX_NODES_PER_TOKEN: Final = 3
-"""Limits backtracking, because sqlglot also counts the nodes that it discards. Without a limit, a
-chain of joins takes exponential time."""
+"""Maximum number of syntax tree nodes that sqlglot may create per token. This limits backtracking,
+because discarded nodes count too. Without a limit, a chain of joins takes exponential time."""
 
 MAX_CACHED_SHAPES: Final = 1_024
 
@@ -62,11 +62,12 @@ MAX_CACHED_SHAPE_LENGTH: Final = 2_048
 
 
 class FunctionCall(NamedTuple):
-    """A function call. Numbers are token indexes."""
+    """A function call. Each integer is an index into the statement's list of tokens."""
 
     name: int
     arguments: tuple[int | None, ...]
-    """The token of each argument that is a single literal or parameter, and None for others."""
+    """One item for each argument. The item is the argument's token index if the argument is a
+    single literal or parameter. It is None for any other expression."""
     is_ordered: bool
     """Whether the call's arguments or OVER clause contain ORDER BY."""
     window: int | None
@@ -74,7 +75,7 @@ class FunctionCall(NamedTuple):
 
 
 class Limit(NamedTuple):
-    """A LIMIT clause that chooses among unsorted rows. Numbers are token indexes."""
+    """A LIMIT clause on unsorted rows. Each integer is an index into the statement's tokens."""
 
     start: int | None
     """The first name or literal after the LIMIT keyword."""
@@ -83,7 +84,8 @@ class Limit(NamedTuple):
 
 
 class Outline(NamedTuple):
-    """The parts of a syntax tree that validation needs. Numbers are token indexes.
+    """The parts of a syntax tree that validation needs. Each integer is an index into the
+    statement's tokens.
 
     Names that are SQL keywords, such as the function `replace`, are omitted.
     """

@@ -150,7 +150,7 @@ class DataDir:
 def check_directory(directory: Path) -> None:
     """Raise `DataDirError` if the path exists but is not a directory."""
     if directory.exists() and not directory.is_dir():
-        raise DataDirError(f"{directory} is not a directory: use --data-dir to choose another path")
+        raise DataDirError(f"{directory} is not a directory; use --data-dir to choose another path")
 
 
 def is_data_dir(directory: Path, files: Files) -> bool:
@@ -201,6 +201,6 @@ def _read_identity(directory: Path, files: Files) -> Identity:
     if values["format"] > FORMAT:
         raise DataDirError(
             f"{directory} has format version {values['format']}, but this release of raftsql"
-            f" supports only versions up to {FORMAT}: upgrade raftsql"
+            f" supports only versions up to {FORMAT}; upgrade raftsql"
         )
     return msgspec.convert(values, Identity)

@@ -45,7 +45,8 @@ MAGIC = 0xF1A5B10C
 """The first four bytes of a batch header. The value is larger than any valid record length."""
 
 END = 0xFFFFFFFF
-"""The last four bytes of a batch body. None is zero, so an incomplete write is detectable."""
+"""The last four bytes of a batch body. They are all nonzero, so an incomplete write is
+detectable."""
 
 ALIGNMENT = 128
 """Header alignment in bytes, which keeps each header within one 512-byte sector."""
@@ -220,7 +221,8 @@ class Segment(Struct, eq=False):
     end: int = PREAMBLE_BYTES
     """The end offset of the last batch, or `PREAMBLE_BYTES` if the segment is empty."""
     cut: int | None = None
-    """The lowest `prev` index of any batch. Later entries in earlier segments are superseded."""
+    """The lowest `prev` index of this segment's batches. Entries above this index in earlier
+    segments have been replaced."""
     state: HardState = HardState(0, NO_NODE)
     base: Position = ORIGIN
     last: Position = ORIGIN
