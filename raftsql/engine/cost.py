@@ -26,7 +26,7 @@ _CHEAP_OPCODES: Final = frozenset({
     # Control flow.
     "Init", "Transaction", "TableLock", "Goto", "Halt", "HaltIfNull", "Noop", "Explain", "If",
     "IfNot", "IfPos", "IsNull", "NotNull", "IsType", "Eq", "Ne", "Lt", "Le", "Gt", "Ge",
-    "DecrJumpZero", "OffsetLimit", "Once", "ResultRow",
+    "DecrJumpZero", "OffsetLimit", "Once", "ResultRow", "InitCoroutine", "Yield", "EndCoroutine",
     # Values.
     "Variable", "Integer", "Int64", "Real", "String8", "Blob", "Null", "SoftNull", "Copy", "SCopy",
     "IntCopy", "Move", "Affinity", "RealAffinity", "TypeCheck", "MustBeInt", "Cast", "CollSeq",
@@ -52,6 +52,9 @@ def is_cheap(program: Sequence[Any]) -> bool:
     """Return whether a statement may run in the event loop, given the rows of its EXPLAIN."""
     if len(program) > MAX_CHEAP_INSTRUCTIONS:
         return False
+    # One coroutine produces the rows of VALUES. Nested ones could multiply their rows.
+    if sum(opcode == "InitCoroutine" for _, opcode, *_ in program) > 1:
+        return False
     temporary = {p1 for _, opcode, p1, *_ in program if opcode == "OpenEphemeral"}
     prologue = program[0][3]  # The address that the first instruction jumps to.
     for address, opcode, cursor, _, _, operand, *_ in program:
@@ -59,9 +62,22 @@ def is_cheap(program: Sequence[Any]) -> bool:
             is_allowed = operand.partition("(")[0] in _CHEAP_FUNCTIONS
         elif opcode == "Next":
             # RETURNING loops over its own rows, and AUTOINCREMENT over sqlite_sequence.
-            is_allowed = cursor in temporary or address >= prologue
+            is_allowed = (
+                cursor in temporary or address >= prologue or _counts_orphans(program, address)
+            )
         else:
             is_allowed = opcode in _CHEAP_OPCODES
         if not is_allowed:
             return False
     return True
+
+
+def _counts_orphans(program: Sequence[Any], next_address: int) -> bool:
+    """Return whether a loop only counts the index entries that refer to a new parent key.
+
+    An INSERT has such a loop for each deferred foreign key that refers to its table. SQLite skips
+    the loop unless a violation is pending, and the loop visits only rows that had no parent.
+    """
+    start = program[next_address][3]
+    body = program[start:next_address]
+    return [row[1] for row in body] == ["IdxGT", "FkCounter"] and body[1][3] == -1
