@@ -21,7 +21,7 @@ from raftsql.engine.cost import is_cheap
 from raftsql.engine.errors import BINDING_ERRORS, StatementFailure
 from raftsql.engine.rowids import hides_rowids
 from raftsql.engine.schema import HAS_ROWID_SQL, added_column_query, defines_indexable_expression
-from raftsql.sql.access import NO_USERS, Access, Use
+from raftsql.sql.access import NO_USERS, WRITES, Access, Use
 from raftsql.sql.classify import find_inexact_function, is_blank, leading_word
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
 from raftsql_common.tokens import tokenize
@@ -38,6 +38,15 @@ _SEVERAL_STATEMENTS: Final = Failed(
     apsw.SQLITE_MISUSE,
     "a request can contain only one statement; send several statements as a script",
 )
+
+
+@dataclass(frozen=True)
+class Tables:
+    """The tables of a statement, including those of its triggers and foreign keys."""
+
+    used: frozenset[str]
+    written: frozenset[str]
+    inserts: bool
 
 
 @dataclass(slots=True)
@@ -68,6 +77,8 @@ class CompiledStatement:
     """The table that the statement inserts into."""
     uses: frozenset[Use] = frozenset()
     """The permissions that the statement needs."""
+    tables: Tables | None = None
+    """None if the statement may depend on more than the tables that the authorizer reports."""
     allowed_users: set[int] = field(default_factory=set)
     """The IDs of the users who have already passed the permission check for this statement."""
     is_plain: bool = False
@@ -234,10 +245,13 @@ class Compiler:
         changes_rows = word in _ROW_CHANGING_WORDS and not cursor.is_readonly
         # The authorizer does not report the calls in checks and defaults.
         may_use_counters = authorizer.uses_counters or authorizer.schema.uses_counters
+        inserts = changes_rows and word not in ("UPDATE", "DELETE")
+        # PRAGMA foreign_key_check does not report parent tables.
+        tables = None if may_use_counters or word == "PRAGMA" else self._tables(inserts=inserts)
         return CompiledStatement(
             columns=columns or None,
             changes_rows=changes_rows,
-            inserts=changes_rows and word not in ("UPDATE", "DELETE"),
+            inserts=inserts,
             reads=cursor.is_readonly or bool(cursor.is_explain),
             explains=bool(cursor.is_explain),
             uses_counters=authorizer.uses_counters,
@@ -247,9 +261,17 @@ class Compiler:
             inexact_function=authorizer.inexact_function or _stored_inexact_function(word, text),
             target=authorizer.target,
             uses=frozenset(authorizer.uses),
+            tables=tables,
             is_plain=changes_rows
             and not (columns or may_use_counters or authorizer.changes_schema),
         )
+
+    def _tables(self, *, inserts: bool) -> Tables | None:
+        uses = self._authorizer.uses
+        used = frozenset(table for _, table in uses)
+        if any(map(self._authorizer.schema.may_expose_other_tables, used)):
+            return None
+        return Tables(used, frozenset(table for access, table in uses if access == WRITES), inserts)
 
     def examine(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
         """Inspect a statement's bytecode to set `is_cheap` and `is_quick`.

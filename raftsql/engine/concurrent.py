@@ -26,17 +26,16 @@ from enum import Enum, auto
 from hashlib import blake2b
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from raftsql.engine.compiler import CompiledStatement
+from raftsql.engine.compiler import Tables
 from raftsql.engine.interrupt import ABANDONED, Check
 from raftsql.engine.pipeline import Executed, Pipeline, WriteRequest
-from raftsql.engine.read_set import ReadSet, may_expose_other_tables, size_of
+from raftsql.engine.read_set import ReadSet, size_of
 from raftsql.engine.reservations import Reservation, packed_form
 from raftsql.engine.transaction import ABORTED, OpenTransaction, conflict
 from raftsql.raft.messages import Entry
-from raftsql.sql.access import WRITES
-from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
     Batch,
     Counters,
@@ -110,17 +109,7 @@ class ConcurrencyStats:
     fallbacks: int = 0
 
 
-@dataclass(frozen=True)
-class _Tables:
-    """The tables of a statement, including those of its triggers and foreign keys."""
-
-    used: frozenset[str]
-    written: frozenset[str]
-    inserts: bool
-
-
-@dataclass(frozen=True, eq=False)
-class _Step:
+class _Step(Struct, eq=False):
     """A statement in the history."""
 
     sql: str
@@ -130,7 +119,7 @@ class _Step:
     clock_ms: int
     seed: int
     digest: bytes
-    tables: _Tables | None
+    tables: Tables | None
     """None if the statement may depend on, and affect, every other statement."""
     reservation: Reservation | None
     previous_rowid: int
@@ -230,6 +219,10 @@ class ConcurrentTransaction:
             return self.lock(check) or result
         return result
 
+    def validate(self, check: Check) -> Failed | None:
+        """Make the attempt complete. If a result has changed, roll back and return the conflict."""
+        return None if self.holds_lock else self._prepare(None, check)
+
     def lock(self, check: Check) -> Failed | None:
         """Keep the write lock until the transaction ends. Return the conflict if there is one."""
         if self.holds_lock:
@@ -246,7 +239,7 @@ class ConcurrentTransaction:
         """Return the transaction's command like `OpenTransaction.commit`, or a conflict."""
         if self.aborted:
             return ABORTED
-        if not self.holds_lock and (failed := self._prepare(None, check)):
+        if failed := self.validate(check):
             return failed
         command = self._open_attempt.commit(request, clock_ms=clock_ms)
         if isinstance(command, Executed):
@@ -272,24 +265,9 @@ class ConcurrentTransaction:
 
     # Choosing the statements to replay.
 
-    def _tables(self, sql: str) -> _Tables | None:
+    def _tables(self, sql: str) -> Tables | None:
         compiled = self._pipeline.compiled(sql, self._settings)
-        if compiled is None or self._has_hidden_dependencies(sql, compiled):
-            return None
-        return _Tables(
-            used=frozenset(table for _, table in compiled.uses),
-            written=frozenset(table for access, table in compiled.uses if access == WRITES),
-            inserts=compiled.inserts,
-        )
-
-    def _has_hidden_dependencies(self, sql: str, compiled: CompiledStatement) -> bool:
-        statements = self._writer.statements
-        return (
-            compiled.uses_counters
-            or statements.schema.uses_counters
-            or leading_word(sql) == "PRAGMA"  # foreign_key_check does not report parent tables.
-            or any(may_expose_other_tables(table, statements) for _, table in compiled.uses)
-        )
+        return None if compiled is None else compiled.tables
 
     def _dependencies(self, statement: Statement | Batch) -> list[_Step] | None:
         """Return the earlier writes that a statement could observe, directly or through other

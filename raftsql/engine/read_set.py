@@ -24,7 +24,7 @@ from raftsql.engine.headers import COMMAND, HEADER_BYTES, settings_of
 from raftsql.engine.reader import MAX_PAGE_ROWS, Page, ServerCursor
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
 from raftsql.raft.messages import Entry
-from raftsql.sql.access import CATALOG_TABLES, CHANGES_SCHEMA, READS, WRITES
+from raftsql.sql.access import CHANGES_SCHEMA, READS, WRITES
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
     SETTINGS_MASK,
@@ -245,11 +245,5 @@ def _may_read(
     reads = {table for operation, table in cached.uses if operation == READS}
     if written is None:
         return bool(reads) or leading_word(sql) == "PRAGMA"
-    return any(table in written or may_expose_other_tables(table, statements) for table in reads)
-
-
-def may_expose_other_tables(table: str, statements: Statements) -> bool:
-    """Return whether a table may expose other tables without the authorizer reporting them."""
-    if table in statements.schema.virtual or table.startswith("pragma_"):
-        return True
-    return table.startswith("sqlite_") and table not in CATALOG_TABLES
+    schema = statements.schema
+    return any(table in written or schema.may_expose_other_tables(table) for table in reads)

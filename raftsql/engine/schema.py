@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.sql.access import fold_name
+from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import COUNTER_FUNCTIONS
 from raftsql.sql.classify import alter_action_index
 from raftsql.sql.references import joined_tables, tables_read
@@ -89,6 +89,12 @@ class Schema:
         """Whether a constraint or a trigger may use the conflict resolution FAIL."""
         self.uses_counters = any(_calls_counter(sql) for *_, sql in self._objects)
         """Whether a definition may call changes(), total_changes() or last_insert_rowid()."""
+
+    def may_expose_other_tables(self, table: str) -> bool:
+        """Return whether a table may expose other tables without the authorizer reporting them."""
+        if table in self.virtual or table.startswith("pragma_"):
+            return True
+        return table.startswith("sqlite_") and table not in CATALOG_TABLES
 
     def _of_kind(self, wanted: str) -> set[str]:
         return {fold_name(name) for name, kind in self.kinds.items() if kind == wanted}

@@ -164,7 +164,7 @@ class ClientTransaction:
         self.timeouts = DEFAULT_TIMEOUTS
         """The connection's timeouts, as of the latest statement."""
         self._check_disk: DiskCheck | None = None
-        """The disk space check, which is shared by all writes in the transaction."""
+        """The disk space check, which is shared by all writes that keep the write lock."""
         self.statement = ""
         """The SQL of the last statement that ran on the writer connection."""
         self.state = State.READING
@@ -420,7 +420,7 @@ class ClientTransaction:
         if request.observer is not None:
             request.observer.reached(RequestStage.RUNS)
         job = partial(self._execute, self._open, request, self._replica.next_clock(), cost)
-        self._submit(State.EXECUTING, job, self._executed, is_cheap=cost is ReplayCost.CHEAP)
+        self._submit(State.EXECUTING, job, self._confirm, is_cheap=cost is ReplayCost.CHEAP)
 
     def _drain(self) -> None:
         self.state = State.DRAINING
@@ -452,7 +452,8 @@ class ClientTransaction:
         return ReplayCost.CHEAP
 
     def _check_for(self, request: TransactionRequest | Write) -> Check:
-        self._check_disk = self._check_disk or self._io.watch_disk()
+        if self._check_disk is None or self._is_optimistic:  # Its writes are usually rolled back.
+            self._check_disk = self._io.watch_disk()
         return StatementCheck(request, self._io.now_ms, self._check_disk)
 
     def _execute(
@@ -469,13 +470,30 @@ class ClientTransaction:
             result = open_.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
         elif statements:
             result = _execute_script(open_, statements, clock_ms, seed, check)
-        if isinstance(open_, ConcurrentTransaction) and not open_.aborted:
+        if _is_open_and_concurrent(open_):
             # A cheap request is slow only by accident, and must not replay in the event loop.
             elapsed_ms = self._io.now_ms() - started_ms
             is_slow = cost is not ReplayCost.CHEAP and elapsed_ms > MAX_REPLAYABLE_MS
             if is_slow or not statements:
                 return open_.lock(self._check_for(request)) or result
         return result
+
+    def _confirm(self, result: Done | Failed) -> None:
+        """Validate a concurrent transaction before its client sees an error.
+
+        An outdated result can cause an error that no serial execution would, such as a duplicate
+        key. The client must get a conflict instead, because it does not retry other errors.
+        """
+        open_ = self._open
+        if isinstance(result, Done) or not _is_open_and_concurrent(open_):
+            self._executed(result)
+            return
+        request, is_cheap = self._requests[0], open_.replay_cost(None) is ReplayCost.CHEAP
+
+        def validate() -> Failed:
+            return open_.validate(self._check_for(request)) or result
+
+        self._submit(State.EXECUTING, validate, self._executed, is_cheap=is_cheap)
 
     def _executed(self, result: Done | Failed) -> None:
         if _is_conflict(result):
@@ -575,6 +593,10 @@ class ClientTransaction:
             self._abandon(request, WRITE_LOCK_AVAILABLE)
         elif self._commit is not None and is_abandoned(self._commit, now_ms):
             self._abandon_commit(self._commit, WRITE_LOCK_AVAILABLE)
+
+
+def _is_open_and_concurrent(transaction: object) -> TypeGuard[ConcurrentTransaction]:
+    return isinstance(transaction, ConcurrentTransaction) and not transaction.aborted
 
 
 def _is_conflict(result: object) -> TypeGuard[Failed]:

@@ -93,6 +93,15 @@ def test_changed_result_is_conflict_that_names_statement(
     assert node.rows("SELECT * FROM other") == []
 
 
+def test_error_caused_by_outdated_result_is_conflict(node: ReplicaHarness) -> None:
+    node.wrote("CREATE TABLE orders (number UNIQUE)")
+    take_number = "UPDATE t SET y = y + 1 WHERE x = 1 RETURNING y"
+    first, second = started(node, take_number), started(node, take_number)
+    assert first.execute("INSERT INTO orders VALUES (1)").done
+    assert first.commit().done
+    assert second.execute("INSERT INTO orders VALUES (1)").error_code is ErrorCode.SERIALIZATION
+
+
 def test_conflict_quotes_insert_as_client_wrote_it(node: ReplicaHarness) -> None:
     client = started(node, INSERT)
     node.wrote("INSERT INTO t VALUES (2, 0)")
