@@ -54,7 +54,9 @@ class ForeignKeys:
         if violations:
             return FOREIGN_KEY_FAILED
         if schema_may_defer or self.defers_all:
-            self._query("PRAGMA defer_foreign_keys = OFF")
+            # This PRAGMA takes effect when it is compiled. Running it would also expire every
+            # prepared statement.
+            self._query("EXPLAIN PRAGMA defer_foreign_keys = OFF", can_cache=False)
             if self.defers_all:
-                self._query("PRAGMA defer_foreign_keys = ON")
+                self._query("EXPLAIN PRAGMA defer_foreign_keys = ON", can_cache=False)
         return None

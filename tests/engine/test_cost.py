@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftsql.engine.authorizer import Authorizer
 from raftsql.sql.commands import Done, Settings
 from tests.support.engine import Harness
 
@@ -62,3 +63,16 @@ def test_statement_is_cheap_only_if_its_work_is_bounded(harness: Harness, sql: s
     assert all(isinstance(harness.sql(sql), Done) for _ in range(2))
     assert is_cheap(sql, Settings.FOREIGN_KEYS) is (sql in CHEAP)
     assert not is_cheap(sql, Settings(0)), "other settings may give other bytecode"
+
+
+def test_check_of_deferred_keys_keeps_statements_prepared(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.script(*SCHEMA)
+    sql = "INSERT INTO indexed_parent DEFAULT VALUES"
+    for _ in range(2):
+        harness.sql(sql)
+    actions: list[object] = []  # SQLite calls the authorizer only while it compiles a statement.
+    monkeypatch.setattr(Authorizer, "_observe", lambda _, *action: actions.append(action))
+    assert isinstance(harness.sql(sql), Done)
+    assert not actions
