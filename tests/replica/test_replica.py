@@ -178,10 +178,13 @@ def test_snapshot_is_accepted_again_after_failed_install(leader: ReplicaHarness)
     assert leader.io.installs == [meta, meta]
 
 
-def test_sends_snapshot_to_peer_behind_compacted_log(leader: ReplicaHarness) -> None:
+def compact_log_without_node_3(leader: ReplicaHarness) -> None:
     for number in range(5):
         leader.wrote(INSERT, number)
     leader.node.compact(leader.node.log.applied)
+
+
+def reject_appends_as_node_3(leader: ReplicaHarness) -> None:
     for _ in range(4):
         leader.advance(80)
         for envelope in list(leader.io.sent):
@@ -195,7 +198,20 @@ def test_sends_snapshot_to_peer_behind_compacted_log(leader: ReplicaHarness) -> 
                 break
         else:
             leader.acknowledge(3)
+
+
+def test_sends_snapshot_to_peer_behind_compacted_log(leader: ReplicaHarness) -> None:
+    compact_log_without_node_3(leader)
+    reject_appends_as_node_3(leader)
     assert leader.io.snapshots_sent == [3]
+
+
+def test_outvoted_leader_steps_down_when_voter_needs_snapshot(leader: ReplicaHarness) -> None:
+    compact_log_without_node_3(leader)
+    leader.replica.suspend("its data differs from the majority", is_outvoted=True)
+    reject_appends_as_node_3(leader)
+    assert leader.io.snapshots_sent == []
+    assert not leader.replica.leads
 
 
 def test_reports_each_role_change_once(leader: ReplicaHarness) -> None:
