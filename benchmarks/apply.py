@@ -38,11 +38,12 @@ from raftsql.sql.commands import CommandKind, Done, Work, encode
 INSERT = "INSERT INTO t(a, b) VALUES (?, ?)"
 TABLE = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b)"
 TURN_ENTRIES = 5_000
-"""Number of entries that each variant applies per turn. A turn is at least one batch."""
+"""Number of entries that one variant applies before the next variant runs. A variant always
+applies at least one batch."""
 MANY_ROUNDS = 7
 
 Turn = list[list[Entry]]
-"""Batches that are applied one after another."""
+"""The batches that one variant applies before the next variant runs."""
 
 
 class Timing(NamedTuple):
@@ -213,7 +214,7 @@ def many(rows: int) -> None:
         baselines = median(getattr(s, clock) for s in theirs)
         print(
             f"executemany of {rows:,} rows, {clock}: {rows / mine:,.0f} rows/s,"
-            f" bare {rows / baselines:,.0f}/s, ratio {mine / baselines:.2f}"
+            f" plain APSW {rows / baselines:,.0f}/s, ratio {mine / baselines:.2f}"
         )
 
 

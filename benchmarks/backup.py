@@ -100,7 +100,8 @@ class Line(NamedTuple):
     client_cpu: float
     """CPU time of the command in seconds."""
     nodes_cpu: float
-    """Total CPU time of the nodes in seconds. Unlike wall time, it is insensitive to other load."""
+    """Total CPU time of the nodes in seconds. Other load on the machine affects it less than
+    wall time."""
     client_mb: float
     """Peak memory of the command in megabytes, or 0 if no command ran."""
     nodes_mb: float

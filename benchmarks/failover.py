@@ -49,10 +49,11 @@ class Load:
         for thread in self._threads:
             thread.join()
 
-    def gap_around(self, moment: float) -> float:
-        """Return the longest gap between successful writes that ended after `moment`."""
-        times = sorted(at for at in self.times if at > moment - 2)
-        return max((b - a for a, b in pairwise(times) if b > moment), default=float("inf"))
+    def gap_around(self, failed_at: float) -> float:
+        """Return the longest gap between two successful writes, among gaps that end after
+        `failed_at`."""
+        times = sorted(at for at in self.times if at > failed_at - 2)
+        return max((b - a for a, b in pairwise(times) if b > failed_at), default=float("inf"))
 
 
 def deaths(nodes: Nodes, load: Load, end: Callable[[int], object], times: int) -> Iterator[float]:
@@ -60,12 +61,12 @@ def deaths(nodes: Nodes, load: Load, end: Callable[[int], object], times: int) -
     for _ in range(times):
         time.sleep(1.0)  # Let the cluster stabilize between failures.
         leader = nodes.wait_for_leader(voters=3, seconds=20)  # An election may be in progress.
-        moment = time.monotonic()
+        failed_at = time.monotonic()
         end(leader)
         with suppress(TimeoutError):
             nodes.wait_for_leader(voters=3, seconds=10)
         time.sleep(0.5)
-        yield load.gap_around(moment)
+        yield load.gap_around(failed_at)
         nodes.start(leader)
         _wait_until_caught_up(nodes, leader)
 

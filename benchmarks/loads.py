@@ -133,9 +133,9 @@ class Paced:
     def __exit__(self, *_: object) -> None:
         self.end()
 
-    def is_finished_until(self, moment: float) -> bool:
-        """Return whether every write scheduled before `moment` has finished."""
-        return all(due > moment for due in list(self._waiting))
+    def is_finished_until(self, cutoff: float) -> bool:
+        """Return whether every write scheduled before `cutoff` has finished."""
+        return all(due > cutoff for due in list(self._waiting))
 
     def between(self, begin: float, end: float) -> Histogram:
         """Return the latencies of the writes scheduled between `begin` and `end`."""

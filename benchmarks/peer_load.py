@@ -26,7 +26,8 @@ def run_clients(
 ) -> Measured:
     """Run `clients` connections in a closed loop.
 
-    One turn is a sequence of requests. Each request is sent when the previous response arrives.
+    Each connection repeats a fixed sequence of requests, called a turn. It sends each request when
+    the previous response has arrived.
     """
     with ExitStack() as stack:
         wires = [connect() for _ in range(clients)]

@@ -36,8 +36,8 @@ _ports_per_worker = (HIGHEST + 1 - LOWEST) // _workers
 _worker_ports = range(
     LOWEST + _worker * _ports_per_worker, LOWEST + (_worker + 1) * _ports_per_worker
 )
-"""This pytest-xdist worker's ports. They are consecutive, because some tests need adjacent
-ports."""
+"""The ports reserved for this pytest-xdist worker. The range is consecutive, because some tests
+need adjacent ports."""
 _first = random.SystemRandom().randrange(len(_worker_ports))
 """A random starting offset, which makes collisions with other processes unlikely."""
 _candidates = itertools.cycle([*_worker_ports[_first:], *_worker_ports[:_first]])

@@ -163,7 +163,10 @@ class Report:
         return systems, [titles, "|---" * (len(systems) + 2) + "|"]
 
     def _compared(self) -> Iterator[tuple[str, int, list[Row]]]:
-        """Yield each raftsql row. The first row of a workload is accompanied by the peers' rows."""
+        """Yield each raftsql row with the rows of the other databases to show next to it.
+
+        Only the first raftsql row of each workload has such rows.
+        """
         ours = [row for row in self.rows if row.by == OURS]
         compared = {row.workload: row.nodes for row in reversed(ours)}
         for own in ours:

@@ -54,7 +54,7 @@ def ours(nodes: int) -> System:
 
 
 def selected_peers(options: argparse.Namespace, report: Report, nodes: int) -> Iterator[System]:
-    """Yield the selected peers."""
+    """Yield the other databases that were selected for comparison."""
     for system in peers(options, nodes):
         if system[0] in options.peers:
             yield system
@@ -63,7 +63,8 @@ def selected_peers(options: argparse.Namespace, report: Report, nodes: int) -> I
 
 
 def run_group(report: Report, system: System, group: str, seconds: float) -> bool:
-    """Run a group of workloads on a new instance of a system. Return whether it is installed."""
+    """Run a group of workloads on a new instance of a system. Return False if it isn't
+    installed."""
     name, nodes, start = system
     try:
         with start() as servers:

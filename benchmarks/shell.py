@@ -50,7 +50,7 @@ def measure_startup(url: str) -> None:
     work = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
     print(
         f"-c 'SELECT 1': median {median(seconds):.3f} s, fastest {seconds[0]:.3f} s, "
-        f"of it {work:.3f} s of CPU"
+        f"including {work:.3f} s of CPU time"
     )
 
 

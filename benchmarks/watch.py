@@ -74,8 +74,8 @@ def main() -> None:
             listeners.kill()
             listeners.join()
             print(
-                f"{count:3} listeners: {written / SECONDS:5.0f} writes/s,"
-                f" {received.value / SECONDS:7.0f} changes/s told,"
+                f"{count:3} watchers: {written / SECONDS:5.0f} writes/s,"
+                f" {received.value / SECONDS:7.0f} changes/s received,"
                 f" {cpu_seconds / written * 1e6:5.0f} µs of node CPU per write,"
                 f" leader {nodes.resident_mb(nodes.leader()):.0f} MB",
                 flush=True,

@@ -28,7 +28,8 @@ _CODE_OR_LINK = re.compile(
     r"|\[(?P<text>(?:[^\]\[]|\[[^\]]*\])*)\]\((?P<target>[^)\s]+)\)",
     re.MULTILINE | re.DOTALL,
 )
-"""A link, or a code block or span. Code is matched so that links inside it are left unchanged."""
+"""A pattern that matches a link, a code block or a code span. Matching code ensures that links
+inside code are left unchanged."""
 
 
 def on_files(files: Files, config: Any) -> Files:

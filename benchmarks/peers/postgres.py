@@ -34,8 +34,8 @@ max_connections = 300
 REQUIRE_SYNCHRONOUS = "SELECT 1 / count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
 """A query that fails unless there is a synchronous standby."""
 OWNER = "postgres"
-"""The system user that runs the server when the benchmark runs as root, which PostgreSQL
-rejects."""
+"""The system user that runs the server if the benchmark runs as root. PostgreSQL won't run as
+root."""
 
 
 class Prepared(Postgres):

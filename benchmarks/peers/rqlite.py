@@ -32,7 +32,8 @@ from benchmarks.work import (
 )
 
 LEVELS = {"linearizable": "weak", "quorum": "linearizable", "stale": "none"}
-"""The rqlite level with the closest mechanism. At `weak`, the default, the leader reads locally."""
+"""Maps each raftsql consistency level to the most similar rqlite level. At rqlite's default
+level, `weak`, the leader reads locally."""
 
 
 class Rqlite:

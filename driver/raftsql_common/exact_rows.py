@@ -15,7 +15,7 @@ _TAGGED: Final = (
     "CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB)"
     " WHEN 'blob' THEN CAST('b' || {0} AS BLOB) ELSE {0} END"
 )
-"""Returns TEXT and BLOB values as bytes that start with a type tag."""
+"""A SQL expression that returns a TEXT or BLOB value as bytes, prefixed with a type tag."""
 
 
 def exact_rows(
@@ -26,8 +26,8 @@ def exact_rows(
 ) -> Iterator[Sequence[Any]]:
     """Yield the rows of a table, with invalid bytes in TEXT decoded by "surrogateescape".
 
-    `execute` must run both queries in one transaction, and raises `decode_error` for invalid
-    UTF-8. `table` and `columns` are quoted names.
+    `execute` is a function that runs a query. It must run all queries in one transaction, and must
+    raise `decode_error` for invalid UTF-8. `table` and `columns` must already be quoted.
     """
     # Without an index, both queries return the rows in the same order.
     source, count = f"{table} NOT INDEXED", 0

@@ -61,7 +61,8 @@ PROTOCOL: Final = 1
 """The protocol version. A node rejects a client whose version it doesn't support."""
 
 PREAMBLE: Final = b"raftsql\n"
-"""The first bytes from a client. They distinguish this protocol from TLS and HTTP on one port."""
+"""The first bytes that a client sends. A node uses them to distinguish this protocol from TLS
+and HTTP, which arrive on the same port."""
 
 MAX_HANDSHAKE_BYTES: Final = 4 << 10
 """Maximum number of bytes that a client may send before it receives `Welcome`."""
@@ -85,16 +86,17 @@ Parameters = list[Value] | dict[str, Value] | None
 
 MAX_NUMBER: Final = (1 << 63) - 1
 Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
-"""A count or an ID. A value outside this range makes the frame invalid, which closes the stream
-before the value can reach the Raft log."""
+"""A count or an ID. A node closes the stream if a value is out of range, so that an invalid
+value never reaches the Raft log."""
 Integer = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 """A signed 64-bit integer, as stored by SQLite."""
 Trace = Annotated[str, msgspec.Meta(max_length=600)]
 """The trace context of a request: a W3C `traceparent`, optionally followed by a space and the
 `tracestate`. Empty if the request is not traced."""
 MESSAGE_BYTES: Final = 1 << 20
-"""Maximum size of the variable-length fields that a client puts in a message of several frames.
-Together with the other fields of `MAX_FRAMES` frames, this stays below `MAX_BATCH_BYTES`."""
+"""Maximum total size of the variable-length fields, such as SQL, when a client batches several
+frames in one message. The limit leaves room for the fixed fields of `MAX_FRAMES` frames within
+`MAX_BATCH_BYTES`."""
 # One byte of a message can decode to a hundred bytes of list in memory, so every list has a maximum
 # length. The decoder checks the length before it reads the items.
 MAX_FRAMES: Final = 16_384
@@ -144,8 +146,8 @@ class Begin(IntEnum):
     CONCURRENT = 3
     """Holds the write lock only while a statement runs, and is validated at COMMIT."""
     LOCK = 4
-    """Opens no transaction. With the statement BEGIN IMMEDIATE, it makes the open transaction
-    acquire the write lock and keep it."""
+    """Not a new transaction. Sent with the statement BEGIN IMMEDIATE, this value makes an
+    already open transaction acquire the write lock and keep it."""
 
 
 class Settings(IntFlag):
@@ -155,8 +157,8 @@ class Settings(IntFlag):
     DEFER_FOREIGN_KEYS = 2
     RECURSIVE_TRIGGERS = 4
     EXPLICIT_FOREIGN_KEYS = 8
-    """Foreign keys are on because the client ran `PRAGMA foreign_keys = ON`, not just by default.
-    Only then may DROP TABLE delete or change rows in other tables."""
+    """Set if the client ran `PRAGMA foreign_keys = ON`, rather than relying on the default. DROP
+    TABLE may delete or change rows in other tables only if this flag is set."""
 
 
 PRAGMA_SETTINGS: Final = (
@@ -165,12 +167,15 @@ PRAGMA_SETTINGS: Final = (
 """The settings that have a PRAGMA of the same name."""
 
 KEEP_CHILD_ROWS: Final = "/* raftsql:keep_child_rows */"
-"""A DROP TABLE that contains this comment runs with foreign keys off. Unlike the PRAGMA, the
-comment also works inside a transaction."""
+"""A SQL comment that makes a DROP TABLE run with foreign keys off. Unlike `PRAGMA foreign_keys`,
+the comment also works inside a transaction."""
 
 
 class _Strict(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A structure from a client. Skipping millions of unknown fields would block the node."""
+    """The base class of the structures that clients send.
+
+    Unknown fields are rejected, because skipping millions of them would block the node.
+    """
 
 
 class Statement(_Strict, frozen=True):
@@ -190,8 +195,8 @@ class Many(_Strict, frozen=True):
 class Timeouts(_Strict, frozen=True):
     """A connection's statement, transaction and idle timeouts. 0 selects the server's default.
 
-    Any user can lower them. A user who may change the schema can also raise them, up to the
-    server's maximum. The server reduces higher values to what is allowed.
+    Any user can lower the timeouts. A user who may change the schema can also raise them, up to the
+    server's maximum. The server caps a value that is higher than the user is allowed.
     """
 
     statement_ms: Number = 0
@@ -204,7 +209,8 @@ TIMEOUT_PRAGMAS: Final = {
     "transaction_timeout": "transaction_ms",
     "idle_transaction_timeout": "idle_ms",
 }
-"""The field of `Timeouts` for each PRAGMA. A node responds to these with the value that applies."""
+"""Maps each timeout PRAGMA to its field in `Timeouts`. A node responds to such a PRAGMA with the
+timeout that is in effect."""
 
 
 # Client frames.
@@ -219,8 +225,9 @@ class Hello(_Strict, frozen=True, tag=0):
     token: str = ""
     """The user's token, from a login or an earlier Welcome; empty if the cluster has no users."""
     forwarded: bool = False
-    """Whether the client is a node that forwards its own clients' requests. These requests are
-    never forwarded again, and `token` proves knowledge of the cluster secret."""
+    """Whether the client is another node that forwards requests for its own clients. If so,
+    `token` proves that the sender knows the cluster secret, and its requests are not forwarded
+    again."""
     node: Number = 0
     """The ID of the forwarding node."""
     user: str = ""
@@ -264,8 +271,9 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     trace: Trace = ""
     timeouts: Timeouts | None = None
     max_term: Number = 0
-    """The last Raft term in which the statement may be executed, or 0 for any term. The leader of a
-    later term returns the result of an earlier attempt, or NOT_APPLIED."""
+    """The last Raft term in which the statement may be executed, or 0 for any term. A leader
+    with a later term doesn't execute the statement. It returns the stored result of an earlier
+    attempt, or NOT_APPLIED if there is none."""
 
 
 class Fetch(_Strict, frozen=True, tag=2):
@@ -297,7 +305,10 @@ class Interrupt(Cancel, frozen=True, tag=4):
 
 
 class OpenSession(_Strict, frozen=True, tag=5):
-    """A request for a session for exactly-once writes. The same nonce returns the same session."""
+    """A request to open a session for exactly-once writes.
+
+    A retry with the same nonce returns the same session.
+    """
 
     id: Number
     nonce: Annotated[bytes, msgspec.Meta(min_length=1, max_length=64)]
@@ -386,9 +397,9 @@ ClientFrame = (
 class ErrorCode(IntEnum):
     """The reason why a request failed.
 
-    An error travels in one of two ways. `Failed` is the result of a statement, and a retry of the
-    same write gets it again. `ErrorResponse` only reports that this attempt has no result, and
-    that it wrote nothing unless the code is OUTCOME_UNKNOWN.
+    A node reports an error in one of two structures. `Failed` is the final result of a statement,
+    so a retry of the same write gets the same error. `ErrorResponse` means that one attempt
+    produced no result. That attempt wrote nothing, unless the code is OUTCOME_UNKNOWN.
     """
 
     # Codes of `Failed`.
@@ -407,9 +418,9 @@ class ErrorCode(IntEnum):
     PERMISSION_DENIED = 7
     """The user lacks a permission. An `ErrorResponse` can have this code too."""
     TOO_MANY_SESSIONS = 8
-    """The maximum number of sessions is reached, and none is old enough to expire."""
+    """The cluster has the maximum number of sessions, and none of them is old enough to expire."""
     NOT_APPLIED = 9
-    """The COMMIT or fenced write was not applied, and never will be."""
+    """The COMMIT, or the write with a `max_term`, was not applied and never will be."""
     CHANGES_LOST = 10
     """The changes after this position are no longer kept. Read the tables again."""
 
@@ -457,8 +468,8 @@ class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
     columns: list[Column] | None = None
     rows: list[list[Value]] | None = None
     counted: tuple[int, int] | None = None
-    """The new value of `changes()` and the increase in `total_changes()`. None if both equal
-    `changes`. They can differ after a script, or if triggers changed rows."""
+    """The new value of `changes()` and the increase in `total_changes()`, or None if both equal
+    the `changes` field. The values can differ after a script, or if triggers changed rows."""
 
 
 class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -501,7 +512,8 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """The address of each member as host:port, by node ID."""
     version: str
     token: str = ""
-    """A token that replaces the password in handshakes with any node, for `token_seconds`."""
+    """A login token that any node accepts instead of the password. It is valid for
+    `token_seconds`."""
     token_seconds: int = 0
     signature: bytes = b""
     """After a password login, the proof that the node knows the user's verifier."""
@@ -532,8 +544,8 @@ class Page(msgspec.Struct, array_like=True, frozen=True, tag=2):
     index: int = 0
     """The log index of the state that was read, for the connection's next `token`."""
     age_ms: int = 0
-    """For a stale read, the maximum number of milliseconds since the node last caught up with the
-    leader, or -1 if it is unknown."""
+    """For a stale read, an upper bound on the age of the data in milliseconds, or -1 if the age
+    is unknown. The age is the time since the node was last up to date with the leader."""
 
 
 class ErrorResponse(msgspec.Struct, array_like=True, frozen=True, tag=3):
@@ -607,9 +619,10 @@ class Fatal(msgspec.Struct, array_like=True, frozen=True, tag=8):
 
 
 class Executing(msgspec.Struct, array_like=True, frozen=True, tag=9):
-    """Notice that the leader has been executing a request for a second. The response follows.
+    """A notice that the leader has been executing a request for a second. The response comes later.
 
-    If the response is lost, the statement may have crashed the leader, and needs a `max_term`.
+    If the response is lost after this notice, the statement may have crashed the leader. The client
+    must then set `max_term` on its retries, so that the next leader doesn't execute it.
     """
 
     id: int
@@ -693,7 +706,7 @@ def encode_message(batch: Sequence[object]) -> bytes:
 
 
 def encode_message_slices(batch: Sequence[object], max_bytes: int) -> list[bytes | memoryview]:
-    """Return the same message in slices, so that a large one can be sent gradually."""
+    """Return the message that `encode_message` would, in slices that can be sent one at a time."""
     payload = memoryview(encode(batch))
     first = _LENGTH.pack(len(payload)) + payload[:max_bytes]
     starts = range(max_bytes, len(payload), max_bytes)
@@ -716,7 +729,8 @@ class MessageReader:
         self._preamble = preamble
         """The part of the preamble that has not arrived yet."""
         self._buffer = bytearray()
-        """Appending to a bytearray and deleting from its front take amortized linear time."""
+        """The received bytes. A bytearray supports appending, and deleting from the front, in
+        amortized linear time."""
 
     @property
     def buffered(self) -> int:
@@ -746,7 +760,9 @@ class MessageReader:
         if len(buffer) < end:
             return None
         if size > max(MAX_BATCH_BYTES, len(buffer) - end):
-            self._buffer = buffer[end:]  # Copy the rest instead of a large payload.
+            self._buffer = buffer[
+                end:
+            ]  # Avoid copying a large payload: copy the bytes that follow it instead.
             del buffer[end:], buffer[: _LENGTH.size]
             return buffer
         payload = buffer[_LENGTH.size : end]

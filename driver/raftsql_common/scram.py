@@ -15,7 +15,8 @@ from typing import Final
 import msgspec
 
 COST: Final = 15
-"""The base-2 logarithm of scrypt's N. Each verifier stores its cost, so this can be raised."""
+"""The base-2 logarithm of scrypt's parameter N. Each verifier stores the cost that it was
+created with, so raising this value doesn't invalidate existing passwords."""
 
 BLOCK: Final = 8
 """The block size of scrypt (its parameter r)."""
@@ -57,7 +58,7 @@ def create_verifier(password: str) -> Verifier:
 
 
 def auth_message(user: str, client_nonce: bytes, server_nonce: bytes) -> bytes:
-    """Return the message that both sides sign."""
+    """Return the message that the client signs in its proof, and the node signs in its response."""
     return msgspec.msgpack.encode([user, client_nonce, server_nonce])
 
 

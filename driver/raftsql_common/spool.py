@@ -19,7 +19,7 @@ from tempfile import SpooledTemporaryFile
 from typing import Final
 
 MAX_MEMORY_BYTES: Final = 4 << 20
-"""A larger spool is kept in a temporary file."""
+"""Maximum size of a spool in memory. A larger spool moves to a temporary file."""
 
 _LENGTH: Final = struct.Struct("<I")
 
@@ -29,7 +29,7 @@ class Spool:
     temporary file can't be written or read."""
 
     def __init__(self, directory: Path | None = None) -> None:
-        """The temporary file is created in `directory`, or by default under `TMPDIR`."""
+        """Create an empty spool. Its temporary file goes in `directory`, or else in `TMPDIR`."""
         self.size = 0
         """The number of raw bytes, including the lengths of the records."""
         self._file = SpooledTemporaryFile(dir=str(directory) if directory else None)  # noqa: SIM115
@@ -68,7 +68,7 @@ class Spool:
 
     def close(self) -> None:
         """Free the memory or the file. Freeing a large file can take a second."""
-        with self._lock, suppress(OSError):  # Closing repeats a write that has failed.
+        with self._lock, suppress(OSError):  # If a write has failed, closing tries it again.
             self._file.close()
 
     def __del__(self) -> None:

@@ -129,8 +129,8 @@ _VALID_FORMS: Final = {
     ),
     TokenKind.BLOB: re.compile(r"[xX]'(?:[0-9a-fA-F]{2})*'"),
 }
-"""The valid forms of numbers and blobs. `_PATTERN` deliberately matches more than this, so that a
-malformed literal becomes one illegal token instead of several tokens."""
+"""Patterns for valid number and blob literals. `_PATTERN` deliberately matches malformed
+literals too, so that each becomes one illegal token instead of several tokens."""
 
 MAX_TOKENS: Final = 250_000
 """Maximum number of tokens in a statement. Validating this many takes 70 MB and about a second."""
@@ -139,8 +139,9 @@ MAX_TOKENS: Final = 250_000
 def tokenize(text: str) -> list[Token]:
     """Return the tokens of a SQL string, without whitespace and comments. This never raises.
 
-    Rows after VALUES that contain only literals become part of the VALUES token. They can't contain
-    names, and tokenizing a large INSERT value by value would block the leader.
+    This function never raises an exception. In a VALUES clause, rows that contain only literals are
+    merged into the VALUES token. Such rows can't contain names, and tokenizing a large INSERT value
+    by value would block the leader.
     """
     return list(iter_tokens(text))
 
@@ -163,7 +164,7 @@ def iter_tokens(text: str) -> Iterator[Token]:
 
 
 _new: Final = tuple.__new__
-"""Creates a `Token` in half the time that its constructor takes."""
+"""A shortcut that creates a `Token` in half the time that the constructor takes."""
 
 
 def ascii_upper(name: str) -> str:
@@ -208,7 +209,7 @@ def split(script: str) -> Iterator[ScriptStatement]:
 def statements(tokens: Iterable[Token]) -> Iterator[list[Token]]:
     """Group tokens into statements, omitting the semicolons between them.
 
-    A statement that exceeds `MAX_TOKENS` is yielded after `MAX_TOKENS + 1` tokens.
+    A statement that is too long is cut off after `MAX_TOKENS + 1` tokens.
     """
     group: list[Token] = []
     in_trigger = False
@@ -262,8 +263,10 @@ def is_name(tokens: list[Token], index: int) -> bool:
 
 
 def matching_parentheses(tokens: list[Token]) -> dict[int, int]:
-    """Map the index of each opening parenthesis to the index of the one that closes it, or of the
-    last token if it is never closed."""
+    """Map the index of each opening parenthesis to the index of its closing parenthesis.
+
+    A parenthesis that is never closed maps to the index of the last token.
+    """
     ends = {}
     open_indexes = []
     for index, token in enumerate(tokens):

@@ -60,7 +60,7 @@ class Connection(Database.Connection):
         """The name and SQL of each savepoint that is deferred until the first write."""
 
     def _set_autocommit(self, autocommit: bool) -> Steps[None]:
-        """Set autocommit. Django turns it off for each transaction that it manages."""
+        """Enable or disable autocommit. Django disables it at the start of each transaction."""
         yield from super()._set_autocommit(autocommit)
         self._is_managed = not self._autocommit
 
@@ -73,7 +73,10 @@ class Connection(Database.Connection):
         self.isolation_level = level or self._address.isolation_level
 
     def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
-        """Also begin a transaction before a schema change, so that a migration is atomic."""
+        """Extend the base class to begin a transaction before a schema change too.
+
+        This makes a migration atomic.
+        """
         if traits.reads:
             return super()._begins_before(traits, consistency)
         return self._begin_for_write
@@ -131,7 +134,8 @@ class Connection(Database.Connection):
     def _pragma(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
         """Ignore changes to `foreign_keys` inside a transaction, as SQLite does.
 
-        The base class can't do this, because Django's transaction may not have been sent yet.
+        The base class ignores them only in a transaction that it knows about. Django's transaction
+        may be open although its BEGIN has not been sent yet.
         """
         if traits.argument != "foreign_keys" or traits.value is None or not self._is_managed:
             yield from super()._pragma(cursor, traits, deadline)
@@ -219,7 +223,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     connection: Connection
     _isolation_level: IsolationLevel | None = None
     write_commits = 0
-    """The number of committed write transactions. Code that has committed one is not retried."""
+    """The number of write transactions that this connection has committed. The retry helpers
+    check it, so that they never repeat code that has already committed."""
 
     def get_connection_params(self) -> dict[str, Any]:
         """Return the driver's options, and set `transaction_mode` as the SQLite backend does."""

@@ -25,7 +25,8 @@ from raftsql_driver.transaction import MAX_RETRIES, SERIALIZABLE, TransactionRet
 T = TypeVar("T")
 
 _LOCKING: Final[IsolationLevel] = "SERIALIZABLE IMMEDIATE"
-"""The isolation level of a retry. It takes the write lock first, so that it can't starve."""
+"""The isolation level of a retry. The retry takes the write lock before it reads, so that faster
+clients can't make it conflict again."""
 
 
 def run_transaction(
@@ -90,10 +91,11 @@ _BODY: Final = ("_stream", "_read_started", "_body", "_post", "_files")
 once."""
 
 _CHANGES: Final = "_raftsql_changes"
-"""The request attribute that holds each database's `_changes` value from before the request."""
+"""The name of the request attribute that stores each database's count of changed rows from
+before the request."""
 
 _COMMITS: Final = "_raftsql_commits"
-"""The request attribute that holds the value of `_write_commits` from before the view."""
+"""The name of the request attribute that stores the number of commits from before the view."""
 
 
 class RetryMiddleware:
@@ -133,7 +135,8 @@ class RetryMiddleware:
         return self.get_response(request)
 
     def process_view(self, request: HttpRequest, *view: Any) -> None:
-        """Record the number of commits, so that `process_exception` can detect the view's."""
+        """Record the number of commits, so that `process_exception` can tell if the view
+        committed."""
         request.__dict__[_COMMITS] = _write_commits()
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
@@ -160,7 +163,7 @@ def _raftsql_connections() -> list[DatabaseWrapper]:
 
 
 def _connections_that_can_conflict() -> list[DatabaseWrapper]:
-    """Return the connections on which a request is a serializable transaction."""
+    """Return the connections that wrap each request in a serializable transaction."""
     return [
         each
         for each in _raftsql_connections()

@@ -9,7 +9,10 @@ from django.db.backends.sqlite3 import schema as sqlite
 
 
 class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
-    """Django runs each migration inside one schema editor, including its `RunPython` steps."""
+    """A schema editor that increases the timeouts, and avoids concurrent mode, during a migration.
+
+    Django runs each migration inside one schema editor, including its `RunPython` steps.
+    """
 
     def __enter__(self) -> Self:
         self.connection.ensure_connection()

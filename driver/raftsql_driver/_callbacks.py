@@ -37,7 +37,7 @@ _MISSING: Final = (
     ("function", re.compile(r"^(.+)\(\) is not allowed.*: there is no such function")),
     ("collation", re.compile(r"no such collation sequence: (.+)")),
 )
-"""The errors of SQLite and of the validator for an unknown name."""
+"""Patterns for the errors that report an unknown function or collation."""
 
 _SQLITE_VEC: Final = "vec0"
 """The file name of the sqlite-vec extension, without its suffix."""
@@ -59,7 +59,10 @@ def explain_missing(error: Error, registered: frozenset[tuple[str, str]]) -> Non
 
 @functools.cache
 def _warn_once(message: str, stacklevel: int) -> None:
-    """Warn once per process, because an application registers its callbacks on each connection."""
+    """Issue a warning only once per process.
+
+    Applications register their callbacks on every connection, which would repeat the warning.
+    """
     warnings.warn(message, RuntimeWarning, stacklevel=stacklevel + 1)
 
 
@@ -211,7 +214,7 @@ async def _nothing() -> None:
 
 
 class AsyncCallbackMethods(ConnectionState):
-    """Adds the same methods to the asyncio connection. They are coroutines, as in aiosqlite."""
+    """Adds the registration methods to the asyncio connection, as coroutines like aiosqlite's."""
 
     create_function = _awaitable(CallbackMethods.create_function)
     create_aggregate = _awaitable(CallbackMethods.create_aggregate)

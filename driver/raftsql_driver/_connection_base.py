@@ -30,7 +30,8 @@ class BaseConnection(StatementExecution, Generic[CursorT]):
     """The part of a connection that does no I/O."""
 
     _loan: tuple[object, int] | None = None
-    """The pool from which the connection is borrowed, and that pool's fork count at the time."""
+    """The pool from which the connection is borrowed, and the number of forks that the pool had
+    seen when the connection was borrowed."""
 
     def __init__(
         self,

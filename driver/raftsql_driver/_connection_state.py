@@ -41,8 +41,8 @@ class ConnectionState:
         self.row_factory: RowFactory[Any] | None = options.get("row_factory")
         """The row factory for new cursors. If it is None, rows are tuples."""
         self.timeout: float = address.timeout
-        """Maximum duration of a call in seconds, including retries. If the connection has a
-        `statement_timeout`, it is added to this value."""
+        """Maximum duration of a call in seconds, including retries. If the connection sets
+        `statement_timeout`, the driver waits for the sum of both timeouts."""
         self.max_staleness: float = address.max_staleness
         """Maximum age in seconds of the data that a stale read may return, or 0 for no limit."""
         self.consistency: ConsistencyLevel = address.consistency
@@ -175,13 +175,13 @@ class ConnectionState:
 
     @property
     def _call_timeout(self) -> float:
-        """The default timeout of a call in seconds. It leaves time for the statement to finish."""
+        """The default timeout of a call in seconds: `timeout` plus any statement timeout."""
         if self._timeouts is None:
             return self.timeout
         return self.timeout + self._timeouts.statement_ms / 1000
 
     def _raise_timeouts(self) -> Callable[[], None]:
-        """Raise the timeouts for a migration, and return a function that restores them."""
+        """Increase the timeouts for a migration, and return a function that restores them."""
         previous, self._timeouts = self._timeouts, timeouts.for_migration(self._timeouts)
         return partial(setattr, self, "_timeouts", previous)
 
@@ -239,7 +239,10 @@ class ConnectionState:
                 self._last_rowid = done.last_insert_rowid
 
     def _interrupt(self) -> None:
-        """Cancel the latest statement on every stream. Other nodes ignore the unknown ID."""
+        """Send a request to cancel the latest statement to every connected node.
+
+        Nodes that are not running the statement ignore the request.
+        """
         self._check_open()
         if self._latest is not None:
             for node, stream in list(self._cluster.streams.items()):

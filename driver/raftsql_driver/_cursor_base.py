@@ -59,8 +59,8 @@ _decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 _EMPTY: Final[Iterator[Any]] = iter(())
 
 _ROWS_LOST: Final = (ErrorCode.CURSOR_CLOSED, ErrorCode.NOT_LEADER)
-"""The error codes that mean that a node no longer has a cursor. NOT_LEADER comes from a node that
-was forwarding to a leader that has failed."""
+"""The error codes that mean that a node no longer has a cursor's rows. A follower returns
+NOT_LEADER if it was forwarding the rows from a leader that has since failed."""
 
 
 @dataclass(slots=True, eq=False)
@@ -78,7 +78,8 @@ class RemainingRows:
     def next_page(self, timeout: float) -> Steps[Page]:
         """Return the next page.
 
-        An error leaves `number` unchanged, so that a truncated result never looks complete.
+        If the request fails, the cursor ID in `number` stays set. Later fetches then fail too,
+        instead of reporting the end of an incomplete result.
         """
         step, self.prefetched = self.prefetched, None
         deadline = self.cluster.state.clock() + timeout
@@ -280,7 +281,7 @@ class BaseCursor(Generic[ConnectionT]):
 
     @contextmanager
     def _busy(self) -> Iterator[None]:
-        """Prevent the application's callbacks and iterators from using the cursor recursively."""
+        """Mark the cursor as busy, so that a converter or an iterator can't use it recursively."""
         self._closed = self._is_busy = True
         try:
             yield
@@ -351,7 +352,7 @@ class BaseCursor(Generic[ConnectionT]):
             self._remaining = None
 
     def _release_rows(self) -> None:
-        """Discard the unfetched rows here and on the node, but keep the description."""
+        """Discard the unfetched rows in the cursor and on the node, but keep `description`."""
         remaining, self._remaining = self._remaining, None
         self._page = self._values = self._stored = _EMPTY
         if remaining is not None:
@@ -376,8 +377,8 @@ AnyCursor: TypeAlias = BaseCursor[Any]
 
 
 def given_options(**options: Any) -> dict[str, Any]:
-    """Return the options that are not None.
+    """Return only the keyword options that are not None.
 
-    Only these are passed on, because a subclass written for sqlite3 may not accept the others.
+    Unset options are omitted because a cursor subclass written for sqlite3 may not accept them.
     """
     return {name: value for name, value in options.items() if value is not None}

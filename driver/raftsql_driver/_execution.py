@@ -102,7 +102,7 @@ class StatementExecution(TransactionControl):
         """Send a request, beginning an implicit transaction if necessary.
 
         `texts` are the statements to pass to the trace callback. If `alone` is true, the request
-        joins an open transaction but never begins one.
+        never begins a transaction, although it still runs in a transaction that is already open.
         """
         state = self._cluster.state
         current = self._transaction

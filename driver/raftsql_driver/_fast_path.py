@@ -21,13 +21,17 @@ from raftsql_driver.steps import Request, Steps
 from raftsql_driver.transaction import RemoteTransaction
 
 Attempt: TypeAlias = tuple[StatementTraits, Request, Session | RemoteTransaction | None]
-"""A statement's traits, its first request, and its transaction or (for a write) its session."""
+"""The first attempt to run a statement: the statement's traits, the request, and a context. The
+context is the open transaction, the session of an autocommit write, or None for a read."""
 
 
 def prepare(
     connection: StatementExecution, cursor: AnyCursor, *arguments: *ExecuteArguments
 ) -> Attempt | None:
-    """Return a statement's first attempt, or None if it needs `StatementExecution._execute`."""
+    """Build the first attempt to run a statement, or return None if the fast path can't run it.
+
+    After None, the caller must use `StatementExecution._execute`.
+    """
     sql, parameters, consistency, timeout = arguments
     seconds = connection._call_timeout if timeout is None else timeout
     if (

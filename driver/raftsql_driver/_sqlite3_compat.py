@@ -105,8 +105,8 @@ class Sqlite3Compat(ConnectionState):
         if limit >= 0 and capped != previous:
             if category not in (SQLITE_LIMIT_SQL_LENGTH, SQLITE_LIMIT_VARIABLE_NUMBER):
                 raise errors.NotSupportedError(
-                    "this limit cannot be changed for one connection; only SQLITE_LIMIT_SQL_LENGTH"
-                    " and SQLITE_LIMIT_VARIABLE_NUMBER can"
+                    "this limit cannot be changed for one connection; setlimit() supports only"
+                    " SQLITE_LIMIT_SQL_LENGTH and SQLITE_LIMIT_VARIABLE_NUMBER"
                 )
             self._limits = {**self._limits, category: capped}
         return previous

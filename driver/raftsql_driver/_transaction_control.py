@@ -35,7 +35,10 @@ class TransactionControl(Sqlite3Compat):
 
     @property
     def _is_free(self) -> bool:
-        """Whether statements are independent, so that threads and tasks need no lock."""
+        """Whether threads and tasks can run statements on this connection without a lock.
+
+        This is the case in autocommit mode, outside of any transaction or pipeline.
+        """
         return self._autocommit and self._transaction is None and self._queue is None
 
     @property
@@ -50,7 +53,10 @@ class TransactionControl(Sqlite3Compat):
             )
 
     def _set_managed(self, is_managed: bool) -> None:
-        """Set `_is_managed`. SQLAlchemy's proxies forward method calls, but not assignments."""
+        """Set `_is_managed`.
+
+        This is a method because SQLAlchemy's proxies forward method calls, but not assignments.
+        """
         self._is_managed = is_managed
 
     def _set_autocommit(self, autocommit: bool) -> Steps[None]:
@@ -102,7 +108,10 @@ class TransactionControl(Sqlite3Compat):
         return self._transaction
 
     def _begin(self, begin: Begin, deadline: float, *, is_block: bool = False) -> Steps[None]:
-        """Begin a transaction. Unless it is immediate, it is sent with its first statement."""
+        """Begin a transaction.
+
+        BEGIN IMMEDIATE is sent right away. Any other BEGIN is sent with the first statement.
+        """
         if self._transaction is not None:
             raise errors.OperationalError("cannot start a transaction within a transaction")
         current = self._new_transaction(begin)
@@ -210,8 +219,9 @@ class TransactionControl(Sqlite3Compat):
     def _sync(self) -> Steps[None]:
         """Send the pipeline's queued statements, and wait for all results.
 
-        The statements run in one transaction. If this call begins that transaction, it also commits
-        it in autocommit mode, or if reads alone don't begin a transaction and nothing was written.
+        The statements run in one transaction. If no transaction is open, this method begins one. It
+        also commits that new transaction in two cases: in autocommit mode, and if the statements
+        only read and the isolation level begins transactions at the first write.
         """
         self._check_open()
         if not self._queue:

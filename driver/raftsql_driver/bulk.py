@@ -20,7 +20,7 @@ from raftsql_driver.transaction import MAX_RETRIES, RemoteTransaction, Transacti
 
 
 class SpooledChunks:
-    """All chunks of an `executemany`. They can be iterated over more than once."""
+    """The encoded chunks of one `executemany` call, stored so that a retry can send them again."""
 
     def __init__(self) -> None:
         self._spool = Spool()
@@ -38,14 +38,14 @@ class SpooledChunks:
             if self._spool.size + len(chunk.body) > MAX_TRANSACTION_BYTES:
                 raise DataError(
                     f"transaction too large: the first {chunk.end} rows of executemany() exceed the"
-                    f" maximum of {MAX_TRANSACTION_BYTES} bytes. No row was written; split the rows"
-                    " over several calls"
+                    f" maximum of {MAX_TRANSACTION_BYTES} bytes, so no rows were written; split"
+                    " the rows over several calls"
                 )
             try:
                 self._spool.append(chunk.body)
             except OSError as error:
                 raise OperationalError(
-                    f"cannot store the rows of executemany() in a temporary file: {error}. Free"
+                    f"cannot store the rows of executemany() in a temporary file: {error}; free"
                     " some disk space, or set TMPDIR to another directory"
                 ) from error
             self._ends.append(chunk.end)

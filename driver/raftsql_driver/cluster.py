@@ -32,8 +32,8 @@ class BaseCluster:
     """The open streams, by node address."""
 
     is_replaced = False
-    """Whether a different cluster now uses one of the addresses. If so, new connections get a new
-    `BaseCluster`."""
+    """Whether a different cluster has responded at one of this cluster's addresses. If so, new
+    connections get a new `BaseCluster`."""
 
     def __init__(self, address: ConnInfo) -> None:
         self.address = address
@@ -46,7 +46,7 @@ class BaseCluster:
         self.cluster_id = ""
         """The ID of the cluster in which the session is registered."""
         self.token = ""
-        """The login token for later handshakes. It saves the node a slow password check."""
+        """The login token for later handshakes. A token is much faster to check than a password."""
         self._token_until = 0.0
         self._users = 0
         """The number of open connections."""
@@ -73,8 +73,10 @@ class BaseCluster:
         return self.token if time.monotonic() < self._token_until else ""
 
     def add_stream(self, stream: BaseStream) -> Lost | None:
-        """Register a stream after its handshake. Return `Lost` if it leads to a different
-        cluster."""
+        """Register a stream after its handshake.
+
+        If the node belongs to a different cluster, return `Lost` instead of registering the stream.
+        """
         node, welcome, routes = stream.node, stream.welcome, self.state.routes
         if self.welcome is not None and self.welcome.cluster != welcome.cluster:
             self.unreachable(node)

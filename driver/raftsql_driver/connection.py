@@ -106,15 +106,19 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         super().__init__(address, shared_cluster(address), Cursor, options)
         self._check_same_thread = address.check_same_thread
         self._lock = threading.RLock()
-        """Reentrant, because the iterator passed to `executemany` may query this connection."""
+        """A reentrant lock, because the iterator passed to `executemany` may query this
+        connection."""
         self._running: dict[str, int] = {}
-        """Holds the ID of the thread that is running a statement. A lock would stay held forever if
-        KeyboardInterrupt arrived between acquiring it and entering the `try` block."""
+        """The ID of the thread that is running a statement. This is not a lock, because a lock
+        would stay held forever if KeyboardInterrupt arrived just before the `try` block."""
         self._cluster = connected(address)
         self._closed = False
 
     def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
-        """Perform a generator's steps. If `shared`, another thread may own the transaction."""
+        """Perform a generator's steps, and return its result.
+
+        If `shared` is true, the call is allowed even if another thread owns the transaction.
+        """
         if self._cluster.is_inherited:
             self._reattach()
         if self._traced is not None:

@@ -41,7 +41,8 @@ _PERFORM: Final[dict[type[Step], Callable[[AsyncCluster, Any], Any]]] = {
     Send: AsyncCluster.send,
     Wait: AsyncCluster.wait,
 }
-"""The method that performs each kind of step. All except `send` must be awaited."""
+"""Maps each kind of step to the method that performs it. All methods except `send` are
+coroutines."""
 
 
 async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
@@ -110,7 +111,10 @@ class Closing(Coroutine[Any, Any, C]):
 
 
 class Connecting(Closing["AsyncConnection[RowT]"], Generic[RowT]):
-    """The result of `connect_async`. `async with` commits or rolls back, and then closes."""
+    """The result of `connect_async`.
+
+    An `async with` block commits or rolls back when it exits, and then closes the connection.
+    """
 
     __slots__ = ()
 
@@ -185,7 +189,10 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         return self._closed or self._cluster.loop.is_closed()
 
     async def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
-        """Perform a generator's steps. If `shared`, another task may be using the transaction."""
+        """Perform a generator's steps, and return its result.
+
+        If `shared` is true, the call is allowed even if another task is using the transaction.
+        """
         if self._cluster.loop is not asyncio.get_running_loop():
             raise _wrong_loop_error(self._cluster.loop)
         if self._traced is not None:

@@ -81,7 +81,8 @@ PORT: Final = 4001
 SCHEME: Final = "raftsql"
 
 SCHEMES: Final = (SCHEME, f"sqlite+{SCHEME}")
-"""The accepted URL schemes. The second is for tools that check whether a URL starts with sqlite."""
+"""The accepted URL schemes. `sqlite+raftsql` is for tools that require a URL to start with
+sqlite."""
 
 
 class _Levels(dict[str, int]):
@@ -158,7 +159,8 @@ class ConnInfo:
     statement_timeout: float = 0.0
     transaction_timeout: float = 0.0
     idle_transaction_timeout: float = 0.0
-    """For the statement, transaction and idle timeouts, 0 selects the server's default."""
+    """The idle transaction timeout in seconds. Here and in the two timeouts above, 0 selects the
+    server's default."""
     max_staleness: float = 0.0
     autocommit: bool = False
     isolation_level: IsolationLevel = ""
@@ -171,7 +173,7 @@ class ConnInfo:
     check_same_thread: bool = True
     cached_statements: int = 0
     uri: bool = False
-    """`cached_statements` and `uri` are accepted for compatibility with sqlite3, and ignored."""
+    """Accepted for compatibility with sqlite3 and ignored, like `cached_statements`."""
 
     @property
     def key(self) -> tuple[Any, ...]:
@@ -279,7 +281,10 @@ def _positive(value: Any) -> float:
 
 
 def _timeout(value: Any) -> float:
-    """Parse `timeout`. sqlite3 uses 0 to never wait, but a round trip takes time, so use 1 s."""
+    """Parse the `timeout` option, and replace 0 with one second.
+
+    In sqlite3, 0 means that a call never waits. Here, every call must wait for a round trip.
+    """
     return _seconds(value) or 1.0
 
 
@@ -307,7 +312,9 @@ def _one_of(*allowed: str) -> Callable[[Any], str]:
 
 def _sslmode(value: Any) -> str:
     if value in ("allow", "prefer"):
-        raise ValueError("verify-full or disable, because this mode could silently skip encryption")
+        raise ValueError(
+            "verify-full or disable, because allow and prefer could silently skip encryption"
+        )
     return _one_of(*_TLS)(value)
 
 

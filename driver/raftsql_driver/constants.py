@@ -124,7 +124,8 @@ SQLITE_IOERR_BADKEY: Final = 8970
 SQLITE_IOERR_CODEC: Final = 9226
 
 NAMES: Final = {code: name for name, code in list(globals().items()) if name[:7] == "SQLITE_"}
-"""The name of each result code. It is built here because the constants below reuse the values."""
+"""The name of each result code. The dict is built before the constants below are defined,
+because some of those have the same values as result codes."""
 
 # The categories of `getlimit`.
 SQLITE_LIMIT_LENGTH: Final = 0

@@ -132,7 +132,7 @@ def adapt(value: Any, protocol: Any = PrepareProtocol, /, *default: Any) -> Any:
                     return adapted
     if default:
         return default[0]
-    raise ProgrammingError(f"can't adapt {describe_type(value)}: register an adapter for the type")
+    raise ProgrammingError(f"can't adapt {describe_type(value)}; register an adapter for the type")
 
 
 def parameters(sql: str, given: Parameters | None) -> Packed | None:
@@ -235,8 +235,8 @@ def _vector_blob(name: int | str, vector: Any) -> bytes:
 
 
 _NUMPY_KINDS: Final = frozenset("biufUS")
-"""The NumPy dtype kinds for booleans, integers, floats and strings. These scalars are converted
-with `item()`. Otherwise they would be treated as buffers, and stored as blobs."""
+"""The NumPy dtype kinds for booleans, integers, floats and strings. Scalars of these kinds are
+converted with `item()`, because they would otherwise be stored as blobs."""
 
 
 def as_bytes(value: Any) -> bytes:
@@ -350,7 +350,7 @@ MAX_CHUNK_ROWS: Final = 10_000
 """Maximum number of rows in a chunk. This limits how long one request delays other clients."""
 
 MAX_CHUNK_BYTES: Final = 1 << 20
-"""Maximum size of a chunk, unless it consists of one larger row."""
+"""Maximum size of a chunk. A single row that is larger gets a chunk of its own."""
 
 _ARRAY_HEADER_BYTES: Final = 4
 """Maximum number of bytes by which a msgpack array's header grows with its length."""

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 CONNECT_SECONDS: Final = 5.0
-"""The TCP connect timeout. The kernel would wait two minutes for a host that drops packets."""
+"""The TCP connect timeout in seconds. Without it, connecting to a host that drops packets would
+take two minutes to fail."""
 
 _NO_ADDRESS: Final = "the host name has no address"
 

@@ -17,7 +17,7 @@ from raftsql_driver.statements import StatementTraits
 
 
 class Counters(NamedTuple):
-    """The values that SQLite's functions of the same names return for a connection."""
+    """A connection's values of `last_insert_rowid()`, `changes()` and `total_changes()`."""
 
     last_insert_rowid: int
     changes: int
@@ -30,7 +30,7 @@ def counters(connection: AsyncConnection) -> Counters:
 
 
 def restore_counters(connection: AsyncConnection, values: tuple[int, ...]) -> None:
-    """Set a connection's counters to the values that `counters` returned for another one."""
+    """Set a connection's counters to values that were saved from another connection."""
     connection._last_rowid, connection._changes, connection._total_changes = values
 
 

@@ -31,7 +31,8 @@ def public_name(value: object) -> str:
 def hide_frames(error: BaseException) -> None:
     """Remove the driver's internal frames from the end of an exception's traceback.
 
-    The frame that caught the exception stays, and so do the frames of the application's callbacks.
+    Two kinds of frames are kept: the frame that caught the exception, and the frames of the
+    application's callbacks.
     """
     last = trace = error.__traceback__
     while trace is not None:
@@ -133,7 +134,9 @@ class InvalidUnicode(DataError, UnicodeEncodeError):
 
 
 class Unavailable(OperationalError):
-    """No node was reachable, or the cluster had no leader or was overloaded, until the timeout.
+    """The cluster could not serve the request before the timeout expired.
+
+    Either no node was reachable, the cluster had no leader, or the cluster was overloaded.
 
     The statement was not applied. Retry later.
     """
@@ -171,8 +174,10 @@ class OutcomeUnknown(OperationalError):
 
 
 class ResultLost(OutcomeUnknown):
-    """The write was applied once, but its response was lost and was too large to store for a
-    retry."""
+    """The write was applied, but its result is no longer available.
+
+    The response was lost, and the result was too large for the cluster to store for a retry.
+    """
 
 
 class SerializationFailure(OperationalError):
@@ -189,7 +194,7 @@ class TransactionLost(SerializationFailure):
     """
 
     _lost: Lost | None = None
-    """The outcome of the statement whose response was lost, if that ended the transaction."""
+    """Details of the lost response that ended the transaction, or None if it ended another way."""
 
 
 class TransactionTimeout(OperationalError):
@@ -244,12 +249,11 @@ def from_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
 
 
 def suspected_of_crash() -> DatabaseError:
-    """Return the error for a statement that the driver does not send to another leader."""
+    """Return the error for a statement that is not retried because it may have crashed a leader."""
     return from_sqlite(
         sqlite3.SQLITE_ABORT,
-        "the statement was not applied: the leader was lost while executing it. It was not retried,"
-        " because it may have crashed the leader or exhausted its memory. Check the nodes' logs"
-        " before you run it again",
+        "the statement was not applied or retried, because it may have crashed the leader or"
+        " exhausted the leader's memory; check the nodes' logs before you run it again",
     )
 
 
@@ -309,14 +313,14 @@ def from_error_response(response: ErrorResponse) -> Error:
 _TLS_HINTS: Final = (
     (
         "WRONG_VERSION_NUMBER",
-        "the node does not use TLS: remove sslrootcert and sslmode from the URL",
+        "the node does not use TLS; remove sslrootcert and sslmode from the URL",
     ),
-    ("certificate has expired", "the node's certificate has expired: renew it"),
+    ("certificate has expired", "the node's certificate has expired; renew it"),
     ("certificate is not yet valid", "check the clocks of the client and the node"),
     (
         "certificate is not valid for",
-        "the node's certificate is for other names: use one of them in the URL, or issue a"
-        " certificate for this name",
+        "the node's certificate is not valid for this host name; connect with a name that the"
+        " certificate lists, or issue a new certificate",
     ),
     ("CERTIFICATE_VERIFY_FAILED", "set sslrootcert to the CA that issued the node's certificate"),
 )

@@ -64,19 +64,21 @@ next_id: Final = count(1).__next__
 
 
 MAX_LOST_LEADERS: Final = 2
-"""Maximum number of leaders to which a statement is sent, if each is lost before it responds."""
+"""Maximum number of leaders that may fail while a statement is in flight. After that many, the
+statement is not executed again."""
 
 
 class LostLeaders:
     """Prevents a statement that crashes SQLite from being retried on one leader after another.
 
-    A crash looks like any other loss of a leader, after which a statement should be retried. The
-    statement becomes a suspect if the leader had reported that it was still executing, or if a
-    second leader is lost too. Leaders are counted by their terms, because one failure can lose
-    several attempts.
+    The driver can't distinguish such a crash from any other leader failure, after which it should
+    retry. It therefore suspects a statement only in two cases: the leader had reported that the
+    statement was still executing, or a second leader is lost too. Leaders are counted by Raft term,
+    because one failure can lose the responses to several attempts.
 
-    A lost response doesn't prove that the leader has failed, so a suspect is still retried, with
-    `max_term`. Only the same leader executes it again.
+    A lost response doesn't prove that the leader has failed, so a suspected statement is still
+    retried, but with `max_term` set. The same leader may execute it again. A later leader only
+    reports whether it was applied.
     """
 
     __slots__ = ("_terms", "max_term")
@@ -84,7 +86,8 @@ class LostLeaders:
     def __init__(self) -> None:
         self._terms: set[int] = set()
         self.max_term = 0
-        """The term in which the statement became a suspect, or 0 if it is not one."""
+        """The Raft term in which the statement was first suspected of a crash, or 0 if it is not
+        suspected."""
 
     def add(self, lost: Lost) -> None:
         if lost.sent and lost.term and not self.max_term:
@@ -139,7 +142,8 @@ class Retries:
     lost_leaders: LostLeaders = field(default_factory=LostLeaders)
 
     def next_pause(self, request: Request, outcome: Lost | ErrorResponse) -> Pause:
-        """Return the pause before the next attempt, or raise an error if there must be none."""
+        """Return the pause before the next attempt, or raise an error if the request can't be
+        retried."""
         pause = min(MAX_PAUSE_S, PAUSE_S * 2 ** min(self.attempts, 10))
         self.attempts += 1
         now = self.state.clock()
@@ -168,7 +172,7 @@ class Retries:
             return error
         unknown = OutcomeUnknown(
             "the statement may or may not have been applied: its response was lost, and no retry"
-            f" succeeded ({error}). Check the data before you repeat it"
+            f" succeeded ({error}); check the data before you repeat it"
         )
         unknown.__cause__ = error
         return unknown
@@ -268,7 +272,7 @@ def write(
 
 
 def check_not_fenced(result: Any) -> None:
-    """Raise an error if a leader has not executed a statement because of its `max_term`."""
+    """Raise an error if a new leader declined to execute a statement because of its `max_term`."""
     if type(result) is Failed and result.error_code == ErrorCode.NOT_APPLIED:
         raise suspected_of_crash()
 
@@ -285,10 +289,11 @@ _NOT_STORED: Final = frozenset(
 
 
 def write_error(retries: Retries, session: Session, result: Any, index: int) -> Error | None:
-    """Return the error for a failed write; None if it may be sent again in a new session.
+    """Return the exception for a failed write, or None if it may be sent again in a new session.
 
-    `index` is the log index of the response, or 0 if the node responded without using the log. Only
-    a result that the session stores is also the result of earlier attempts.
+    `index` is the log index of the response, or 0 if the node responded without using the log. If
+    the session stores the failure, then no earlier attempt was applied either. Otherwise an earlier
+    attempt may have been applied, and the exception may be `OutcomeUnknown`.
     """
     assert type(result) is Failed, "only OpenSession returns SessionOpened"
     if result.error_code == ErrorCode.SESSION_UNKNOWN:

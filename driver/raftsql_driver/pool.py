@@ -91,7 +91,7 @@ class _Pool(Generic[C, R]):
             }
 
     def _enqueue(self, waiter: Waiter) -> None:
-        """Give the waiter a slot if `max_size` allows it. Otherwise add the waiter to the queue."""
+        """Let a caller take a connection if fewer than `max_size` are in use, or else queue it."""
         with self._lock:
             self._check_open()
             if self.max_size is None or self._in_use < self.max_size:
@@ -125,7 +125,8 @@ class _Pool(Generic[C, R]):
             raise PoolClosed(f"the pool {self.name!r} is not open; call open(), or use `with`")
 
     def _cancel(self, waiter: Waiter) -> None:
-        """Remove a waiter from the queue, or pass its slot to the next waiter."""
+        """Remove a waiter from the queue. If it was already granted a connection, wake the next
+        one."""
         with self._lock:
             if waiter in self._waiting:
                 self._waiting.remove(waiter)
@@ -152,7 +153,7 @@ class _Pool(Generic[C, R]):
                 self._in_use += 1  # The loan predates the fork, but `_keep` will free a slot.
 
     def _keep(self, connection: C) -> bool:
-        """Free a connection's slot and mark it as idle. Return False if the pool is closed."""
+        """Add a returned connection to the idle connections. Return False if the pool is closed."""
         with self._lock:
             self._free()
             if not self._closed and not connection.closed:
@@ -170,7 +171,8 @@ class _Pool(Generic[C, R]):
             return idle
 
     def _after_fork_in_child(self) -> None:
-        """Reset the lock, the queue and the loans, which belonged to the parent's threads."""
+        """Reset the lock, the queue and the borrowed connections, which the parent's threads
+        owned."""
         self._lock, self._waiting, self._in_use = threading.Lock(), deque(), 0
         self._forks += 1
 

@@ -78,8 +78,8 @@ class Login:
         """
         if self._signature and not secrets.compare_digest(signature, self._signature):
             raise AuthenticationFailed(
-                "the node could not prove that it knows this user; check the address, because the"
-                " server may be an impostor"
+                "the node failed to prove its identity during login and may be an impostor; check"
+                " the address in the URL"
             )
 
 
@@ -107,7 +107,7 @@ class Handshake:
 
     @property
     def may_block(self) -> bool:
-        """Whether `receive` may have to compute a proof."""
+        """Whether `receive` may block for about 0.1 seconds to compute a password proof."""
         return self._login is not None and not self.frames
 
     def _send(self, frame: Hello | Proof) -> None:
@@ -169,7 +169,7 @@ class Handshake:
             return self._unavailable(_NOT_A_NODE)
         details = f"{loss_reason(error)} before the handshake completed"
         if self.context is not None:
-            details += ": does the node require a client certificate?"
+            details += "; does the node require a client certificate?"
         return self._unavailable(details)
 
     def _unavailable(self, details: str) -> Unavailable:
@@ -198,9 +198,9 @@ def loss_reason(error: Exception | None) -> str:
 # The stream.
 
 PROBE_AFTER_S: Final = 1.5
-"""Seconds without any data after which a node with requests in flight is probed. If the probe also
-gets no response in this time, the stream is closed. TCP alone would not detect a suspended process
-or a network partition."""
+"""Seconds without any data after which the driver probes a node that has requests in flight. If
+the probe also gets no response within this time, the stream is closed. TCP alone would not
+detect a suspended process or a network partition."""
 
 LARGE_MESSAGE_BYTES: Final = 64 << 10
 
@@ -229,11 +229,12 @@ class BaseStream:
     """The errors that a canceled ticket raises from `set_result`."""
 
     def __init__(self, node: str, frames: list[Any], reader: MessageReader | None = None) -> None:
-        """`frames` and `reader` come from the handshake."""
+        """Create a stream that continues with the `frames` and the `reader` of its handshake."""
         self.node = node
         self._messages = reader or MessageReader(MAX_RESPONSE_BYTES)
         self.serial = _next_serial()
-        """Distinguishes this stream from earlier and later ones to the same node."""
+        """A number that distinguishes this stream from earlier and later streams to the same
+        node."""
         self.welcome: Welcome
         self.welcome, *self.early_frames = frames
         self.closed = ""
@@ -319,8 +320,10 @@ class BaseStream:
             self._waiting.append(Release(response.cursor))
 
     def on_unresponsive(self) -> None:
-        """Probe a node that has sent nothing for `PROBE_AFTER_S`, or close the stream if the node
-        was already probed."""
+        """Handle a node that has sent nothing for `PROBE_AFTER_S`.
+
+        The first call sends a probe. If the node is still unresponsive, the next closes the stream.
+        """
         if self._grace_s > 0:
             self._grace_s -= PROBE_AFTER_S
         elif self._is_probed:

@@ -205,9 +205,9 @@ _STORAGE_CLASSES: Final = {int: "INTEGER", str: "TEXT", float: "REAL", bytes: "B
 def describe(columns: list[Column], first: Values | None, detect_types: int) -> Description:
     """Return the PEP 249 description of each column: its name, its type and five None fields.
 
-    The type is the declared type. For an expression, it is the type of the value in the first row.
-    It is a `UserString`, because Polars treats a `str` as a guarantee that every value has that
-    type, and SQLite makes no such guarantee.
+    The type is the column's declared type. For an expression, the type is taken from the value in
+    the first row. Types are `UserString` objects instead of `str`, because Polars would assume that
+    every value in the column has a type given as `str`. SQLite doesn't guarantee that.
     """
     described: list[ColumnDescription] = []
     for number, column in enumerate(columns):

@@ -21,8 +21,9 @@ KEEP_MS: Final = 300_000
 """Minimum time, in milliseconds, for which the cluster keeps an idle session."""
 
 MAX_UNACKNOWLEDGED: Final = 4_000
-"""Maximum number of unacknowledged writes in a session. The cluster stores 4,096 results for each
-session and rejects further writes. The difference is reserved for COMMITs of open transactions."""
+"""Maximum number of unacknowledged writes in a session. The cluster rejects writes once a
+session has 4,096 stored results. This limit is lower, to leave room for the COMMITs of open
+transactions."""
 
 
 @dataclass(slots=True, eq=False)
@@ -36,15 +37,19 @@ class Session:
     last_response_at: float = 0.0
     """The time of the last response in this session. The cluster expires idle sessions."""
     acknowledged: int = 0
-    """The highest sequence number up to which all writes are settled."""
+    """The highest sequence number up to which no write will be sent again."""
     _last: int = 0
     _settled: set[int] = field(default_factory=set)
     _lock: Any = field(default_factory=threading.RLock)
-    """Reentrant, because a signal handler may write while its thread is settling another write."""
+    """A reentrant lock, because a signal handler may start a write while its thread is in
+    `settle`."""
 
     def is_ready(self, now: float) -> bool:
-        """Return whether the session is registered, can't have expired, and has room for a
-        write."""
+        """Return whether the session can take another write.
+
+        The session must be registered, must have been used too recently to have expired, and must
+        have fewer than `MAX_UNACKNOWLEDGED` unacknowledged writes.
+        """
         return (
             self.number != 0
             and now - self.last_response_at <= KEEP_MS / 2000
@@ -97,8 +102,8 @@ class Routes:
     def record_leader(self, leader: str, members: Iterable[str], now: float) -> None:
         """Record the leader and the members that a node has reported.
 
-        A known leader is not replaced by an empty report, because the reporting node may be
-        partitioned. It is also not replaced by a node that was recently unreachable.
+        The known leader is kept in two cases. One is a report without a leader, because the
+        reporting node may be partitioned. The other is a report of a recently unreachable leader.
         """
         if leader and (self._is_usable(leader, now) or not self.leader):
             self.leader = leader
@@ -107,7 +112,7 @@ class Routes:
                 self.nodes.append(member)
 
     def stepped_down(self, node: str) -> None:
-        """Record that a node knows of no leader, which means that it is not the leader itself."""
+        """Record that a node knows of no leader, and therefore is not the leader itself."""
         if self.leader == node:
             self.leader = ""
 
@@ -138,7 +143,7 @@ class Routes:
         return self._avoided.get(node, 0.0) <= now
 
     def _next_home(self, now: float) -> None:
-        """Make the next node the home node, skipping avoided nodes if possible."""
+        """Choose the next node for session and stale reads, skipping recently unreachable nodes."""
         index = self.nodes.index(self.home) if self.home in self.nodes else -1
         others = self.nodes[index + 1 :] + self.nodes[: index + 1]
         self.home = next((n for n in others if self._is_usable(n, now)), others[0])

@@ -71,8 +71,8 @@ _PARAMETER: Final = re.compile(
     r"""|(\?\d*|(?:[:@]|(?<![\w$])\$)(?:[\w$]|::)++(?:\([^\s)]{0,100}\))?)""",
     re.DOTALL,
 )
-"""Matches parameters, as well as the strings, quoted names and comments that must be skipped. The
-tokenizer can't be used to find parameters, because it skips the rows of VALUES."""
+"""A pattern that matches parameters, and also the strings, quoted names and comments to skip.
+The tokenizer can't find all parameters, because it skips the rows of VALUES."""
 
 
 def numbered_parameters(sql: str) -> list[str]:
@@ -134,7 +134,10 @@ def statement_traits(sql: str) -> StatementTraits:
 
 def _traits_of(sql: str) -> StatementTraits:
     if "\0" in sql:
-        raise InvalidValue("the query contains a null character: pass it inside a parameter")
+        raise InvalidValue(
+            "the query contains a null character; to store a value that contains one, pass the"
+            " value as a parameter"
+        )
     traits = _classify(sql)
     if ";" in sql.rstrip("; \n") and len(list(islice(tokens.statements(_tokens(sql)), 2))) > 1:
         raise ProgrammingError(
@@ -145,7 +148,10 @@ def _traits_of(sql: str) -> StatementTraits:
 
 
 def _tokens(sql: str) -> Iterator[Token]:
-    """Yield at most `MAX_TOKENS` tokens. Nodes also run this code, and must not block for long."""
+    """Yield at most `MAX_TOKENS` tokens.
+
+    The limit matters because nodes run this code too, and must not block their event loop.
+    """
     return islice(tokens.iter_tokens(sql), tokens.MAX_TOKENS)
 
 
@@ -182,8 +188,8 @@ def _end_before_lock(sql: str) -> int | None:
         return None
     if keys[-1] == "NOWAIT" or keys[-2:] == ["SKIP", "LOCKED"]:
         raise NotSupportedError(
-            "NOWAIT and SKIP LOCKED are not supported: FOR UPDATE acquires the database's write"
-            " lock, not row locks. To claim rows from a queue, use UPDATE ... RETURNING"
+            "NOWAIT and SKIP LOCKED are not supported, because FOR UPDATE locks the whole"
+            " database instead of rows; to claim rows from a queue, use UPDATE ... RETURNING"
         )
     return significant[index - 1].start
 
@@ -213,7 +219,7 @@ def _unquoted(name: str) -> str:
 
 
 cached_traits: Final = lru_cache(maxsize=2048)(_traits_of)
-"""`statement_traits` for statements of at most `MAX_CACHED_LENGTH` characters."""
+"""A cached version of `statement_traits`, for SQL of at most `MAX_CACHED_LENGTH` characters."""
 
 
 def pragma_integer(value: str) -> int:
@@ -244,7 +250,10 @@ def with_setting(settings: int, name: str, value: str) -> int:
 def split(script: str) -> list[str]:
     """Split a script into statements, including an incomplete statement at its end."""
     if "\0" in script:
-        raise InvalidValue("the script contains a null character: pass it inside a parameter")
+        raise InvalidValue(
+            "the script contains a null character; to store a value that contains one, pass the"
+            " value as a parameter"
+        )
     parts = list(tokens.split(script))
     statements = [f"{part.text};" for part in parts]
     if parts and not tokens.tokenize(script[parts[-1].end :]):

@@ -37,7 +37,8 @@ class Send:
     node: str
     frame: Any
     serial: int
-    """The serial number of the stream to use. The frame is meaningless on any other stream."""
+    """The serial number of the stream to use. The frame refers to a cursor or a transaction that
+    exists only on that stream."""
 
 
 @dataclass(slots=True)
@@ -60,7 +61,7 @@ class Pause:
 
 @dataclass(slots=True)
 class Lost:
-    """The outcome of a request that will never get a result. This includes OUTCOME_UNKNOWN."""
+    """The outcome of a request whose response was lost, or whose response was OUTCOME_UNKNOWN."""
 
     reason: str
     sent: bool
@@ -84,6 +85,7 @@ Steps: TypeAlias = Generator[Step, Any, T]
 def has_ended(steps: Steps[Any]) -> bool:
     """Return whether a generator has finished.
 
-    This distinguishes an exception that the generator raised from one that interrupted its caller.
+    After an exception, the caller uses this to tell whether the generator raised the exception, or
+    whether the exception interrupted the caller between two steps.
     """
     return getgeneratorstate(steps) == GEN_CLOSED

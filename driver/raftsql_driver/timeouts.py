@@ -32,10 +32,10 @@ def from_options(options: ConnInfo) -> Timeouts | None:
 
 
 def after_pragma(current: Timeouts | None, name: str, value: str) -> Timeouts | None:
-    """Return the timeouts after `PRAGMA name = value`. Raises ProgrammingError."""
+    """Return the timeouts after `PRAGMA name = value`. Raise ProgrammingError for a bad value."""
     if not value.isdecimal() or len(value) > _MAX_DIGITS:
         raise ProgrammingError(
-            f"invalid value for PRAGMA {name}: {value!r}. Use a whole number of milliseconds, or 0"
+            f"invalid value for PRAGMA {name}: {value!r}; use a whole number of milliseconds, or 0"
             " for the server's default"
         )
     changed = structs.replace(current or Timeouts(), **{TIMEOUT_PRAGMAS[name]: int(value)})

@@ -67,10 +67,11 @@ SERIALIZABLE: Final = {
     "SERIALIZABLE IMMEDIATE": Begin.IMMEDIATE,
     "CONCURRENT": Begin.CONCURRENT,
 }
-"""The isolation levels that begin a transaction before a read, and the kind that they begin."""
+"""Maps each isolation level at which a read begins a transaction to the kind of transaction."""
 
 ROLLBACK_S: Final = 5.0
-"""Seconds that a rollback waits for the node's response. It succeeds even without one."""
+"""Seconds that a rollback waits for the node's response. The rollback succeeds even if no
+response arrives."""
 
 _next_number: Final = count(1).__next__
 """Return a new transaction number. Numbers are unique in the process, so a COMMIT that is retried
@@ -101,9 +102,10 @@ class RemoteTransaction:
     is_savepoint: bool = False
     """Whether a SAVEPOINT began the transaction, so that releasing that savepoint commits it."""
     is_empty: bool = False
-    """Whether only BEGIN IMMEDIATE was sent, so that the transaction can be restarted safely."""
+    """Whether the transaction has run nothing but BEGIN IMMEDIATE, so that it can be restarted."""
     span: Any = None
-    """The transaction's span, and the application's current span when it began. See `tracing`."""
+    """The transaction's tracing span, and the span that was current in the application when the
+    transaction began. See the `tracing` module."""
 
     @property
     def holds_lock(self) -> bool:
@@ -112,11 +114,12 @@ class RemoteTransaction:
 
     def _check_usable(self) -> None:
         if self.lost is not None:
-            error = type(self.lost)(f"the transaction has failed, roll back first: {self.lost}")
+            error = type(self.lost)(f"the transaction has failed ({self.lost}); roll back first")
             raise error from self.lost
 
     def interrupted(self) -> None:
-        """Mark the transaction as lost, because it is unknown whether a statement changed rows."""
+        """Mark the transaction as unusable after an interrupted statement, whose effect is
+        unknown."""
         self.lost = TransactionLost("a statement was interrupted before its response arrived")
 
     def execute(
@@ -126,7 +129,7 @@ class RemoteTransaction:
         self._check_usable()
         self.is_empty = False
         if self.reads_only and (not reads or self.begin is Begin.IMMEDIATE):
-            # COMMIT needs a session, which can't be opened while this holds the write lock.
+            # COMMIT needs a session, which can't be opened once the write lock is held.
             try:
                 yield from ensure_session(self.state, deadline)
             except ProgrammingError:  # A read-only user may still run BEGIN IMMEDIATE, and read.
@@ -157,7 +160,7 @@ class RemoteTransaction:
         except Error as error:
             number = len(results)
             error.add_note(
-                f"statement {number} of the pipeline since its last sync, counted from 0"
+                f"statement {number} of the pipeline failed (counting from 0 since the last sync)"
             )
             self.lost = self.lost or error
             raise
@@ -194,7 +197,10 @@ class RemoteTransaction:
     def _open(
         self, run: Run, deadline: float, pipelined: Sequence[Wait], *, reads: bool
     ) -> Steps[StatementResult]:
-        """Run the first statement. It can be retried on any leader, since nothing precedes it."""
+        """Run the transaction's first statement.
+
+        The statement can be retried on any leader, because the application has seen no result yet.
+        """
         state = self.state
         retries = Retries(state, deadline, idempotent=True)
         # Only SQL on the writer connection can crash a leader. Other reads run in worker processes.
@@ -226,7 +232,10 @@ class RemoteTransaction:
             run.begin = Begin.NO
 
     def _discard(self, request: Request) -> Send:
-        """Return the step that rolls back a failed first attempt, and take a new number."""
+        """Return the step that rolls back a failed attempt to open the transaction.
+
+        The transaction gets a new number for its next attempt.
+        """
         self.open, self.serial = False, request.serial
         abort = self.abort()
         self.number = _next_number()
@@ -369,7 +378,8 @@ class TransactionRetries:
         self.failures = 0
 
     def next_delay(self, error: Exception) -> float | None:
-        """Return the seconds to wait before the next attempt, or None if there must be none."""
+        """Return the seconds to wait before the next attempt, or None if the error is not
+        retried."""
         self.failures += 1
         for candidate in (
             error,

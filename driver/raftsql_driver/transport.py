@@ -37,14 +37,15 @@ if TYPE_CHECKING:
     from raftsql_driver.conninfo import ConnInfo
 
 WAIT_SLICE_S: Final = 0.5
-"""Maximum length of one wait in seconds. A signal that arrives just before a wait doesn't end
-it."""
+"""Maximum length of one wait in seconds. A signal that arrives just before a wait doesn't
+interrupt the wait, so the thread must wake up regularly to handle it."""
 
 POLL_S: Final = 0.02
-"""Seconds between checks, by a thread that waits to retry, whether a leader has been reported."""
+"""Interval in seconds at which a thread that is waiting to retry checks for a new leader."""
 
 IDLE_S: Final = 1.0
-"""Seconds of inactivity after which a stream is polled before use, in case it has been closed."""
+"""Seconds of inactivity after which a stream is checked before use, because the node may have
+closed it."""
 
 RECEIVE_BYTES: Final = 64 << 10
 
@@ -52,7 +53,8 @@ MAX_BATCH: Final = 32
 """Number of queued requests that triggers a send, so that the node can start working on them."""
 
 MAX_IDLE_YIELDS: Final = 2
-"""Number of times to yield to other threads without getting a new request, before sending."""
+"""Maximum number of times in a row that a thread yields to other threads without any of them
+adding a request to the batch. After that, the batch is sent."""
 
 
 class ThreadTicket:
@@ -88,15 +90,15 @@ class Stream(BaseStream):
         self._socket = opened
         self._fileno = opened.fileno()
         self._decrypted: Any = getattr(opened, "pending", None)
-        """With TLS, returns the number of decrypted bytes that are buffered. `poll` can't see
-        them."""
+        """With TLS, a function that returns the number of bytes that are decrypted but not yet
+        read. Polling the socket doesn't reveal these bytes."""
         self._would_block = _would_block(opened)
         self._unsent = bytearray()
         """Bytes that did not fit into the socket's buffer."""
         self._lock = threading.RLock()
         self._exchanging = 0
-        """The ID of the thread that is inside `exchange`, or 0. This detects reentry by a finalizer
-        or a signal handler, which the reentrant lock would allow."""
+        """The ID of the thread that is inside `exchange`, or 0. The lock is reentrant, so this
+        field is needed to detect a finalizer or a signal handler that calls `exchange` again."""
         self._reader: ThreadTicket | None = None
         """The ticket of the thread that is polling the socket. No other thread may read, because
         the kernel would not wake the reader for a response that another thread has consumed."""
@@ -177,8 +179,10 @@ class Stream(BaseStream):
     # Coordination between threads.
 
     def _poll_socket(self, ticket: ThreadTicket, seconds: float) -> None:
-        """Poll the socket and receive for all threads. If there is already a reader, only wait
-        until the socket is writable."""
+        """Poll the socket, and receive the responses for all threads.
+
+        If another thread is already the reader, only wait until the socket is writable.
+        """
         reads = self._reader is None
         if reads:
             self._reader = ticket
@@ -225,11 +229,13 @@ class Stream(BaseStream):
                 return
 
     def _collect_batch(self) -> bool:
-        """Batch the next requests of threads that received their responses together.
+        """Wait briefly for other threads to queue their requests, so that one message sends them
+        all.
 
-        These threads wake one at a time, and each would otherwise send a separate message. This
-        method yields to threads that are ready to run, but never blocks. It returns False if
-        another thread is already collecting a batch, which will include this thread's request.
+        Threads whose responses arrived together wake one at a time, and each would otherwise send a
+        separate message. This method yields to threads that are ready to run, but never blocks. It
+        returns False if another thread is already collecting a batch, which will include this
+        thread's request.
         """
         self._expected -= 1
         if self._is_collecting:
@@ -395,8 +401,8 @@ class _Opening:
     def __init__(self) -> None:
         self.done = threading.Event()
         self.outcome: Stream | Lost | None = None
-        """The result. It stays None if the opening thread's own deadline passed, in which case
-        another thread may try."""
+        """The opened stream, or the reason for the failure. The value stays None if the thread
+        that was opening the stream reached its own deadline. Another thread may then try."""
         self.thread = get_ident()
 
 
@@ -414,7 +420,8 @@ class Cluster(BaseCluster):
         self._opening: dict[str, _Opening] = {}
         self._lock = threading.RLock()
         self._leader_reports = 0
-        """Number of times that a leader has been reported. A change ends all retry pauses."""
+        """Number of times that a node has reported a leader. Threads that are waiting to retry
+        stop waiting when this number changes."""
         _all_clusters.add(self)
 
     def use(self) -> None:
@@ -584,8 +591,10 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 @atexit.register
 def _end_sessions() -> None:
-    """Close this process's sessions. The cluster would otherwise store their results for
-    minutes."""
+    """Close this process's sessions, so that the cluster can discard their stored results now.
+
+    The cluster would otherwise keep the results until the sessions expire, minutes later.
+    """
     for cluster in _clusters.values():
         session, routes = cluster.state.session, cluster.state.routes
         stream = cluster.streams.get(routes.leader)

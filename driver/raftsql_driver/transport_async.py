@@ -34,14 +34,15 @@ MAX_WRITE_BATCH: Final = 128
 `MAX_READ_BATCH`, because the leader commits writes that arrive together in one batch."""
 
 COARSE_S: Final = 1.0
-"""Requests with a longer timeout than this, in seconds, share one timer that fires every `CHECK_S`.
-A separate timer would cost as much CPU as the request, and the node enforces the deadline
-anyway."""
+"""Timeout in seconds above which a request gets no timer of its own. Such requests share one
+timer that fires every `CHECK_S`. A timer per request would double the CPU cost, and the node
+enforces the deadline anyway."""
 
 CHECK_S: Final = 0.25
 
 POLLED_S: Final = 0.1
-"""Minimum number of seconds between two effective calls to `poll`. A node can't restart faster."""
+"""Minimum interval in seconds between two checks for closed streams in `poll`. A node takes
+longer than this to restart."""
 
 LINGER_S: Final = 30.0
 """Seconds for which streams stay open after the last connection closes."""
@@ -147,7 +148,8 @@ class _Connection(asyncio.Protocol):
         self._transport: Any = None
         self._closed = asyncio.get_running_loop().create_future()
         self._for_handshake: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
-        """The bytes received during the handshake, followed by `connection_lost`'s argument."""
+        """A queue of the bytes received during the handshake. If the connection is lost, the
+        last item is the error or None."""
 
     @property
     def is_blocked(self) -> bool:
@@ -247,7 +249,8 @@ class AsyncCluster(BaseCluster):
             self._closer = None
 
     def release(self) -> None:
-        """Unregister a connection. The streams close `LINGER_S` after the last one."""
+        """Unregister a connection. The streams are closed `LINGER_S` after the last connection
+        is."""
         super().release()
         if not self._users and not self.loop.is_closed():
             self._closer = self.loop.call_later(LINGER_S, self._close_soon)
@@ -414,8 +417,9 @@ class AsyncCluster(BaseCluster):
 _clusters: dict[asyncio.AbstractEventLoop, dict[Any, AsyncCluster]] = {}
 
 _sessions: dict[Any, tuple[str, Session]] = {}
-"""The cluster ID and session of closed event loops, by `ConnInfo.key`. The next loop reuses them,
-because an application may run one loop per job, and the cluster limits the number of sessions."""
+"""The cluster ID and the session that each closed event loop left behind, by `ConnInfo.key`. The
+next loop reuses the session. Otherwise an application that runs one loop per job could reach the
+cluster's limit on sessions."""
 
 
 def shared_cluster(address: ConnInfo, loop: asyncio.AbstractEventLoop) -> AsyncCluster:

@@ -44,7 +44,7 @@ SNAPSHOT_SECONDS: Final = 600.0
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _LOGIN_REJECTED: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 _MAYBE_RESTORED: Final = (
-    "the restore may have been applied, or may still be applied. Check the data before retrying"
+    "the restore may have been applied, or may still be applied; check the data before retrying"
 )
 
 
@@ -111,11 +111,12 @@ class AdminClient:
         return status
 
     def leader(self) -> dict[str, Any]:
-        """Return the leader's status, or the best-informed node's if the leader is unreachable."""
+        """Return the leader's status. If the leader is unreachable, return another node's
+        status."""
         return self._closest_to_leader(self.statuses()).state
 
     def _closest_to_leader(self, statuses: list[NodeStatus]) -> NodeStatus:
-        """Return the best-informed node: the leader, a node that knows the leader, or any node."""
+        """Return the leader if possible, or else a node that knows the leader, or else any node."""
         responded = [status for status in statuses if status.state]
         if not responded:  # Try again with a longer timeout, or raise the reason for the failure.
             responded = [NodeStatus(*self._call_any("Status", self._known, CALL_SECONDS, {}))]
@@ -177,7 +178,7 @@ class AdminClient:
                 unresponsive.append(node)
                 reason = f": {self._explain(error)}"
                 if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                    reason = f" within {seconds:g} s: the node may be overloaded or unreachable"
+                    reason = f" within {seconds:g} s; the node may be overloaded or unreachable"
         raise Unreachable(f"no response from {', '.join(unresponsive)}{reason}")
 
     def backup(self, node: str = "") -> Iterator[admin_pb2.BackupPart]:

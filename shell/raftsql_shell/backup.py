@@ -131,24 +131,28 @@ def check_target(path: Path, *, force: bool) -> None:
 
 
 def check_name(path: Path) -> None:
-    """Reject a backup path that has a WAL or journal, which SQLite would apply to the backup."""
+    """Reject a backup destination if a SQLite WAL or journal file exists for that path.
+
+    SQLite would apply the leftover file to the new backup, and corrupt the backup.
+    """
     if unmerged := _unmerged_file(path):
         raise CommandError(
-            f"{unmerged} exists, and SQLite would apply it to the backup. It belongs to a database "
-            "that is open or was not closed cleanly. Choose another path, or move that file"
+            f"{unmerged} exists, and SQLite would apply it to the backup and corrupt the backup;"
+            f" choose another path, or close the old database and move {unmerged.name} elsewhere"
         )
 
 
 def check_closed(path: Path) -> None:
-    """Reject a database file that has a non-empty WAL or journal.
+    """Reject a database file that has a non-empty WAL or journal file next to it.
 
-    Without that file, the database would be out of date or corrupted. If `path` is a symbolic
-    link, SQLite keeps the WAL next to the link's target.
+    The WAL or journal contains part of the data, so the database file alone may be out of date or
+    corrupted. If `path` is a symbolic link, this function checks next to the link's target, which
+    is where SQLite keeps these files.
     """
     if unmerged := _unmerged_file(path.resolve()):
         raise CommandError(
-            f"{path} is in use or was not closed cleanly: some of its data is in {unmerged.name}. "
-            "Close the database, or copy it with `sqlite3 FILE '.backup COPY'` or `raftsql backup`"
+            f"{path} is in use or was not closed cleanly: some of its data is in {unmerged.name};"
+            " close the database, or copy it with `sqlite3 FILE '.backup COPY'` or `raftsql backup`"
         )
     with path.open("rb"):
         pass
@@ -179,12 +183,14 @@ _SCHEMA: Final = (
 _CONTENTLESS: Final = re.compile(
     r"""\s*CREATE\s+VIRTUAL\b.*\bcontent\s*=\s*(?:''|"")""", re.IGNORECASE | re.DOTALL
 )
-"""Matches a contentless full-text table, which stores an index but not the text."""
+"""A pattern that matches the definition of a contentless full-text table. Such a table stores an
+index of the text, but not the text itself."""
 _READ_ONLY: Final = re.compile(
     r"\s*CREATE\s+VIRTUAL\b.*\bUSING\s+(?:fts5vocab|fts4aux|fts3tokenize)\b",
     re.IGNORECASE | re.DOTALL,
 )
-"""Matches a virtual table that only presents data derived from elsewhere."""
+"""A pattern that matches the definition of a read-only virtual table, which has no rows of its
+own to dump."""
 _HAS_HIDDEN_ROWID: Final = (
     "SELECT NOT wr AND (NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE pk)"
     " OR EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'))"

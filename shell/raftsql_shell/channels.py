@@ -84,17 +84,17 @@ _EXPLANATIONS: Final = {
     "connection refused": "connection refused; is a node running there?",
     "errors resolving": "cannot resolve the host name",
     "dns resolution failed": "cannot resolve the host name",
-    "wrong_version_number": "the node does not use TLS: remove the ssl options from the URL",
-    "certificate has expired": "the node's certificate has expired: renew it",
+    "wrong_version_number": "the node does not use TLS; remove the ssl options from the URL",
+    "certificate has expired": "the node's certificate has expired; renew it",
     "certificate is not yet valid": (
-        "the node's certificate is not valid yet: check the clocks of both machines"
+        "the node's certificate is not valid yet; check the clocks of both machines"
     ),
     "certificate_verify_failed": (
-        "cannot verify the node's certificate: set sslrootcert to the CA that signed it"
+        "cannot verify the node's certificate; set sslrootcert to the CA that signed it"
     ),
     "hostname verification": (
-        "the node's certificate is for other host names: use one of them in the URL, or add this "
-        "name to the certificate"
+        "the node's certificate is for other host names; connect with a name that the certificate"
+        " lists, or issue a new certificate"
     ),
     "timed out": "the connection timed out",
     "timeout": "the connection timed out",

@@ -142,7 +142,7 @@ class Token:
 
     @property
     def preceding(self) -> list[Token]:
-        """Return the tokens before this one in the same parenthesis."""
+        """Return the tokens that precede this token within the same pair of parentheses."""
         siblings = self.parent.children if self.parent else [self]
         return siblings[: siblings.index(self)]
 

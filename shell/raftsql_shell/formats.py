@@ -30,7 +30,8 @@ class DisplayOptions:
     null: str | None = None
     """The text that represents NULL, or None for the format's default."""
     widths: tuple[int, ...] = ()
-    """Maximum width of each column, or 0 for no limit. The last value applies to the rest."""
+    """Maximum width of each column, or 0 for no limit. The last width also applies to all later
+    columns."""
     table: str = "table"
     """The table named in the statements of the `insert` format."""
     screen: int = 0
@@ -311,7 +312,8 @@ def _separated(
 def _without_quotes(batch: list[Row], null: str | None) -> str | None:
     """Format a batch as comma-separated lines, or return None if any value needs escaping.
 
-    `null` is the text for NULL. If `null` is None, a batch that contains a NULL returns None.
+    `null` is the text that represents NULL. If it is None and the batch contains a NULL, this
+    function also returns None.
     """
     columns: list[Sequence[Any]] = list(zip(*batch, strict=True))
     nulls = False
@@ -330,7 +332,7 @@ def _without_quotes(batch: list[Row], null: str | None) -> str | None:
 
 
 def _is_plain(column: Sequence[Any], kinds: set[type]) -> bool:
-    """Return whether every value in a column has the same form in JSON, apart from quotes."""
+    """Return whether JSON encodes every value in a column as CSV would, apart from the quotes."""
     if not kinds <= _PLAIN:
         return False
     if str in kinds:

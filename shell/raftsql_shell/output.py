@@ -57,8 +57,9 @@ class Output:
         self._wrote = False
         """Whether the current statement or command has produced any output."""
         self.report: Callable[[str], None] = lambda text: print(text, file=sys.stderr)
-        """Reports a program's nonzero exit code. This doesn't stop a script, because programs such
-        as `grep` also exit with 1 in normal use."""
+        """The function that reports a nonzero exit code of the program that receives the output.
+        The exit code doesn't stop a script, because programs such as `grep` exit with 1 in
+        normal use."""
         self.pager = ""
         """The command line of the pager, or an empty string to disable paging."""
 
@@ -163,7 +164,7 @@ def interrupts_ignored() -> Iterator[None]:
 
 
 def screen_size() -> os.terminal_size:
-    """Return the terminal size, preferring the terminal's report to a possibly stale $COLUMNS."""
+    """Return the terminal size. Ask the terminal first, because $COLUMNS may be out of date."""
     with suppress(OSError, ValueError):
         size = os.get_terminal_size(sys.stdout.fileno())
         if size.columns and size.lines:  # Some terminals report 0.
@@ -186,7 +187,7 @@ def pager_command(configured: str) -> str:
 
 
 def write_paged(chunks: Iterable[str], line: str) -> None:
-    """Print the chunks directly if they fit on the screen, otherwise run the pager `line`."""
+    """Print the chunks directly if they fit on the screen, or else run the pager command `line`."""
     height = screen_size().lines - 2
     remaining = iter(chunks)
     buffered, lines = [], 0

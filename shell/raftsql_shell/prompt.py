@@ -291,8 +291,9 @@ def _style(config: Config) -> BaseStyle | None:
 def interrupted_in_typeahead(terminal: Input) -> bool:
     """Return whether Ctrl-C was pressed immediately after Enter.
 
-    At that point the terminal is still in raw mode, so Ctrl-C arrives as a key instead of a signal.
-    The key would otherwise go to the next prompt and cancel nothing. Later keys are preserved.
+    At that point the terminal is still in raw mode, so Ctrl-C arrives as a keystroke instead of a
+    signal. Without this check, the keystroke would go to the next prompt instead of canceling the
+    statement. Keys that were typed after Ctrl-C are kept for the next prompt.
     """
     with terminal.raw_mode():
         keys = get_typeahead(terminal) + terminal.read_keys()
@@ -345,7 +346,8 @@ class ClusterMonitor:
         self._admin: AdminClient | None = None
         self._address: object = None
         self._timed_out = False
-        """Whether the last poll timed out. One timeout is ignored, as the node may only be busy."""
+        """Whether the last poll timed out. A single timeout is ignored, because the node may
+        only be busy."""
         self.status: NodeStatus | None = None
         """The latest status of the connected node, or of another member if that node is down."""
         self._thread = threading.Thread(target=self._run, name="raftsql-monitor", daemon=True)

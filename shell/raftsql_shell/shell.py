@@ -230,8 +230,10 @@ class Shell:
 
     @contextmanager
     def _timed(self) -> Iterator[None]:
-        """Add the block's duration to the statement's time. Time spent in a pager is not
-        counted."""
+        """Add the duration of the `with` block to the time that `.timer` reports.
+
+        Time spent in a pager is not counted.
+        """
         started = time.perf_counter()
         try:
             yield

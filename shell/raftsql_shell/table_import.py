@@ -431,8 +431,8 @@ def infer_type(values: list[Any], *, quoted: bool = False) -> str:
 
 _ENDS_IN_0: Final = re.compile(r"\.\d+0\Z")
 _CODE: Final = re.compile(r"\d+[eE]\d")
-"""Matches a value such as 12E4, which is probably an identifier. Numbers are usually exported as
-1.2e5 or 12e+4."""
+"""A pattern for values such as 12E4, which look like numbers but are probably identifiers. Real
+numbers are usually exported as 1.2e5 or 12e+4."""
 
 
 def _is_number(value: Any, kind: Callable[[Any], Any]) -> bool:

@@ -31,7 +31,7 @@ def address() -> Iterator[str]:
 
 def feed_all(wire: Wire, *chunks: bytes) -> list[bool]:
     try:
-        return [wire.feed(piece) for piece in chunks]
+        return [wire.feed(chunk) for chunk in chunks]
     finally:
         wire.socket.close()
 

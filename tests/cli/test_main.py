@@ -228,7 +228,7 @@ def test_runs_with_closed_standard_stream(closed: str) -> None:
 
 @pytest.mark.e2e
 def test_exits_cleanly_on_sighup() -> None:
-    """Otherwise the temporary file of an unfinished backup would be left on disk."""
+    """SIGHUP must cause a clean exit, or an unfinished backup would leave its temporary file."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         program = launch("verify", "--url", address, output=subprocess.DEVNULL)

@@ -185,7 +185,8 @@ def test_node_restarts_with_new_address(cluster: Cluster) -> None:
 def test_node_recovers_after_wrong_advertised_address_is_fixed(
     cluster: Cluster, is_new: bool
 ) -> None:
-    """The node was unreachable, so its own log does not contain the wrong address."""
+    """The node was unreachable at the wrong address, so it never received the log entry with
+    that address."""
     first = cluster.bootstrap()
     node = cluster.node("--join", first.address, "--learner")
     if not is_new:

@@ -63,7 +63,7 @@ def test_rejects_majority_even_in_dry_run(tmp_path: Path, *, confirmed: bool) ->
 def test_warns_about_unapplied_restore_and_its_missing_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Without the file, the node would wait forever to fetch it from the lost members."""
+    """Without the restore file, the node would wait forever to fetch it from the lost members."""
     stores = opened(tmp_path / "d")
     payload = encode_command(
         CommandKind.RESTORE, encode(Restore(b"\xab" * 32, 4)), clock_ms=0, seed=0
@@ -88,7 +88,8 @@ def test_warns_about_unapplied_restore_and_its_missing_file(
 
 
 def test_recovery_skips_terms_that_lost_members_could_use(tmp_path: Path) -> None:
-    """If the lost members return and elect a leader, its first entry has the same index."""
+    """If the lost members return and elect a leader, that leader's first entry has the same
+    index as the recovery entry. The two entries must therefore have different terms."""
     stores = opened(tmp_path / "d")
     members = Membership({number: Member(f"n{number}:1", f"d{number}") for number in (1, 2, 3)})
     last = encode_command(CommandKind.SET_CLOCK, encode(5_000), clock_ms=5_000, seed=0)

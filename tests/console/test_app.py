@@ -126,7 +126,8 @@ async def test_rejected_export_does_not_run_statement(tmp_path: Path) -> None:
 
 
 async def test_export_over_result_limit_returns_busy(tmp_path: Path) -> None:
-    """The error must be sent before the download starts, since an aborted file explains nothing."""
+    """The error must be sent before the download starts, because an aborted download can't show
+    an error message."""
     async with served(tmp_path) as node:
         browser = await node.browser()
         node.console.held_results = MAX_HELD_RESULTS

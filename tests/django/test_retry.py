@@ -27,7 +27,8 @@ from django.urls import path  # isort: skip
 pytestmark = pytest.mark.e2e
 
 concurrent_actions: list[Callable[[], Any]] = []
-"""Concurrent actions to run between the read and the write, one per attempt."""
+"""Actions that simulate another client. Each attempt runs one of them between its read and its
+write."""
 
 
 def add(cents: int) -> None:

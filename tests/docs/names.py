@@ -135,7 +135,7 @@ def _commands() -> list[PublicName]:
 
 
 def undocumented(category: Category) -> list[str]:
-    """Return the names in a category that none of its pages documents."""
+    """Return the public names in a category that are missing from all of the category's pages."""
     return [item.name for item in category.names if not is_documented(item, category.pages)]
 
 

@@ -213,7 +213,10 @@ def deleted_accounts(session: Session) -> None:
 
 
 def deleted_customers(session: Session) -> None:
-    """Start a cluster, and delete rows by mistake. The page calls the index before that 48212."""
+    """Start a cluster, and delete rows by mistake.
+
+    In the page's commands, entry 48212 stands for the last log entry before the deletion.
+    """
     machines = running_machines(session)
     (port,) = consecutive_free_ports(1)
     session.substitutions["127.0.0.1:5001"] = f"127.0.0.1:{port}"
@@ -230,7 +233,10 @@ def deleted_customers(session: Session) -> None:
 
 
 def blocking_transaction(session: Session) -> None:
-    """Hold the write lock, and map 10.0.0.1 to the leader. The page calls the transaction 1207."""
+    """Open a transaction that holds the write lock, and map 10.0.0.1 to the leader.
+
+    In the page's commands, the number 1207 stands for this transaction.
+    """
     connection = raftsql.connect(session.environment["RAFTSQL_URL"])
     connection.execute("CREATE TABLE account(cents)")
     connection.commit()

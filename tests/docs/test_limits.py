@@ -178,7 +178,8 @@ CONSTANTS = {
     ),
     "Databases kept after": "raftsql.engine.restore.MAX_REPLACED_FILES",
 }
-"""The constants behind each row's numbers, in order, keyed by the first words of the row."""
+"""Maps the first words of each table row to the constants that define the row's numbers, in
+order."""
 
 
 def constant(name: str) -> Any:

@@ -45,14 +45,14 @@ class Faults:
         self.reject_after: list[f.ErrorResponse] = []
         """Errors to return after executing the request."""
         self.slow_s = 0.0
-        self.silent = set[int]()
+        self.unresponsive = set[int]()
         """Nodes that accept requests but never respond, like a stopped process."""
         self.password = ""
         self.protocol = f.PROTOCOL
         self.follow = True
         """Whether followers forward requests instead of returning NOT_LEADER."""
 
-    def strikes(self, name: str) -> bool:
+    def should_inject(self, name: str) -> bool:
         """Return whether to inject the named fault now, and decrement its counter."""
         remaining = getattr(self, name)
         if remaining > 0:
@@ -306,7 +306,7 @@ class Connection:
         """Handle one frame, injecting the configured faults."""
         faults, node = self.server.faults, self.node
         if isinstance(frame, f.Run | f.Commit):
-            if faults.strikes("break_before"):
+            if faults.should_inject("break_before"):
                 return self.out.put_nowait(None)
             if faults.reject:
                 return self.out.put_nowait(error_response(frame, faults.reject.pop(0)))
@@ -327,9 +327,9 @@ class Connection:
         if response is None:
             return None
         if isinstance(frame, f.Run | f.Commit):
-            if faults.strikes("break_after"):
+            if faults.should_inject("break_after"):
                 return self.out.put_nowait(None)
-            if faults.strikes("drop_responses"):
+            if faults.should_inject("drop_responses"):
                 return None
             if faults.reject_after:
                 response = error_response(frame, faults.reject_after.pop(0))
@@ -468,7 +468,7 @@ class Node:
         connection.out.put_nowait(None)
 
     def take(self, frame: Any, connection: Connection) -> None:
-        if self.number in self.server.faults.silent:
+        if self.number in self.server.faults.unresponsive:
             return
         if isinstance(frame, f.Hello):
             if frame.user and self.server.faults.password:

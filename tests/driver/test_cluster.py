@@ -233,8 +233,8 @@ async def test_session_is_not_reused_with_different_cluster(
 
 @pytest.mark.slow
 async def test_node_can_be_reopened_while_open_is_canceled() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        node = f"127.0.0.1:{silent.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+        node = f"127.0.0.1:{unresponsive.getsockname()[1]}"
         address = parse(f"raftsql://{node}/", {"connect_timeout": 1})
         cluster = shared_cluster(address, asyncio.get_running_loop())
         first = asyncio.create_task(cluster.open(node))

@@ -173,9 +173,10 @@ def test_releasing_outermost_savepoint_ends_transaction_for_any_name(
 
 
 def test_savepoint_counts_as_write(server: FakeServer, connection: Connection) -> None:
-    """A savepoint acquires the write lock.
+    """A savepoint must count as a write, because it acquires the write lock.
 
-    A session cannot be opened after that, and later reads must be confirmed through the log.
+    The driver must open its session before it acquires the lock. It must also commit the
+    transaction through the log, to confirm that the transaction's reads were current.
     """
     connection.execute("SAVEPOINT a")
     assert connection.execute("SELECT 1").fetchone() == (1,)
@@ -195,7 +196,7 @@ def test_failed_first_savepoint_does_not_begin_transaction(server: FakeServer) -
 def test_framework_transaction_survives_failed_first_savepoint(
     server: FakeServer, table: Connection
 ) -> None:
-    """Otherwise, releasing the next savepoint would commit the transaction."""
+    """If the failed savepoint ended the transaction, releasing the next savepoint would commit."""
     table._set_managed(True)
     server.faults.reject = [f.ErrorResponse(0, f.ErrorCode.CANCELLED, "interrupt()")]
     with pytest.raises(errors.QueryCancelled):
@@ -280,7 +281,8 @@ def test_insert_without_new_rowid_keeps_lastrowid(table: Connection) -> None:
 
 
 def test_tracks_counters_that_differ_from_rowcount(table: Connection) -> None:
-    """The counters differ after executemany(), or when triggers also change rows."""
+    """SQLite's change counters differ from `rowcount` after executemany(), or when triggers also
+    change rows."""
     done = f.Done(5, 9, counted=(1, 12))
     table._record(statement_traits("INSERT"), StatementResult(done, None, 1, "a:1", 5))
     run = table._make_run(b"", None)

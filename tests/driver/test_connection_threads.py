@@ -180,7 +180,8 @@ def test_connection_survives_interrupt_at_any_point(server: FakeServer) -> None:
 
 
 class _InterruptedBetween:
-    """A generator wrapper that interrupts its runner after yielding the first step."""
+    """A generator wrapper that simulates an interrupt in the calling code, just after the first
+    step."""
 
     def __init__(self, steps: Any) -> None:
         self._steps = steps
@@ -267,7 +268,7 @@ def test_close_during_first_statement_releases_write_lock(
 def test_cursor_can_be_read_and_closed_during_transaction_of_another_thread(
     server: FakeServer,
 ) -> None:
-    """The statement has been applied, so an error from close() would be misleading."""
+    """The cursor's statement has already been applied, so an error from close() would mislead."""
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
     connection.executemany("INSERT INTO t VALUES(?)", [(number,) for number in range(2_500)])

@@ -16,10 +16,10 @@ from tests.support.nodes import Nodes
 
 
 class TestCompliance(dbapi20.DatabaseAPI20Test):  # type: ignore[misc]
-    """The full suite, with six overrides.
+    """The full compliance suite, with six of its tests overridden.
 
-    The suite requires two of the overrides. One test demands more than PEP 249 does, and three
-    expect an error that sqlite3 does not raise.
+    The suite requires every driver to override two of them. One test demands more than PEP 249
+    does, and three expect an error that sqlite3 does not raise.
     """
 
     driver: ClassVar[Any] = raftsql
@@ -49,8 +49,10 @@ class TestCompliance(dbapi20.DatabaseAPI20Test):  # type: ignore[misc]
         connection.close()
 
     def _fetch_without_rows(self, fetch: str, nothing: Any) -> None:
-        """Check that fetching without a result returns nothing, as in sqlite3. PEP 249 raises an
-        error."""
+        """Check that fetching without a result set returns no rows.
+
+        This matches sqlite3, although PEP 249 specifies an error.
+        """
         connection = self._connect()
         cursor = connection.cursor()
         assert getattr(cursor, fetch)() == nothing

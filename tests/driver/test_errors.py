@@ -121,7 +121,7 @@ def test_sqlite_failure_without_code_is_database_error() -> None:
         (
             "CERTIFICATE_VERIFY_FAILED: Hostname mismatch, certificate is not valid for 'db'.",
             True,
-            "for other names",
+            "not valid for this host name",
         ),
     ],
 )

@@ -32,14 +32,14 @@ def test_acknowledged_writes_apply_once_and_unknown_writes_at_most_once(
     faults, leader_faults, before = (
         scenario.faults.total(),
         scenario.leader_faults.total(),
-        scenario.ledger.fates(),
+        scenario.ledger.outcome_counts(),
     )
     scenario.run(mode, SECONDS)
     assert scenario.anomalies() == []
     # Check that faults were injected and that the workers still made progress.
     assert scenario.faults.total() > faults
     assert scenario.leader_faults.total() > leader_faults
-    assert scenario.ledger.fates()["done"] > before["done"]
+    assert scenario.ledger.outcome_counts()["done"] > before["done"]
 
 
 @pytest.fixture

@@ -108,7 +108,7 @@ def test_autocommit_executemany_reads_input_before_taking_write_lock(
 
 
 class NthRequestFault:
-    """A replacement for `Faults.strikes` that injects a fault into only the nth request."""
+    """A replacement for `Faults.should_inject` that injects a fault into only the nth request."""
 
     def __init__(self, fault: str, nth: int) -> None:
         self.fault, self.remaining = fault, nth
@@ -128,10 +128,10 @@ def test_autocommit_executemany_is_applied_once_if_connection_breaks(
     connection = connect(three.url, autocommit=True, timeout=10)
     connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY)")
     monkeypatch.setattr(spool, "MAX_MEMORY_BYTES", 1_000)
-    strikes = NthRequestFault(fault, nth)
-    monkeypatch.setattr(three.faults, "strikes", strikes)
+    injector = NthRequestFault(fault, nth)
+    monkeypatch.setattr(three.faults, "should_inject", injector)
     cursor = connection.executemany(INSERT, ((None,) for _ in range(TWO_CHUNKS)))
-    assert strikes.remaining <= 0
+    assert injector.remaining <= 0
     assert cursor.rowcount == connection.total_changes == TWO_CHUNKS
     assert three.query(COUNT) == [(TWO_CHUNKS,)]
     connection.close()
@@ -166,7 +166,8 @@ def test_autocommit_executemany_keeps_large_input_out_of_memory(table: Connectio
 
 
 def test_executemany_rejects_its_own_cursor_as_input(table: Connection) -> None:
-    """executemany() discards the cursor's rows first, so it would silently write nothing."""
+    """executemany() first discards the cursor's rows. If it then read its input from the same
+    cursor, it would silently write nothing."""
     cursor = table.execute("SELECT 1 UNION ALL SELECT 2")
     with pytest.raises(errors.ProgrammingError, match="Recursive use of cursors"):
         cursor.executemany("INSERT INTO t(a) VALUES(?)", (row for row in cursor))

@@ -290,7 +290,7 @@ async def test_async_connect_reports_connection_errors(server: FakeServer) -> No
 
 @pytest.mark.slow
 def test_fails_over_from_unresponsive_leader(three: FakeServer, counter: Connection) -> None:
-    three.faults.silent = {1}
+    three.faults.unresponsive = {1}
     three.leader = 2
     counter.execute(INCREMENT, timeout=15)
     assert value(three) == 1

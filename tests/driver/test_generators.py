@@ -153,7 +153,7 @@ def test_backoff_grows_up_to_limit() -> None:
 @pytest.mark.parametrize("failure", [LOST, LATE])
 def test_timeout_after_possible_write_raises_outcome_unknown(failure: Any) -> None:
     script = Script().with_session()
-    with pytest.raises(errors.OutcomeUnknown, match="Check the data"):
+    with pytest.raises(errors.OutcomeUnknown, match="check the data"):
         write(script, failure, deadline_s=0.001)
 
 

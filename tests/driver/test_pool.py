@@ -183,7 +183,8 @@ async def test_open_with_wait_reports_wrong_address(kind: Any) -> None:
 async def test_connections_are_configured_once_and_reset_on_return(
     kind: Any, make: MakePool, server: FakeServer
 ) -> None:
-    """A transaction begun by a callback must end with it, or the next caller would inherit it."""
+    """If a callback begins a transaction, the pool must end it, or the next caller would inherit
+    it."""
     server.query("CREATE TABLE t(a)")
 
     def insert(value: str) -> Any:

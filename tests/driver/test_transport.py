@@ -103,7 +103,7 @@ def test_reader_thread_hands_over_to_next_waiter(server: FakeServer) -> None:
 def test_thread_does_not_consume_response_of_thread_blocked_on_socket(
     server: FakeServer,
 ) -> None:
-    """Otherwise, the kernel would never wake the blocked thread."""
+    """If another thread consumed the response, the kernel would never wake the blocked thread."""
     connection = connect(server.url, autocommit=True)
     (stream,) = connection._cluster.streams.values()
     readers = []
@@ -256,8 +256,8 @@ def test_interrupt_during_stream_close_keeps_node_usable(server: FakeServer) -> 
 
 
 def test_connect_times_out_on_unresponsive_address() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        address = parse(f"127.0.0.1:{silent.getsockname()[1]}")
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+        address = parse(f"127.0.0.1:{unresponsive.getsockname()[1]}")
         with pytest.raises(Unavailable, match=r"after 0\.3 s"):
             open_stream(address.nodes[0], address, 0.3)
 
@@ -308,7 +308,8 @@ def test_forked_child_opens_own_streams(server: FakeServer) -> None:
 def test_forked_child_does_not_reuse_session_of_replaced_cluster(
     three: FakeServer,
 ) -> None:
-    """One of three nodes belongs to another cluster. Older connections keep using the other two."""
+    """One of the three nodes is replaced by a node of another cluster. Existing connections keep
+    using the other two nodes."""
     out = script(
         three,
         """
@@ -473,8 +474,8 @@ def test_threads_wait_concurrently_for_unresponsive_node(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raftsql_driver_cluster, "HANDSHAKE_S", 0.5)
-    with socket.create_server(("127.0.0.1", 0)) as silent, connect(server.url) as connection:
-        node = f"127.0.0.1:{silent.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive, connect(server.url) as connection:
+        node = f"127.0.0.1:{unresponsive.getsockname()[1]}"
         cluster = connection._cluster
         cluster.state.routes.nodes.append(node)
         barrier = threading.Barrier(4)
@@ -486,7 +487,7 @@ def test_threads_wait_concurrently_for_unresponsive_node(
         with ThreadPoolExecutor(4) as threads:
             outcomes = list(threads.map(request, range(4)))
         assert all(isinstance(item, Lost) for item in outcomes)
-        silent.accept()[0].close()
-        silent.setblocking(False)
+        unresponsive.accept()[0].close()
+        unresponsive.setblocking(False)
         with pytest.raises(BlockingIOError):
-            silent.accept()
+            unresponsive.accept()

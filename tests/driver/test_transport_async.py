@@ -75,20 +75,20 @@ async def test_batch_is_split_at_message_size_limit(server: FakeServer) -> None:
     await stream.close()
 
 
-@pytest.mark.parametrize(("session", "expected_max"), [(0, MAX_READ_BATCH), (1, MAX_WRITE_BATCH)])
+@pytest.mark.parametrize(("session", "max_batch"), [(0, MAX_READ_BATCH), (1, MAX_WRITE_BATCH)])
 async def test_first_requests_are_sent_while_others_are_being_queued(
-    server: FakeServer, session: int, expected_max: int
+    server: FakeServer, session: int, max_batch: int
 ) -> None:
-    """Batches that contain a write can be larger, because each one costs a Raft round."""
+    """A batch that contains a write may grow larger, because each such batch costs a Raft round."""
     stream = await opened(server)
-    tickets = [future() for _ in range(expected_max + 3)]
+    tickets = [future() for _ in range(max_batch + 3)]
     waiting = []
     for number, ticket in enumerate(tickets):
         run = make_request(number)
         run.session, run.sequence = session, number + 1
         stream.submit(run, ticket)
         waiting.append(len(stream._waiting))
-    assert waiting == [*range(1, expected_max), 0, 1, 2, 3]
+    assert waiting == [*range(1, max_batch), 0, 1, 2, 3]
     await asyncio.gather(*tickets)
     await stream.close()
 
@@ -111,7 +111,8 @@ async def test_requests_are_batched_while_large_message_is_blocked(server: FakeS
 async def test_slow_large_message_does_not_mark_node_unresponsive(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, slow: str
 ) -> None:
-    """Otherwise, a large value could never be sent over a slow link."""
+    """If a slow transfer counted as an unresponsive node, a large value could never be sent over
+    a slow link."""
     monkeypatch.setattr(protocol, "PROBE_AFTER_S", 0.05)
     monkeypatch.setattr("raftsql_driver.transport_async.PROBE_AFTER_S", 0.05)
     finished = asyncio.Event()
@@ -209,10 +210,10 @@ async def test_leader_announcement_reaches_cluster(server: FakeServer) -> None:
 
 
 async def test_connect_times_out_on_unresponsive_address() -> None:
-    with socket.socket() as silent:
-        silent.bind(("127.0.0.1", 0))
-        silent.listen()
-        address = parse(f"127.0.0.1:{silent.getsockname()[1]}")
+    with socket.socket() as unresponsive:
+        unresponsive.bind(("127.0.0.1", 0))
+        unresponsive.listen()
+        address = parse(f"127.0.0.1:{unresponsive.getsockname()[1]}")
         with pytest.raises(Unavailable, match=r"after 0\.3 s"):
             await open_stream(address.nodes[0], address, 0.3)
 

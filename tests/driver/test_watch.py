@@ -163,8 +163,8 @@ def test_watch_command_prints_one_line_per_transaction(
     assert line["changes"] == [
         {"kind": "insert", "table": "person", "old": None, "new": row(1, {"blob": "AQI="}, 1.5)}
     ]
-    refused = program("watch", "missing", "--url", nodes.url)
-    assert (refused.returncode, refused.stderr) == (1, "raftsql watch: no such table: missing\n")
+    result = program("watch", "missing", "--url", nodes.url)
+    assert (result.returncode, result.stderr) == (1, "raftsql watch: no such table: missing\n")
 
 
 def test_restore_raises_changes_lost(cluster: Cluster, tmp_path: Path) -> None:

@@ -199,7 +199,8 @@ def test_dropping_referenced_table_fails_with_hint(harness: Any) -> None:
 
 @pytest.mark.parametrize("deferred_by", ["schema", "setting"])
 def test_inserting_parent_of_orphan_rows_commits(harness: Any, deferred_by: str) -> None:
-    """The insert makes SQLite's violation counter negative, which would fail the COMMIT."""
+    """Inserting the missing parent row makes SQLite's count of foreign key violations negative.
+    The negative count must not make the COMMIT fail."""
     log, settings, child = harness.log, Settings.FOREIGN_KEYS, DEFERRED
     if deferred_by == "setting":
         settings, child = settings | Settings.DEFER_FOREIGN_KEYS, "CREATE TABLE c(p REFERENCES p)"
@@ -214,7 +215,8 @@ def test_inserting_parent_of_orphan_rows_commits(harness: Any, deferred_by: str)
 
 
 def test_dropping_table_resets_deferred_violation_counter(harness: Any) -> None:
-    """The counter must be reset even though the schema has no deferred key afterwards."""
+    """SQLite's count of deferred foreign key violations must be reset, even though no deferred
+    foreign key remains after the DROP TABLE."""
     harness.script("CREATE TABLE p(a PRIMARY KEY)", DEFERRED)
     harness.sql("INSERT INTO c VALUES (1), (1)", settings=Settings(0))
     steps = ("INSERT INTO c VALUES (1)", "INSERT INTO p VALUES (1)", "DROP TABLE c")

@@ -72,7 +72,7 @@ def test_equal_databases_have_equal_checksums(tmp_path: Path) -> None:
 
 
 def test_skips_virtual_table_named_like_shadow_table(tmp_path: Path) -> None:
-    """Reading this table fails, which must not make the whole checksum fail."""
+    """Reading the virtual table fails, but that must not make the whole checksum fail."""
     connection = database(
         tmp_path / "a",
         "CREATE VIRTUAL TABLE blind_content USING fts5vocab(nowhere, instance)",

@@ -57,7 +57,8 @@ def contents(path: Path, log: Log, *, restart_before: int = 0) -> tuple[list[Any
 
 
 def is_restart_safe(directory: Path, log: Log) -> bool:
-    """Return whether the outcome is the same for a restart before any entry."""
+    """Return whether the log has the same outcome regardless of the entry before which the node
+    restarts."""
     indexes = range(len(log.entries))
     outcomes = [contents(directory / f"{n}.db", log, restart_before=n) for n in indexes]
     return all(item == outcomes[0] for item in outcomes)
@@ -102,7 +103,8 @@ def test_rejects_double_quoted_string_in_index(harness: Harness) -> None:
     "sql", ["CREATE TABLE u(a, g AS ({}))", "ALTER TABLE t ADD COLUMN g GENERATED ALWAYS AS ({})"]
 )
 def test_rejects_double_quoted_string_in_generated_column(harness: Harness, sql: str) -> None:
-    """Adding a column with that name would change the expression and corrupt any index on it."""
+    """SQLite reads a double-quoted string as a column name if such a column exists. Adding that
+    column later would change the expression, and corrupt any index on it."""
     harness.sql("CREATE TABLE t(a)")
     assert isinstance(harness.sql(sql.format('"later"')), Failed)
     assert isinstance(harness.sql(sql.format("'later'")), Done)
@@ -170,7 +172,8 @@ def test_rank_setting_of_failed_statement_has_no_effect(tmp_path: Path) -> None:
 def test_commits_after_rolling_back_creation_of_full_text_table(
     tmp_path: Path, module: str
 ) -> None:
-    """Terms buffered for the removed table must not make the COMMIT fail."""
+    """The full-text module still buffers terms for the table that was rolled back. Those terms
+    must not make the COMMIT fail."""
     pair = Pair(tmp_path)
     transaction = pair.leader.machine.begin_transaction(DEFAULT_SETTINGS)
     pair.run(transaction, "SAVEPOINT here")

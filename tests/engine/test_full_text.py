@@ -208,7 +208,8 @@ def test_search_in_transaction_is_replayed_if_it_may_flush(pair: Pair, read: str
 
 
 def test_analyze_ignores_segment_tables(tmp_path: Path) -> None:
-    """Segment statistics would differ, because nodes merge segments at different commits."""
+    """Statistics about full-text segment tables would differ between nodes, because nodes merge
+    segments at different commits."""
     log, rng = Log(), Random(1)
     log.script("CREATE VIRTUAL TABLE ft USING fts4(a)", "CREATE TABLE found(stat)")
     log.sql("INSERT INTO ft(ft) VALUES ('automerge=2')")
@@ -267,7 +268,7 @@ def test_rejects_change_that_makes_referenced_table_a_shadow_table(harness: Any,
     ],
 )
 def test_rejects_circular_external_content(harness: Any, last: str) -> None:
-    """SQLite would recurse until the stack overflows."""
+    """With circular `content` options, SQLite would recurse until the stack overflows."""
     harness.sql("CREATE VIRTUAL TABLE f USING fts5(a, content='g')")
     result = harness.sql(last)
     assert isinstance(result, Failed)

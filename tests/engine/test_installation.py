@@ -94,7 +94,8 @@ def database(path: Path, value: str) -> apsw.Connection:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """Return a directory with a crashed database that needs its WAL, and a file to install."""
+    """Return a directory with a crashed database whose WAL holds some of its data, and a file to
+    install."""
     new = database(tmp_path / "new", "new")
     new.execute("DROP TABLE pad")
     take_snapshot(tmp_path / "new", tmp_path / "incoming", Disk())

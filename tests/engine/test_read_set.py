@@ -225,7 +225,8 @@ def test_clock_query_with_unchanged_result_does_not_conflict(client: ReadingClie
 def test_query_using_counters_is_not_repeated(
     client: ReadingClient,
 ) -> None:
-    """The writer connection has another client's last_insert_rowid(), so it would miss the row."""
+    """Repeating the query on the writer connection would use another client's
+    last_insert_rowid(), and would therefore read the wrong row."""
     sql = "SELECT n FROM parent WHERE id = last_insert_rowid()"
     page = client.read(sql, counters=ConnectionCounters(last_insert_rowid=4))
     assert isinstance(page, Page)

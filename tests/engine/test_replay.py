@@ -148,7 +148,8 @@ def test_query_in_transaction_cannot_fail_on_one_node_only(
 def test_total_changes_hides_internal_changes_of_dropped_virtual_table(
     harness: Harness, follower: Harness, interactive: bool
 ) -> None:
-    """FTS4 merges segments at commits, so the work that is left differs between nodes."""
+    """FTS4 merges segments when a transaction commits, and nodes commit at different points. The
+    number of internal changes therefore differs between nodes."""
     harness.script(
         "CREATE VIRTUAL TABLE f USING fts4(a)", "INSERT INTO f(f) VALUES ('automerge=2')"
     )

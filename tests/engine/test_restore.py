@@ -77,7 +77,7 @@ def test_accepts_file_with_every_kind_of_object(path: Path) -> None:
 
 
 def test_rejects_foreign_key_to_shadow_table(path: Path) -> None:
-    """After such a restore, the first INSERT would crash every node."""
+    """If a file with such a foreign key were restored, the first INSERT would crash every node."""
     create_file(
         path, "CREATE TABLE n(x REFERENCES f_data(id))", "CREATE VIRTUAL TABLE f USING fts5(a)"
     )
@@ -404,7 +404,7 @@ def test_rejects_node_database_file_with_hint(tmp_path: Path) -> None:
     ],
 )
 def test_rejects_file_with_largest_rowid(path: Path, table: str) -> None:
-    """Each node would choose a different random rowid for the next row."""
+    """After the largest rowid, each node would choose a different random rowid for the next row."""
     connection = apsw.Connection(str(path))
     connection.execute(table)
     connection.execute("INSERT INTO full(rowid, b) VALUES (9223372036854775806, 'x')")

@@ -55,7 +55,7 @@ def test_grants_follow_schema_changes(tmp_path: Path) -> None:
     ],
 )
 def test_join_by_column_name_requires_permission(harness: Harness, query: str) -> None:
-    """SQLite does not call the authorizer for the columns that such a join compares."""
+    """SQLite does not call the authorizer for the columns that a join matches by name."""
     harness.script("CREATE TABLE secret(what)", "INSERT INTO secret VALUES ('hidden')")
     harness.sql("CREATE TABLE mine(what)")
     harness.sql("CREATE VIEW shown AS SELECT what FROM secret NATURAL FULL JOIN (SELECT 1 AS what)")
@@ -92,7 +92,7 @@ def test_join_by_column_name_in_trigger_requires_permission(harness: Harness) ->
 
 
 def test_foreign_key_check_requires_permission(harness: Harness) -> None:
-    """The check returns rowids, which are often the values of a primary key column."""
+    """`foreign_key_check` returns rowids, which are often the values of a primary key column."""
     harness.script("CREATE TABLE p(a INTEGER PRIMARY KEY)", "CREATE TABLE mine(b REFERENCES p)")
     harness.sql("CREATE TABLE secret(number INTEGER PRIMARY KEY, a REFERENCES p)")
     harness.sql("INSERT INTO secret VALUES (123456789, 4)", settings=Settings(0))

@@ -187,7 +187,8 @@ def test_deferred_violation_fails_commit_before_proposal(pair: Pair) -> None:
 
 
 def test_inserting_parent_of_orphan_rows_commits(pair: Pair) -> None:
-    """A negative violation counter must neither fail the COMMIT nor hide a later violation."""
+    """Inserting the missing parent row makes SQLite's count of foreign key violations negative.
+    That must neither fail the COMMIT nor hide a later violation."""
     log = pair.leader.log
     pair.both(
         log.script(

@@ -10,7 +10,7 @@ from tests.faults.knobs import Knobs
 
 
 def install(knobs: Knobs) -> None:
-    """Patch this process's clocks to follow the knobs."""
+    """Patch this process's clocks to follow the fault settings in `Knobs`."""
     from raftsql.replica import loop
 
     wall, wall_ns = time.time, time.time_ns
@@ -20,7 +20,7 @@ def install(knobs: Knobs) -> None:
 
 
 class DriftingClock:
-    """A monotonic clock in nanoseconds whose rate follows the knobs."""
+    """A monotonic clock in nanoseconds, which drifts at the rate that is set in `Knobs`."""
 
     def __init__(self, true_ns: Callable[[], int], knobs: Knobs) -> None:
         self._true_ns, self._knobs = true_ns, knobs

@@ -27,7 +27,8 @@ SECTOR: Final = 512
 RECORD: Final = struct.Struct("<QQQI")
 """Header of an undo record: inode, previous file size, offset, and length of the old data."""
 SYNCED: Final = (1 << 64) - 1
-"""The size field of a sync record. Its offset field holds the number of newly synced changes."""
+"""The value of the size field that marks a record as a sync. In such a record, the offset field
+holds the number of newly synced changes."""
 
 
 class UndoLog:
@@ -114,7 +115,7 @@ def _undo_changes(
 
 
 def install(knobs: Knobs, undo_path: Path) -> None:
-    """Patch this process's file operations to follow the knobs."""
+    """Patch this process's file operations to follow the fault settings in `Knobs`."""
     undo = UndoLog(undo_path)
     _install_files(knobs, undo)
     _registered.append(_FaultyVFS(knobs, undo))
@@ -122,7 +123,7 @@ def install(knobs: Knobs, undo_path: Path) -> None:
 
 
 def _inject_sync_faults(knobs: Knobs) -> None:
-    """Delay or fail a sync, as the knobs specify."""
+    """Delay or fail a sync, if the fault settings say so."""
     if knobs.slow_ms:
         time.sleep(knobs.slow_ms / 1000)
     if knobs.sync_fails:

@@ -91,10 +91,10 @@ def _read_without_quorum() -> None:
 
 
 def _acknowledge_before_sync() -> None:
-    """Acknowledge entries before they are synced, and disable inline saves.
+    """Acknowledge entries before they are synced.
 
-    A follower saves small batches in its event loop and sends nothing meanwhile, which would
-    usually hide the bug.
+    The bug also disables inline saves. A follower normally saves small batches in its event loop
+    and sends nothing meanwhile, which would usually hide the early acknowledgment.
     """
     from raftsql.replica import journal_writer
 

@@ -72,7 +72,8 @@ class Fault:
     end: Action
     weight: int = 2
     breaks_leases: bool = False
-    """Whether it violates the clock assumption. Such a fault is planned only when it is named."""
+    """Whether the fault violates the lease's assumption about clock drift. Such a fault is
+    scheduled only if it is requested by name."""
 
 
 FAULTS: dict[str, Fault] = {}

@@ -45,7 +45,8 @@ class FaultyNodes(Nodes):
             knobs.close()
 
     def harness_directory(self, number: int) -> Path:
-        """Return the directory that holds a node's knobs, undo log and lifecycle events."""
+        """Return the directory that holds a node's fault settings, undo log and lifecycle
+        events."""
         return self.directory / f"faults{number}"
 
     def exit_reason(self, number: int) -> str:

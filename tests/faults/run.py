@@ -210,7 +210,7 @@ def _await_stack(client: asyncio.Task[None]) -> str:
 def beyond_drift_bound(
     seed: int, seconds: float, network: Network, workloads: Sequence[str] = ()
 ) -> Run:
-    """Return a run that checks `quorum` reads while the clock assumption is violated."""
+    """Return a run that checks `quorum` reads while clocks drift more than the lease allows."""
     levels = dict.fromkeys(("registers", "lists", "sets"), "quorum")
     faults = ("stalled leader clock", "pause", "isolate", "transfer")
     workloads = workloads or list(levels)

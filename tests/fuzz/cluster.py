@@ -24,11 +24,12 @@ BETWEEN_KILLS: Final = 60
 """The average number of statements between two kills."""
 MODES: Final = ("DEFERRED", "IMMEDIATE", "CONCURRENT")
 STATEMENT_TIMEOUT_MS: Final = 1_000
-"""Some random statements never finish."""
+"""The statement timeout, which is needed because some random statements never finish."""
 MAX_DATABASE_BYTES: Final = 512 << 20
 """The database size at which a round ends early, because larger databases only slow it down."""
 CHUNK_SIZES: Final = (32, 128, chunks.CHUNK_BYTES)
-"""The chunk size of each node. While one of the first two leads, many writes need chunks."""
+"""The chunk size of each node. The first two are tiny, so that many writes are replicated in
+chunks while one of those nodes is the leader."""
 FORKS: Final = [
     ForkServer(f"from raftsql.engine import chunks; chunks.CHUNK_BYTES = {size}")
     for size in CHUNK_SIZES

@@ -90,7 +90,8 @@ class Committed:
     is_autocommit: bool
     requests: list[tuple[list[Query], Outcome]] = field(default_factory=list)
     position: tuple[int, bool] = (0, False)
-    """Its log index. A read-only transaction has the index of its snapshot, and True."""
+    """The position in the serial order: a log index, and whether the transaction is read-only. A
+    read-only transaction has the index of its snapshot."""
 
 
 Process = Iterator[RecordingReply]

@@ -62,8 +62,9 @@ class Query:
     sql: str
     rows: list[Any] = field(default_factory=lambda: [None])
     serial_sql: str = ""
-    """The form for the serial execution if it differs. It has the named parameters of
-    `serial_rows`, and `:chosen` for the first generated rowid or the first returned value."""
+    """The SQL to run in the serial execution, if it differs from the original. It takes the
+    named parameters in `serial_rows`. `:chosen` stands for the first generated rowid, or for the
+    first returned value."""
     serial_rows: list[dict[str, Any]] = field(default_factory=list)
     tag: str = ""
     """A unique parameter of an INSERT with generated rowids, which identifies it in the log."""
@@ -74,7 +75,8 @@ class Query:
 
 
 Generator = Callable[[int], Query]
-"""Returns a statement, given the rowid of an order that the transaction has inserted, or 0."""
+"""A function that returns a statement. Its argument is the rowid of an order that the
+transaction has inserted, or 0."""
 
 
 class Workload:
@@ -217,12 +219,12 @@ class Workload:
 
 @dataclass(frozen=True)
 class Result:
-    """What a client sees of a successful request."""
+    """The result of a successful request, as its client sees it."""
 
     rows: list[list[Any]]
     changes: int = -1
     last_insert_rowid: int | None = None
-    """None if the request changes no rows."""
+    """The connection's last inserted rowid, or None if the request changes no rows."""
 
 
 Outcome = Result | int

@@ -20,8 +20,8 @@ pytestmark = pytest.mark.e2e
 class HttpNodes(Nodes):
     """A cluster in which every node serves SQL over HTTP."""
 
-    def __init__(self, folder: Path, count: int) -> None:
-        super().__init__(count, directory=folder)
+    def __init__(self, directory: Path, count: int) -> None:
+        super().__init__(count, directory=directory)
         self.clients = [Client(f"127.0.0.1:{port}") for port in free_ports(count)]
 
     def start(self, number: int) -> None:

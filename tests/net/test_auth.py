@@ -193,7 +193,7 @@ async def test_rejects_foreign_token_and_node_proofs(env: AuthEnv) -> None:
 
 
 async def test_token_renewal_stops_at_max_login_time(env: AuthEnv) -> None:
-    """This limits how long a stolen token is useful."""
+    """The maximum login time limits how long a stolen token is useful."""
     credentials, end = token_of(env, "ann"), env.now + auth.MAX_LOGIN_SECONDS
     while await status_of(env, credentials) is None:
         caller = await env.authenticator.identify(credentials, LOCAL_PEER)
@@ -360,7 +360,7 @@ def test_reopens_audit_log_after_disk_full(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("credentials", ["Basic ann:w\u00f6rd", "Basic =", "Basic /w=="])
 def test_invalid_basic_credentials_match_no_user(credentials: str) -> None:
-    """Any client can send these, so they must not cause an internal error."""
+    """Any client can send malformed credentials, so they must not cause an internal error."""
     context: Any = SimpleNamespace(invocation_metadata=lambda: (("authorization", credentials),))
     assert credentials_in(context) == ":"
 
@@ -449,8 +449,8 @@ def guess(env: AuthEnv, name: str, nonce: bytes) -> grpc.StatusCode:
 
 
 async def test_junk_names_neither_erase_delays_nor_delay_other_users(env: AuthEnv) -> None:
-    """Unknown names keep their delays too. Otherwise the difference would reveal which users
-    exist."""
+    """Failed logins with unknown user names are delayed like those with real names. A difference
+    would reveal which users exist."""
     nonce = (await env.authenticator.challenge("x", LOCAL_PEER)).nonce
     for name in ("root", "eve") * 5:
         assert guess(env, name, nonce) is grpc.StatusCode.UNAUTHENTICATED

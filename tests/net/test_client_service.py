@@ -33,7 +33,7 @@ TIMEOUT_SECONDS = 10.0
 
 
 class FakeConnection:
-    """A fake connection. The test is its client, and it stands in for both the transport and the
+    """A fake connection whose client is the test. It replaces both the asyncio transport and the
     listener's `Connection`."""
 
     peer = "ipv4:127.0.0.1:5"
@@ -318,7 +318,8 @@ async def test_arbitrary_input_causes_no_internal_error_and_leaks_nothing(
 async def test_floods_share_one_time_slice_per_iteration_of_the_loop(
     service: ClientService, monkeypatch: pytest.MonkeyPatch, flood: bytes
 ) -> None:
-    """The clock advances by a fifth of a slice in each step, so a slice has about five steps."""
+    """The fake clock advances by a fifth of a time slice in each step, so about five steps fit
+    in one slice."""
     wires = [await connect(service) for _ in range(20)]
     other = await connect(service)
     sizes: list[int] = []
@@ -353,7 +354,7 @@ async def test_large_message_is_received_over_several_loop_iterations(
 
 
 async def test_large_message_is_decoded_in_steps(service: ClientService) -> None:
-    """Each of these names takes twenty times as much memory decoded as encoded."""
+    """Each name in the message takes twenty times as much memory after it is decoded."""
     wire = await connect(service)
     names = ["ab"] * frames.MAX_NAMES
     data = frames.encode_message([frames.Watch(n, "invalid", names, names) for n in range(100)])

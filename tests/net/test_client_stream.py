@@ -198,7 +198,7 @@ def test_retried_commit_gets_outcome_from_log(harness: StreamHarness) -> None:
     ],
 )
 def test_rejects_frame_with_out_of_range_field(frame: Any) -> None:
-    """Such a value would not fit in the log entry's header, or could never be applied."""
+    """An out-of-range value would not fit in the log entry's header, or could never be applied."""
     with pytest.raises(msgspec.MsgspecError):
         frames.decode_client_frames(raw(frame))
 
@@ -632,8 +632,9 @@ def test_cannot_hijack_session_that_is_being_opened(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("commits", [False, True])
 def test_session_of_another_user_is_reported_as_unknown(tmp_path: Path, commits: bool) -> None:
-    """This happens if the first user is created, or a user is recreated, while an application is
-    running. The driver responds to SESSION_UNKNOWN by opening a new session."""
+    """A session can belong to another user if the first user is created, or a user is recreated,
+    while an application is running. The driver responds to SESSION_UNKNOWN by opening a new
+    session."""
     stage = single_node_stage(tmp_path)
     session = stage.session()  # Opened before authentication was required.
     ann = logged_in(ANN, stage)

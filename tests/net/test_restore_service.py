@@ -271,7 +271,8 @@ async def started(solo: SingleNode, source_file: Path) -> tuple[Restores, thread
 async def test_second_restore_of_same_file_waits_for_first_to_be_applied(
     solo: SingleNode, source_file: Path
 ) -> None:
-    """Otherwise the first entry would consume the file that the second entry refers to."""
+    """If the restores overlapped, applying the first would consume the file that the second
+    needs."""
     _, free = await started(solo, source_file)
     again = asyncio.create_task(run(restores(solo), parts_of(source_file)))
     done, _ = await asyncio.wait([again], timeout=0.1)

@@ -205,7 +205,8 @@ async def test_does_not_send_snapshot_to_non_member(
 async def test_waits_before_retrying_failed_transfer(
     pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a follower with a full disk would be sent the database many times per second."""
+    """Without a delay, a follower with a full disk would be sent the database many times a
+    second."""
     monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 3600.0)
     reports: list[int] = []
     monkeypatch.setattr(pair.leader.replica_loop.node, "report_snapshot", reports.append)
@@ -219,7 +220,8 @@ async def test_waits_before_retrying_failed_transfer(
 async def test_retry_delay_doubles_and_resets_after_success(
     pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the leader would keep copying its database while the follower's disk is full."""
+    """With a fixed delay, the leader would keep copying its database while the follower's disk
+    is full."""
     monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 1.0)
     assert [pair.sender._next_backoff(2) for _ in range(8)] == [1, 2, 4, 8, 15, 15, 15, 15]
     pair.sender.send_snapshot(2)
@@ -229,7 +231,8 @@ async def test_retry_delay_doubles_and_resets_after_success(
 
 
 async def test_keeps_log_entries_that_follow_sent_snapshot(pair: LeaderAndFollower) -> None:
-    """Otherwise the follower would keep needing new snapshots for as long as clients write."""
+    """If the leader compacted the entries after the snapshot, the follower would keep needing
+    new snapshots for as long as clients write."""
     replica_loop = pair.leader.replica_loop
     replica_loop.log_compaction.limits = LogLimits(max_entries=5, tail_entries=2)
     pair.sender.send_snapshot(2)

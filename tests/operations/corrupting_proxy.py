@@ -13,7 +13,10 @@ ACCEPT_SECONDS = 0.2
 
 
 class CorruptingProxy:
-    """Flips one bit of the node's output in the first `times` connections that reach `offset`."""
+    """A proxy that flips one bit at byte `offset` of the data that the node sends.
+
+    Only the first `times` connections that send that much data are corrupted.
+    """
 
     def __init__(self, port: int, *, offset: int, times: int) -> None:
         """Forward connections from `self.address` to the node that listens on `port`."""

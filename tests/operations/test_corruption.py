@@ -78,7 +78,10 @@ def corrupt_row(node: Node, number: int) -> int:
 
 
 def checkpoint(node: Node) -> None:
-    """Checkpoint a stopped node's WAL. A corrupted WAL would just be rebuilt from the journal."""
+    """Checkpoint a stopped node's WAL into its database file.
+
+    Corrupting the WAL would have no effect, because the node rebuilds it from the journal.
+    """
     with closing(
         open_connection(node.directory / "database.db", ConnectionKind.SERVICE)
     ) as connection:

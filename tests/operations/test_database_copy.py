@@ -55,7 +55,7 @@ async def test_rejects_copy_while_database_is_being_replaced(tmp_path: Path) -> 
 
 
 async def test_shutdown_cancels_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The copying thread would otherwise keep the process alive."""
+    """If shutdown didn't cancel the copy, the copying thread would keep the process alive."""
     started = threading.Event()
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 0)  # The copy never finishes.
     async with SingleNode(tmp_path / "data") as node:

@@ -53,7 +53,10 @@ def assert_healthy(nodes: AdminCluster, count: int) -> None:
 
 
 def assert_external_read_keeps_wal(path: Path) -> None:
-    """Unless the node holds its lock, the external connection deletes the WAL when it closes."""
+    """Assert that reading the database from another process doesn't delete the node's WAL.
+
+    The other connection deletes the WAL when it closes, unless the node holds its file lock.
+    """
     assert query_file(path, "SELECT name FROM sqlite_schema")
     assert path.with_name("database.db-wal").exists()
 

@@ -124,7 +124,8 @@ def test_node_that_joins_after_restore_catches_up(tmp_path: Path) -> None:
 
 
 def test_learner_is_not_promoted_before_it_has_restored_data(tmp_path: Path) -> None:
-    """Otherwise an operator could remove the old nodes, which have the only copy of the data."""
+    """After an early promotion, an operator could remove the old nodes, which have the only copy
+    of the data."""
     path = create_database(tmp_path / "f.db", 3_000, "new")
     with AdminCluster(tmp_path / "nodes", 1, "--snapshot-bytes-per-second", "1000000") as nodes:
         assert wait_for_result(start_restore(nodes, path))[0] == 0

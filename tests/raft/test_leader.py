@@ -336,7 +336,8 @@ def test_acknowledgment_of_unsent_sequence_is_fatal() -> None:
 
 
 def test_demoted_leader_leads_until_commit() -> None:
-    """The leader is then a learner with no `Progress` entry, and must not try to promote itself."""
+    """A demoted leader is a learner without a `Progress` entry. It must not try to promote
+    itself."""
     cluster = leading(1, 2, 3)
     cluster.do(1, lambda node: node.change(DemoteMember(1)))
     cluster.advance(2 * cluster[1].config.heartbeat_interval_ms)
@@ -398,7 +399,8 @@ def test_transfer_continues_when_target_catches_up(
 
 
 def test_no_priority_transfer_to_node_that_is_shutting_down() -> None:
-    """The node has transferred leadership, but keeps serving its clients for a few seconds."""
+    """A node that is shutting down has transferred leadership, but keeps serving its clients for
+    a few seconds."""
     cluster = Cluster()
     cluster.initial_membership = voters(1, 2, 3, n1=1)
     for node in (1, 2, 3):

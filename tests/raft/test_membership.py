@@ -91,7 +91,7 @@ def quorums(membership: Membership) -> list[frozenset[int]]:
 
 
 def test_quorums_overlap_across_any_change() -> None:
-    """This overlap is what makes single-node changes safe (thesis 4.1)."""
+    """Single-node changes are safe because the old and new quorums overlap (thesis 4.1)."""
     tried = 0
     for before in memberships(4):
         for change in changes(5):

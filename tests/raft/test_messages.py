@@ -37,7 +37,7 @@ def test_entries_compare_by_value() -> None:
 
 
 def test_entry_kind_numbers_are_stable() -> None:
-    """These numbers are stored on disk and sent over the network."""
+    """The numbers of the entry kinds are stored on disk and sent over the network."""
     assert {kind.name: int(kind) for kind in EntryKind} == {
         "NOOP": 0,
         "COMMAND": 1,

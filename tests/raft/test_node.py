@@ -215,7 +215,8 @@ def test_deferred_applies_form_one_batch() -> None:
 
 
 def test_recovers_unapplied_memberships_from_log() -> None:
-    """This includes uncommitted memberships, which take effect as soon as they are appended."""
+    """Uncommitted memberships are recovered too, because they take effect when they are
+    appended."""
     smaller = Membership({2: THREE.members[2]}, (1,))
     disk = [*entries((1, 2), THREE), Entry(2, 3, EntryKind.MEMBERSHIP, smaller.encode())]
 

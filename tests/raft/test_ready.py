@@ -12,7 +12,7 @@ def test_dropped_proposal_has_readable_message() -> None:
 
 
 def test_role_names_are_stable() -> None:
-    """These names are part of the status API."""
+    """The role names are part of the status API."""
     assert set(RoleName) == {"leader", "follower", "candidate", "learner", "removed"}
 
 

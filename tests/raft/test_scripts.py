@@ -34,7 +34,7 @@ def test_every_script_starts_with_a_comment() -> None:
 
 
 def test_every_command_documents_its_usage() -> None:
-    """docs/internals/raft-scenarios.md uses these docstrings as the command reference."""
+    """docs/internals/raft-scenarios.md uses the commands' docstrings as the command reference."""
     names = [name.removeprefix("do_") for name in dir(Commands) if name.startswith("do_")]
     usages = {
         name: (getattr(Commands, f"do_{name}").__doc__ or "").split("\n")[0] for name in names

@@ -230,7 +230,8 @@ def test_membership_between_chunks_is_stored(
 def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
     leader: ReplicaHarness, follower: StateMachine
 ) -> None:
-    """The small commit is applied together with the first chunk, which rolls the large one back."""
+    """The small commit is applied in the same batch as the first chunk of the large commit. That
+    rolls back the leader's execution of the large commit, so the leader has to replay it."""
     small, large, last = leader.begin(), leader.begin(), leader.begin()
     small.execute("INSERT INTO t(y) VALUES (1)")
     small.commit()
@@ -248,7 +249,8 @@ def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
 
 
 def test_large_write_conflicts_with_earlier_read(leader: ReplicaHarness) -> None:
-    """The summary in the last entry may not name every table."""
+    """The last log entry of a large write summarizes it, but may not name every table that it
+    changed."""
     leader.wrote("CREATE TABLE other(x)")
     reader = leader.begin()
     assert reader.select(COUNT).rows == [[0]]

@@ -136,7 +136,8 @@ def test_pragma_sees_own_writes_to_tables_it_does_not_report(node: ReplicaHarnes
 
 
 def test_failed_commit_keeps_write_lock(node: ReplicaHarness) -> None:
-    """The error has told the client that the parent is missing, so that has to remain true."""
+    """The failed COMMIT has told the client that the parent row is missing. The transaction
+    keeps the write lock, so that no other client can insert that row."""
     node.wrote("CREATE TABLE c (p REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
     client = started(node, "INSERT INTO c VALUES (7)")
     assert client.commit().failed

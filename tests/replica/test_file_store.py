@@ -39,7 +39,8 @@ def receive(file_store: FileStore, content: bytes) -> Restore:
 def test_concurrent_verifications_read_file_once(
     file_store: FileStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A second reader could outlast the first, and close the file after it became the database."""
+    """A second verification could outlast the first. It would then close the file after the file
+    has become the node's database."""
     restore = receive(file_store, b"rows")
     restarted = FileStore(tmp_path / "restores", Disk())
     reads, second_read = [], threading.Event()

@@ -307,7 +307,8 @@ async def test_outdated_snapshot_is_deleted(tmp_path: Path) -> None:
 async def test_uninstalled_snapshot_is_deleted_at_startup(
     tmp_path: Path,
 ) -> None:
-    """The leader resends what is needed, and `raftsql recover` could make the file obsolete."""
+    """The leader sends another snapshot if one is needed, and `raftsql recover` could make the
+    old snapshot obsolete."""
     received = tmp_path / "data" / "database.db-received"
     async with SingleNode(tmp_path / "data"):
         received.write_bytes(b"received")

@@ -145,7 +145,7 @@ async def test_lease_expires_during_system_suspend(
 async def test_transport_learns_of_membership_change_during_transaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the node would not connect to a new member until the next write."""
+    """Without the notification, the node would not connect to a new member until the next write."""
     async with running(tmp_path / "d") as node:
         replica_loop, addresses = node.replica_loop, []
         replica_loop.maintenance.cancel()  # Disable background commands.
@@ -173,7 +173,8 @@ async def test_transport_learns_of_membership_change_during_transaction(
 async def test_transport_is_notified_on_append_and_on_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node must connect to a new member before the commit, and to a removed one until then."""
+    """The node must connect to a new member before the change is committed. It must stay
+    connected to a removed member until the change is committed."""
     async with running(tmp_path / "d") as node:
         replica_loop, known = node.replica_loop, list[tuple[str, str]]()
         core = replica_loop.node
@@ -253,7 +254,8 @@ async def assert_install_fails(node: RunningReplica, meta: SnapshotMeta) -> None
 
 
 async def test_repair_fails_pending_snapshot_install(tmp_path: Path) -> None:
-    """Otherwise the Raft core would wait for the install forever, and accept no entries."""
+    """If the install didn't fail, the Raft core would wait for it forever, and accept no
+    entries."""
     async with running(tmp_path / "d") as node:
         replica_loop, release = node.replica_loop, threading.Event()
         replica_loop.database.submit(release.wait, short=False)
@@ -280,7 +282,8 @@ async def test_install_fails_if_snapshot_file_is_missing(
 async def test_read_after_database_replacement_reports_new_index(
     tmp_path: Path,
 ) -> None:
-    """The Raft core learns of the replacement later. An older bookmark would allow stale reads."""
+    """The Raft core learns only later that the database was replaced. If the read reported the
+    old index, the client's bookmark would allow later reads to return older data."""
     async with running(tmp_path / "ahead") as node:
         await node.write("CREATE TABLE t (x)")
         for number in range(20):

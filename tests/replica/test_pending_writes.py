@@ -167,7 +167,7 @@ def test_timeout_before_and_after_proposal() -> None:
 
 
 def test_timeout_message_distinguishes_apply_from_replication() -> None:
-    """A slow apply must not make the operator look for failed nodes."""
+    """If applying is slow, the error must not suggest that nodes have failed."""
     pending, stored, sent = (
         PendingWrites(),
         make_write(deadline_ms=100),
@@ -218,7 +218,7 @@ def test_write_overwritten_by_new_leader_is_rejected(leader: ReplicaHarness) -> 
 
 
 def test_write_beyond_new_leaders_log_is_rejected(leader: ReplicaHarness) -> None:
-    """Otherwise its client would wait until another write happened to reach that index."""
+    """Without the rejection, the client would wait until another write reached the same index."""
     writes = [leader.write(f"INSERT INTO t (y) VALUES ({n})") for n in range(3)]
     leader.pump()
     index = leader.node.log.last.index - 2

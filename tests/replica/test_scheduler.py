@@ -50,7 +50,8 @@ def test_transactions_get_lock_in_arrival_order(single_node: ReplicaHarness) -> 
 
 
 def test_batches_and_transactions_alternate(single_node: ReplicaHarness) -> None:
-    """With both kinds always waiting, neither waits for more than one turn of the other."""
+    """If autocommit batches and transactions are both waiting, they take turns with the write
+    lock."""
     first, second = single_node.begin(), single_node.begin()
     first.execute("INSERT INTO t (y) VALUES ('t1')")
     single_node.pump()

@@ -179,7 +179,7 @@ def test_rejects_incomplete_tls_settings(tmp_path: Path, missing: str) -> None:
 @pytest.mark.e2e
 @pytest.mark.parametrize("command", [["-c", "SELECT 1"], ["status", "--url"]])
 def test_tls_client_of_plain_node_is_told_to_turn_tls_off(nodes: Nodes, command: list[str]) -> None:
-    """The node's port also accepts TLS, but only from other nodes."""
+    """A node without TLS still accepts TLS on its port, but only from other nodes."""
     done = run_raftsql(*command, f"raftsql://{nodes.advertised()[0]}/?sslmode=verify-full")
     assert done.returncode != 0
     assert "remove sslrootcert" in done.stderr or "does not use TLS" in done.stderr

@@ -155,7 +155,7 @@ def reset(stream: int) -> bytes:
 
 
 def header_blocks(authorization: str) -> bytes:
-    """Each byte of a block repeats a header of 3,000 bytes."""
+    """Return HTTP/2 header blocks in which each byte expands to a header of 3,000 bytes."""
     first, _ = http2.call_headers(WATCH, authorization, x="v" * 3_000)
     blocks = (frame(http2.HEADERS, END_HEADERS, n, b"\xbe" * 8_000) for n in range(5, 100, 2))
     return frame(http2.HEADERS, END_HEADERS, 3, first) + b"".join(blocks)

@@ -64,10 +64,10 @@ def checksum_of(path: Path) -> Checksum:
 class ArchivedCluster:
     """A single-node cluster whose archiver is driven step by step by the test."""
 
-    def __init__(self, solo: SingleNode, folder: Path) -> None:
+    def __init__(self, solo: SingleNode, directory: Path) -> None:
         self.solo = solo
-        self.directory = folder
-        self.location = folder / "archive"
+        self.directory = directory
+        self.location = directory / "archive"
         self.checksums: dict[int, Checksum] = {}
         # Shared by all archivers. Separate instances would use the same temporary file names.
         self.backups = Backups(solo.replica_loop)
@@ -258,7 +258,8 @@ async def test_detects_renamed_file(archived: ArchivedCluster) -> None:
 
 
 async def test_ignores_segments_of_another_history(archived: ArchivedCluster) -> None:
-    """Such segments have different terms, as after `raftsql recover` on another survivor."""
+    """Segments from another history have different Raft terms. This happens if `raftsql recover`
+    is run on another surviving node."""
     entries = await fill(archived)
     second = archived.files("*.log")[1]
     stray = archived.archive().segments[1]
@@ -474,7 +475,8 @@ async def test_idle_cluster_uploads_nothing(archived: ArchivedCluster) -> None:
 async def test_base_backup_inside_segment_restores_with_another_release(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The error for the later entries suggests restoring this base backup instead."""
+    """When later entries need another release, the error suggests restoring the base backup
+    instead, so that restore must work."""
     await fill(archived, segments=1)
     await archived.sql("INSERT INTO t(b) VALUES (1)")
     archived.archiver._base = 0
@@ -527,7 +529,8 @@ async def test_retention_ignores_wrong_clock_on_leader(
 
 
 async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedCluster) -> None:
-    """The new history wins even while its log is shorter than that of the lost nodes."""
+    """After a recovery, the latest point is in the recovered cluster's history, even while its
+    log is shorter than the log of the lost nodes."""
     await fill(archived)
     content = archived.archive().read(archived.archive().segments[1])
     clock_ms = archived.archive().point_at_time(1 << 45).clock_ms + 1000
@@ -553,7 +556,7 @@ async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedC
 async def test_backs_off_after_failed_base_backup(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each attempt copies the whole database."""
+    """Retries must back off, because each attempt copies the whole database."""
     monkeypatch.setattr(archiver, "RETRY_SECONDS", 0)
     monkeypatch.setattr(archived.archiver, "_every_seconds", 0)
     attempts: list[tuple[float, float]] = []
@@ -596,9 +599,9 @@ async def test_branch_into_another_file_system(
     """A mounted volume is an existing empty directory that a file cannot be renamed into."""
     entries = await fill(archived)
     archived.rebuilt(entries[-1])
-    backup, folder = archived.directory / "rebuilt.db", archived.directory / "volume"
+    backup, volume = archived.directory / "rebuilt.db", archived.directory / "volume"
     remove_internals(backup)
-    folder.mkdir()
+    volume.mkdir()
     rename = os.rename
 
     def rename_within_directory(source: Any, target: Any) -> None:
@@ -607,8 +610,8 @@ async def test_branch_into_another_file_system(
         rename(source, target)
 
     monkeypatch.setattr(os, "rename", rename_within_directory)
-    bootstrap_branch(folder, backup, Files())
-    datadir = DataDir.open(folder, Files())
+    bootstrap_branch(volume, backup, Files())
+    datadir = DataDir.open(volume, Files())
     stores = open_stores(datadir, Files())
     assert stores.machine.applied == stores.journal.base == Position(1, 1)
     stores.machine.close()

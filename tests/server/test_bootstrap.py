@@ -89,7 +89,8 @@ def test_does_not_bootstrap_if_cluster_exists(tmp_path: Path) -> None:
 
 
 def test_waits_for_all_join_addresses_beyond_expected_count(tmp_path: Path) -> None:
-    """Otherwise two different groups of three out of five could each bootstrap a cluster."""
+    """If any three of five nodes were enough, two different groups could each bootstrap a
+    cluster."""
     five = ("--join", ",".join(f"h{n}:1" for n in range(1, 6)))
     nodes = [
         waiting_node(tmp_path, number, "--node-id", str(number), *five) for number in range(1, 6)

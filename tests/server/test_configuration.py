@@ -40,7 +40,7 @@ def test_records_source_of_each_setting(tmp_path: Path) -> None:
 
 def test_printed_configuration_round_trips(tmp_path: Path) -> None:
     first = parse_configuration(
-        "--join", "a:1,b:2", "--data-dir", 'odd "folder" ü', "--insecure", "--node-id", "7"
+        "--join", "a:1,b:2", "--data-dir", 'odd "directory" ü', "--insecure", "--node-id", "7"
     )
     file = tmp_path / "printed.toml"
     file.write_text(format_configuration(first))

@@ -128,7 +128,8 @@ async def test_keeps_comparing_clocks_after_secret_mismatch(
 
 
 async def test_keeps_link_to_removed_node_until_removal_commits(tmp_path: Path) -> None:
-    """The leader needs the link to notify the node. A learner has no other way to find out."""
+    """The leader needs the link to tell the node that it was removed. A removed learner has no
+    other way to find out."""
     async with running(tmp_path) as server:
         await wait_until_leader(server)
         await server.peers.join(join_request())
@@ -155,7 +156,8 @@ async def test_demotion_cancels_automatic_promotion(tmp_path: Path) -> None:
 async def test_blocked_membership_change_fails_before_caller_deadline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a forwarding node would report that the leader is unresponsive."""
+    """If the change failed only at the deadline, a forwarding node would report that the leader
+    is unresponsive."""
 
     async def pending(*_: object) -> RequestError:
         return RequestError(ErrorCode.OVERLOADED, "another change is in progress")
@@ -198,7 +200,8 @@ async def test_accepts_allowed_fingerprint(tmp_path: Path) -> None:
 
 
 async def test_stopping_node_declines_leadership(tmp_path: Path) -> None:
-    """Otherwise a high-priority node would regain leadership while it drains its clients."""
+    """A stopping node with a high priority must not regain leadership while it drains its
+    clients."""
     async with running(tmp_path) as server:
         assert server.replica_loop is not None
         assert not server.replica_loop.node.is_behind

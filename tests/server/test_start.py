@@ -35,7 +35,7 @@ def test_single_node_survives_sigkill_and_restart(
 
 
 def test_rejects_copy_of_running_nodes_directory(cluster: Cluster) -> None:
-    """If the copy had been recovered, the other members would follow it."""
+    """If `raftsql recover` had been run on the copy, the other members would follow the copy."""
     node, copy = cluster.bootstrap(), cluster.node(name="copy")
     with client.connect(node.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t (x)")

@@ -136,7 +136,8 @@ async def test_leader_reports_every_declared_metric(
 
 
 async def test_verify_metric_is_cleared_by_later_verification(tmp_path: Path) -> None:
-    """If another leader ran the later verification, this node would otherwise alert forever."""
+    """The metric must be cleared even if another leader ran the later verification, or this
+    node's alert would fire forever."""
     async with running(tmp_path) as host:
         await wait_until_leader(host)
         await call_method(host.authenticator, host.admin.Verify, admin_pb2.VerifyRequest())
@@ -350,7 +351,8 @@ def create_server_with_tiny_buffer(hostname: tuple[str, int], **options: Any) ->
 async def test_malformed_requests_are_not_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """This applies both to the first bytes of a connection and to a body after the response."""
+    """Neither malformed bytes at the start of a connection nor a malformed body that arrives
+    after the response may be logged."""
     chunked = b"POST /livez HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
     for before in (b"", chunked):
         async with http_client(tmp_path) as (reader, writer):

@@ -117,7 +117,7 @@ def test_presents_client_certificate(serve: Serve, ca: Authority) -> None:
 
 
 def test_explains_expired_certificate(serve: Serve, ca: Authority) -> None:
-    with pytest.raises(Unreachable, match="expired: renew"):
+    with pytest.raises(Unreachable, match="expired; renew"):
         node_id(f"{serve(ca.sign('node', days=-1))}/?sslrootcert={ca.certificate}")
 
 

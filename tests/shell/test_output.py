@@ -132,7 +132,8 @@ def test_once_survives_command_without_output(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_is_ignored_while_output_program_keeps_running(tmp_path: Path) -> None:
-    """Otherwise, a pager that handles Ctrl-C would share the terminal with the next prompt."""
+    """If the shell stopped waiting, a pager that handles Ctrl-C would share the terminal with
+    the next prompt."""
     output = Output(StringIO())
     path = tmp_path / "read"
     output.redirect(f"|trap '' INT; cat > {path}; kill -INT $PPID; echo more >> {path}")

@@ -161,7 +161,7 @@ def test_ctrl_c_cancels_statement_on_node(server: ShellServer, open_terminal: Op
 def test_canceling_statement_rolls_back_transaction(
     server: ShellServer, open_terminal: Open, before: str
 ) -> None:
-    """This includes a transaction that was started earlier on the same input line."""
+    """Canceling also rolls back a transaction that was started earlier on the same input line."""
     server.call(_run(server, "CREATE TABLE t(a)"))
     terminal = open_terminal(server.url)
     if before:

@@ -229,7 +229,8 @@ def test_parses_watch_interval() -> None:
 def test_watch_clears_screen_only_after_reading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Otherwise, the screen would stay blank while a request to a dead node times out."""
+    """If the screen were cleared first, it would stay blank while a request to a dead node times
+    out."""
     calls: list[str] = []
     output = SimpleNamespace(redirected=False, write=lambda _: calls.append("cleared"))
     shell: Any = SimpleNamespace(output=output, note=calls.append, interactive=True)

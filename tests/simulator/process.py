@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 
 COMMIT_BATCH_MS = 20
-"""Commit batching delay that lazy nodes use for batches of an odd size."""
+"""The delay for batching commits. It applies only if the `lazy` setting is on, and only to
+batches with an odd number of entries."""
 
 
 class WriteWaiter(Protocol):
@@ -57,7 +58,7 @@ class ReadWaiter(Protocol):
 
 @dataclass(slots=True)
 class Seen:
-    """The state of this incarnation when the invariants were last checked."""
+    """The state of the node when the invariants were last checked. A restart resets it."""
 
     term: int
     vote: NodeId
@@ -201,7 +202,7 @@ class Process:
     # Inputs.
 
     def post(self, incarnation: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Deliver an input to an incarnation. Drop the input if that incarnation has crashed."""
+        """Deliver an input to one run (incarnation) of the process, unless that run has crashed."""
         if incarnation != self.incarnation or self.node is None:
             return
         if self.paused:
@@ -212,7 +213,7 @@ class Process:
         self._schedule_pump()
 
     def input(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Deliver an input to the current incarnation."""
+        """Deliver an input to the currently running process."""
         self.post(self.incarnation, call, *arguments)
 
     def _later(self, delay_us: int, call: Callable[..., None], *arguments: Any) -> None:

@@ -488,7 +488,8 @@ REJECTED = {
 
 
 def lines(block: str) -> list[str]:
-    """Split a block into statements. Each has one line, except one with a multiline string."""
+    """Split a block of text into statements, one per line. A multiline string stays in one
+    piece."""
     statements: list[str] = []
     for line in block.strip("\n").split("\n"):
         if line in ("break')",):

@@ -171,7 +171,8 @@ def test_kind_depends_only_on_leading_verb(parts: list[str]) -> None:
     ],
 )
 def test_rejects_altering_column_named_true_or_false(sql: str, is_rejected: bool) -> None:
-    """Such a column would change the meaning of TRUE or FALSE in an index, and corrupt it."""
+    """A column named `true` or `false` would change the meaning of that keyword in an index
+    expression, and corrupt the index."""
     assert (statement_info(sql).kind is StatementKind.REJECTED) == is_rejected
 
 

@@ -66,9 +66,11 @@ def test_case_comments_and_whitespace_do_not_affect_result(text: str, kind: Stat
     from raftsql_common.tokens import TokenKind, tokenize
 
     parts = [
-        piece.swapcase() if token.kind is TokenKind.WORD and piece.isascii() else piece
+        token_text.swapcase()
+        if token.kind is TokenKind.WORD and token_text.isascii()
+        else token_text
         for token in tokenize(text)
-        for piece in (text[token.start : token.end],)
+        for token_text in (text[token.start : token.end],)
     ]
     noisy = "/* ' */\ufeff " + ' -- "\n\t/**/ '.join(parts) + "\f; /* end"
     assert type(statement_info(noisy).validation) is type(statement_info(text).validation)

@@ -58,7 +58,10 @@ GENERATED: list[tuple[str, str, Parameters]] = [
 
 
 def outcome(table: str, sql: str, parameters: Parameters, *, filler: bool) -> tuple[Any, ...]:
-    """Run an INSERT. With a `filler` row, SQLite itself chooses rowids from FIRST_ROWID."""
+    """Run an INSERT and return its outcome.
+
+    With `filler`, an extra row is inserted first, so that SQLite chooses rowids from FIRST_ROWID.
+    """
     connection = apsw.Connection(":memory:")
     connection.execute(SCHEMA)
     if filler:

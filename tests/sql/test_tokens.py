@@ -127,7 +127,11 @@ def test_only_whitespace_and_comments_separate_tokens(text: str) -> None:
 @settings(deadline=None)
 @given(st.lists(PARTS, max_size=12).map("".join))
 def test_illegal_tokens_match_sqlite(text: str) -> None:
-    """A text has an illegal token if SQLite reports one, and none if SQLite accepts the text."""
+    """The tokenizer and SQLite agree on which SQL contains an illegal token.
+
+    If SQLite reports an unrecognized token, the tokenizer must find an illegal token. If SQLite
+    accepts the SQL, the tokenizer must find none.
+    """
     text = "EXPLAIN SELECT " + text  # A vertical tab is whitespace only after other whitespace.
     if any(token.kind is TokenKind.SEMICOLON for token in tokenize(text)):
         return
@@ -253,7 +257,8 @@ def test_every_statement_but_last_is_complete(script: str) -> None:
 @settings(deadline=None)
 @given(st.lists(SPLITS, max_size=15).map(" ".join))
 def test_no_split_statement_contains_two(script: str) -> None:
-    """SQLite must consider the text incomplete at every semicolon inside a statement."""
+    """If a split statement contains a semicolon, SQLite must agree that the statement doesn't
+    end there."""
     for statement in split(script):
         for token in tokenize(statement.text):
             if token.kind is TokenKind.SEMICOLON:

@@ -116,9 +116,9 @@ def _parse_nested(seeds: range) -> None:
     for seed in seeds:
         rng = random.Random(seed)
         few = rng.sample(PIECES.replace("\n", "|").strip("|").split("|"), rng.randint(1, 3))
-        pieces = rng.choices(few, k=rng.choice([14, 28, 400]))
-        close = [")" * piece.count("(") for piece in reversed(pieces)]
-        parse("UPDATE t SET a = " + " ".join(pieces) + " 1" + "".join(close))
+        fragments = rng.choices(few, k=rng.choice([14, 28, 400]))
+        close = [")" * fragment.count("(") for fragment in reversed(fragments)]
+        parse("UPDATE t SET a = " + " ".join(fragments) + " 1" + "".join(close))
 
 
 @pytest.mark.e2e

@@ -98,7 +98,7 @@ class ForkServer:
     """A handle to the fork server, which starts on first use and exits with this process."""
 
     def __init__(self, prelude: str = "") -> None:
-        """`prelude` is Python code that the server runs once, before its first fork."""
+        """Create a handle. `prelude` is Python code that the server runs before its first fork."""
         self._prelude = prelude
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None

@@ -17,8 +17,8 @@ from typing import Final
 
 LOCK_FILE: Final = "raftsql-tests-interfaces"
 QUEUE_FILE: Final = "raftsql-tests-interfaces-next"
-"""A second lock, held while waiting for the first, so that shared holders cannot starve a
-writer."""
+"""The file of a second lock, which a process holds while it waits for the main lock. It keeps
+new shared holders from starving a process that waits for exclusive access."""
 
 
 @contextmanager

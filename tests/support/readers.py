@@ -53,7 +53,7 @@ class Outcome:
     def rejected(self, error_code: ErrorCode, message: str) -> None:
         self.set(Rejected(error_code, message))
 
-    def result(self, answer: bytes, index: int) -> None:
+    def result(self, payload: bytes, index: int) -> None:
         raise AssertionError("the pool responds through `respond`")
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
@@ -118,7 +118,8 @@ class Readers:
         )
 
     def run(self, read: Read) -> Page | Failed:
-        """Run a read and return its first page, instead of using its reply."""
+        """Run a read and return its first page directly, instead of sending it to the read's
+        `Reply`."""
         if not (read.snapshot or read.hold):
             try:
                 (result,) = self.inline.read_inline([read], inf)

@@ -415,7 +415,7 @@ class Client:
         return reply
 
     def select(self, sql: str, parameters: Parameters = None) -> RecordingReply:
-        """Run a statement that is known only to read."""
+        """Run a statement that the client has classified as read-only."""
         reply = RecordingReply()
         read = Read(sql, parameters, reply)
         self.transaction.execute(TransactionRequest([Statement(sql, parameters)], 10, reply), read)

@@ -19,7 +19,8 @@ from typing import Final
 LAST_FAILED: Final = Path(".pytest_cache/v/cache/lastfailed")
 
 MAX_FAILURES: Final = 3
-"""Load does not explain more failures than this."""
+"""Maximum number of failed tests to run again. More failures than this are unlikely to be caused
+by load."""
 
 NEVER_REPEATED: Final = (
     "tests/driver/test_exactly_once.py",

@@ -92,8 +92,8 @@ class SingleNode:
         reply = FutureResponder()
         self.replica_loop.replica.write(Write(kind, body, reply, **fields))
         self.replica_loop.wake()
-        index, answer = await asyncio.wait_for(reply.future, WAIT_SECONDS)
-        return index, decode_result(answer)
+        index, payload = await asyncio.wait_for(reply.future, WAIT_SECONDS)
+        return index, decode_result(payload)
 
     async def sql(self, sql: str, *parameters: Any, **fields: Any) -> Any:
         body = encode(Statement(sql, list(parameters) or None))
@@ -118,8 +118,8 @@ class _RowsResponder(FutureResponder):
     def page(self, page: Any, index: int, age_ms: int) -> None:
         self.rows.set_result(decode_rows(page.rows))
 
-    def result(self, answer: bytes, index: int) -> None:
-        self.rows.set_exception(AssertionError(decode_result(answer)))
+    def result(self, payload: bytes, index: int) -> None:
+        self.rows.set_exception(AssertionError(decode_result(payload)))
 
     def executing(self) -> None:
         pass

@@ -78,8 +78,11 @@ class RaftsqlCompiler(SQLiteCompiler):
         return ""
 
     def visit_select(self, select_stmt: Any, *args: Any, **kw: Any) -> str:
-        """Move FOR UPDATE from subqueries to the end of the statement, because the write lock
-        covers the whole database."""
+        """Compile a SELECT, and move any FOR UPDATE from its subqueries to the end of the
+        statement.
+
+        The position makes no difference, because the write lock covers the whole database.
+        """
         text: str = super().visit_select(select_stmt, *args, **kw)
         return f"{text} FOR UPDATE" if self._locks and not self.stack else text
 
@@ -240,8 +243,8 @@ class Bookmark:
     """The highest log position that any connection of an engine has seen."""
 
     _lock = RLock()
-    """Shared by all engines. It is reentrant, because the garbage collector may return a connection
-    to the pool while the lock is held."""
+    """A lock that all engines share. It is reentrant, because the garbage collector may return a
+    connection to the pool while the lock is held."""
 
     def __init__(self) -> None:
         self._seen = ""

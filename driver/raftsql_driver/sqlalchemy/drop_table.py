@@ -21,7 +21,7 @@ from sqlalchemy.schema import CreateTable, DropTable, sort_tables_and_constraint
 _COPY_PREFIX: Final = "_alembic_tmp_"
 
 _COPY_NAME_LENGTH: Final = 50
-"""Alembic truncates the name of the copy to this length."""
+"""Maximum length of the name of the temporary table that Alembic's batch mode creates."""
 
 _CREATED: Final = "raftsql_created_table"
 """The key in `Connection.info` for the table that was created since the last DROP TABLE."""
@@ -41,7 +41,10 @@ def must_keep_child_rows(ddl: object, info: dict[str, Any]) -> bool:
 
 
 def _has_no_drop_order(metadata: MetaData) -> bool:
-    """Return whether SQLAlchemy ignores any foreign key when it sorts the tables."""
+    """Return whether the tables have a foreign key that SQLAlchemy ignores when it sorts them.
+
+    If so, `drop_all` may drop a parent table before its children.
+    """
     try:
         *_, (_, ignored) = sort_tables_and_constraints(metadata.tables.values())
     except (NoReferenceError, CircularDependencyError):

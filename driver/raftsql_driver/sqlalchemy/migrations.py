@@ -1,8 +1,9 @@
-"""Raises a connection's timeouts while Alembic uses it.
+"""Increases a connection's timeouts while Alembic runs migrations on it.
 
-Alembic has no hook for a dialect that calls itself `sqlite`. But before it runs any migration, it
-reads or creates its version table, which is recognizable by its only column. From then on the
-connection has the timeouts for migrations, until it returns to the pool.
+Alembic has no hook for a dialect whose name is `sqlite`, so this module detects Alembic by its
+statements. Before Alembic runs any migration, it reads or creates its version table, which has a
+single, distinctive column. After such a statement, the connection keeps the longer timeouts until
+it returns to the pool.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ _RESTORE: Final = "raftsql_restore_timeouts"
 
 
 def raise_timeouts_for_alembic(statement: object, connection: Connection) -> None:
-    """Raise the connection's timeouts if the statement reads or creates Alembic's version table."""
+    """Increase the connection's timeouts if the statement reads or creates Alembic's version
+    table."""
     if isinstance(statement, CreateTable):
         columns = statement.element.columns.keys()
     elif isinstance(statement, Select):
@@ -33,6 +35,6 @@ def raise_timeouts_for_alembic(statement: object, connection: Connection) -> Non
 
 
 def restore_timeouts(dbapi_connection: Any, record: Any) -> None:
-    """Handle the pool's `checkin` event."""
+    """Restore a connection's timeouts when it returns to the pool (the `checkin` event)."""
     if (restore := record.info.pop(_RESTORE, None)) is not None:
         restore()

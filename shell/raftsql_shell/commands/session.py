@@ -218,7 +218,7 @@ def pager(shell: Shell, program: str = "") -> None:
 # Files.
 
 MAX_READ_DEPTH: Final = 20
-"""Maximum nesting depth of `.read`, which stops a file that reads itself."""
+"""Maximum nesting depth of `.read`. The limit prevents endless recursion if a file reads itself."""
 
 
 @command(".read FILE")

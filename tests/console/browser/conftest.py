@@ -44,7 +44,8 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 @pytest.fixture
 def browser(chromium: Browser) -> Iterator[Browser]:
-    """The shared browser, reset. The test fails if it logs an exception or a CSP violation."""
+    """The shared browser, reset for this test. The test fails if the browser logs an exception
+    or a Content Security Policy violation."""
     with stable_network():
         chromium.reset()
         yield chromium

@@ -13,8 +13,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 PAGES = 7
 """The number of pages to open, which exceeds the connection limit."""
 SECONDS = 30.0
-"""Timeout for a query. It is shorter than the minute after which Chromium would close a leaked
-connection, which would hide the leak."""
+"""Timeout for a query. Chromium closes a leaked connection after a minute, so a longer timeout
+would hide the leak."""
 
 
 def assert_query_works(page: Browser) -> None:

@@ -27,7 +27,8 @@ def main() -> int:
                 scenario.run(mode, min(ROUND_S, max(5.0, (end - time.monotonic()) / 2)))
             anomalies = scenario.anomalies()
         print(
-            f"seed {seed}: {dict(scenario.ledger.fates())}; network {dict(scenario.faults)}; "
+            f"seed {seed}: {dict(scenario.ledger.outcome_counts())}; "
+            f"network {dict(scenario.faults)}; "
             f"leaders {dict(scenario.leader_faults)}; {len(anomalies)} anomalies",
             flush=True,
         )

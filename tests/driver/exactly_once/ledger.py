@@ -76,7 +76,7 @@ class Ledger:
             assert operation not in self._rows, "operation names must be unique"
             self._rows[operation] = (worker, status, rows, last_row)
 
-    def fates(self) -> Counter[str]:
+    def outcome_counts(self) -> Counter[str]:
         """Return the number of operations with each outcome."""
         return Counter(status.value for _, status, _, _ in self._rows.values())
 

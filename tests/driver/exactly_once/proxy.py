@@ -19,13 +19,13 @@ from typing import Any, Final
 from raftsql_common.frames import PREAMBLE
 
 MAX_READ_BYTES: Final = 1 << 16
-FAULTS: Final = {"cut": 4, "deaf": 6, "mute": 3, "silent": 1}
+FAULTS: Final = {"cut": 4, "drop_responses": 6, "drop_requests": 3, "hang": 1}
 """The relative frequency of each fault.
 
 - cut: reset the connection immediately.
-- deaf: drop responses for a while, then reset the connection.
-- mute: drop requests for a while, then reset the connection.
-- silent: drop responses and leave the connection open.
+- drop_responses: drop responses for a while, then reset the connection.
+- drop_requests: drop requests for a while, then reset the connection.
+- hang: drop responses and leave the connection open.
 """
 MAX_DROP_S: Final = 0.15
 """Maximum time in seconds for which data is dropped before the connection is reset."""
@@ -168,8 +168,9 @@ class Proxies:
         self.injected[kind] += 1
         self._next_at = time.monotonic() + self._rng.expovariate(1 / self._every_s)
         link.is_faulty = True
-        link.drops_responses, link.drops_requests = kind != "mute", kind == "mute"
+        link.drops_requests = kind == "drop_requests"
+        link.drops_responses = not link.drops_requests
         if kind == "cut":
             link.cut()
-        elif kind != "silent":
+        elif kind != "hang":
             self._loop.call_later(self._rng.uniform(0.005, MAX_DROP_S), link.cut)

@@ -162,9 +162,10 @@ def violations(operations: Iterable[Operation], initial: Any = None) -> list[Vio
 def shortest(operations: list[Operation], initial: Any = None) -> list[Operation]:
     """Shrink a history that is not linearizable.
 
-    Only removals that keep a valid history valid are tried: a suffix, the failed swaps, a value
-    with all operations that involve it, or a read. A write is never removed alone, because that
-    would invalidate the reads of its value.
+    The function tries to remove a suffix of the history, the failed swaps, a single read, or a
+    value together with all operations that involve it. None of these removals can make a valid
+    history invalid. A write is never removed alone, because that would invalidate the reads of its
+    value.
     """
     kept = _shortest_invalid_prefix(relevant(operations), initial)
     kept = _remove_if_still_invalid(

@@ -52,8 +52,8 @@ class Counters(Workload):
         return [Violation(f"counters: {message}") for message in self._anomaly_messages]
 
     def status_counts(self) -> Counter[str]:
-        return self.ledger.fates()
+        return self.ledger.outcome_counts()
 
     @property
     def operations(self) -> int:
-        return self.ledger.fates().total()
+        return self.ledger.outcome_counts().total()

@@ -12,7 +12,8 @@ from tests.faults.history import Violation
 from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
 
 RAISE: Final = "UPDATE pulse SET number = max(number, ?) WHERE client = ?"
-"""Uses `max` so that an indeterminate write that is applied late can't undo a newer one."""
+"""The statement that increases a client's counter. It uses `max`, so that a delayed write can't
+undo a newer one."""
 
 
 class Sessions(Workload):

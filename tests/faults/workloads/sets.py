@@ -29,7 +29,8 @@ CREATE TABLE element(
     at DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now')), nonce DEFAULT (random())
 )
 """
-"""Each row stores the time and a random number, so that nondeterminism causes divergence."""
+"""The workload's table. Each row stores the time and a random number, so that the replicas
+diverge if they compute these differently."""
 READ: Final = "SELECT value FROM element WHERE owner = ?"
 
 

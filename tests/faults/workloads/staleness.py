@@ -15,7 +15,11 @@ RAISE: Final = "UPDATE latest SET number = max(number, ?)"
 
 
 class Staleness(Workload):
-    """At level `unbounded`, the limit is checked but not sent, so the checker must fail."""
+    """A workload that checks the age of the data that stale reads return.
+
+    At the level `unbounded`, the clients don't send their limit to the nodes. The checker still
+    applies the limit, so it must report a violation.
+    """
 
     name = "staleness"
     guarantee = "a stale read observes every write older than max_staleness"

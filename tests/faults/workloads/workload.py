@@ -21,7 +21,7 @@ CONCURRENT: Final = "CONCURRENT"
 
 
 class Endpoints:
-    """The addresses of the nodes. Each client starts with a different one.
+    """The addresses of the nodes. Each client connects to a different node first.
 
     The list grows as nodes join, because all of the original nodes may eventually be removed.
     """
@@ -35,7 +35,7 @@ class Endpoints:
         return f"raftsql://{','.join(self.addresses)}/"
 
     async def connect(self, first: int, *, only: bool = False, **options: Any) -> Any:
-        """Connect with one node as the home node. With `only`, list no other nodes in the URL."""
+        """Connect with one node listed first in the URL. With `only`, list no other nodes."""
         index = first % len(self.addresses)
         rotated = (
             [self.addresses[index]] if only else self.addresses[index:] + self.addresses[:index]

@@ -251,7 +251,10 @@ class Client:
         self.seen[key] = max(self.seen.get(key, 0), 0)
 
     def _repeat_failure(self) -> Script:
-        """A delayed duplicate of a failed write must fail too, even if it could succeed now."""
+        """Send a delayed duplicate of a failed write, and check that it fails again.
+
+        The duplicate must fail even if the statement could succeed now.
+        """
         insert, delete = (
             encode(Statement(sql, [self.number]))
             for sql in ("INSERT INTO claims VALUES (?)", "DELETE FROM claims WHERE client = ?")
@@ -498,7 +501,7 @@ class Client:
 
 @dataclass(eq=False)
 class Transaction:
-    """An interactive transaction, which is bound to one incarnation of one node."""
+    """An interactive transaction, which is bound to one node and ends if that node restarts."""
 
     client: Client
     process: Process

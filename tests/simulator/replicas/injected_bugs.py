@@ -137,7 +137,7 @@ def _returns_outdated_result(self: Read) -> Any:
 
 
 SKIPPED_DIGEST: Final = "a follower does not compare result digests"
-"""The only bug that is detectable only if a node has corrupted data."""
+"""The name of the one bug that can be detected only in a simulation that corrupts a node's data."""
 
 Patch = tuple[object, str, Any]
 """An object, the name of its attribute, and the replacement value."""

@@ -55,7 +55,8 @@ if TYPE_CHECKING:
 SWEEP_US = 100 * MS
 SEGMENT_BYTES = 64 << 10
 CHUNK_POWER_LOSS_PROBABILITY = 0.02
-"""Probability of a power loss in a save with chunks. Other faults rarely interrupt a series."""
+"""Probability of a power loss while a node saves chunks of a large write. Without it, faults
+would rarely occur between two chunks."""
 
 
 class Process:
@@ -154,7 +155,7 @@ class Process:
             self.pump()
 
     def post(self, incarnation: int, call: Callable[[], None]) -> None:
-        """Deliver an input to an incarnation. Drop the input if that incarnation has crashed."""
+        """Deliver an input to one run (incarnation) of the process, unless that run has crashed."""
         if incarnation != self.incarnation or self.replica is None:
             return
         if self.paused:
@@ -432,7 +433,11 @@ class Process:
         self._later(delay_us, partial(self._repair_step, fault))
 
     def _fetch(self, source: Process, index: int) -> bool:
-        """Install a copy of a peer's database, if it includes the entry and is all committed."""
+        """Install a copy of a peer's database.
+
+        Return False if the peer has diverged, hasn't applied `index`, or has applied entries that
+        this node doesn't know to be committed.
+        """
         assert self.node is not None
         if (
             source.is_outvoted
