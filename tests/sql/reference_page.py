@@ -112,6 +112,7 @@ def page() -> str:
     parts = [
         HEAD,
         "## Statements\n",
+        "raftsql adds two things to SQLite's syntax: [`BEGIN CONCURRENT`](../concepts/transactions.md#concurrent-transactions) and [`SELECT … FOR UPDATE`](../concepts/transactions.md#lost-updates). It rejects the following statements:\n",
         _table("Statement", _rejections(STATEMENTS)),
         "## Functions\n",
         "These functions are rejected in all statements:\n",
