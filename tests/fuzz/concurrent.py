@@ -144,6 +144,8 @@ class Simulation:
             generators = workload.inserts()
         elif phase is Phase.CHEAP:
             generators = workload.cheap()
+        elif rng.random() < 0.4:
+            generators = workload.collisions() if phase is Phase.MIXED else workload.chains()
         else:  # Statements of a small subset are more likely to affect each other.
             generators = workload.everything()
             generators = rng.sample(generators, rng.choice([6, 12, len(generators)]))

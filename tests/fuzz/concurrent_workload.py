@@ -70,6 +70,11 @@ class Query:
     """A unique parameter of an INSERT with generated rowids, which identifies it in the log."""
 
     @property
+    def table(self) -> str:
+        """The table of an INSERT."""
+        return self.sql.partition("INTO")[2].split()[0]
+
+    @property
     def is_read(self) -> bool:
         return self.sql.startswith("SELECT")
 
@@ -112,12 +117,29 @@ class Workload:
             ),
         ]
 
+    def chains(self) -> list[Generator]:
+        """Return generators of writes that observe each other through a third table."""
+        plain, total = self._plain, "(SELECT coalesce(sum(v), 0) % 97 + 1 FROM {})".format
+        return [
+            lambda _: plain(f"UPDATE hot SET v = {total('copies')} WHERE id = 2 RETURNING v"),
+            lambda _: plain(f"REPLACE INTO pairs VALUES (1, {total('hot')}) RETURNING v"),
+            lambda _: plain(f"REPLACE INTO copies VALUES (1, {total('pairs')}) RETURNING v"),
+        ]
+
+    def collisions(self) -> list[Generator]:
+        """Return generators of INSERTs that compete for the same rowids."""
+        return [
+            lambda _: self.insert("items", is_unique=False),
+            lambda _: self._plain("INSERT INTO items (v) SELECT 1"),
+        ]
+
     def everything(self) -> list[Generator]:
         """Return generators of all kinds of statements."""
         plain, key, table, rng = self._plain, self._key, self._table, self._rng
         return [
             *self.inserts(),
             *self.cheap(),
+            *self.chains(),
             lambda _: self.insert(table(), is_unique=False),
             lambda _: self.insert(table(), is_unique=False),
             lambda order: self._child(order or key(30)),
@@ -254,6 +276,8 @@ class SerialDatabase:
             connection.execute("SAVEPOINT request")
         try:
             for query, value in zip(queries, chosen, strict=True):
+                if query.tag and value is not None:
+                    self._assert_unused(query.table, value)
                 bound: list[Parameters] = [{**row, "chosen": value} for row in query.serial_rows]
                 for parameters in bound or query.rows:
                     cursor = connection.execute(query.serial_sql or query.sql, parameters)
@@ -268,6 +292,10 @@ class SerialDatabase:
             connection.execute("RELEASE request")
         rowid = None if changes < 0 else connection.last_insert_rowid()
         return Result(rows if len(queries) == 1 else [], changes, rowid)
+
+    def _assert_unused(self, table: str, rowid: int) -> None:
+        rows = self.connection.execute(f"SELECT 1 FROM {table} WHERE rowid = ?", [rowid])
+        assert not rows.fetchall(), f"not serializable: the new rowid {rowid} is in use in {table}"
 
     def end_autocommit(self) -> int | None:
         """Commit an autocommit write. If that fails, roll back and return the error code."""
