@@ -72,6 +72,8 @@ class Workload:
     """The table to which each transaction adds exactly one row."""
     invariants: Sequence[str]
     """Conditions that hold after any number of transactions."""
+    time_factor: int = 1
+    """Lengthens each turn, which has to be much longer than one transaction."""
 
 
 def _fill(table: str, count: int, columns: str) -> str:
@@ -230,6 +232,7 @@ NEW_ORDER = Workload(
         "(SELECT coalesce(sum(lines), 0) FROM customer_order) = (SELECT count(*) FROM order_line)",
         "(SELECT coalesce(sum(quantity), 0) FROM order_line) = (SELECT sum(sold) FROM stock)",
     ],
+    time_factor=2,
 )
 
 WORKLOADS = (TPC_B, ORDER, NEW_ORDER)
@@ -389,7 +392,7 @@ async def measure(
 
     async with connected(connect, client_count) as clients:
         rows_before = await _count_rows(clients[0], workload.counted_table)
-        turn = Turn(seconds)
+        turn = Turn(seconds * workload.time_factor)
         await asyncio.gather(*map(run_client, clients))
         added = await _count_rows(clients[0], workload.counted_table) - rows_before
         ((holds,),) = await clients[0].execute(f"SELECT {' AND '.join(workload.invariants)}")
@@ -550,7 +553,7 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     add("--only", nargs="+", choices=names, default=names, help="Workloads to run")
     add("--clients", type=int, nargs="+", default=[16, 64], help="Numbers of connections")
     add("--delay-ms", type=float, default=2.0, help="Pause after each statement in milliseconds")
-    add("--seconds", type=float, default=2.0, help="Measured time per turn")
+    add("--seconds", type=float, default=2.0, help="Measured time per turn; doubled for new-order")
     add("--turns", type=int, default=3, help="Number of turns per system")
     add("--postgres", type=Path, metavar="DIR", help="Directory of PostgreSQL's programs")
     return parser.parse_args(arguments)
