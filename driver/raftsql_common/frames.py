@@ -151,7 +151,7 @@ class Begin(IntEnum):
 
 
 class Settings(IntFlag):
-    """The connection's PRAGMAs that change the effect of a write."""
+    """The connection's PRAGMAs that change the result of a statement."""
 
     FOREIGN_KEYS = 1
     DEFER_FOREIGN_KEYS = 2
@@ -159,11 +159,16 @@ class Settings(IntFlag):
     EXPLICIT_FOREIGN_KEYS = 8
     """Set if the client ran `PRAGMA foreign_keys = ON`, rather than relying on the default. DROP
     TABLE may delete or change rows in other tables only if this flag is set."""
+    LEGACY_ALTER_TABLE = 16
+    CASE_SENSITIVE_LIKE = 32
 
 
-PRAGMA_SETTINGS: Final = (
-    Settings.FOREIGN_KEYS | Settings.DEFER_FOREIGN_KEYS | Settings.RECURSIVE_TRIGGERS
+STATEMENT_SETTINGS: Final = (
+    Settings.DEFER_FOREIGN_KEYS | Settings.RECURSIVE_TRIGGERS | Settings.LEGACY_ALTER_TABLE
 )
+"""The settings that may change between the statements of a transaction."""
+
+PRAGMA_SETTINGS: Final = STATEMENT_SETTINGS | Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
 """The settings that have a PRAGMA of the same name."""
 
 KEEP_CHILD_ROWS: Final = "/* raftsql:keep_child_rows */"

@@ -33,6 +33,7 @@ _BUILT_IN: Final = {"function": BUILT_IN_FUNCTIONS, "collation": BUILT_IN_COLLAT
 
 _MISSING: Final = (
     ("function", re.compile(r"no such function: (.+)")),
+    ("function", re.compile(r"unknown function: (.+)\(\)")),
     ("function", re.compile(r"wrong number of arguments to function (.+)\(\)")),
     ("function", re.compile(r"^(.+)\(\) is not allowed.*: there is no such function")),
     ("collation", re.compile(r"no such collation sequence: (.+)")),

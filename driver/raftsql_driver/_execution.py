@@ -11,7 +11,16 @@ from contextlib import closing
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
-from raftsql_common.frames import TIMEOUT_PRAGMAS, Begin, Column, Run, Statement, Work, encode
+from raftsql_common.frames import (
+    TIMEOUT_PRAGMAS,
+    Begin,
+    Column,
+    Run,
+    Settings,
+    Statement,
+    Work,
+    encode,
+)
 from raftsql_driver import bulk, conversion, generators, statements, timeouts
 from raftsql_driver._callbacks import explain_missing
 from raftsql_driver._cursor_base import AnyCursor
@@ -22,6 +31,7 @@ from raftsql_driver.errors import (
     IntegrityError,
     InvalidType,
     InvalidUnicode,
+    NotSupportedError,
     OperationalError,
     ProgrammingError,
     QueryCancelled,
@@ -272,10 +282,7 @@ class StatementExecution(TransactionControl):
             yield from self._savepoint(traits, sql, deadline)
 
     def _pragma(self, cursor: AnyCursor, traits: StatementTraits, deadline: float) -> Steps[None]:
-        """Read or change a PRAGMA that the connection stores and sends with each statement.
-
-        A transaction keeps the settings that were sent with its first statement.
-        """
+        """Read or change a PRAGMA that the connection stores and sends with each statement."""
         name, value = traits.argument, traits.value
         if name == statements.BUSY_TIMEOUT:
             if value is not None:
@@ -289,22 +296,30 @@ class StatementExecution(TransactionControl):
             result = yield from generators.read(self._cluster.state, run, deadline)
             self._record(traits, result)
             cursor._set_result(traits, result, self._last_rowid)
-        elif value is None:
-            bit = statements.SETTINGS.get(name, 0)
-            setting = int(bool(self._settings & bit)) if bit else self._cache_size
-            cursor._load([(setting,)], [Column(name, None)])
         elif name == statements.CACHE_SIZE:
-            self._cache_size = statements.pragma_integer(value)
-        elif name != "foreign_keys" or self._transaction is None:
-            settings = statements.with_setting(self._settings, name, value)
-            current = self._transaction
-            if current is None or not current.is_empty or settings == self._settings:
-                self._settings = settings
-                return
-            # Restart the empty transaction, because its BEGIN IMMEDIATE had the old settings.
-            yield from self._rollback()
-            self._settings = settings
-            yield from self._begin(Begin.IMMEDIATE, deadline, is_block=current.is_block)
+            if value is None:
+                cursor._load([(self._cache_size,)], [Column(name, None)])
+            else:
+                self._cache_size = statements.pragma_integer(value)
+        elif value is not None:
+            yield from self._change_setting(name, value)
+        elif statements.SETTINGS[name] is not Settings.CASE_SENSITIVE_LIKE:  # It is write-only.
+            is_on = self._settings & statements.SETTINGS[name]
+            cursor._load([(int(bool(is_on)),)], [Column(name, None)])
+
+    def _change_setting(self, name: str, value: str) -> Steps[None]:
+        setting = statements.SETTINGS[name]
+        if setting is Settings.FOREIGN_KEYS and self._transaction is not None:
+            return  # SQLite ignores this PRAGMA in a transaction too.
+        settings = statements.with_setting(self._settings, name, value)
+        if setting is Settings.CASE_SENSITIVE_LIKE and settings != self._settings:
+            yield from self._sync()
+            if self._transaction is not None and self._transaction.open:
+                raise NotSupportedError(
+                    "PRAGMA case_sensitive_like cannot be changed inside a transaction; run it"
+                    " before the transaction begins"
+                )
+        self._settings = settings
 
 
 def _row_count(result: StatementResult) -> int:

@@ -122,7 +122,6 @@ class TransactionControl(Sqlite3Compat):
             except BaseException:
                 yield from self._rollback()
                 raise
-            current.is_empty = True
 
     def _acquire_write_lock(self, current: RemoteTransaction, deadline: float) -> Steps[None]:
         """Acquire the write lock for the rest of a transaction, unless it already has the lock."""

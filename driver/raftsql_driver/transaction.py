@@ -101,8 +101,6 @@ class RemoteTransaction:
     """Whether a `with connection.transaction()` block began the transaction."""
     is_savepoint: bool = False
     """Whether a SAVEPOINT began the transaction, so that releasing that savepoint commits it."""
-    is_empty: bool = False
-    """Whether the transaction has run nothing but BEGIN IMMEDIATE, so that it can be restarted."""
     span: Any = None
     """The transaction's tracing span, and the span that was current in the application when the
     transaction began. See the `tracing` module."""
@@ -127,7 +125,6 @@ class RemoteTransaction:
     ) -> Steps[StatementResult]:
         """Run a statement, opening the transaction if it is the first one."""
         self._check_usable()
-        self.is_empty = False
         if self.reads_only and (not reads or self.begin is Begin.IMMEDIATE):
             # COMMIT needs a session, which can't be opened once the write lock is held.
             try:
@@ -168,7 +165,6 @@ class RemoteTransaction:
 
     def make_request(self, run: Run, deadline: float, pipelined: Sequence[Wait] = ()) -> Request:
         """Return the request for a statement, and assign IDs to it and the pipelined statements."""
-        self.is_empty = False
         timeout_ms = budget_ms(deadline - self.state.clock())
         run.id, run.transaction, run.timeout_ms = next_id(), self.number, timeout_ms
         for wait in pipelined:

@@ -223,6 +223,17 @@ class ConcurrentTransaction:
         """Make the attempt complete. If a result has changed, roll back and return the conflict."""
         return None if self.holds_lock else self._prepare(None, check)
 
+    def change_settings(self, settings: Settings, check: Check) -> Failed | None:
+        """Use other `STATEMENT_SETTINGS` from now on. A change needs the write lock."""
+        if self.aborted:
+            return ABORTED
+        if settings == self._settings and not self.holds_lock:
+            return None
+        failed = self.lock(check) or self._open_attempt.change_settings(settings)
+        if failed is not None:
+            self.roll_back()
+        return failed
+
     def lock(self, check: Check) -> Failed | None:
         """Keep the write lock until the transaction ends. Return the conflict if there is one."""
         if self.holds_lock:

@@ -26,7 +26,7 @@ from raftsql.sql.allowlist import (
     LOCAL_FUNCTIONS,
 )
 
-FORMAT_VERSION: Final = 4
+FORMAT_VERSION: Final = 5
 """The format version. Increment it when the system tables or the effects of an entry change."""
 
 UNIX_EPOCH_JULIAN_MS: Final = 210_866_760_000_000

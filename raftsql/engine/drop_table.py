@@ -26,7 +26,8 @@ Query = Callable[[str], list[Any]]
 _CHANGING_ACTIONS: Final = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})
 
 _CHILD_TABLES_SQL: Final = (
-    "SELECT name FROM sqlite_schema WHERE type = 'table' AND sql LIKE '%references%' ORDER BY name"
+    "SELECT name FROM sqlite_schema WHERE type = 'table' AND instr(lower(sql), 'references')"
+    " ORDER BY name"
 )
 
 

@@ -21,9 +21,6 @@ _KINDS: Final = {int(kind): kind for kind in CommandKind}
 
 HEADER_BYTES: Final = HEADER.size
 
-SETTINGS_AT: Final = 2
-"""The offset of the two bytes in a payload that hold the settings and the user ID."""
-
 decode_pair = msgspec.msgpack.Decoder(tuple[str, list[Any] | dict[str, Any] | None]).decode
 """Decodes a `Statement` as a tuple, which takes half the time."""
 
@@ -39,11 +36,6 @@ class Header(msgspec.Struct):
     session: int
     sequence: int
     acknowledged: int
-
-
-def settings_of(payload: bytes) -> int:
-    """Return the settings of a command, including the user ID."""
-    return payload[SETTINGS_AT] | payload[SETTINGS_AT + 1] << 8
 
 
 def header_of(payload: bytes) -> Header:

@@ -351,6 +351,8 @@ class Pipeline:
     @property
     def is_cheap(self) -> bool:
         """Whether the work may be committed, rolled back or replayed in the event loop."""
+        if self.writer.statements.like.is_replaced:  # The writer will have to reconnect.
+            return False
         count = size = 0
         for command in self.executed:
             if command.cheap_statements is None:

@@ -20,7 +20,7 @@ import apsw
 import msgspec
 
 from raftsql.engine.compiler import CompiledStatement
-from raftsql.engine.headers import COMMAND, HEADER_BYTES, settings_of
+from raftsql.engine.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.reader import MAX_PAGE_ROWS, Page, ServerCursor
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
 from raftsql.raft.messages import Entry
@@ -165,7 +165,7 @@ def tables_written(
         kind, body = payload[1], memoryview(payload)[HEADER_BYTES:]
         if kind in (CommandKind.RESTORE, CommandKind.CHUNKED_WRITE):
             return None
-        if (settings_of(payload) ^ settings) & SETTINGS_MASK:
+        if (header_of(payload).settings ^ settings) & SETTINGS_MASK:
             return None
         try:
             texts.update(text for text, _ in texts_of(kind, body))
@@ -198,6 +198,7 @@ def find_changed_read(
     rows = size = 0
     for read in read_set:
         try:
+            statements.like.prepare(read.sql, statements.schema)
             cached = statements.compiler.describe(read.sql)
             if read.is_comparable and not cached.is_examined:
                 statements.compiler.examine(read.sql, read.parameters, cached)

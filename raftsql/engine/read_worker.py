@@ -1,6 +1,6 @@
 """A worker process, which runs the queries that are not provably cheap, and its protocol.
 
-A worker has one read-only connection, and serves one query, cursor or transaction at a time.
+A worker uses one read-only connection, and serves one query, cursor or transaction at a time.
 Killing it therefore affects one client only. It exchanges length-prefixed msgpack messages with
 its node over a socket pair. `Query` and `Fetch` get a `Response`; other requests get none.
 
@@ -22,6 +22,7 @@ import apsw
 import msgspec
 
 from raftsql.engine.errors import code_of, is_corruption
+from raftsql.engine.like import LIKE_IS_STORED, is_stored_like_error
 from raftsql.engine.reader import (
     MAX_PAGE_BYTES,
     ConnectionCounters,
@@ -55,6 +56,7 @@ class Query(_Message, tag=10):
     max_rows: int
     in_transaction: bool
     """Whether to keep the read snapshot for further queries, until `Reset`."""
+    case_sensitive_like: bool = False
 
 
 class Fetch(_Message, tag=11):
@@ -142,7 +144,10 @@ class WorkerSession:
         self._path = path
         self._interrupted = interrupted
         self._vfs = vfs
+        self._readers: dict[bool, Reader] = {}
+        """The open connections, by their case_sensitive_like. See `raftsql.engine.like`."""
         self._reader: Reader | None = None
+        """The connection of the latest query."""
         self._position: Position | None = None
         """The position of the read snapshot, while a transaction keeps it."""
         self._cursors: dict[int, LocalCursor] = {}
@@ -167,14 +172,13 @@ class WorkerSession:
         return None
 
     def close(self) -> None:
-        if self._reader is not None:
-            self._reader.close()
+        for reader in self._readers.values():
+            reader.close()
 
     def _respond(self, request: Query | Fetch) -> Response:
         outcome: Rows | Failed | Unavailable | Corrupted
         try:
-            reader = self._reader = self._reader or Reader(self._path, vfs=self._vfs)
-            outcome = self._execute(reader, request)
+            outcome = self._execute(self._reader_for(request), request)
         except (ReadCancelled, ReadBusy) as error:
             outcome = Unavailable(str(error))
         except FatalReadError as error:
@@ -187,6 +191,17 @@ class WorkerSession:
         has_lost_snapshot = self._position is not None and not has_snapshot
         is_usable = not (has_lost_snapshot or is_out_of_memory(outcome))
         return Response(outcome, self._position or ORIGIN, is_usable, apsw.memory_used())
+
+    def _reader_for(self, request: Query | Fetch) -> Reader:
+        """Return the connection for a request. A transaction or cursor keeps its connection."""
+        if isinstance(request, Query) and self._position is None and not self._cursors:
+            mode = request.case_sensitive_like
+            self._reader = None
+            if mode not in self._readers:
+                self._readers[mode] = Reader(self._path, vfs=self._vfs, case_sensitive_like=mode)
+            self._reader = self._readers[mode]
+        assert self._reader is not None, "the first request is a query"
+        return self._reader
 
     def _execute(self, reader: Reader, request: Query | Fetch) -> Rows | Failed:
         limits = Limits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
@@ -223,6 +238,8 @@ class WorkerSession:
         A query can cause other I/O errors, for example by filling the temporary directory.
         """
         cause = error.__cause__
+        if self._reader is self._readers.get(True) and is_stored_like_error(cause):
+            return LIKE_IS_STORED
         if isinstance(cause, apsw.Error) and (
             is_corruption(cause) or code_of(cause) == apsw.SQLITE_IOERR_READ
         ):

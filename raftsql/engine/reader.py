@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import apsw
 import msgspec
 
-from raftsql.engine import connection, system_tables
+from raftsql.engine import connection, like, system_tables
 from raftsql.engine.authorizer import DENY, OK, authorize_query, uses_of
 from raftsql.engine.changes import watched
 from raftsql.engine.connection import STATEMENT_CACHE_SIZE, ConnectionKind, open_connection
@@ -188,7 +188,7 @@ def cursor_of(page: Page | Failed | None) -> ServerCursor | None:
 class Reader:
     """A read-only connection that runs each query with its client's counters and permissions."""
 
-    def __init__(self, path: Path, *, vfs: str = "") -> None:
+    def __init__(self, path: Path, *, vfs: str = "", case_sensitive_like: bool = False) -> None:
         self._internal = True
         """Set while raftsql's own statements run."""
         self._expired: Expired | None = None
@@ -218,6 +218,10 @@ class Reader:
             raise FatalReadError(f"cannot open {path} for reading: {error}") from error
         self._install(self.connection)
         system_tables.hide(self.connection)
+        if case_sensitive_like:
+            self.control(like.ENABLE_SQL, can_cache=False)
+            # Reloading fails if an index contains LIKE. Using that index would give wrong results.
+            self.control("PRAGMA writable_schema = RESET", can_cache=False)
         self._internal = False
 
     def _install(self, connection: apsw.Connection) -> None:

@@ -163,6 +163,9 @@ def replay_statements(
     statements, packed = writer.statements, b""
     result: Done | Failed
     for statement in logged:
+        if statement.settings is not None:
+            writer.use_settings(statement.settings)
+            continue
         work, body = statement.work, statement.body
         writer.pinned.set(statement.clock_ms, statement.seed)
         writer.interrupter.start(no_limit)

@@ -41,7 +41,7 @@ from raftsql.engine.snapshot import FILE_HEADER_BYTES, SQLITE_FILE, Disk
 from raftsql.engine.transaction import DONE
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import statement_info
-from raftsql.sql.allowlist import ALLOWED_FUNCTIONS
+from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
 from raftsql.sql.classify import Mode, StatementKind
 from raftsql_common.tokens import ascii_upper, quoted
 
@@ -194,7 +194,9 @@ def _authorize_inspection(
     connection.
     """
     if action == apsw.SQLITE_FUNCTION:
-        allowed = ascii_upper(second or "") in ALLOWED_FUNCTIONS
+        # A column default may name an unknown function, which nothing can call.
+        reason = function_rejection(ascii_upper(second or ""), in_write=True)
+        allowed = reason in (None, UNKNOWN_FUNCTION)
     elif action == apsw.SQLITE_PRAGMA:
         allowed = (first or "").lower() in _INSPECTION_PRAGMAS
     else:

@@ -51,6 +51,8 @@ _NO_ARGUMENTS: Final = [["(", following] for following in (")", "*", "ALL", "DIS
 
 FAIL: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
 
+LIKE: Final = re.compile(r"\bLIKE\b", re.IGNORECASE)
+
 _GENERATED: Final = re.compile(r"\bAS\b", re.IGNORECASE)
 
 
@@ -87,6 +89,8 @@ class Schema:
         """Whether a foreign key may be deferred."""
         self.uses_fail = FAIL.search(text) is not None
         """Whether a constraint or a trigger may use the conflict resolution FAIL."""
+        self.uses_like = LIKE.search(text) is not None
+        """Whether a definition may evaluate LIKE."""
         self.uses_counters = any(_calls_counter(sql) for *_, sql in self._objects)
         """Whether a definition may call changes(), total_changes() or last_insert_rowid()."""
 
@@ -128,6 +132,16 @@ class Schema:
             and generated_expressions(sql)
         }
         return generated | self.virtual | self._of_kind("view")
+
+    @cached_property
+    def stores_like(self) -> bool:
+        """Whether an index or a generated column evaluates LIKE."""
+        return any(
+            _calls_like(text)
+            for kind, _, _, sql in self._objects
+            if kind in ("index", "table") and LIKE.search(sql)
+            for text in ([sql] if kind == "index" else generated_expressions(sql))
+        )
 
     @cached_property
     def grant_tables(self) -> dict[str, str]:
@@ -208,6 +222,18 @@ def _calls_counter(sql: str) -> bool:
     return any(
         key in COUNTER_FUNCTIONS and keys[index + 1 : index + 3] in _NO_ARGUMENTS
         for index, key in enumerate(keys)
+    )
+
+
+def _calls_like(sql: str) -> bool:
+    """Return whether an index definition or an expression has the LIKE operator or function."""
+    tokens = tokenize(sql)
+    start = next((index for index, token in enumerate(tokens) if token.key == "("), 0)
+    return any(
+        token.key == "LIKE"
+        and (word(tokens, index) == "LIKE" or following.key == "(")
+        and following.key not in (",", ")")  # Otherwise it is a column with that name.
+        for index, (token, following) in enumerate(pairwise(tokens[start:]), start)
     )
 
 

@@ -35,6 +35,7 @@ from raftsql.engine.errors import (
 )
 from raftsql.engine.foreign_keys import ForeignKeys
 from raftsql.engine.interrupt import Interrupter
+from raftsql.engine.like import WriterLike
 from raftsql.engine.rowids import MAX_ROWID, ROWID_TOO_HIGH, RowidGuard
 from raftsql.engine.schema import FAIL, Schema
 from raftsql.engine.schema_state import SchemaState
@@ -116,6 +117,7 @@ class Statements:
         self.compiler = Compiler(connection, authorizer, self.execute_internal)
         self.counters = ClientCounters(connection, authorizer)
         self.foreign_keys = ForeignKeys(connection, self.execute_internal)
+        self.like = WriterLike(self.execute_internal)
         self.state = SchemaState(connection, authorizer, self.execute_internal)
         self.state.listeners.append(self.compiler.clear_cache)
         self.was_read = self.had_effect = False
@@ -145,6 +147,7 @@ class Statements:
 
     def command(self, sql: str, parameters: Parameters, counters: Counters) -> Done:
         """Run one statement."""
+        self.like.prepare(sql, self.schema)
         statement = self.compiler.lookup(sql)
         if statement is not None and statement.is_quick:
             return self._run_quick(sql, parameters, statement, counters)
@@ -156,6 +159,7 @@ class Statements:
         """Run a statement for each row of parameters. The result covers all of them."""
         if not rows:
             return Done(0, 0)
+        self.like.prepare(sql, self.schema)
         self.counters.load(counters)
         result = _Result()
         statement = self._run_many(sql, iter(rows), result, keep_rows=True)
@@ -166,6 +170,7 @@ class Statements:
         self.counters.load(counters)
         changes, rowid = NO_COUNT, 0
         for item in statements:
+            self.like.prepare(item.sql, self.schema)
             result = _Result()
             statement = self._run(item.sql, item.parameters, result)
             if statement.changes_rows:
@@ -190,6 +195,7 @@ class Statements:
 
     def execute_in_transaction(self, sql: str, parameters: Parameters) -> Done:
         """Run one statement."""
+        self.like.prepare(sql, self.schema)
         result, total, self.was_inexact = _Result(), self.counters.total, False
         statement = self._run(sql, parameters, result)
         self.was_read = statement.reads
@@ -204,6 +210,7 @@ class Statements:
         self.was_read, self.was_inexact, self.had_effect = False, False, bool(rows)
         if not rows:
             return Done(0, self.connection.last_insert_rowid())
+        self.like.prepare(sql, self.schema)
         result, total, remaining = _Result(), self.counters.total, iter(rows)
         try:
             statement = self._run_many(sql, remaining, result, keep_rows=False)

@@ -24,6 +24,7 @@ from raftsql.engine.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.engine.read_set import ReadSet, RecordedRead, find_changed_read, tables_written
 from raftsql.engine.replay import digest_in_transaction, replay_statements
 from raftsql.engine.statements import COMMAND_ERRORS
+from raftsql.engine.writer import setting_pragmas
 from raftsql.raft.messages import Entry
 from raftsql.sql.classify import find_inexact_function
 from raftsql.sql.commands import (
@@ -84,6 +85,8 @@ class OpenTransaction:
         self._pipeline = pipeline
         self._writer = writer = pipeline.writer
         self.settings = settings
+        """The settings at the start of the transaction, which go into the command's header."""
+        self._current_settings = settings
         self._counters = counters
         self.logged = StatementLog(writer.path.parent)
         """The statements that followers have to replay."""
@@ -176,6 +179,26 @@ class OpenTransaction:
                 result = self.execute(Statement(sql), clock_ms=clock_ms, seed=seed, check=check)
                 if isinstance(result, Failed):
                     return result
+        return None
+
+    def change_settings(self, settings: Settings) -> Failed | None:
+        """Use other `STATEMENT_SETTINGS` from now on. An error aborts the transaction."""
+        if self.aborted:
+            return ABORTED
+        if settings == self._current_settings:
+            return None
+        assert not self.is_evictable, "only the holder of the write lock may change its settings"
+        pragmas = setting_pragmas(settings ^ self._current_settings, settings)
+        body = encode(Statement("; ".join(pragmas)))
+        with self._writer.guard:
+            self._pipeline.open()
+            self._release_savepoint()
+            change = LoggedStatement(Work.EXECUTE, Raw(body), 0, 0, 0, settings=settings)
+            if failed := self.logged.append(change):
+                self.roll_back()
+                return replace(failed, ended=True)
+            self._writer.use_settings(settings)
+        self._current_settings, self._all_cheap = settings, False
         return None
 
     def _release_savepoint(self) -> None:
@@ -274,7 +297,9 @@ class OpenTransaction:
         self.logged.close()
         if pipeline.transaction is self:
             self.aborted, pipeline.transaction = True, None
-            if self._has_savepoint and pipeline.is_open:
+            if self._writer.statements.like.is_replaced:
+                pipeline.unwind()
+            elif self._has_savepoint and pipeline.is_open:
                 with self._writer.guard:
                     self._writer.statements.execute_internal("ROLLBACK TO raftsql")
                     self._release_savepoint()

@@ -22,7 +22,14 @@ from raftsql.engine.statements import Statements
 from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.access import Change, RemoveUser, apply_change
-from raftsql.sql.commands import PRAGMA_SETTINGS, USER_SHIFT, Counters, Settings, encode
+from raftsql.sql.commands import (
+    PRAGMA_SETTINGS,
+    STATEMENT_SETTINGS,
+    USER_SHIFT,
+    Counters,
+    Settings,
+    encode,
+)
 
 UNSET: Final = -1
 """The value of `Writer.settings` before the first command."""
@@ -31,6 +38,15 @@ DEFER: Final = int(Settings.DEFER_FOREIGN_KEYS)
 
 WAL_HEADER_BYTES: Final = 24
 """The size of the header before each page in the WAL."""
+
+
+def setting_pragmas(changed: int, settings: int) -> list[str]:
+    """Return the PRAGMAs that give the `changed` statement settings their values in `settings`."""
+    return [
+        f"PRAGMA {str(setting.name).lower()} = {'ON' if settings & setting else 'OFF'}"
+        for setting in STATEMENT_SETTINGS
+        if changed & setting
+    ]
 
 
 class Guard:
@@ -152,19 +168,18 @@ class Writer:
         """Switch to the settings and the user of a command.
 
         Unlike PRAGMA foreign_keys, this works inside a transaction. That is safe because no command
-        leaves an unresolved violation.
+        leaves an unresolved violation, and a client's transaction can't change that setting.
         """
-        statements = self.statements
-        if self.settings == UNSET or (settings ^ self.settings) & PRAGMA_SETTINGS:
-            keys = int(bool(settings & Settings.FOREIGN_KEYS))
-            self.connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, keys)
-            recursive = int(bool(settings & Settings.RECURSIVE_TRIGGERS))
-            statements.execute_internal(f"PRAGMA recursive_triggers = {recursive}", can_cache=False)
-            defers = bool(settings & DEFER)
-            statements.execute_internal(
-                f"PRAGMA defer_foreign_keys = {int(defers)}", can_cache=False
-            )
-            statements.foreign_keys.defers_all = defers
+        statements, config = self.statements, self.connection.config
+        changed = PRAGMA_SETTINGS if self.settings == UNSET else settings ^ self.settings
+        if changed & PRAGMA_SETTINGS:
+            enabled = Settings(settings & PRAGMA_SETTINGS)
+            config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(Settings.FOREIGN_KEYS in enabled))
+            # Skip unchanged settings: turning deferral off forgets the pending violations.
+            for pragma in setting_pragmas(changed, settings):
+                statements.execute_internal(pragma, can_cache=False)
+            statements.foreign_keys.defers_all = Settings.DEFER_FOREIGN_KEYS in enabled
+            statements.like.is_case_sensitive = Settings.CASE_SENSITIVE_LIKE in enabled
             statements.compiler.clear_cache()  # These settings change the bytecode.
         statements.foreign_keys.drops_may_cascade = bool(settings & Settings.EXPLICIT_FOREIGN_KEYS)
         statements.compiler.user = settings >> USER_SHIFT
@@ -177,6 +192,7 @@ class Writer:
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
             or statements.state.has_savepoints  # The next client could use those savepoints.
+            or statements.like.is_replaced
             or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES
             or (recorder is not None and recorder.waiting_bytes > MAX_UNSAVED_BYTES)
         )
@@ -237,6 +253,11 @@ class Writer:
         self.statements.state.end_transaction()
         if bool(self.watched.until_ms) != (self.recorder is not None):
             self.reconnect()  # SQLite compiles statements differently with a preupdate hook.
+        self._restore_like()
+
+    def _restore_like(self) -> None:
+        if self.statements.like.is_replaced:
+            self.reconnect()  # See `raftsql.engine.like`.
 
     def _invalidate_readers(self) -> None:
         """Make readers reload the schema. SQLite does not notify them of new ANALYZE statistics."""
@@ -260,3 +281,4 @@ class Writer:
         if access is not self.access:
             self.access = access
             self.statements.compiler.set_access(access)
+        self._restore_like()

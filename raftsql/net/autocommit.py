@@ -32,6 +32,7 @@ from raftsql.sql.commands import (
     ErrorCode,
     Failed,
     OpenSession,
+    Settings,
     Statement,
     Work,
     encode,
@@ -186,6 +187,7 @@ def read_of(
         run.page_rows,
         requests.deadline_ms(run.timeout_ms),
         identity.timeouts(run).statement_ms,
+        case_sensitive_like=Settings.CASE_SENSITIVE_LIKE in settings_of(run),
     )
 
 

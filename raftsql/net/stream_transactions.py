@@ -26,7 +26,7 @@ from raftsql.replica.requests import RequestError, StatementLimits, Write
 from raftsql.replica.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
-from raftsql.sql.commands import CommandKind, ErrorCode
+from raftsql.sql.commands import STATEMENT_SETTINGS, CommandKind, ErrorCode, Settings
 from raftsql_common import frames
 from raftsql_common.frames import Begin
 from raftsql_common.tokens import Control
@@ -173,6 +173,7 @@ class StreamTransactions:
             statements, len(run.body),
             Responder(requests, run.id), requests.deadline_ms(run.timeout_ms),
             StatementLimits(transaction.timeouts.statement_ms, may_use_reserve),
+            _changed_settings(transaction.settings, run),
         )  # fmt: skip
         read = None
         if reads and transaction.reads_snapshot:
@@ -248,3 +249,12 @@ class StreamTransactions:
         self._local.clear()
         for number in list(self.forwarded):
             self._roll_back_forwarded(number)
+
+
+def _changed_settings(first: Settings, run: frames.Run) -> Settings | None:
+    """Return the settings for a statement, or None if they are the transaction's first ones."""
+    changed = first ^ settings_of(run)
+    if changed & Settings.CASE_SENSITIVE_LIKE:
+        raise InvalidValue("case_sensitive_like cannot change inside a transaction")
+    changed &= STATEMENT_SETTINGS
+    return first ^ changed if changed else None

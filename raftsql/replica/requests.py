@@ -147,6 +147,7 @@ class Read(Struct, eq=False):
     deadline_ms: int = 0
     statement_timeout_ms: int = 0
     """Maximum execution time for each page of the result, or 0 for no limit."""
+    case_sensitive_like: bool = False
     index: int = 0
     """The index that must be applied before the query may run."""
     snapshot: ReadSnapshot | None = None

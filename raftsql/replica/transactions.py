@@ -138,6 +138,8 @@ class TransactionRequest(Struct, eq=False):
     reply: Reply
     deadline_ms: int = 0
     limits: StatementLimits = NO_LIMITS
+    settings: Settings | None = None
+    """The settings for the statements, if they differ from the transaction's first settings."""
     cancelled: bool = False
     observer: RequestObserver | None = None
 
@@ -439,6 +441,7 @@ class ClientTransaction:
         if (
             len(request.statements) == 1
             and isinstance(statement, Statement)
+            and request.settings is None
             and request.size <= MAX_CHEAP_BYTES
             and pipeline.is_cheap_statement(statement.sql, self.settings)
             and (pipeline.is_open or pipeline.is_cheap)  # Otherwise a long replay comes first.
@@ -465,6 +468,8 @@ class ClientTransaction:
     ) -> Done | Failed:
         check, seed, started_ms = self._check_for(request), self._io.seed, self._io.now_ms()
         statements = request.statements
+        if statements and (failed := self._use_settings(open_, request, check)):
+            return failed
         result: Done | Failed = Done(0, 0)
         if len(statements) == 1:
             result = open_.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
@@ -494,6 +499,17 @@ class ClientTransaction:
             return open_.validate(self._check_for(request)) or result
 
         self._submit(State.EXECUTING, validate, self._executed, is_cheap=is_cheap)
+
+    def _use_settings(
+        self,
+        open_: OpenTransaction | ConcurrentTransaction,
+        request: TransactionRequest,
+        check: Check,
+    ) -> Failed | None:
+        settings = self.settings if request.settings is None else request.settings
+        if isinstance(open_, ConcurrentTransaction):
+            return open_.change_settings(settings, check)
+        return open_.change_settings(settings)
 
     def _executed(self, result: Done | Failed) -> None:
         if _is_conflict(result):

@@ -278,6 +278,7 @@ class WorkerPool:
                 permissions,
                 max_rows,
                 snapshot.is_transaction,
+                read.case_sensitive_like,
             )
         if snapshot.worker is None:
             snapshot.worker = self._idle.popitem()[0] if self._idle else self._start_worker()

@@ -37,7 +37,7 @@ Use = tuple[int, str]
 """An operation and the lowercase name of its table."""
 
 MAX_USER_NUMBER: Final = 4095
-"""The highest user ID. A command's header has 12 bits for it."""
+"""The highest user ID. It must fit in a command's header."""
 
 MAX_NAME_LENGTH: Final = 64
 """Maximum number of characters in a user name."""

@@ -264,9 +264,6 @@ _VACUUM: Final = "use VACUUM, which is replicated"
 _CHECKPOINT: Final = "let the node checkpoint automatically, or run `raftsql snapshot`"
 
 REJECTED_PRAGMAS: Final = {
-    "CASE_SENSITIVE_LIKE": Explanation(
-        "it would change the behavior of LIKE on only one node", "use GLOB, or LIKE with lower()"
-    ),
     "INCREMENTAL_VACUUM": Explanation(_FILE, _VACUUM),
     "SHRINK_MEMORY": Explanation(_NODE, "remove it"),
     "TEMP_STORE_DIRECTORY": Explanation(_NODE, "remove it"),
@@ -309,7 +306,6 @@ READ_ONLY_PRAGMAS: Final = {
     ),
     "JOURNAL_MODE": Explanation(_NODE, "remove it, because nodes always use WAL mode"),
     "JOURNAL_SIZE_LIMIT": Explanation(_NODE, _REMOVE),
-    "LEGACY_ALTER_TABLE": Explanation(_BEHAVIOR, "remove it, and let ALTER TABLE update the views"),
     "LOCKING_MODE": Explanation(_NODE, "use BEGIN IMMEDIATE to block other writes"),
     "MAX_PAGE_COUNT": Explanation(
         _NODE, "monitor raftsql_database_size_bytes and the free disk space"
@@ -348,7 +344,7 @@ INTERNAL_PREFIX: Final = "SQLITE_RAFTSQL_"
 
 SYSTEM_TABLE: Final = Explanation("it is a raftsql system table", "use `raftsql status`")
 
-_UNKNOWN_FUNCTION: Final = Explanation(
+UNKNOWN_FUNCTION: Final = Explanation(
     "there is no such function", "use a built-in function, or compute the value in the application"
 )
 
@@ -373,7 +369,7 @@ def function_rejection(name: str, *, in_write: bool) -> Explanation | None:
         return FORBIDDEN_FUNCTIONS.get(name)
     if name in INEXACT_FUNCTIONS:
         return INEXACT
-    return None if name in ALLOWED_FUNCTIONS else LOCAL_FUNCTIONS.get(name, _UNKNOWN_FUNCTION)
+    return None if name in ALLOWED_FUNCTIONS else LOCAL_FUNCTIONS.get(name, UNKNOWN_FUNCTION)
 
 
 def table_rejection(name: str, *, in_write: bool) -> Explanation | None:
@@ -421,7 +417,6 @@ NO_OP_PRAGMAS: Final = {
     "IGNORE_CHECK_CONSTRAINTS": NoOpPragma(_OFF),
     "JOURNAL_MODE": NoOpPragma("WAL", "wal"),
     "JOURNAL_SIZE_LIMIT": NoOpPragma("", -1),
-    "LEGACY_ALTER_TABLE": NoOpPragma(_OFF),
     "LOCKING_MODE": NoOpPragma("NORMAL", "normal"),
     "MMAP_SIZE": NoOpPragma("", 0),
     "PAGE_SIZE": NoOpPragma("4096"),

@@ -44,6 +44,7 @@ from raftsql_common.tokens import (
     ascii_upper,
     is_name,
     iter_tokens,
+    matching_parentheses,
     parse_control,
     parse_pragma,
     statements,
@@ -318,6 +319,18 @@ def _check_alteration(tokens: list[Token]) -> None:
         reason = f"it would change the meaning of {name} in existing indexes, and corrupt them"
         alternative = "rename the column first" if verb == "DROP" else "choose another name"
         reject(tokens, index, f"the column {name.lower()}", Explanation(reason, alternative))
+
+
+def default_tokens(tokens: list[Token]) -> set[int]:
+    """Return the tokens of the column defaults in a CREATE TABLE or ALTER TABLE."""
+    if word(tokens, 1) != "TABLE":
+        return set()
+    return {
+        index
+        for opening, closing in matching_parentheses(tokens).items()
+        if word(tokens, opening - 1) == "DEFAULT"
+        for index in range(opening, closing)
+    }
 
 
 def explained(tokens: list[Token]) -> list[Token]:

@@ -19,6 +19,7 @@ from raftsql_common.frames import KEEP_CHILD_ROWS as KEEP_CHILD_ROWS
 from raftsql_common.frames import MAX_STATEMENTS as MAX_STATEMENTS
 from raftsql_common.frames import MAX_TRANSACTION_BYTES as MAX_TRANSACTION_BYTES
 from raftsql_common.frames import PRAGMA_SETTINGS as PRAGMA_SETTINGS
+from raftsql_common.frames import STATEMENT_SETTINGS as STATEMENT_SETTINGS
 from raftsql_common.frames import TIMEOUT_PRAGMAS as TIMEOUT_PRAGMAS
 from raftsql_common.frames import Column as Column
 from raftsql_common.frames import CommandResult as CommandResult
@@ -86,7 +87,7 @@ _VISIBLE: Final = frozenset(
 )
 """The command kinds whose effects are visible to SQL statements."""
 
-HEADER: Final = struct.Struct("<BBHqQQQQ")
+HEADER: Final = struct.Struct("<BBIqQQQQ")
 """The header of a command: version, kind, settings, clock in ms, seed, session, sequence and
 acknowledged.
 
@@ -95,10 +96,10 @@ The settings field has the connection's settings in its low bits, and the user I
 Session 0 means no session, so the command is not deduplicated.
 """
 
-USER_SHIFT: Final = 4
+USER_SHIFT: Final = 16
 """The bit offset of the user ID in a command's settings field."""
 
-SETTINGS_MASK: Final = (1 << USER_SHIFT) - 1
+SETTINGS_MASK: Final = sum(Settings)
 """The bits of the settings field that hold the connection's settings."""
 
 
@@ -114,6 +115,9 @@ class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
     """The digest of the result on the leader. A replica with a different result has diverged."""
     failed: bool = False
     """A failed statement is logged if it may have had an effect, as INSERT OR FAIL can."""
+    settings: int | None = None
+    """If set, this is not executed, but changes the settings for the rest of a transaction. The
+    body then contains the equivalent PRAGMAs, for operators."""
 
 
 class Counters(msgspec.Struct, array_like=True, frozen=True):

@@ -29,6 +29,7 @@ from raftsql.sql.allowlist import (
     PAGE_NUMBERS,
     PINNED_FUNCTIONS,
     REJECTED_FUNCTIONS,
+    UNKNOWN_FUNCTION,
     Explanation,
     function_rejection,
     table_rejection,
@@ -41,12 +42,21 @@ from raftsql.sql.classify import (
     Pinned,
     StatementKind,
     classify,
+    default_tokens,
     explained,
     reject,
     single_statement,
 )
 from raftsql.sql.tree import FunctionCall, Outline, outline_of
-from raftsql_common.tokens import QUOTED, STRING, WORD, Token, TokenKind, ascii_upper, word
+from raftsql_common.tokens import (
+    QUOTED,
+    STRING,
+    WORD,
+    Token,
+    TokenKind,
+    ascii_upper,
+    word,
+)
 
 _DETERMINISTIC: Final = Deterministic()
 
@@ -138,8 +148,11 @@ def _call_name(token: Token) -> str:
 
 
 def _check_names(tokens: list[Token], outline: Outline, *, in_write: bool) -> None:
+    defaults = default_tokens(tokens)
     for index in sorted(call.name for call in outline.calls):
-        if reason := function_rejection(tokens[index].key, in_write=in_write):
+        reason = function_rejection(tokens[index].key, in_write=in_write)
+        # As in SQLite, an unknown function in a DEFAULT fails only an INSERT that needs the value.
+        if reason and not (reason is UNKNOWN_FUNCTION and index in defaults):
             reject(tokens, index, _call_name(tokens[index]), reason)
     for index in sorted(outline.tables):
         if reason := table_rejection(ascii_upper(tokens[index].key), in_write=in_write):

@@ -486,22 +486,6 @@ def test_bookmark_transfers_between_connections(server: FakeServer, table: Conne
     other.close()
 
 
-def test_setting_after_begin_immediate_applies_to_transaction(
-    server: FakeServer, table: Connection
-) -> None:
-    table.execute("BEGIN IMMEDIATE")
-    table.execute("PRAGMA defer_foreign_keys = ON")
-    table.execute("INSERT INTO t(b) VALUES('x')")
-    runs = [frame for frame in server.frames if isinstance(frame, f.Run)]
-    begun = [run for run in runs if run.transaction == runs[-1].transaction]
-    assert begun[0].begin == f.Begin.IMMEDIATE
-    assert {f.Settings(run.settings) for run in begun} == {
-        f.Settings.FOREIGN_KEYS | f.Settings.DEFER_FOREIGN_KEYS
-    }
-    table.commit()
-    assert table.execute("SELECT b FROM t").fetchall() == [("x",)]
-
-
 def test_constraint_error_advances_bookmark(server: FakeServer) -> None:
     writer = connect(server.url, autocommit=True)
     writer.execute("CREATE TABLE names(name UNIQUE)")

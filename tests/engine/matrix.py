@@ -209,7 +209,7 @@ REJECTED = [
     Case("rejected", "CREATE VIRTUAL TABLE x USING dbstat"),
     Case("rejected", "PRAGMA journal_mode = DELETE"),
     Case("rejected", "PRAGMA writable_schema = ON"),
-    Case("rejected", "PRAGMA case_sensitive_like = ON"),
+    Case("rejected", "PRAGMA reverse_unordered_selects = ON"),
     Case("rejected", "INSERT INTO log(k) SELECT rootpage FROM sqlite_schema"),
     Case("rejected", "DELETE FROM sqlite_raftsql_position"),
     Case("rejected", "CREATE TRIGGER x AFTER INSERT ON base BEGIN SELECT sqlite_version(); END"),

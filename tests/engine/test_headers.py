@@ -8,7 +8,7 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
-from raftsql.engine.headers import HEADER_BYTES, SETTINGS_AT, decode_pair, header_of
+from raftsql.engine.headers import HEADER_BYTES, decode_pair, header_of
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.sql.commands import CommandKind, Settings, Statement, encode, encode_command
 
@@ -31,7 +31,7 @@ def test_header_round_trips() -> None:
     header = header_of(payload)
     assert header.kind == CommandKind.VACUUM
     assert {name: getattr(header, name) for name in FIELDS} == FIELDS
-    assert payload[SETTINGS_AT] == Settings.FOREIGN_KEYS
+    assert header_of(payload).settings == Settings.FOREIGN_KEYS
     assert decode_pair(payload[HEADER_BYTES:]) == ("SELECT 1", [])
 
 

@@ -127,12 +127,17 @@ def test_rejects_definition_that_validator_rejects(path: Path, statement: str, w
     assert words in reasons(create_file(path, statement))
 
 
+def test_accepts_unknown_function_in_default(path: Path) -> None:
+    assert reasons(create_file(path, "CREATE TABLE t (a DEFAULT (gen_random_uuid()))")) == ""
+
+
 @pytest.mark.parametrize(
     "statement",
     [
         'CREATE INDEX i ON fine (a) WHERE b = "later"',
         'CREATE INDEX i ON fine (b || "later")',
         'CREATE TABLE t (a, b AS (a || "later"))',
+        'CREATE TABLE t (a DEFAULT (unknown()), b AS (a || "later"))',
     ],
 )
 def test_rejects_double_quoted_string_in_index_or_generated_column(

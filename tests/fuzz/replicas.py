@@ -52,7 +52,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             continue
         note(sql)
         sent += 1
-        settings = Settings(rng.choice([1, 1, 1, 0, 3, 5]))
+        settings = Settings(rng.choice([1, 1, 1, 0, 3, 5, 17, 33, 48]))
         entry = leader.log.sql(sql, on=leader.machine, checks=MAX_CHECKS, settings=settings)
         (result,) = leader.machine.apply([entry])
         assert result is not None

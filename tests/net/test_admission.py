@@ -140,8 +140,8 @@ def test_one_invalid_statement_rejects_whole_script(validator: Admission) -> Non
 
 
 def test_ignores_unknown_settings() -> None:
-    assert settings_of(Run(1, 1, b"", settings=0xFF)) == Settings(15)
-    assert settings_of(Run(1, 1, b"", settings=-16)) == Settings(0)
+    assert settings_of(Run(1, 1, b"", settings=0xFF)) == Settings(63)
+    assert settings_of(Run(1, 1, b"", settings=-64)) == Settings(0)
 
 
 def test_validates_in_either_mode(validator: Admission) -> None:

@@ -326,7 +326,7 @@ def test_node_can_forward_only_for_existing_users(env: AuthEnv) -> None:
     identity.caller = Caller("a node", is_node=True)
     identity.check()
     assert identity.user(run(user=2)) == 2
-    assert int(identity.with_user(Settings.FOREIGN_KEYS, run(user=2))) == 0x21
+    assert int(identity.with_user(Settings.FOREIGN_KEYS, run(user=2))) == 0x20001
     for unknown_user in (0, 77):
         with pytest.raises(InvalidValue):
             identity.user(run(user=unknown_user))

@@ -130,6 +130,7 @@ def page() -> str:
             if not name.lower().startswith("django_")
         )
         + ", and the `django_*` date and time functions.\n",
+        "As in SQLite, a column's DEFAULT may call an unknown function. Only a statement that needs the default value fails.\n",
         "These functions are not allowed in indexes or generated columns, because their results are random or"
         f" depend on time zone data: {_names(allowlist.UNSTABLE_FUNCTIONS)}.\n",
         "## Virtual tables\n",
@@ -139,6 +140,10 @@ def page() -> str:
         _table("Module", _reasons(allowlist.LOCAL_MODULES | allowlist.FORBIDDEN_MODULES, "{}")),
         "## PRAGMAs\n",
         f"These PRAGMAs are settings of the connection: {_names(allowlist.SETTING_PRAGMAS)}.\n",
+        "They are sent with each statement, and replicated with each write. `case_sensitive_like` has three restrictions:\n",
+        "- It can't be changed inside a transaction.\n"
+        "- While it is on, statements fail if an index or a generated column in the database contains LIKE. In SQLite, that combination corrupts the index.\n"
+        "- While it is on, a write that may evaluate LIKE is not batched with other writes, so it is slower. If a view, trigger or constraint contains LIKE, this applies to every write.\n",
         f"Setting one of these PRAGMAs is a replicated write: {_names(allowlist.WRITE_PRAGMAS)}.\n",
         "These PRAGMAs read the schema, and a write may use them as table-valued functions: "
         + _names(allowlist.SCHEMA_PRAGMAS)

@@ -62,7 +62,7 @@ def test_accepts_and_ignores_pragma_optimize(text: str) -> None:
     "text",
     [
         "journal_mode = delete",
-        "legacy_alter_table = on",
+        "reverse_unordered_selects = on",
         "query_only = on",
         "encoding = 'UTF-16'",
         "locking_mode = exclusive",
