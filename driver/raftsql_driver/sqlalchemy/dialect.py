@@ -128,6 +128,8 @@ class RaftsqlDialect(SQLiteDialect):
     def import_dbapi(cls) -> Any:
         return raftsql_driver
 
+    dbapi: Any = import_dbapi  # This is the method's name in SQLAlchemy 1.4.
+
     @classmethod
     def get_pool_class(cls, url: URL) -> type[pool.Pool]:
         return RaftsqlPool

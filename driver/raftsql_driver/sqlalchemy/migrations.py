@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from sqlalchemy import Connection, Select
+from sqlalchemy.engine import Connection
 from sqlalchemy.schema import CreateTable
+from sqlalchemy.sql import Select
 
 VERSION_COLUMN: Final = "version_num"
 
