@@ -15,6 +15,7 @@ from raftsql_common.frames import Interrupt, Run, Settings, Work
 from raftsql_driver import conninfo, generators, timeouts
 from raftsql_driver.cluster import BaseCluster
 from raftsql_driver.conninfo import ConnInfo, ConsistencyLevel, IsolationLevel, Options
+from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import DataError, ProgrammingError, TransactionLost, public_name
 from raftsql_driver.generators import StatementResult
 from raftsql_driver.rows import RowFactory
@@ -32,6 +33,16 @@ _BOOKMARK_PREFIX: Final = "raftsql:1:"
 _MAX_INDEX_DIGITS: Final = 18
 """Maximum length of a bookmark's log index. A bookmark may come from an untrusted source such as a
 cookie, and a larger index would not fit in a frame."""
+
+
+class _FalsyInt(int):
+    def __bool__(self) -> bool:
+        return False
+
+
+_LEGACY_WITHOUT_AUTOCOMMIT: Final = _FalsyInt(LEGACY_TRANSACTION_CONTROL)
+"""Code for sqlite3 compares `autocommit` with -1, but other code tests it as a boolean, and would
+skip its commit if it were truthy."""
 
 
 class ConnectionState:
@@ -54,6 +65,12 @@ class ConnectionState:
         self._timeouts = timeouts.from_options(address)
         self._detect_types = options.get("detect_types", 0)
         self._autocommit = address.autocommit
+        self._legacy_autocommit = options.get("isolation_level", "") is None
+        """Whether `isolation_level` was set to None. It applies unless `autocommit` is explicit."""
+        self._is_autocommit_explicit = (
+            options.get("autocommit") in (True, False)
+            or self._autocommit != self._legacy_autocommit  # The URL has set it.
+        )
         self._isolation_level = address.isolation_level
         self._settings = DEFAULT_SETTINGS
         """The `Settings` bits that are sent with each statement."""
@@ -85,9 +102,15 @@ class ConnectionState:
         return f"<{public_name(self)} {state} at {self.node}>"
 
     @property
-    def autocommit(self) -> bool:
-        """Whether each statement outside an explicit transaction is committed immediately."""
-        return self._autocommit
+    def autocommit(self) -> int:
+        """Whether each statement outside an explicit transaction is committed immediately.
+
+        As in sqlite3, the value equals `LEGACY_TRANSACTION_CONTROL` until it is set, because
+        `isolation_level` decides. That value is truthy only in autocommit mode.
+        """
+        if self._is_autocommit_explicit:
+            return self._autocommit
+        return LEGACY_TRANSACTION_CONTROL if self._autocommit else _LEGACY_WITHOUT_AUTOCOMMIT
 
     @property
     def isolation_level(self) -> IsolationLevel | None:

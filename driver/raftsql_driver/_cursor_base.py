@@ -5,6 +5,7 @@ A cursor holds at most two pages of a large result in memory: the current page a
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -49,6 +50,7 @@ from raftsql_driver.rows import (
     convert,
     converters,
     describe,
+    sqlite3_cursor,
     tuple_row,
 )
 from raftsql_driver.statements import StatementTraits
@@ -336,6 +338,8 @@ class BaseCursor(Generic[ConnectionT]):
         factory = self._row_factory
         if factory is None or factory is tuple_row:
             self._page = self._values
+        elif isinstance(factory, type) and issubclass(factory, sqlite3.Row):
+            self._page = map(partial(factory, sqlite3_cursor(self)), self._values)
         else:
             self._page = map(partial(factory, self), self._values)
 

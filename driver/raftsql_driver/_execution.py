@@ -21,7 +21,7 @@ from raftsql_common.frames import (
     Work,
     encode,
 )
-from raftsql_driver import bulk, conversion, generators, statements, timeouts
+from raftsql_driver import bulk, conversion, dumps, generators, statements, timeouts
 from raftsql_driver._callbacks import explain_missing
 from raftsql_driver._cursor_base import AnyCursor
 from raftsql_driver._transaction_control import TransactionControl
@@ -223,7 +223,7 @@ class StatementExecution(TransactionControl):
         if self._is_legacy and not self._is_in_block:
             yield from self._commit(deadline)
         batch: list[Statement] = []
-        for sql in statements.split(self._check_sql(script)):
+        for sql in dumps.translate_script(statements.split(self._check_sql(script))):
             traits = statement_traits(sql)
             if traits.control is Control.NONE:
                 batch.append(Statement(sql))

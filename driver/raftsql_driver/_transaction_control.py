@@ -59,21 +59,24 @@ class TransactionControl(Sqlite3Compat):
         """
         self._is_managed = is_managed
 
-    def _set_autocommit(self, autocommit: bool) -> Steps[None]:
+    def _set_autocommit(self, autocommit: int) -> Steps[None]:
+        is_explicit = autocommit != LEGACY_TRANSACTION_CONTROL
+        yield from self._switch_mode(bool(autocommit) if is_explicit else self._legacy_autocommit)
+        self._is_autocommit_explicit = is_explicit
+
+    def _set_isolation_level(self, level: str | None) -> Steps[None]:
+        if level is not None:
+            self._isolation_level = conninfo.isolation_level(level)
+        yield from self._switch_mode(level is None)
+        self._legacy_autocommit, self._is_autocommit_explicit = level is None, False
+
+    def _switch_mode(self, autocommit: bool) -> Steps[None]:
         """Change autocommit. As in sqlite3, turning it on commits an open transaction."""
         self._check_open()
         yield from self._sync()
-        is_on = bool(autocommit) and autocommit != LEGACY_TRANSACTION_CONTROL
-        if is_on and not self._autocommit:
+        if autocommit and not self._autocommit:
             yield from self._commit(self._deadline(None))
-        self._autocommit = is_on
-
-    def _set_isolation_level(self, level: str | None) -> Steps[None]:
-        if level is None:
-            yield from self._set_autocommit(True)
-            return
-        self._isolation_level = conninfo.isolation_level(level)
-        yield from self._set_autocommit(False)
+        self._autocommit = autocommit
 
     def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
         """Return the kind of transaction that begins implicitly before a statement, if any.

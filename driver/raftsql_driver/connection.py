@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
-from raftsql_driver import _fast_path
+from raftsql_driver import _fast_path, dumps
 from raftsql_driver._blocks import PipelineBlock, TransactionBlock
 from raftsql_driver._callbacks import CallbackMethods
 from raftsql_driver._connection_base import BaseConnection
@@ -174,15 +174,17 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             self._running.pop(_RUNNING, None)
 
     @property
-    def autocommit(self) -> bool:
+    def autocommit(self) -> int:
         """Whether each statement outside an explicit transaction is committed immediately.
 
-        Changing it from False to True commits the open transaction.
+        Changing it from False to True commits the open transaction. As in sqlite3, the value equals
+        `LEGACY_TRANSACTION_CONTROL` until it is set, because `isolation_level` decides. That value
+        is truthy only in autocommit mode.
         """
-        return self._autocommit
+        return super().autocommit
 
     @autocommit.setter
-    def autocommit(self, autocommit: bool) -> None:
+    def autocommit(self, autocommit: int) -> None:
         self._run(self._set_autocommit(autocommit))
 
     def set_autocommit(self, autocommit: bool) -> None:
@@ -276,7 +278,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:
         """Dump the database as SQL, in the same way as sqlite3.
 
-        Iterate inside a transaction to get a consistent snapshot.
+        Iterate inside a transaction to get a consistent snapshot. Unlike sqlite3, this writes a
+        virtual table as CREATE VIRTUAL TABLE and ordinary INSERT statements.
 
         Args:
             filter: A LIKE pattern for the names of the objects to dump. Requires Python 3.13.
@@ -288,7 +291,13 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
 
         self._check_open()
         options = {} if filter is None else {"filter": filter}
-        return dump._iterdump(self, **options)  # type: ignore[attr-defined,no-any-return]
+        statements = dump._iterdump(self, **options)  # type: ignore[attr-defined]
+        return dumps.iterdump(statements, self._query_tuples)
+
+    def _query_tuples(self, sql: str) -> Iterable[Any]:
+        cursor = self.cursor()
+        cursor.row_factory = None
+        return cursor.execute(sql)
 
     def validate(self, sql: str, /, *, strict: bool = False) -> ValidationResult:
         """Check whether the cluster can replicate a statement, without executing it.

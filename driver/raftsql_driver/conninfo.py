@@ -28,6 +28,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, quote, unquote
 
+from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import (
     InterfaceError,
     InvalidType,
@@ -203,7 +204,8 @@ def parse(url: str | None, options: Mapping[str, Any] | None = None) -> ConnInfo
     if "isolation_level" in given and given["isolation_level"] is None:
         address = replace(address, autocommit=True)
     for name, value in given.items():
-        if value is not None and name not in _KEYWORDS_ONLY:
+        is_default = value is None or (name == "autocommit" and value == LEGACY_TRANSACTION_CONTROL)
+        if not is_default and name not in _KEYWORDS_ONLY:
             address = _with_option(address, name, value)
     return _validate(address)
 

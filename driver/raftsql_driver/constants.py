@@ -7,7 +7,7 @@ from typing import Final
 from raftsql_common.tokens import words
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
-"""sqlite3's default value of `autocommit`. raftsql treats it as False."""
+"""sqlite3's default value of `autocommit`. It leaves the mode to `isolation_level`."""
 
 SQLITE_OK: Final = 0
 SQLITE_ERROR: Final = 1

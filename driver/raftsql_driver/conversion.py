@@ -74,7 +74,8 @@ def register_adapter(kind: type[T], adapter: Callable[[T], Any], /) -> None:
     `UUID` are registered by default, and convert these types to text.
 
     Args:
-        kind: The type to adapt. Subclasses are not affected.
+        kind: The type to adapt. Subclasses are not affected, except for those of `datetime`, `date`
+            and `time` that have no adapter of their own.
         adapter: A function that returns an int, a float, a str, bytes or None.
 
     Raises:
@@ -204,6 +205,9 @@ def _to_native(name: int | str, value: Any) -> Any:
         return value
     if getattr(value, "shape", None) == () and value.dtype.kind in _NUMPY_KINDS:
         return _to_native(name, value.item())
+    for base in _DATE_TYPES:
+        if isinstance(value, base) and type(value) is not base:
+            return _to_native(name, adapters[base, PrepareProtocol](value))
     if _is_numpy_vector(value):
         return _vector_blob(name, value)
     for kind in (bool, int, float, str, bytes):
@@ -233,6 +237,9 @@ def _vector_blob(name: int | str, vector: Any) -> bytes:
         )
     return bytes(vector.astype("<f4", copy=False).tobytes())
 
+
+_DATE_TYPES: Final = (datetime.datetime, datetime.date, datetime.time)
+"""The types whose adapters also apply to subclasses, such as those of pendulum and pandas."""
 
 _NUMPY_KINDS: Final = frozenset("biufUS")
 """The NumPy dtype kinds for booleans, integers, floats and strings. Scalars of these kinds are

@@ -7,12 +7,15 @@ or a cursor.
 from __future__ import annotations
 
 import re
+import sqlite3
 from collections import UserString, namedtuple
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftsql_common.frames import Column
+from raftsql_common.tokens import quoted
 from raftsql_driver import conversion
 from raftsql_driver.conversion import PARSE_COLNAMES, PARSE_DECLTYPES, Converter, as_bytes
 from raftsql_driver.errors import InvalidType, describe_type
@@ -118,6 +121,18 @@ def _position(names: tuple[str, ...], name: str) -> int:
 def _folded(name: str) -> bytes:
     """Convert a name to lowercase as SQLite does, which changes only ASCII letters."""
     return name.encode("utf-8", "surrogatepass").lower()
+
+
+def sqlite3_cursor(cursor: HasDescription) -> sqlite3.Cursor:
+    """Return a cursor with the same column names for `sqlite3.Row`, which accepts no other type."""
+    return _cursor_with_columns(tuple(column[0] for column in cursor.description or ()))
+
+
+@lru_cache(maxsize=512)
+def _cursor_with_columns(names: tuple[str, ...]) -> sqlite3.Cursor:
+    with closing(sqlite3.connect(":memory:")) as connection:
+        columns = ", ".join(f"NULL AS {quoted(name)}" for name in names)
+        return connection.execute(f"SELECT {columns} WHERE 0")
 
 
 def tuple_row(cursor: HasDescription, values: Values) -> Values:

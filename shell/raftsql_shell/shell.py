@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl
 
 from raftsql_driver import errors
 from raftsql_driver.conninfo import ConnInfo, consistency_level
+from raftsql_driver.dumps import DumpLoader
 from raftsql_shell import commands
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted
@@ -146,6 +147,7 @@ class Shell:
         """The name of the script that is running, for error messages."""
         self.depth = 0
         """The current nesting depth of `.read`."""
+        self.dump_loader = DumpLoader()
 
     def feed(self, lines: Iterable[str], name: str) -> bool:
         """Run a script. Return False if it stopped because of an error."""
@@ -156,7 +158,9 @@ class Shell:
                     return False
                 if self.done:
                     break
-        except ScriptError as error:
+            if self.depth == 0:
+                self.dump_loader.finish()
+        except (ScriptError, errors.NotSupportedError) as error:
             self.fail(f"{name}: error: {error}" if name else f"error: {error}")
             return False
         except UnicodeDecodeError as error:
@@ -175,7 +179,8 @@ class Shell:
         try:
             with self.output.one_result():
                 if isinstance(item, Statement):
-                    self.statement(item.text, vertical=item.vertical)
+                    for sql in self.dump_loader.translate(item.text):
+                        self.statement(sql, vertical=item.vertical)
                 else:
                     commands.run(self, item.text)
             return True

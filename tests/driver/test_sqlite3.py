@@ -397,3 +397,46 @@ def test_traceback_ends_at_application_call(table: Connection) -> None:
     assert names(table.execute, "SELECT nothing") == ["execute", "execute"]
     through = names(table.executemany, "INSERT INTO t(a) VALUES(?)", rows())
     assert through[-1] == "rows", "application frames must be kept"
+
+
+def test_autocommit_attribute_is_legacy_until_set(server: FakeServer) -> None:
+    legacy = raftsql.LEGACY_TRANSACTION_CONTROL
+    connection = connect(server.url)
+    assert connection.autocommit == legacy
+    assert not connection.autocommit
+    connection.isolation_level = None
+    assert connection.autocommit == legacy
+    assert connection.autocommit
+    connection.autocommit = False
+    assert connection.autocommit is False
+    connection.autocommit = legacy
+    assert connection.isolation_level is None
+    connection.close()
+    for autocommit in (True, False):
+        connection = connect(server.url, autocommit=autocommit)
+        assert connection.autocommit is autocommit
+        connection.close()
+
+
+def test_sqlite3_row_works_as_row_factory(connection: Connection) -> None:
+    sql = 'SELECT 1 AS Id, 2 AS "a ""b""", 3 AS id, 2 + 2'
+    plain = sqlite3.connect(":memory:")
+    connection.row_factory = plain.row_factory = sqlite3.Row
+    row = connection.execute(sql).fetchone()
+    assert isinstance(row, sqlite3.Row)
+    assert row == plain.execute(sql).fetchone()
+    assert row["ID"] == 1
+    plain.close()
+
+
+@pytest.mark.parametrize(
+    ("base", "arguments", "text"),
+    [
+        (datetime.datetime, (2024, 1, 2, 3), "2024-01-02 03:00:00"),
+        (datetime.date, (2024, 1, 2), "2024-01-02"),
+        (datetime.time, (3, 4), "03:04:00"),
+    ],
+)
+def test_adapts_subclass_of_date_type(base: type, arguments: tuple[int, ...], text: str) -> None:
+    value = type("Subclass", (base,), {})(*arguments)
+    assert conversion.parameters("SELECT ?", [value]) == [text]
