@@ -1,21 +1,23 @@
 """BEGIN CONCURRENT: an optimistic, serializable transaction that holds no lock between statements.
 
 SQLite allows one write transaction at a time. A concurrent transaction therefore exists as a
-*history*: its statements, with their clocks, seeds and result digests. To execute a statement, it
-borrows the write lock and starts an *attempt*, which is an ordinary `OpenTransaction`:
+*history*: its statements, with their clocks, seeds and result digests. To execute a statement,
+the transaction borrows the write lock and starts an *attempt*, which is an `OpenTransaction`:
 
-1. Replay the earlier writes that the statement could observe, judged by the tables they use.
+1. Replay the earlier writes that the statement could observe, based on the tables that they use.
+   An attempt that skips part of the history is *partial*.
 2. Execute the statement, and add it to the history.
-3. Leave the attempt open. The next writer that needs the database evicts it, so a transaction that
-   has the database to itself never replays.
+3. Leave the attempt open. The next writer *evicts* the attempt, that is, rolls it back. If there
+   is no other writer, the next statement can usually continue in the same attempt.
 
 COMMIT needs a *complete* attempt, which has run the whole history, including queries, on the latest
 state. If every result equals the one that the client saw, the transaction is equivalent to one that
 ran entirely at that point, and the attempt commits like any other transaction. A different result
-is a conflict. The choice in step 1 therefore cannot affect what is committed.
+is a conflict. Skipping too much in step 1 can thus cause a conflict, but never a wrong commit.
 
-A transaction that is unsuitable for replays makes its attempt complete and keeps the write lock.
-From then on it is an ordinary transaction.
+Some transactions are unsuitable for replays, for example because they are long or change the
+schema. Such a transaction *falls back*: it makes its attempt complete, keeps the write lock, and
+continues as an ordinary transaction.
 """
 
 from __future__ import annotations
@@ -51,9 +53,10 @@ MAX_HISTORY_STATEMENTS: Final = 256
 """Maximum number of statements in a history. A longer transaction keeps the write lock."""
 
 MAX_HISTORY_BYTES: Final = 256 << 10
-"""Maximum size of the SQL and parameters in a history, including the reads before it."""
+"""Maximum size of the SQL and parameters in a history, including the snapshot reads."""
 
 _OBJECT_BYTES: Final = 32
+"""Estimated memory overhead of one decoded row or parameter."""
 
 MAX_INLINE_REPLAYS: Final = 64
 """Maximum number of statements that one request replays in the event loop."""
@@ -77,10 +80,11 @@ class ReplayCost(Enum):
     """How long the replays before a request may take."""
 
     CHEAP = auto()
-    """They may run in the event loop."""
+    """The replays may run in the event loop."""
     LIMITED = auto()
-    """They need the writer thread, but only for a short time."""
+    """The replays need the writer thread, but only for a short time."""
     UNLIMITED = auto()
+    """The replays may take any amount of time."""
 
 
 @dataclass
@@ -89,13 +93,14 @@ class SnapshotReads:
 
     read_set: ReadSet
     start_time_limit: Callable[[], Check]
-    """Returns the check under which the queries are repeated."""
+    """Starts the time limit for repeating the queries, and returns the check that enforces it."""
     newer_entries: Sequence[Entry] | None = None
-    """The log entries after the snapshot, or None if they are unknown. The owner of the
-    transaction updates them each time it acquires the write lock."""
+    """The log entries after the snapshot, or None if they are unknown. `ClientTransaction`
+    updates this field each time it acquires the write lock."""
 
     @property
     def are_current(self) -> bool:
+        """Whether the log is known to have no entries after the snapshot."""
         return self.newer_entries is not None and not self.newer_entries
 
 
@@ -120,7 +125,7 @@ class _Step(Struct, eq=False):
     seed: int
     digest: bytes
     tables: Tables | None
-    """None if the statement may depend on, and affect, every other statement."""
+    """The tables that the statement uses, or None if it may interact with any other statement."""
     reservation: Reservation | None
     previous_rowid: int
     """The value of last_insert_rowid() before the statement."""
@@ -129,7 +134,8 @@ class _Step(Struct, eq=False):
 class ConcurrentTransaction:
     """A concurrent transaction from its first write until its COMMIT or ROLLBACK.
 
-    The caller must hold the write lock during each call, and after `holds_lock` has become true.
+    The caller must hold the write lock during each call. Once `holds_lock` is true, the caller must
+    also keep the lock between calls.
     """
 
     def __init__(
@@ -170,7 +176,7 @@ class ConcurrentTransaction:
             return ABORTED
         result = None
         if not self.holds_lock and not self._is_too_long(statement):
-            result = self._try(statement, clock_ms, seed, check)
+            result = self._execute_optimistically(statement, clock_ms, seed, check)
         if result is None:
             result = self.lock(check) or self._open_attempt.execute(
                 statement, clock_ms=clock_ms, seed=seed, check=check
@@ -185,11 +191,12 @@ class ConcurrentTransaction:
             or self._size + _size_of(statement) > MAX_HISTORY_BYTES
         )
 
-    def _try(
+    def _execute_optimistically(
         self, statement: Statement | Batch, clock_ms: int, seed: int, check: Check
     ) -> Done | Failed | None:
-        """Execute a statement optimistically. Return None if it needs the write lock."""
-        if failed := self._prepare(self._dependencies(statement), check):
+        """Execute a statement and add it to the history. Return None, without executing the
+        statement, if the transaction must fall back first."""
+        if failed := self._ensure_attempt(self._dependencies(statement), check):
             return failed
         writer = self._writer
         with writer.guard:
@@ -221,7 +228,7 @@ class ConcurrentTransaction:
 
     def validate(self, check: Check) -> Failed | None:
         """Make the attempt complete. If a result has changed, roll back and return the conflict."""
-        return None if self.holds_lock else self._prepare(None, check)
+        return None if self.holds_lock else self._ensure_attempt(None, check)
 
     def change_settings(self, settings: Settings, check: Check) -> Failed | None:
         """Use other `STATEMENT_SETTINGS` from now on. A change needs the write lock."""
@@ -238,7 +245,7 @@ class ConcurrentTransaction:
         """Keep the write lock until the transaction ends. Return the conflict if there is one."""
         if self.holds_lock:
             return None
-        if failed := self._prepare(None, check):
+        if failed := self.validate(check):
             return failed
         self._open_attempt.is_evictable = False
         self.holds_lock = True
@@ -259,7 +266,9 @@ class ConcurrentTransaction:
         elif command.ended:
             self.roll_back()
         else:
-            self.lock(check)  # The client has seen this error, which no replay would compare.
+            # A deferred foreign key is violated, and the transaction stays open. The history does
+            # not record this error, so a later replay could not validate it.
+            self.lock(check)
         return command
 
     def roll_back(self) -> None:
@@ -297,20 +306,20 @@ class ConcurrentTransaction:
                 used |= step.tables.used
         return needed[::-1]
 
-    def _contains(self, steps: list[_Step] | None) -> bool:
-        """Return whether the attempt is open and contains `steps`, or is complete."""
+    def _attempt_contains(self, steps: list[_Step] | None) -> bool:
+        """Return whether an open attempt contains `steps`. None stands for a complete attempt."""
         if self._attempt is None or self._attempt.aborted:
             return False
         return self._partial is None or (steps is not None and self._partial.issuperset(steps))
 
     def replay_cost(self, statement: Statement | None) -> ReplayCost:
-        """Return the cost of the replays before a statement, or before COMMIT if it is None."""
+        """Return the cost of the replays that `statement` needs. Pass None for COMMIT."""
         if self.holds_lock:
             return ReplayCost.CHEAP
         steps = None
         if statement is not None and not self._is_too_long(statement):
             steps = self._dependencies(statement)
-        if self._contains(steps):
+        if self._attempt_contains(steps):
             return ReplayCost.CHEAP
         replayed = [step.statement for step in (self._history if steps is None else steps)]
         if any(isinstance(each, Batch) for each in replayed):
@@ -318,9 +327,9 @@ class ConcurrentTransaction:
         if not self._are_cheap([each.sql for each in replayed]):
             return ReplayCost.UNLIMITED
         reads = self._reads
-        if steps is not None or reads is None or reads.are_current or self._has_cheap_reads(reads):
-            return ReplayCost.CHEAP if len(replayed) <= MAX_INLINE_REPLAYS else ReplayCost.LIMITED
-        return ReplayCost.LIMITED
+        if steps is None and reads and not reads.are_current and not self._has_cheap_reads(reads):
+            return ReplayCost.LIMITED
+        return ReplayCost.CHEAP if len(replayed) <= MAX_INLINE_REPLAYS else ReplayCost.LIMITED
 
     def _are_cheap(self, statements: list[str]) -> bool:
         return all(self._pipeline.is_cheap_statement(sql, self._settings) for sql in statements)
@@ -336,10 +345,13 @@ class ConcurrentTransaction:
         assert self._attempt is not None, "an attempt was started"
         return self._attempt
 
-    def _prepare(self, steps: list[_Step] | None, check: Check) -> Failed | None:
-        """Make the attempt contain `steps`, or make it complete if they are None. If a result has
-        changed or `check` has failed, roll back and return the error."""
-        if self._contains(steps):
+    def _ensure_attempt(self, steps: list[_Step] | None, check: Check) -> Failed | None:
+        """Start a new attempt, unless the open attempt already contains `steps`.
+
+        If `steps` is None, the attempt must be complete. If a result has changed or `check` has
+        failed, roll the transaction back and return the error.
+        """
+        if self._attempt_contains(steps):
             return None
         failed = self._start_attempt(steps, check)
         if failed is None:
@@ -363,10 +375,10 @@ class ConcurrentTransaction:
         self._schema_version = version
 
         reads = self._reads
-        reads_hold = reads is None or reads.are_current
-        if steps is None and reads and not reads_hold and (failed := self._repeat(reads)):
+        reads_valid = reads is None or reads.are_current
+        if steps is None and reads and not reads_valid and (failed := self._repeat_reads(reads)):
             return failed
-        is_complete = steps is None or (reads_hold and len(steps) == len(self._history))
+        is_complete = steps is None or (reads_valid and len(steps) == len(self._history))
         self._partial = None if is_complete else set(steps or ())
 
         for step in self._history if steps is None else steps:
@@ -375,7 +387,7 @@ class ConcurrentTransaction:
                 return conflict(step.sql)
         return None
 
-    def _repeat(self, reads: SnapshotReads) -> Failed | None:
+    def _repeat_reads(self, reads: SnapshotReads) -> Failed | None:
         """Repeat the snapshot reads, and return the conflict if a result may have changed."""
         attempt = self._open_attempt
         # Repeating a few cheap queries is faster than finding out which tables have changed.
@@ -399,7 +411,9 @@ class ConcurrentTransaction:
     def _run(
         self, statement: Statement | Batch, clock_ms: int, seed: int, last_rowid: int, check: Check
     ) -> Done | Failed:
-        if self._partial is not None:  # Every result contains it, and an INSERT may be missing.
+        if self._partial is not None:
+            # Every result includes last_insert_rowid(), and a partial attempt may have skipped the
+            # INSERT that set the value.
             self._writer.connection.set_last_insert_rowid(last_rowid)
         return self._open_attempt.execute(statement, clock_ms=clock_ms, seed=seed, check=check)
 
@@ -417,7 +431,7 @@ def _digest(result: Done | Failed) -> bytes:
 
 
 def _size_of(statement: Statement | Batch) -> int:
-    """Estimate the memory of a statement, in which a decoded number outweighs its packed form."""
+    """Estimate the memory that a statement occupies, including its decoded parameters."""
     rows = statement.many.rows if isinstance(statement, Batch) else [statement.parameters]
     objects = sum(1 + len(row or ()) for row in rows)
     return len(packed_form(statement)) + objects * _OBJECT_BYTES

@@ -309,7 +309,10 @@ class Pipeline:
         )
 
     def _forget(self, entries: Sequence[Entry]) -> None:
-        """Remove the commands in `entries` from `executed`. Discard all work if they differ."""
+        """Remove the commands in `entries` from the front of `executed`.
+
+        If an entry contains any other command, discard all uncommitted work.
+        """
         for entry in entries if self.executed or self.transaction else ():
             if entry.kind != COMMAND:
                 continue
@@ -319,14 +322,15 @@ class Pipeline:
             del self.executed[0]
 
     def evict(self) -> None:
-        """Roll back the open transaction if it has given up the write lock."""
+        """Roll back the open transaction if it is evictable (see `concurrent.py`)."""
         if self.transaction is not None and self.transaction.is_evictable:
             self.transaction.roll_back()
 
     def unwind(self) -> None:
         """Roll back SQLite's transaction, but remember its work so that `open` can replay it.
 
-        An evictable transaction is not remembered, because it replays its own statements.
+        An evictable transaction is aborted instead. Its `ConcurrentTransaction` has the history,
+        and starts a new attempt when necessary.
         """
         if self.transaction is not None and self.transaction.is_evictable:
             self.transaction.abort()
@@ -381,8 +385,8 @@ class Pipeline:
     def compiled(self, sql: str, settings: int) -> CompiledStatement | None:
         """Return the cached properties of a statement, if it has run with the same settings.
 
-        The properties of an INSERT may come from its rewritten form (see `reservations.py`), which
-        has the same cost and uses the same tables.
+        The properties of an INSERT may come from its rewritten form (see `reservations.py`). Both
+        forms have the same cost and use the same tables.
         """
         current = self.writer.settings
         if settings != current and (settings ^ current) & PRAGMA_SETTINGS:

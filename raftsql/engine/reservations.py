@@ -2,12 +2,12 @@
 
 The rows of an open concurrent transaction are usually not in the database, so SQLite would give
 their rowids to the next INSERT. The leader therefore keeps the highest reserved rowid of each
-table, and passes explicit rowids above it to later INSERTs (`raftsql.sql.inserts`). The log
+table, and passes higher rowids explicitly to later INSERTs (`raftsql.sql.inserts`). The log
 contains the rewritten statements, so followers need no reservations.
 
-A table into which any trigger inserts gets no reservations, so a trigger never takes a reserved
-rowid. An INSERT that cannot be rewritten, such as INSERT ... SELECT, may take one. The concurrent
-transaction then fails with a conflict.
+If any trigger inserts into a table, the table gets no reservations. A trigger therefore never takes
+a reserved rowid. An INSERT that cannot be rewritten, such as INSERT ... SELECT, may take a reserved
+rowid. The transaction that made the reservation then fails with a conflict.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Insert:
     rowid: str
     """A name of the table's rowid, in quotes."""
     template: InsertTemplate | None
-    """None if the statement cannot be rewritten."""
+    """The rewritten statement, or None if the statement cannot be rewritten."""
 
 
 @dataclass(frozen=True)
@@ -88,14 +88,14 @@ class _ReservedTable:
 
 @dataclass
 class AutocommitWrite:
-    """The request of an autocommit write, as the log has to contain it."""
+    """An autocommit write. `RowidReservations.run` replaces `body` if it rewrites the SQL."""
 
     work: Work
     body: bytes
 
 
 class Rewritten(NamedTuple):
-    """The statement to execute, and the rowids that it is given, if it needs any."""
+    """The statement to execute, and its reserved rowids, if any."""
 
     statement: Statement | Batch
     reservation: Reservation | None = None
@@ -114,8 +114,10 @@ class RowidReservations:
         """The schema that `_inserts` is valid for."""
 
     def reserve(self, statement: Statement | Batch) -> Rewritten | None:
-        """Reserve rowids for a statement. Return None if SQLite may choose rowids for it, and the
-        leader cannot choose them instead."""
+        """Reserve rowids for a statement of a concurrent transaction.
+
+        Return None if the statement may generate rowids but cannot be rewritten.
+        """
         insert = self._analyze(statement.sql)
         if insert is None:
             return Rewritten(statement)
@@ -141,8 +143,10 @@ class RowidReservations:
         return not self._writer.statements.execute_internal(sql, bounds)
 
     def avoid(self, statement: Statement | Batch) -> Statement | Batch:
-        """Rewrite the statement of a write that holds the write lock, if SQLite would give it a
-        reserved rowid. Otherwise return the same object."""
+        """Rewrite a statement of an ordinary write, so that its rows skip the reserved rowids.
+
+        Return `statement` itself if a rewrite is unnecessary or impossible.
+        """
         insert = self._analyze(statement.sql) if self._tables else None
         if insert is None or insert.table not in self._tables:
             return statement
@@ -156,11 +160,13 @@ class RowidReservations:
         """Run an autocommit write with `avoid` applied to its statements, and update its body.
 
         Raises:
-            msgspec.MsgspecError: The body is malformed. A failed write raises `COMMAND_ERRORS`.
+            msgspec.MsgspecError: The body is malformed.
+            COMMAND_ERRORS: The write failed.
         """
         statements, body = self._writer.statements, write.body
         if self._tables and len(body) <= MAX_REWRITTEN_REQUEST_BYTES:
-            # A request that fits into one log entry may share its batch, so it must still fit.
+            # The rewrite must not make a request too large for one log entry. The request may be
+            # in a batch with other writes, and a write that needs chunks must be alone.
             max_bytes = MAX_REWRITTEN_REQUEST_BYTES if needs_chunks(body) else CHUNK_BYTES
             if write.work is Work.SCRIPT:
                 script = decode_script(body)
@@ -240,7 +246,7 @@ class RowidReservations:
         return max((value for (value,) in values if value is not None), default=0)
 
     def _analyze(self, sql: str) -> Insert | None:
-        """Return None if a statement is invalid, or inserts into no table with rowids."""
+        """Describe an INSERT into a table with rowids. Return None for any other statement."""
         statements = self._writer.statements
         if statements.schema is not self._schema or self._cached_characters > MAX_CACHED_CHARACTERS:
             self._inserts, self._cached_characters, self._schema = {}, 0, statements.schema
@@ -292,10 +298,9 @@ def _triggers(statements: Statements) -> list[str]:
     return [statements.schema.definitions[name] for name in statements.schema.triggers]
 
 
-def _inserts_into(trigger: str, table: str) -> bool:
-    """Return whether a trigger inserts into a table. If an INSERT into that table fired the
-    trigger, the trigger's row could take a rowid that was reserved for a later row."""
+def _inserts_into(trigger_sql: str, table: str) -> bool:
+    """Return whether the SQL of a trigger contains an INSERT into `table`."""
     return any(
         first.key == "INTO" and fold_name(second.key) == table
-        for first, second in pairwise(iter_tokens(trigger))
+        for first, second in pairwise(iter_tokens(trigger_sql))
     )

@@ -1,8 +1,8 @@
 """An interactive transaction on the leader's database.
 
-It takes the same path as an autocommit write (see `pipeline`), spread over several requests. Each
-statement executes when it arrives, and the client sees its result immediately. COMMIT turns the
-statements that had an effect into one command.
+A transaction takes the same path as an autocommit write (see `pipeline`), but over several
+requests. Each statement executes when it arrives, and the client sees its result immediately.
+COMMIT turns the statements that had an effect into one command.
 
 A concurrent transaction runs in *evictable* instances of this class, which other writers may roll
 back between two statements (see `concurrent`).
@@ -119,6 +119,7 @@ class OpenTransaction:
         return self._all_cheap and is_small and not logged.chunk_count
 
     def restore(self) -> None:
+        """Apply the transaction's settings to the connection, and replay its statements."""
         self._has_savepoint = False
         self._writer.start_write(self.settings, self._counters)
         replay_statements(self._writer, self.logged)
@@ -171,7 +172,8 @@ class OpenTransaction:
     ) -> Failed | None:
         """Flush the full-text tables with a logged savepoint, if the statement may be inexact.
 
-        An inexact query is not logged, so it would flush those tables on the leader only.
+        An inexact query is one whose result may differ between processors, so it is not logged.
+        Without the savepoint, the query would flush the full-text tables on the leader only.
         """
         state = self._writer.statements.state
         if state.needs_flush and find_inexact_function(tokenize(statement.sql)) is not None:

@@ -8,8 +8,8 @@ as parameters (see `raftsql.engine.reservations`):
     INSERT INTO t VALUES (NULL, ?)         ->  INSERT INTO t VALUES (?, ?)
     INSERT INTO t DEFAULT VALUES           ->  INSERT INTO t ("id") VALUES (?)
 
-The rewrite works on tokens and leaves all other text unchanged. It supports VALUES lists, with
-any style of parameters unless numbered ones (`?1`) are mixed with others.
+The rewrite works on tokens and leaves all other text unchanged. It supports VALUES lists and every
+parameter style, except for a mix of numbered parameters (`?1`) and other styles.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from raftsql_common.tokens import (
 )
 
 ROWID_NAMES: Final = ("ROWID", "_ROWID_", "OID")
-"""The built-in names of the rowid. A column with such a name hides it."""
+"""The built-in names of the rowid. If a column has one of these names, the name means the column."""
 
 MAX_PARAMETERS: Final = 32_766
 """SQLite's limit on the number of parameters in a statement."""
@@ -56,11 +56,11 @@ class RowidSource(Enum):
     """The origin of the rowids in one execution of an INSERT."""
 
     GENERATED = auto()
-    """SQLite would choose all of them."""
+    """SQLite would choose every rowid."""
     EXPLICIT = auto()
-    """The client has provided all of them."""
+    """The client has provided every rowid."""
     UNKNOWN = auto()
-    """There are some of each, or the parameters don't fit the statement."""
+    """Generated and explicit rowids are mixed, or the parameters don't match the statement."""
 
 
 @dataclass(frozen=True)
@@ -68,9 +68,9 @@ class _Parameter:
     """One occurrence of a parameter in a statement."""
 
     name: str
-    """Its key in a dict of values. It is empty for `?`."""
+    """The parameter's key in a dict of values. The key is empty for `?`."""
     index: int
-    """Its position in a list of values."""
+    """The parameter's position in a list of values."""
 
 
 @dataclass(frozen=True)
@@ -78,10 +78,11 @@ class _Slot:
     """The rowid of one row in the VALUES list."""
 
     marker: str
-    """The parameter that provides it in the rewritten statement."""
+    """The parameter that provides the rowid in the rewritten statement."""
     original: _Parameter | None = None
-    """The parameter that provides it in the original statement."""
+    """The parameter that provides the rowid in the original statement, if any."""
     is_literal: bool = False
+    """Whether the original statement gives the rowid as a number."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +94,7 @@ class InsertTemplate:
     _parameter_count: int
     """The length of a list of values for the original statement."""
     _order: list[int]
-    """For each parameter of `sql`, its position in the original values followed by the rowids."""
+    """For each parameter of `sql`, an index into the list `original values + rowids`."""
 
     @property
     def row_count(self) -> int:
