@@ -4,7 +4,7 @@ An interactive transaction holds the lock from its first write until its COMMIT 
 other command enters the log in the meantime. Batches and transactions take turns.
 
 A concurrent transaction holds the lock for only one request at a time. Such a request is much
-shorter than a batch, which holds the lock until it is replicated. All waiting requests of
+shorter than a batch, because a batch keeps the lock during replication. All waiting requests of
 concurrent transactions therefore share one turn.
 
 While a COMMIT is being replicated, the next transaction may already execute on top of it
@@ -76,7 +76,7 @@ MAX_CONCURRENT_TRANSACTIONS_PER_USER = 1_000
 """Maximum number of open concurrent transactions of one user."""
 
 MAX_INLINE_MS = 5
-"""Maximum time for which the requests of waiting transactions run in the event loop in a row."""
+"""Maximum time for which consecutive requests of waiting transactions may block the event loop."""
 
 BACKGROUND_COMMANDS = frozenset(
     {CommandKind.EXPIRE_SESSIONS, CommandKind.CLOSE_SESSION, CommandKind.WATCH, CommandKind.VERIFY}
@@ -193,7 +193,7 @@ class TransactionScheduler:
         """
         self._closed = True
         for transaction in [waiting for waiting in self.waiting if not waiting.seen]:
-            _evict(transaction, "leadership is being transferred")
+            _abort(transaction, "leadership is being transferred")
 
     def reopen(self) -> None:
         """Allow new transactions again after a leadership transfer has ended."""
@@ -258,7 +258,7 @@ class TransactionScheduler:
     def wait(self, transaction: ClientTransaction) -> None:
         """Queue a transaction for the write lock, or abort it if it can't be queued."""
         if self._closed and not transaction.seen:
-            _evict(transaction, "leadership is being transferred")
+            _abort(transaction, "leadership is being transferred")
         elif len(self.waiting) >= MAX_WAITING_TRANSACTIONS:
             reason = "too many transactions are waiting for the write lock; try again later"
             transaction.end(ErrorCode.OVERLOADED, reason)
@@ -282,7 +282,7 @@ class TransactionScheduler:
         Every proposed entry must either be applied, or be a commit in the pipeline.
         """
         if self._granting_since_ms is not None or self._open is not None:
-            return  # If a transaction has released the lock immediately, the loop below continues.
+            return  # In a nested call, the outer call's loop grants the lock.
         self._granting_since_ms = self.io.now_ms()
         try:
             while self._can_grant():
@@ -466,7 +466,7 @@ class TransactionScheduler:
         """Roll back all transactions, because this node cannot continue them."""
         self.waiting.clear()
         for transaction in list(self.transactions):
-            _evict(transaction, reason)
+            _abort(transaction, reason)
         if self.committing:
             self.committing.clear()
             self.io.on_database(lambda: self.io.machine.pipeline.discard(), short=False)
@@ -474,7 +474,7 @@ class TransactionScheduler:
         self._concurrent_by_user.clear()
 
 
-def _evict(transaction: ClientTransaction, reason: str) -> None:
+def _abort(transaction: ClientTransaction, reason: str) -> None:
     """Abort a transaction. If its client has seen no result, the driver retries on another node."""
     if transaction.state in (State.WAITING, State.OPENING) and not transaction.seen:
         transaction.end(ErrorCode.NOT_LEADER, reason)

@@ -10,7 +10,7 @@ requests execute on the leader's writer connection, one at a time and in order.
                              EXECUTING <- (DRAINING)
 
 A concurrent transaction (`raftsql.engine.concurrent`) releases the lock whenever it would be IDLE.
-It is then UNLOCKED, and its next request takes it to WAITING again.
+Its state is then UNLOCKED, and returns to WAITING when the next request arrives.
 
 Every state except FINISHED can lead to ABORTED. In that state each request fails with the reason,
 until the client rolls back.
@@ -83,8 +83,10 @@ MAX_INSPECTED_BYTES = 1 << 20
 """Maximum total size of the entries to inspect, in bytes. See `MAX_INSPECTED_ENTRIES`."""
 
 MAX_REPLAYABLE_MS = 100
-"""Maximum duration of a request in a concurrent transaction. After a slower request the transaction
-keeps the write lock, so that the work is not repeated many times."""
+"""Maximum duration of a request that a concurrent transaction may have to replay.
+
+After a slower request, the transaction keeps the write lock, so that the work is not repeated.
+"""
 
 NOTHING_DONE = encode(Done(0, 0))
 
@@ -166,7 +168,7 @@ class ClientTransaction:
         self.timeouts = DEFAULT_TIMEOUTS
         """The connection's timeouts, as of the latest statement."""
         self._check_disk: DiskCheck | None = None
-        """The disk space check, which is shared by all writes that keep the write lock."""
+        """The disk space check. All requests share one check while the lock is held."""
         self.statement = ""
         """The SQL of the last statement that ran on the writer connection."""
         self.state = State.READING
@@ -291,6 +293,7 @@ class ClientTransaction:
 
     @property
     def _is_optimistic(self) -> bool:
+        """Whether the transaction is concurrent, and releases the write lock between requests."""
         return isinstance(self._open, ConcurrentTransaction) and not self._open.holds_lock
 
     def _submit(
@@ -410,7 +413,8 @@ class ClientTransaction:
 
     def _start(self, request: TransactionRequest) -> None:
         assert self._open is not None, "the transaction must hold the write lock"
-        if not request.statements and not self._is_optimistic:  # It only asks for the write lock.
+        if not request.statements and not self._is_optimistic:
+            # The request only asks for the write lock, which the transaction already keeps.
             self._executed(Done(0, 0))
             return
         cost = self._cost(request)
@@ -422,7 +426,9 @@ class ClientTransaction:
         if request.observer is not None:
             request.observer.reached(RequestStage.RUNS)
         job = partial(self._execute, self._open, request, self._replica.next_clock(), cost)
-        self._submit(State.EXECUTING, job, self._confirm, is_cheap=cost is ReplayCost.CHEAP)
+        self._submit(
+            State.EXECUTING, job, self._validate_if_failed, is_cheap=cost is ReplayCost.CHEAP
+        )
 
     def _drain(self) -> None:
         self.state = State.DRAINING
@@ -455,7 +461,9 @@ class ClientTransaction:
         return ReplayCost.CHEAP
 
     def _check_for(self, request: TransactionRequest | Write) -> Check:
-        if self._check_disk is None or self._is_optimistic:  # Its writes are usually rolled back.
+        # An optimistic transaction needs a new check for each request, because its earlier writes
+        # have usually been evicted.
+        if self._check_disk is None or self._is_optimistic:
             self._check_disk = self._io.watch_disk()
         return StatementCheck(request, self._io.now_ms, self._check_disk)
 
@@ -476,18 +484,19 @@ class ClientTransaction:
         elif statements:
             result = _execute_script(open_, statements, clock_ms, seed, check)
         if _is_open_and_concurrent(open_):
-            # A cheap request is slow only by accident, and must not replay in the event loop.
+            # A cheap request can be slow only because of load. It may run in the event loop,
+            # where `lock` must not replay the whole history.
             elapsed_ms = self._io.now_ms() - started_ms
             is_slow = cost is not ReplayCost.CHEAP and elapsed_ms > MAX_REPLAYABLE_MS
             if is_slow or not statements:
                 return open_.lock(self._check_for(request)) or result
         return result
 
-    def _confirm(self, result: Done | Failed) -> None:
+    def _validate_if_failed(self, result: Done | Failed) -> None:
         """Validate a concurrent transaction before its client sees an error.
 
         An outdated result can cause an error that no serial execution would, such as a duplicate
-        key. The client must get a conflict instead, because it does not retry other errors.
+        key. The client must get a conflict instead, because clients retry only conflicts.
         """
         open_ = self._open
         if isinstance(result, Done) or not _is_open_and_concurrent(open_):
