@@ -144,7 +144,7 @@ class Begin(IntEnum):
     IMMEDIATE = 2
     """Acquires the write lock before its first statement."""
     CONCURRENT = 3
-    """Holds the write lock only while a statement runs, and is validated at COMMIT."""
+    """Holds the write lock only while a statement runs. COMMIT checks for conflicts."""
     LOCK = 4
     """Not a new transaction. Sent with the statement BEGIN IMMEDIATE, this value makes an
     already open transaction acquire the write lock and keep it."""
@@ -765,9 +765,8 @@ class MessageReader:
         if len(buffer) < end:
             return None
         if size > max(MAX_BATCH_BYTES, len(buffer) - end):
-            self._buffer = buffer[
-                end:
-            ]  # Avoid copying a large payload: copy the bytes that follow it instead.
+            # Avoid copying a large payload: copy the bytes that follow it instead.
+            self._buffer = buffer[end:]
             del buffer[end:], buffer[: _LENGTH.size]
             return buffer
         payload = buffer[_LENGTH.size : end]

@@ -137,7 +137,7 @@ MAX_TOKENS: Final = 250_000
 
 
 def tokenize(text: str) -> list[Token]:
-    """Return the tokens of a SQL string, without whitespace and comments. This never raises.
+    """Return the tokens of a SQL string, without whitespace and comments.
 
     This function never raises an exception. In a VALUES clause, rows that contain only literals are
     merged into the VALUES token. Such rows can't contain names, and tokenizing a large INSERT value

@@ -3,11 +3,13 @@
 It differs from the SQLite backend in how it connects and how it begins transactions. It also
 registers no Python functions, because the nodes implement Django's SQL functions themselves.
 
-A transaction begins at its first write, which acquires the write lock. Reads and savepoints before
-that write don't begin a transaction in the cluster. The `isolation_level` option changes this: at a
-serializable level a read begins the transaction too, and at CONCURRENT no lock is held.
-If `transaction_mode` is IMMEDIATE or EXCLUSIVE, the first statement of an `atomic()` block acquires
-the lock, regardless of the isolation level.
+By default, a transaction begins at its first write, which acquires the write lock. Reads and
+savepoints before that write don't begin a transaction in the cluster. Two options change this:
+
+- If `isolation_level` is a serializable level, a read also begins the transaction. If the level is
+  CONCURRENT, the transaction holds no lock between statements.
+- If `transaction_mode` is IMMEDIATE or EXCLUSIVE, the first statement of an `atomic()` block
+  acquires the lock, regardless of the isolation level.
 """
 
 from __future__ import annotations

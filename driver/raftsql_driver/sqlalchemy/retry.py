@@ -44,7 +44,8 @@ def _isolate_connection(connection: Connection, is_retry: bool) -> None:
 
 
 def _isolate_session(session: Session, is_retry: bool) -> None:
-    # The level can't be changed once the session has its connection, so ask another one.
+    # The level can't be changed once the session has a connection, so read the configured level
+    # from a separate connection.
     bind = session.get_bind()
     with bind.connect() if isinstance(bind, Engine) else nullcontext(bind) as connection:
         options: dict[str, Any] = {"isolation_level": _level(connection, is_retry)}
