@@ -34,7 +34,7 @@ from raftsql_common.tokens import (
 )
 
 ROWID_NAMES: Final = ("ROWID", "_ROWID_", "OID")
-"""The built-in names of the rowid. If a column has one of these names, the name means the column."""
+"""The built-in names of the rowid. A column of the same name takes precedence."""
 
 MAX_PARAMETERS: Final = 32_766
 """SQLite's limit on the number of parameters in a statement."""
