@@ -43,7 +43,7 @@ def run_transaction(
     Args:
         work: The function to run. It takes no arguments.
         using: The database alias.
-        max_retries: Maximum number of retries after the first attempt.
+        max_retries: Maximum number of retries after the first attempt, 10 by default.
 
     Returns:
         The value that `work` returned in the attempt that was committed.

@@ -407,8 +407,9 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         `work` may be called more than once, so it must not have side effects outside the database.
 
         Args:
-            work: The function to run. It receives this connection.
-            max_retries: Maximum number of retries after the first attempt.
+            work: The function to run. It receives this connection. For an `async def` function,
+                use an `AsyncConnection`.
+            max_retries: Maximum number of retries after the first attempt, 10 by default.
 
         Returns:
             The value that `work` returned in the attempt that was committed.
@@ -417,7 +418,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             SerializationFailure: All attempts failed, or a statement may have crashed the leader.
                 Nothing was committed.
             OutcomeUnknown: The transaction may or may not have been committed. It is not retried.
-            TransactionTimeout: The transaction was open or idle for too long. It is not retried.
+            TransactionTimeout: The transaction blocked other writers for too long, or exceeded
+                another time limit. It was rolled back, and is not retried.
             ProgrammingError: A transaction is already open on this connection.
         """
         self._check_no_transaction()

@@ -419,7 +419,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
 
         Args:
             work: The coroutine function to run. It receives this connection.
-            max_retries: Maximum number of retries after the first attempt.
+            max_retries: Maximum number of retries after the first attempt, 10 by default.
 
         Returns:
             The value that `work` returned in the attempt that was committed.

@@ -404,7 +404,8 @@ def _point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> 
     point = parser.add_mutually_exclusive_group(required=required)
     point.add_argument(
         "--at", type=_time, metavar="TIME",
-        help="Point in time to restore: 'now', or a UTC time such as '2026-05-01 09:30:00'",
+        help="Restore all writes up to and including this time: 'now', or a UTC time such as "
+        "'2026-05-01 09:30:00'",
     )  # fmt: skip
     point.add_argument(
         "--entry", type=int, metavar="N", help="Restore the state immediately after log entry N"

@@ -89,7 +89,7 @@ END_OF_TIME_MS: Final = 1 << 47
 
 _REPLACED: Final = "entry {} restored the database from a file that is not in the archive"
 
-_RESTORE_TEXT: Final = "(the database was restored from a file)"
+_RESTORE_TEXT: Final = "(the database was restored)"
 
 _PARAMETER: Final = re.compile(r"[?:@$]")
 """A pattern that finds statements with parameters.

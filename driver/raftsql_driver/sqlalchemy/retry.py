@@ -74,7 +74,7 @@ def run_transaction(
         begin: An `Engine` or a `sessionmaker`.
         work: The function to run. It receives a `Connection` if `begin` is an engine, and a new
             `Session` if `begin` is a session maker.
-        max_retries: Maximum number of retries after the first attempt.
+        max_retries: Maximum number of retries after the first attempt, 10 by default.
 
     Returns:
         The value that `work` returned in the attempt that was committed.
@@ -112,7 +112,7 @@ async def run_async_transaction(
         begin: An `AsyncEngine` or an `async_sessionmaker`.
         work: The coroutine function to run. It receives an `AsyncConnection` if `begin` is an
             engine, and a new `AsyncSession` if `begin` is a session maker.
-        max_retries: Maximum number of retries after the first attempt.
+        max_retries: Maximum number of retries after the first attempt, 10 by default.
 
     Returns:
         The value that `work` returned in the attempt that was committed.
