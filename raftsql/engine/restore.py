@@ -29,6 +29,7 @@ from raftsql.engine.headers import header_of
 from raftsql.engine.reader import PROGRESS_STEPS
 from raftsql.engine.rowids import MAX_ROWID
 from raftsql.engine.schema import (
+    HIDES_PRAGMA,
     MISPLACED,
     OBJECTS_SQL,
     Schema,
@@ -219,8 +220,10 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
             is_readable = False
             yield RestoreProblem(f"{_truncate(kind)} {_truncate(name)}", reason)
     if is_readable:
-        misplaced = Schema(connection.execute(OBJECTS_SQL).fetchall()).misplaced
-        if misplaced is not None:
+        schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
+        if name := schema.hidden_pragma:
+            yield RestoreProblem(name, HIDES_PRAGMA.format(name))
+        if misplaced := schema.misplaced:
             yield RestoreProblem(
                 _truncate(misplaced[0]), MISPLACED.format(*map(_truncate, misplaced))
             )

@@ -15,7 +15,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.sql.access import CATALOG_TABLES, fold_name
-from raftsql.sql.allowlist import COUNTER_FUNCTIONS
+from raftsql.sql.allowlist import COUNTER_FUNCTIONS, SCHEMA_PRAGMAS
 from raftsql.sql.classify import alter_action_index
 from raftsql.sql.references import joined_tables, tables_read
 from raftsql_common.tokens import matching_parentheses, quoted, tokenize, word
@@ -41,6 +41,13 @@ MISPLACED: Final = (
     "{} cannot refer to {}, which is internal to SQLite or to a virtual table: indexes, foreign"
     " keys, triggers and views on such tables can crash SQLite"
 )
+
+HIDES_PRAGMA: Final = (
+    "the name {} is reserved, because it would hide SQLite's table-valued function of that name;"
+    " choose another name"
+)
+
+_PRAGMA_FUNCTIONS: Final = frozenset(f"pragma_{fold_name(name)}" for name in SCHEMA_PRAGMAS)
 
 _FULL_TEXT: Final = re.compile(r"\busing\b.*fts[345]", re.IGNORECASE | re.DOTALL)
 
@@ -99,6 +106,11 @@ class Schema:
         if table in self.virtual or table.startswith("pragma_"):
             return True
         return table.startswith("sqlite_") and table not in CATALOG_TABLES
+
+    @property
+    def hidden_pragma(self) -> str | None:
+        """A PRAGMA function that a table or view hides. The engine's own queries need them."""
+        return min(_PRAGMA_FUNCTIONS.intersection(map(fold_name, self.kinds)), default=None)
 
     def _of_kind(self, wanted: str) -> set[str]:
         return {fold_name(name) for name, kind in self.kinds.items() if kind == wanted}

@@ -17,7 +17,7 @@ from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.connection import InternalQuery
 from raftsql.engine.errors import StatementFailure
-from raftsql.engine.schema import MISPLACED, OBJECTS_SQL, Schema
+from raftsql.engine.schema import HIDES_PRAGMA, MISPLACED, OBJECTS_SQL, Schema
 from raftsql.sql.commands import ErrorCode, Failed
 
 
@@ -44,7 +44,10 @@ class SchemaState:
 
     def load(self) -> None:
         """Read the schema from the database."""
-        schema = self._authorizer.schema = Schema(self._query(OBJECTS_SQL))
+        self._use(Schema(self._query(OBJECTS_SQL)))
+
+    def _use(self, schema: Schema) -> None:
+        self._authorizer.schema = schema
         for first_use in schema.first_uses:
             with suppress(apsw.Error):
                 self._query(first_use, can_cache=False)
@@ -74,8 +77,13 @@ class SchemaState:
             self.after_undo()
         if self._authorizer.changes_schema or self.needs_reload:
             self.needs_reload = True
-            self.load()
-            if misplaced := self._authorizer.schema.misplaced:
+            schema = Schema(self._query(OBJECTS_SQL))
+            if name := schema.hidden_pragma:  # The listeners could not read such a schema.
+                raise StatementFailure(
+                    Failed(ErrorCode.NONDETERMINISTIC, 0, HIDES_PRAGMA.format(name)), ran=True
+                )
+            self._use(schema)
+            if misplaced := schema.misplaced:
                 raise StatementFailure(
                     Failed(ErrorCode.NONDETERMINISTIC, 0, MISPLACED.format(*misplaced)), ran=True
                 )

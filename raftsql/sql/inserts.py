@@ -175,8 +175,10 @@ def _parameter_indexes(names: list[str]) -> list[int]:
     for name in names:
         if name == "?":
             index = count
+        elif name[0] == "?":
+            index = int(name.lstrip("?0")) - 1  # int() rejects thousands of leading zeros.
         else:
-            index = int(name[1:]) - 1 if name[0] == "?" else named.setdefault(name, count)
+            index = named.setdefault(name, count)
         indexes.append(index)
         count = max(count, index + 1)
     return indexes

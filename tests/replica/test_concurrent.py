@@ -327,6 +327,33 @@ def test_expensive_statement_is_never_replayed_in_event_loop(
 # Bad input.
 
 
+def test_parameter_number_with_thousands_of_leading_zeros(node: ReplicaHarness) -> None:
+    client, reply = started(node), RecordingReply()
+    statement = Statement(f"INSERT INTO t (y) VALUES (?{'0' * 5000}1)", ["a"])
+    client.transaction.execute(TransactionRequest([statement], 10, reply))
+    node.settle()
+    assert client.commit().done
+    assert node.rows("SELECT y FROM t") == [[0], ["a"]]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "CREATE TABLE pragma_table_xinfo (a)",
+        "CREATE VIEW Pragma_Index_List AS SELECT 1",
+        "ALTER TABLE other RENAME TO pragma_index_list",
+    ],
+)
+def test_table_cannot_hide_pragma_function(node: ReplicaHarness, sql: str) -> None:
+    node.replica.write(Write(CommandKind.WATCH, b"", RecordingReply()))
+    node.settle()
+    client = started(node)
+    reply = client.execute(sql)
+    client.commit()
+    assert started(node, INSERT).commit().done
+    assert reply.failed.error_code is ErrorCode.NONDETERMINISTIC
+
+
 @pytest.mark.parametrize("step", ["statement", "commit"])
 def test_schema_change_is_conflict(node: ReplicaHarness, step: str) -> None:
     client = started(node, INSERT)
