@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
-from unittest.mock import patch
+from unittest.mock import ANY, patch
 
 import msgspec
 from msgspec.structs import replace
@@ -59,8 +58,7 @@ _add = ReadSet.add
 
 def _commits_without_comparing(self: ConcurrentTransaction, *arguments: Any, **options: Any) -> Any:
     self._reads = None
-    self._history = [dataclasses.replace(step, digest=b"") for step in self._history]
-    with patch.object(concurrent, "_digest", lambda _: b""):
+    with patch.object(concurrent, "_digest", lambda _: ANY):
         return _commit(self, *arguments, **options)
 
 
@@ -223,11 +221,13 @@ def injected(name: str) -> Iterator[None]:
 
 
 KNOWN_SEEDS: dict[str, int] = {
+    "an outdated speculative read result is returned": 15,
     "a retried write is applied again": 5,
-    "a write with an unknown outcome is reported as failed": 2,
-    "a COMMIT is acknowledged before a majority has it": 7,
-    "a deposed leader does not roll back": 2,
-    "a new leader executes before it has applied its log": 49,
+    "a write with an unknown outcome is reported as failed": 30,
+    "a COMMIT is acknowledged before a majority has it": 19,
+    "a write is acknowledged before it is committed": 3,
+    "a new leader executes before it has applied its log": 8,
+    "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
 }
 """Seeds that are known to detect these bugs. `find_bug` tries them first."""
