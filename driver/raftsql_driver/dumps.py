@@ -134,6 +134,8 @@ class DumpLoader:
     """Translates the statements of a script one at a time. Most are returned unchanged."""
 
     def __init__(self) -> None:
+        self._in_dump = False
+        """Whether the script has turned writable_schema on."""
         self._pending: dict[str, VirtualTable] = {}
         """The virtual tables that the dump has defined, but that don't exist yet."""
 
@@ -145,10 +147,15 @@ class DumpLoader:
         """
         if match := _WRITABLE_SCHEMA.fullmatch(sql):
             if match[1].upper() == "ON":
+                self._in_dump = True
                 return []
             if match[1].upper() in ("OFF", "RESET"):
-                tables, self._pending = self._pending.values(), {}
+                tables, self._pending, self._in_dump = self._pending.values(), {}, False
                 return [statement for table in tables for statement in _recreate(table)]
+        if not self._in_dump:
+            return [sql]
+        if sql.startswith("CREATE TABLE IF NOT EXISTS sqlite_sequence("):
+            return []  # SQLite creates this table with the first AUTOINCREMENT column.
         if table := _inserted_table(sql):
             if table.content == "" or _SHADOWS.get(table.module) is _RTREE_SHADOWS:
                 raise NotSupportedError(
@@ -159,15 +166,16 @@ class DumpLoader:
             self._pending[ascii_upper(table.name)] = table
             return []
         # Python's sqlite3 dumps the rows of a virtual table in addition to its shadow tables.
-        return [] if self._pending and _target(sql) in self._pending else [sql]
+        return [] if _target(sql) in self._pending else [sql]
 
     def finish(self) -> None:
-        """Check that the script has ended with all of its virtual tables created."""
-        if self._pending:
-            table, self._pending = self._pending.popitem()[1], {}
+        """Check that the script has turned writable_schema off again, as every dump does."""
+        is_incomplete, self._in_dump, self._pending = self._in_dump, False, {}
+        if is_incomplete:
             raise NotSupportedError(
-                f"the virtual table {table.name!r} was not created, because the dump is incomplete;"
-                " it must end with PRAGMA writable_schema = OFF"
+                "PRAGMA writable_schema is supported only for the virtual tables of a complete"
+                " dump, which ends with PRAGMA writable_schema = OFF; use CREATE, ALTER TABLE and"
+                " DROP"
             )
 
 

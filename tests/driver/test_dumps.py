@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -57,7 +59,7 @@ def cluster(nodes: Nodes) -> Iterator[raftsql.Connection]:
     with closing(raftsql.connect(nodes.url)) as connection:
         yield connection
         connection.rollback()
-        for table in ("terms", '"my docs"', "posts", "post", "old", "boxes"):
+        for table in ("terms", '"my docs"', "posts", "post", "old", "boxes", "docs", "s"):
             connection.execute(f"DROP TABLE IF EXISTS {table}")
 
 
@@ -82,7 +84,7 @@ def test_iterdump_loads_into_sqlite3(
     cluster: raftsql.Connection, source: sqlite3.Connection
 ) -> None:
     boxes = "CREATE VIRTUAL TABLE boxes USING rtree(id, low, high, +label);"
-    boxes += "INSERT INTO boxes VALUES (4, 0.1, 2, 'x');"
+    boxes += "INSERT INTO boxes VALUES (4, 0.5, 2, 'x');"
     source.executescript(boxes)
     cluster.executescript(SOURCE + boxes)
     dump = "\n".join(cluster.iterdump())
@@ -106,3 +108,15 @@ def test_rejects_truncated_dump(source: sqlite3.Connection) -> None:
     dump = "\n".join(source.iterdump())
     with pytest.raises(raftsql.NotSupportedError):
         translate_script(split(dump[: dump.rindex("PRAGMA writable_schema")]))
+
+
+@pytest.mark.e2e
+def test_shell_loads_output_of_sqlite3_dump(cluster: raftsql.Connection, nodes: Nodes) -> None:
+    dump = Path(__file__).with_name("fts5_dump.sql")  # Written by `.dump` in SQLite 3.40.1.
+    subprocess.run([sys.executable, "-m", "raftsql", nodes.url, "-f", dump], check=True)
+    assert cluster.execute("SELECT rowid, * FROM docs('fox')").fetchall() == [(9, "red\nfox", "x")]
+
+
+def test_rejects_writable_schema_outside_dump() -> None:
+    with pytest.raises(raftsql.NotSupportedError):
+        translate_script(["PRAGMA writable_schema = ON;"])
