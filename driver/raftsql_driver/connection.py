@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from types import CoroutineType
 from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
 from raftsql_driver import _fast_path, dumps
@@ -75,11 +76,19 @@ def retry(attempt: Callable[[bool], T], max_retries: int, is_retryable: IsRetrya
     retries = TransactionRetries(max_retries, is_retryable)
     while True:
         try:
-            return attempt(retries.failures > 0)
+            result = attempt(retries.failures > 0)
+            break
         except Exception as error:
             if (delay := retries.next_delay(error)) is None:
                 raise
         time.sleep(delay)
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise ProgrammingError(
+            "the blocking run_transaction() cannot run an async function; use an asyncio"
+            " connection or engine, or define the function with `def`"
+        )
+    return result
 
 
 class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT]):
@@ -420,7 +429,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             OutcomeUnknown: The transaction may or may not have been committed. It is not retried.
             TransactionTimeout: The transaction blocked other writers for too long, or exceeded
                 another time limit. It was rolled back, and is not retried.
-            ProgrammingError: A transaction is already open on this connection.
+            ProgrammingError: A transaction is already open on this connection, or `work` is an
+                `async def` function.
         """
         self._check_no_transaction()
 

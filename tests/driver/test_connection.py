@@ -648,6 +648,14 @@ def test_run_transaction_commits_and_returns_result(table: Connection, server: F
     assert server.query("SELECT a FROM t") == [(1,)]
 
 
+def test_run_transaction_rejects_async_function(table: Connection) -> None:
+    async def insert(connection: Connection) -> None:
+        connection.execute(INSERT)
+
+    with pytest.raises(raftsql.ProgrammingError):
+        table.run_transaction(insert)
+
+
 def test_run_transaction_retries_lost_transaction_with_write_lock(
     table: Connection, server: FakeServer
 ) -> None:
