@@ -110,7 +110,7 @@ class DataDir:
         except CorruptMetadata as error:
             raise DataDirError(
                 f"{error}. Delete the file and restart the node. If the journal and the database"
-                " are inconsistent, the node will report that and stop"
+                " are inconsistent, the node will exit with an error"
             ) from error
 
     def remove_install_marker(self, position: Position) -> None:
@@ -196,7 +196,7 @@ def _read_identity(directory: Path, files: Files) -> Identity:
         values = read_metadata(files, _identity_path(directory))
     except CorruptMetadata as error:
         raise DataDirError(
-            f"{error}, so the node that owns this directory is unknown. {REPLACE_THE_NODE}"
+            f"cannot determine which node owns this directory: {error}. {REPLACE_THE_NODE}"
         ) from error
     if values["format"] > FORMAT:
         raise DataDirError(
