@@ -58,7 +58,8 @@ _NO_ARGUMENTS: Final = [["(", following] for following in (")", "*", "ALL", "DIS
 
 FAIL: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
 
-LIKE: Final = re.compile(r"\bLIKE\b", re.IGNORECASE)
+LIKE: Final = re.compile(r"LIKE\b", re.IGNORECASE)
+"""Matches every use of LIKE. The keyword need not start at a word boundary, as in `?1LIKE ?2`."""
 
 _GENERATED: Final = re.compile(r"\bAS\b", re.IGNORECASE)
 

@@ -132,3 +132,9 @@ def test_changing_another_setting_keeps_deferred_violation(leader: Harness) -> N
     transaction.change_settings(deferred | Settings.RECURSIVE_TRIGGERS)
     assert leader.machine.statements.deferred_key_error() is not None
     transaction.roll_back()
+
+
+def test_like_directly_after_parameter_is_case_sensitive(leader: Harness) -> None:
+    leader.sql("CREATE TABLE t(a)")
+    leader.sql("INSERT INTO t VALUES (?1LIKE 'A')", ["a"], settings=SENSITIVE)
+    assert leader.rows("SELECT * FROM t") == [(0,)]
