@@ -40,7 +40,7 @@ from raftsql.sql.allowlist import (
     table_rejection,
 )
 from raftsql.sql.references import FULL_TEXT_FUNCTIONS, exposes_cursor, joined_tables
-from raftsql_common.tokens import ascii_upper, tokenize
+from raftsql_common.tokens import ascii_upper
 
 INTERNAL_PREFIX: Final = allowlist.INTERNAL_PREFIX.lower()
 """The name prefix of the system tables. SQLite does not allow dropping or altering such tables."""
@@ -95,7 +95,10 @@ _MAY_JOIN_ROOTPAGE: Final = re.compile("natural|rootpage", re.IGNORECASE)
 class Authorizer:
     """The writer connection's authorizer. It also records what the last statement accesses."""
 
-    def __init__(self) -> None:
+    def __init__(self, connection: apsw.Connection) -> None:
+        listed = connection.execute("PRAGMA function_list")
+        self._functions = {ascii_upper(name) for name, *_ in listed}
+        """The uppercase names of the functions that exist on the connection."""
         self.internal = True
         """Set while raftsql's own statements run."""
         self.vacuuming = False
@@ -266,19 +269,11 @@ class Authorizer:
                 return _function_rejection(second) if is_rejected else None
         elif self.compiling and action in _TABLE_USES and name in self.schema.segments:
             return f"a write cannot use {name}: its internal layout differs between nodes"
-        if action == apsw.SQLITE_FUNCTION and self._defines_unknown_default(second or ""):
-            return None  # SQLite reports the call again for an INSERT that needs the default.
+        if action == apsw.SQLITE_FUNCTION and ascii_upper(second or "") not in self._functions:
+            # SQLite reports the calls in a column's default whenever a statement uses the column.
+            # If the statement needs the default, SQLite itself rejects an unknown function.
+            return None
         return _write_rejection(action, name, second, schema)
-
-    def _defines_unknown_default(self, function: str) -> bool:
-        """Return whether the statement has a column default that calls this unknown function."""
-        name = ascii_upper(function)
-        if function_rejection(name, in_write=True) is not allowlist.UNKNOWN_FUNCTION:
-            return False
-        tokens = tokenize(self._text)
-        uses = {index for index, token in enumerate(tokens[:-1]) if token.key == name}
-        calls = {index for index in uses if tokens[index + 1].key == "("}
-        return bool(calls) and calls <= classify.default_tokens(tokens)
 
 
 def _is_inexact_call(action: int, name: str | None) -> bool:

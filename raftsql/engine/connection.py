@@ -200,7 +200,7 @@ def open_writer(
     pinned = PinnedEnvironment(base)
     connection = open_connection(path, ConnectionKind.WRITER, vfs=pinned.vfs.vfs_name)
     pinned.install(connection)
-    authorizer = Authorizer()
+    authorizer = Authorizer(connection)
     connection.authorizer = authorizer.writing
     return connection, pinned, authorizer
 

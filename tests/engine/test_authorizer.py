@@ -10,6 +10,7 @@ import pytest
 from raftsql.engine.authorizer import Authorizer, authorize_query
 from raftsql.sql.allowlist import REJECTED_FUNCTIONS
 from raftsql.sql.commands import Done, ErrorCode, Failed
+from tests.support.engine import Harness
 
 SCHEMA = (
     "CREATE TABLE t(a, b)",
@@ -23,7 +24,7 @@ def observe(sql: str) -> Authorizer:
     connection = apsw.Connection(":memory:")
     for text in SCHEMA:
         connection.execute(text)
-    authorizer = Authorizer()
+    authorizer = Authorizer(connection)
     authorizer.internal = False
     connection.authorizer = authorizer.writing
     connection.execute(sql)
@@ -94,7 +95,7 @@ def test_start_resets_observations() -> None:
 
 
 def test_allows_internal_statements() -> None:
-    authorizer = Authorizer()
+    authorizer = Authorizer(apsw.Connection(":memory:"))
     assert authorizer.internal, "internal statements run first, to create the system tables"
     attach = (apsw.SQLITE_ATTACH, "other.db", None, None, None)
     assert authorizer.writing(*attach) == apsw.SQLITE_OK
@@ -103,7 +104,7 @@ def test_allows_internal_statements() -> None:
 
 
 def test_vacuum_may_attach_only_its_temporary_database() -> None:
-    authorizer = Authorizer()
+    authorizer = Authorizer(apsw.Connection(":memory:"))
     authorizer.internal, authorizer.vacuuming = False, True
     assert authorizer.writing(apsw.SQLITE_ATTACH, "", None, None, None) == apsw.SQLITE_OK
     assert authorizer.writing(apsw.SQLITE_ATTACH, "copy.db", None, None, None) == apsw.SQLITE_DENY
@@ -185,3 +186,15 @@ def test_backstop_rejects_table(harness: Any, query: str) -> None:
         failed = harness.script(*script)
         assert isinstance(failed, Failed), script
         assert failed.error_code is ErrorCode.NONDETERMINISTIC
+
+
+def test_unknown_function_in_default_fails_only_inserts_that_need_it(harness: Harness) -> None:
+    harness.script("CREATE TABLE d(a, b DEFAULT (missing()))", "INSERT INTO d VALUES (1, 2)")
+    for sql in ("UPDATE d SET a = b", "CREATE INDEX i ON d(b)", "DELETE FROM d WHERE b = 3"):
+        assert isinstance(harness.sql(sql), Done), sql
+    assert isinstance(harness.sql("INSERT INTO d(a) VALUES (3)"), Failed)
+    assert harness.rows("SELECT * FROM d") == [(2, 2)]
+
+
+def test_rejects_unlisted_function_in_default(harness: Harness) -> None:
+    assert isinstance(harness.sql("CREATE TABLE d(a DEFAULT (verify_checksum(x'00')))"), Failed)
