@@ -119,6 +119,12 @@ class Compiler:
         if problem := self._permission_problem(statement):
             raise StatementFailure(Failed(ErrorCode.PERMISSION_DENIED, 0, problem), ran=False)
 
+    def may_write(self, table: str) -> bool:
+        """Return whether the current user may change the rows of a table."""
+        permissions = self._access.permissions(self.user)
+        grant_tables = self._authorizer.schema.grant_tables
+        return not (permissions and permissions.denial_reason({(WRITES, table)}, grant_tables))
+
     def _permission_problem(self, statement: CompiledStatement) -> str | None:
         permissions = self._access.permissions(self.user)
         if permissions and (

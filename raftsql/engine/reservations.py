@@ -119,7 +119,8 @@ class RowidReservations:
         Return None if the statement may generate rowids but cannot be rewritten.
         """
         insert = self._analyze(statement.sql)
-        if insert is None:
+        # The analysis may be cached for another user. A denied INSERT must not use up rowids.
+        if insert is None or not self._writer.statements.compiler.may_write(insert.table):
             return Rewritten(statement)
         rewritten = self._rewrite(statement, insert, self._highest_used(insert))
         if rewritten is not None and rewritten.reservation is not None:

@@ -17,6 +17,7 @@ from raftsql.replica.scheduler import (
     UNCONTENDED_IDLE_MS,
 )
 from raftsql.replica.transactions import MAX_REPLAYABLE_MS, Mode, TransactionRequest
+from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
     Batch,
     CommandKind,
@@ -214,6 +215,22 @@ def test_other_writes_avoid_reserved_rowid(node: ReplicaHarness, kind: str) -> N
     assert client.commit().done
     assert node.rows("SELECT x FROM t WHERE y = 'own'") == [[2]]
     assert node.rows("SELECT max(x) > 2 FROM t") == [[1]]
+
+
+def test_denied_insert_reserves_no_rowids(node: ReplicaHarness) -> None:
+    for by, user in enumerate([AddUser("admin", b"a", Role.ADMIN), AddUser("guest", b"g")]):
+        settings = of_user(Settings.FOREIGN_KEYS, by)
+        node.replica.write(
+            Write(CommandKind.ACCESS, encode(user), RecordingReply(), settings=settings)
+        )
+        node.settle()
+    admin, guest = (
+        Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT))
+        for settings in (of_user(Settings.FOREIGN_KEYS, user) for user in (1, 2))
+    )
+    assert admin.execute(INSERT).done.last_insert_rowid == 2
+    assert guest.execute(INSERT).failed.error_code is ErrorCode.PERMISSION_DENIED
+    assert admin.execute(INSERT).done.last_insert_rowid == 3
 
 
 def test_rollback_releases_reserved_rowids(node: ReplicaHarness) -> None:

@@ -67,7 +67,8 @@ with raftsql, and does not come from the operating system.
 VIRTUAL = """\
 A virtual table stores its data in shadow tables, such as `docs_data` and `docs_content`. Queries may read them. An
 index, foreign key, trigger, view or other virtual table may not refer to a shadow table, because that can crash SQLite.
-Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either.
+Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either. A table or view may not have the
+name of a PRAGMA function that reads the schema, such as `pragma_table_info`.
 
 A full-text table has a hidden column with the same name as the table. A write may use that column only before `MATCH`,
 as the first argument of a function such as `bm25` or `snippet`, and in a command such as
