@@ -5,7 +5,6 @@ A cursor holds at most two pages of a large result in memory: the current page a
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -50,6 +49,7 @@ from raftsql_driver.rows import (
     convert,
     converters,
     describe,
+    is_sqlite3_row,
     sqlite3_cursor,
     tuple_row,
 )
@@ -338,7 +338,7 @@ class BaseCursor(Generic[ConnectionT]):
         factory = self._row_factory
         if factory is None or factory is tuple_row:
             self._page = self._values
-        elif isinstance(factory, type) and issubclass(factory, sqlite3.Row):
+        elif is_sqlite3_row(factory):
             self._page = map(partial(factory, sqlite3_cursor(self)), self._values)
         else:
             self._page = map(partial(factory, self), self._values)

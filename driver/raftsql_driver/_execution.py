@@ -302,24 +302,30 @@ class StatementExecution(TransactionControl):
             else:
                 self._cache_size = statements.pragma_integer(value)
         elif value is not None:
-            yield from self._change_setting(name, value)
+            yield from self._change_setting(name, value, deadline)
         elif statements.SETTINGS[name] is not Settings.CASE_SENSITIVE_LIKE:  # It is write-only.
             is_on = self._settings & statements.SETTINGS[name]
             cursor._load([(int(bool(is_on)),)], [Column(name, None)])
 
-    def _change_setting(self, name: str, value: str) -> Steps[None]:
+    def _change_setting(self, name: str, value: str, deadline: float) -> Steps[None]:
         setting = statements.SETTINGS[name]
         if setting is Settings.FOREIGN_KEYS and self._transaction is not None:
             return  # SQLite ignores this PRAGMA in a transaction too.
         settings = statements.with_setting(self._settings, name, value)
-        if setting is Settings.CASE_SENSITIVE_LIKE and settings != self._settings:
-            yield from self._sync()
-            if self._transaction is not None and self._transaction.open:
-                raise NotSupportedError(
-                    "PRAGMA case_sensitive_like cannot be changed inside a transaction; run it"
-                    " before the transaction begins"
-                )
+        if settings == self._settings:
+            return
+        yield from self._sync()
+        current = self._transaction if self._transaction and self._transaction.open else None
+        if current is not None and setting is Settings.CASE_SENSITIVE_LIKE:
+            raise NotSupportedError(
+                "PRAGMA case_sensitive_like cannot be changed inside a transaction; run it before"
+                " the transaction begins"
+            )
         self._settings = settings
+        ends_deferral = setting is Settings.DEFER_FOREIGN_KEYS and not settings & setting
+        if current is not None and ends_deferral and current.lost is None:
+            # SQLite now forgets the pending violations, but a COMMIT would not carry the setting.
+            yield from self._execute_control(current, "SELECT 1", deadline, reads=True)
 
 
 def _row_count(result: StatementResult) -> int:

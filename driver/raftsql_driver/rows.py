@@ -123,6 +123,11 @@ def _folded(name: str) -> bytes:
     return name.encode("utf-8", "surrogatepass").lower()
 
 
+def is_sqlite3_row(factory: object) -> bool:
+    """Return whether a row factory is `sqlite3.Row` or a subclass."""
+    return isinstance(factory, type) and issubclass(factory, sqlite3.Row)
+
+
 def sqlite3_cursor(cursor: HasDescription) -> sqlite3.Cursor:
     """Return a cursor with the same column names for `sqlite3.Row`, which accepts no other type."""
     return _cursor_with_columns(tuple(column[0] for column in cursor.description or ()))

@@ -65,7 +65,8 @@ def cluster(nodes: Nodes) -> Iterator[raftsql.Connection]:
 
 def backup_dump(path: Path) -> str:
     """Return a dump whose shadow tables come before their virtual tables, as after a VACUUM."""
-    with closing(apsw.Connection(str(path))) as connection, connection:
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.execute("BEGIN")
         return "".join(backup.dump(connection))
 
 

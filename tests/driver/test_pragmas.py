@@ -66,6 +66,16 @@ SCRIPTS = {
         COMMIT
         SELECT * FROM {t}
     """,
+    "end_of_deferral": """
+        PRAGMA foreign_keys = ON
+        CREATE TABLE {t}(id INTEGER PRIMARY KEY, parent REFERENCES {t})
+        {begin}
+        PRAGMA defer_foreign_keys = ON
+        INSERT INTO {t} VALUES (2, 3)
+        PRAGMA defer_foreign_keys = OFF
+        COMMIT
+        SELECT * FROM {t}
+    """,
     "unknown_default": """
         CREATE TABLE {t}(id DEFAULT (lower(gen_random_uuid())), a)
         INSERT INTO {t} VALUES ('given', 1)

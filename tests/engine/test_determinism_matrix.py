@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import UNIX_EPOCH_JULIAN_MS
+from raftsql.engine.headers import HEADER_BYTES
 from raftsql.raft.messages import Entry
 from raftsql.sql import commands
 from raftsql.sql.admission import statement_info
@@ -81,7 +82,7 @@ def check_replicas_agree(directory: Path, log: Log) -> list[Any]:
     dumps = [dump(directory / f"{strategy.__name__}.db") for strategy in STRATEGIES]
     for results in all_results[1:]:
         for entry, ours, theirs in zip(log.entries, all_results[0], results, strict=True):
-            assert ours == theirs, entry.payload[48:]
+            assert ours == theirs, entry.payload[HEADER_BYTES:]
     for contents in dumps[1:]:
         assert contents.keys() == dumps[0].keys()
         for name, rows in contents.items():
