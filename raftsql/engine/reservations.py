@@ -122,6 +122,8 @@ class RowidReservations:
         # The analysis may be cached for another user. A denied INSERT must not use up rowids.
         if insert is None or not self._writer.statements.compiler.may_write(insert.table):
             return Rewritten(statement)
+        if insert.template is None:
+            return None
         rewritten = self._rewrite(statement, insert, self._highest_used(insert))
         if rewritten is not None and rewritten.reservation is not None:
             table = self._tables.setdefault(insert.table, _ReservedTable())
