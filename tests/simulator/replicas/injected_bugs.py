@@ -221,10 +221,10 @@ def injected(name: str) -> Iterator[None]:
 
 
 KNOWN_SEEDS: dict[str, int] = {
-    "an outdated speculative read result is returned": 15,
+    "an outdated speculative read result is returned": 39,
     "a retried write is applied again": 5,
-    "a write with an unknown outcome is reported as failed": 30,
-    "a COMMIT is acknowledged before a majority has it": 19,
+    "a write with an unknown outcome is reported as failed": 21,
+    "a COMMIT is acknowledged before a majority has it": 8,
     "a write is acknowledged before it is committed": 3,
     "a new leader executes before it has applied its log": 8,
     "the stored position advances over staged chunks": 1,
