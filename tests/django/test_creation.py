@@ -74,6 +74,9 @@ def test_starts_temporary_clusters_without_test_name(database: Any, nodes: Admin
             for name in ("transaction_timeout", "idle_transaction_timeout"):
                 assert cursor.execute(f"PRAGMA {name}").fetchone() == (PAUSE_TIMEOUT_MS,)
         models.create()
+        with database.cursor() as cursor:
+            cursor.execute("CREATE VIRTUAL TABLE pages USING fts5(body)")
+            cursor.execute("INSERT INTO pages VALUES ('first page'), ('second page')")
         creation.clone_test_db("1", verbosity=0)
         settings = creation.get_test_db_clone_settings("1")
         assert tables(settings["NAME"]) == tables(url)
@@ -83,6 +86,8 @@ def test_starts_temporary_clusters_without_test_name(database: Any, nodes: Admin
             assert cursor.fetchall() == [(100,)]
             cursor.execute("SELECT seq FROM sqlite_sequence WHERE name = 'bank_account'")
             assert cursor.fetchall() == [(1,)]
+            cursor.execute("SELECT rowid FROM pages WHERE pages MATCH 'second'")
+            assert cursor.fetchall() == [(2,)]
         copied.close()
         creation.destroy_test_db(suffix="1", verbosity=0)
     finally:
