@@ -111,6 +111,7 @@ nav:
       - HTTP API: reference/http.md
       - gRPC API: reference/grpc.md
       - Compatibility: reference/compatibility.md
+      - Tested applications: reference/applications.md
       - SQL support: reference/sql.md
       - Errors: reference/errors.md
       - Limits: reference/limits.md
