@@ -61,9 +61,9 @@ class Connection(Database.Connection):
         self._savepoints: list[tuple[str, str]] = []
         """The name and SQL of each savepoint that is deferred until the first write."""
 
-    def _set_autocommit(self, autocommit: bool) -> Steps[None]:
+    def _switch_mode(self, autocommit: bool) -> Steps[None]:
         """Enable or disable autocommit. Django disables it at the start of each transaction."""
-        yield from super()._set_autocommit(autocommit)
+        yield from super()._switch_mode(autocommit)
         self._is_managed = not self._autocommit
 
     def begin(self, level: IsolationLevel | None) -> None:

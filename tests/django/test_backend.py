@@ -131,6 +131,13 @@ def test_manual_rollback_to_deferred_savepoint(account: models.Account) -> None:
     assert cents() == 101
 
 
+def test_rollback_undoes_inner_block_that_made_first_write(account: models.Account) -> None:
+    """Releasing the inner block's savepoint must not commit. `TestCase` loads fixtures this way."""
+    with rolled_back(transaction.atomic()), transaction.atomic():
+        add(1)
+    assert cents() == 100
+
+
 def test_atomic_block_does_not_end_manual_transaction(
     account: models.Account,
 ) -> None:
